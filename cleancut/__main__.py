@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from participant.hidden import demand_package
+from participant.hidden import require_package
 
 if __name__ == "__main__":
-    demand_package("coordinator", "certificate_ends")
+    require_package("coordinator", "certificate_expiry")
 
     from coordinator.cli import main
 

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from participant.hidden import demand_package
+from participant.hidden import require_package
 
-demand_package("simulations", "replay_files")
+require_package("simulations", "replay_files")
 
 from simulations import Cut, Simulated, simulate  # noqa: E402 - after the check
 

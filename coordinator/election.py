@@ -55,7 +55,7 @@ class Head(NamedTuple):
     """The `chain` up to there, xor the checksum of the dump."""
 
 
-class Found(NamedTuple):
+class PollResult(NamedTuple):
     """The result of one poll."""
 
     head: Head
@@ -65,7 +65,7 @@ class Found(NamedTuple):
     """The entries after the dump, or after the reader's last entry."""
 
     @property
-    def is_whole(self) -> bool:
+    def is_intact(self) -> bool:
         """Whether the dump and the entries are all that was written, unchanged."""
         return self.dump is not None and self.continues(self.head.dumped, self.head.dump_sum ^ _chain(0, [self.dump]))
 
@@ -110,7 +110,7 @@ class Election:
         self._defers_to_members = False
         self._took_from_outside = False
         self._loaded = False
-        self._still_since = self._looked_at = 0
+        self._unchanged_since = self._polled_at = 0
         self._term_max = self._abstains_until = 0
         self._alone_since: int | None = None
         self._inside_at: int | None = None
@@ -124,7 +124,7 @@ class Election:
         """The entry after which the next poll should read, or None if it needs the dump."""
         return self.head.last if self._loaded else None
 
-    def looked(self, rows: Found, asked_at: int, now: int) -> bool:
+    def polled(self, rows: PollResult, asked_at: int, now: int) -> bool:
         """Process a poll. Return True to apply its result, or False if the dump is needed. A dump must be intact."""
         known = self.head
         head = rows.head
@@ -133,17 +133,17 @@ class Election:
             if not self._loaded:
                 return False
         if head != known:
-            self._still_since = now
+            self._unchanged_since = now
         self.head = head
         self._loaded = True
-        self._looked_at = asked_at
+        self._polled_at = asked_at
         self._term_max = max(self._term_max, head.term)
         return True
 
     @property
     def wants_probe(self) -> bool:
         """Whether the leader has missed a beat, so that its port should be probed."""
-        return not self.is_free and bool(self.head.url) and self._looked_at - self._still_since > LEAD_BEAT_NS
+        return not self.is_free and bool(self.head.url) and self._polled_at - self._unchanged_since > LEAD_BEAT_NS
 
     def port_closed(self, head: Head) -> None:
         """Nothing listens at the URL in this row. The holder's next beat cancels that evidence."""
@@ -162,24 +162,24 @@ class Election:
     @property
     def is_free(self) -> bool:
         """Whether the last poll showed that no other coordinator leads."""
-        return self.head.holder in {"", self.holder} or self._looked_at >= self._still_since + self.patience_ns
+        return self.head.holder in {"", self.holder} or self._polled_at >= self._unchanged_since + self.patience_ns
 
     @property
     def is_outside(self) -> bool:
         """Whether this worker has been without a session for much longer than a join takes, while somebody led."""
-        return self._inside_at is not None and self._still_since - self._inside_at > 3 * LEAD_NS
+        return self._inside_at is not None and self._unchanged_since - self._inside_at > 3 * LEAD_NS
 
     @property
     def may_take(self) -> bool:
         """Whether the lease is free, and the others have had their chance if this one may be out of their reach."""
-        if not self.is_free or self._looked_at < self._abstains_until:
+        if not self.is_free or self._polled_at < self._abstains_until:
             return False
         if self.head.holder == self.holder:
             return True
-        free_since = self._still_since + (self.patience_ns if self.head.holder else 0)
+        free_since = self._unchanged_since + (self.patience_ns if self.head.holder else 0)
         if self.is_outside:
-            return self._looked_at >= free_since + 2 * LEAD_NS
-        return not self._defers_to_members or self._looked_at >= free_since + 2 * LEAD_BEAT_NS
+            return self._polled_at >= free_since + 2 * LEAD_NS
+        return not self._defers_to_members or self._polled_at >= free_since + 2 * LEAD_BEAT_NS
 
     def own_worker(self, now: int, *, has_session: bool, others_have: bool = False) -> None:
         """Record whether this coordinator's worker has a session, and whether other candidates have one."""
@@ -189,13 +189,13 @@ class Election:
 
     def is_behind(self, now: int) -> bool:
         """Whether entries read now may be much older than one poll interval."""
-        return not self._loaded or now - self._looked_at > LEAD_NS
+        return not self._loaded or now - self._polled_at > LEAD_NS
 
     def pause_ns(self, now: int) -> int:
         """Time until the next statement, if nothing is proposed."""
         if self.leads_until is not None:
             return max(0, self._renewed_at + LEAD_BEAT_NS - now)
-        left_ns = self._still_since + self.patience_ns - now
+        left_ns = self._unchanged_since + self.patience_ns - now
         # Others may have seen the last beat earlier, and so may take over earlier.
         return min(left_ns, _HURRY_NS) if 0 < left_ns <= LEAD_BEAT_NS else LEAD_BEAT_NS
 
@@ -267,7 +267,7 @@ class Election:
         self.leads_until = self._alone_since = None
 
 
-def begun_anew(head: Head, dump: str) -> Head:
+def reset_to_dump(head: Head, dump: str) -> Head:
     """Return a row without a leader, in which this dump replaces all entries."""
     # No entry has this number, so every replica reads the dump.
     return _with_dump(head._replace(holder="", url="", beat=head.beat + 1, last=head.last + 1), dump)

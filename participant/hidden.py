@@ -6,7 +6,7 @@ import os
 from importlib.util import find_spec
 
 
-def demand_package(name: str, module: str) -> None:
+def require_package(name: str, module: str) -> None:
     """Check that `name` is the package that has this module. Nothing is imported, so no code of the user runs.
 
     Raises:
@@ -24,4 +24,4 @@ def demand_package(name: str, module: str) -> None:
         )
 
 
-demand_package("protocol", "envelope")
+require_package("protocol", "envelope")

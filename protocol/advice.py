@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-PLACED: Final = (
+LOCATION_COMMANDS: Final = (
     *("agent", "audit", "dead-letters", "doctor", "effects", "epoch", "events", "keys list", "participants", "policy"),
     *("questions", "rules", "status", "store check", "store gc", "store usage", "task", "timers", "ui"),
     "files list",
@@ -18,7 +18,7 @@ PLACED: Final = (
 )
 """The commands that accept ``--dir`` and the other location options."""
 _WORD: Final = r"""(?:'[^']*'|"[^"]*"|[^`'" ])+"""
-_COMMAND: Final = rf"`(cleancut (?:{'|'.join(PLACED)})(?: (?!-- ){_WORD})*+)((?: {_WORD})*)`"
+_COMMAND: Final = rf"`(cleancut (?:{'|'.join(LOCATION_COMMANDS)})(?: (?!-- ){_WORD})*+)((?: {_WORD})*)`"
 _COMPLETE: Final = frozenset(("--dir", "--database", "--coordinators", "--local", "--store", "--help"))
 
 
@@ -39,7 +39,7 @@ def shell_words(words: Sequence[str]) -> str:
     return " ".join(map(quoted, words))
 
 
-def with_place(text: str, options: Sequence[str]) -> str:
+def with_location(text: str, options: Sequence[str]) -> str:
     """Insert the location options into every backticked command in the text that needs them."""
 
     def placed(command: re.Match[str]) -> str:

@@ -11,7 +11,7 @@ Kind: TypeAlias = Literal["order", "refusal", "stranger"]
 KINDS: Final[tuple[Kind, ...]] = get_args(Kind)
 
 TEXT_CHARS_MAX: Final = 800
-ROWS_OF_ONE_MAX: Final = 50
+ROWS_PER_CALLER_MAX: Final = 50
 """Maximum distinct rejections per caller in one tally. All unauthenticated callers count as one."""
 ROWS_MAX: Final = 2_000
 """Once a tally has this many rows, each caller's new rejections are counted in a single overflow row."""
@@ -77,7 +77,7 @@ class Tally:
             entry.outcome,
         )
         if key not in self._rows:
-            if self._used[caller] < ROWS_OF_ONE_MAX and len(self._rows) < ROWS_MAX:
+            if self._used[caller] < ROWS_PER_CALLER_MAX and len(self._rows) < ROWS_MAX:
                 self._used[caller] += 1
             else:
                 key = (caller,)

@@ -25,7 +25,7 @@ BY_START: Final = "start "
 BY_HANDLER: Final = "handler"
 
 
-def schedule_in_words(schedule: Schedule) -> str:
+def format_schedule(schedule: Schedule) -> str:
     """Format a schedule, for example as ``0 9 * * 1-5 Europe/Berlin`` or ``90s``."""
     rule, zone = schedule
     return f"{rule / 1e9:.12g}s" if isinstance(rule, int) else f"{rule} {zone}"

@@ -44,7 +44,8 @@ def authority(keys: ClusterKeys) -> str:
 
 def server_context(keys: ClusterKeys, *hosts: str) -> ssl.SSLContext:
     """TLS settings for a participant that is reached under these names or addresses."""
-    signer, key = _authority_key(keys), ec.generate_private_key(ec.SECP256R1())
+    signer = _authority_key(keys)
+    key = ec.generate_private_key(ec.SECP256R1())
     certificate = (
         _builder("Cleancut host", key, signer)
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)

@@ -125,7 +125,7 @@ class ClusterKeys:
 
     def verify_manifest(self, data: bytes, signature: str) -> bool:
         """Whether `signature` is `sign_manifest(data)`; constant time."""
-        return _same(self.sign_manifest(data), signature)
+        return _constant_time_equal(self.sign_manifest(data), signature)
 
     def vouches_for(self, data: bytes) -> bool:
         """Whether these bytes were signed by a former secret and were in the store when it was retired."""
@@ -178,7 +178,7 @@ class ClusterKeys:
         """
         matched: Role | None = None
         for role in ROLES:
-            if _same(self._tokens[role], token):
+            if _constant_time_equal(self._tokens[role], token):
                 matched = role
         return "participant" if matched is None and self.participant_of(token) else matched
 
@@ -186,7 +186,11 @@ class ClusterKeys:
         """The participant that a token is bound to; "" if it is bound to none, or is wrong."""
         head, _, mac = token.rpartition(".")
         name = head.removeprefix(f"{TOKEN_PREFIX}.participant.")
-        if name == head or not NAME_PATTERN.fullmatch(name) or not _same(self._participant_mac(name), mac):
+        if (
+            name == head
+            or not NAME_PATTERN.fullmatch(name)
+            or not _constant_time_equal(self._participant_mac(name), mac)
+        ):
             return ""
         return name
 
@@ -259,7 +263,7 @@ def decode_secret(text: bytes) -> bytes:
     return text
 
 
-def demand_private(setting: str, path: str | os.PathLike[str], mode: int) -> None:
+def require_private(setting: str, path: str | os.PathLike[str], mode: int) -> None:
     """Check a secret file's permissions. Group read is allowed, because Kubernetes ``fsGroup`` mounts need it.
 
     Raises:
@@ -290,18 +294,18 @@ def read_secret(path: str | os.PathLike[str]) -> bytes:
         # O_NONBLOCK: a FIFO in place of the file must give an error, not hang.
         descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)
     except (OSError, ValueError) as error:
-        raise ConfigError("secret_file", f"{shown} cannot be read: {_why(error)}") from None
+        raise ConfigError("secret_file", f"{shown} cannot be read: {_explain_read_error(error)}") from None
     try:
         status = os.fstat(descriptor)
         if not stat.S_ISREG(status.st_mode):
             raise ConfigError("secret_file", f"{shown} is not a regular file; name the file that holds the secret")
-        demand_private("secret_file", path, status.st_mode)
+        require_private("secret_file", path, status.st_mode)
         text = os.read(descriptor, SECRET_FILE_BYTES_MAX + 1)
         # A file of separate keys has a digest for each epoch of the former secret, perhaps before its other fields.
         if len(text) > SECRET_FILE_BYTES_MAX:
             text += os.read(descriptor, min(status.st_size, _SEPARATE_BYTES_MAX))
     except OSError as error:
-        raise ConfigError("secret_file", f"{shown} cannot be read: {_why(error)}") from None
+        raise ConfigError("secret_file", f"{shown} cannot be read: {_explain_read_error(error)}") from None
     finally:
         os.close(descriptor)
     if is_separate(text):
@@ -336,7 +340,7 @@ def trust(setting: str, path: str | os.PathLike[str]) -> ssl.SSLContext:
     return context
 
 
-def _why(error: OSError | ValueError) -> str:
+def _explain_read_error(error: OSError | ValueError) -> str:
     if not isinstance(error, OSError):
         return f"{error}; give the path of a file"
     if error.errno == errno.ENOENT:
@@ -346,7 +350,7 @@ def _why(error: OSError | ValueError) -> str:
     return f"{errno.errorcode.get(error.errno or 0, 'error')}: {error.strerror}"
 
 
-def _same(expected: str, given: str) -> bool:
+def _constant_time_equal(expected: str, given: str) -> bool:
     # Over bytes: compare_digest of text refuses non-ASCII with a TypeError, and a stranger chooses `given`.
     return hmac.compare_digest(expected.encode(), given.encode("utf-8", "surrogatepass"))
 

@@ -24,7 +24,8 @@ if TYPE_CHECKING:
 
 def import_quickly(module: str) -> ModuleType:
     """Import with the garbage collector off. Imported objects live forever, so collecting only wastes time."""
-    collects, known = gc.isenabled(), len(sys.modules)
+    collects = gc.isenabled()
+    known = len(sys.modules)
     gc.disable()
     try:
         return importlib.import_module(module)

@@ -349,11 +349,11 @@ BUCKET_READS_MAX: Final = 64
 """Concurrent bucket requests per reader. Each needs a connection."""
 READ_THREADS_MAX: Final = 128
 """Threads of one process for such requests, beside the readers' own. A thread ends with its work."""
-FORSAKE_AFTER_NS: Final = 5_000_000_000
+ABANDON_AFTER_NS: Final = 5_000_000_000
 """A sealed epoch with corrupt or missing parts is abandoned after this long, which outlasts transient store failures.
 No other epoch starts meanwhile.
 """
-FORSAKE_REFUSALS_MIN: Final = 3
+ABANDON_FAILURES_MIN: Final = 3
 """Consecutive attempts that must fail in the same way before the epoch is abandoned."""
 EFFECTS_MAX: Final = 1_000_000
 """In-memory entries of one effect ledger: half a gigabyte. Redis holds all entries; a local ledger few finished ones.
@@ -405,8 +405,8 @@ ALERTS_LISTED_MAX: Final = 20
 """Alerts of one kind that a heartbeat names; the rest is a count."""
 ALERT_DETAIL_CHARS_MAX: Final = 400
 """The text of one alert: room for a handler, a file and an error. A heartbeat with all alerts has some 60 KB."""
-PEER_LOOK_NS: Final = 500_000_000
-PEER_SILENT_LOOKS: Final = 7
+PEER_CHECK_NS: Final = 500_000_000
+PEER_SILENT_CHECKS: Final = 7
 """Consecutive silent checks before a peer raises an alert: at most 4 s. Idle connections ping every 2.2 s."""
 MISSING_AGENT_NS: Final = 2_000_000_000
 """How long messages wait for an agent that nobody hosts until that is reported. Participants that start together
@@ -437,7 +437,7 @@ PROBE_FIRST_NS: Final = 500_000_000
 """Wait before a calling turn probes for a deadlock. Most calls finish sooner and need no probe."""
 PROBE_PAUSE_NS_MAX: Final = 10_000_000_000
 """Maximum backoff between deadlock probes. They are repeated because a restart can lose one."""
-CIRCLE_AGENTS_MAX: Final = 256
+CYCLE_AGENTS_MAX: Final = 256
 """Longest call cycle whose probe fits in a message. Longer cycles end with a timeout."""
 DEADLOCK_ALERT_NS: Final = 600_000_000_000
 """How long a deadlock alert lasts after the cycle was broken, so that operators see it."""
@@ -470,19 +470,19 @@ STEPS_PER_TURN_MAX: Final = 10_000
 """Steps and questions per turn, so that an infinite loop fails with an error."""
 PAUSES_RECORDED_MAX: Final = 64
 """Timers per task that the replay history keeps between two outcomes. Hours of polling must not fill the journal."""
-SIGHTS_MAX: Final = 50_000
+REPLAY_EVENTS_MAX: Final = 50_000
 """Replay history length beyond which timers are not recorded. Outcomes are bounded by the step and call limits."""
-COMMIT_WAIT_TOLD_SECONDS: Final = 30.0
+COMMIT_WAIT_WARNING_SECONDS: Final = 30.0
 """After this long, a waiting ``ctx.commit()`` logs what it is waiting for. Most steps take less."""
 PARKING_WAIT_SECONDS_MAX: Final = 300
 """How long a step in doubt lets concurrent tools run before it parks the turn. One of them may be waiting for it."""
 HELD_VALUES_MAX: Final = 256
 """Values of one keyed field that a handler may hold across a commit. Each commit encodes them all."""
-STRANDS_PATIENCE_SECONDS: Final = 1.0
+CHILD_ERROR_TIMEOUT_SECONDS: Final = 1.0
 """Time for an error in a turn's child task or thread to reach the handler, after which the handler is cancelled."""
-REPLAY_PATIENCE_SECONDS: Final = 5.0
+REPLAY_TIMEOUT_SECONDS: Final = 5.0
 """How long a replayed turn may sleep or do its own I/O before it is considered to have diverged."""
-ROLLBACK_TOLD_SECONDS: Final = 2.0
+ROLLBACK_NOTIFY_SECONDS: Final = 2.0
 """How long an epoch waits for the effect ledger to record the preceding rollback before it aborts."""
 EFFECTS_LOG_REWRITE_BYTES_MIN: Final = 4 * MIB
 """A smaller effect log is not rewritten to get rid of old entries."""
@@ -554,7 +554,7 @@ UNDO_ROWS_MAX: Final = 200
 """Rows of each list in a preview. The others are counted."""
 UNDO_RESULTS_BYTES_MAX: Final = 256 * KIB
 """Step results in the undo record of one turn, which is in memory. Further ones are read from the effect ledger."""
-UNDO_LOOK_SECONDS: Final = 10
+UNDO_QUERY_SECONDS: Final = 10
 """An agent that does not report its undo records within this time cannot take part in the undo."""
 UNDO_PAUSES: Final = (0.05, 0.25, 0.7, 2.0)
 """Delays, in seconds, between an undo's polls of a busy agent, which may just be finishing a cancelled call."""

@@ -10,7 +10,7 @@ from protocol.limits import METRIC_NAMES_MAX
 OTHERS: Final = "(others)"
 
 
-class Times:
+class DurationHistogram:
     """A histogram of nanoseconds. Its bounds are powers of two, so a duration finds its bucket without a search."""
 
     __slots__ = ("counts", "total")
@@ -26,11 +26,11 @@ class Times:
         self.total += ns
 
 
-class TimesByName(dict[str, Times]):
+class HistogramsByName(dict[str, DurationHistogram]):
     """Creates a histogram per name on demand. To bound cardinality, names beyond the limit share one."""
 
-    def __missing__(self, name: str) -> Times:
-        return self.setdefault(name if len(self) < METRIC_NAMES_MAX else OTHERS, Times())
+    def __missing__(self, name: str) -> DurationHistogram:
+        return self.setdefault(name if len(self) < METRIC_NAMES_MAX else OTHERS, DurationHistogram())
 
 
 class Measures(NamedTuple):
@@ -38,9 +38,9 @@ class Measures(NamedTuple):
 
     statistics: Mapping[str, int]
     """As `Participant.statistics`."""
-    turns: Mapping[str, Times]
+    turns: Mapping[str, DurationHistogram]
     """By the kind of the agent."""
-    steps: Mapping[str, Times]
+    steps: Mapping[str, DurationHistogram]
     """Attempts, by the name of the step."""
     mailboxes: Mapping[str, list[int]]
     """Mailbox lengths of the agents in memory, by kind."""

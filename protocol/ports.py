@@ -67,13 +67,13 @@ class ObjectStore(Protocol):
         ...
 
 
-class Distant(Protocol):
+class RemoteAccess(Protocol):
     """Parallel reads and index caching for remote stores, which expose this as their ``distant`` attribute.
 
     Other stores are read sequentially: a local folder gains nothing from threads, and a simulation must not use any.
     """
 
-    def side_by_side(self, work: Callable[[_Item], _Result], items: Iterable[_Item]) -> list[_Result]:
+    def map_parallel(self, work: Callable[[_Item], _Result], items: Iterable[_Item]) -> list[_Result]:
         """Map `work` over the items in parallel, in order. On error, start no more and raise the earliest item's."""
         ...
 
@@ -93,15 +93,15 @@ class Distant(Protocol):
         ...
 
 
-def distant(store: ObjectStore) -> Distant | None:
-    """Return the store's `Distant` interface, or None for a local store."""
+def distant(store: ObjectStore) -> RemoteAccess | None:
+    """Return the store's `RemoteAccess` interface, or None for a local store."""
     return getattr(store, "distant", None)
 
 
-def side_by_side(store: ObjectStore, work: Callable[[_Item], _Result], items: Iterable[_Item]) -> list[_Result]:
+def map_parallel(store: ObjectStore, work: Callable[[_Item], _Result], items: Iterable[_Item]) -> list[_Result]:
     """Map `work`, which reads this store, over the items: in parallel if the store is remote."""
     remote = distant(store)
-    return list(map(work, items)) if remote is None else remote.side_by_side(work, items)
+    return list(map(work, items)) if remote is None else remote.map_parallel(work, items)
 
 
 class FrameSink(Protocol):

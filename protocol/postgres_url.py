@@ -12,7 +12,7 @@ _SCHEME: Final = re.compile(r"(?:jdbc:)?postgres(?:ql)?(?:\+\w+)?://", re.IGNORE
 _KEYWORDS: Final = re.compile(r"[a-z_]+\s*=(?!\s*['\"]?[\w+:]+://)")
 """Matches libpq's keyword form, but not an env file line such as ``DATABASE_URL=postgresql://...``."""
 _NO_FOLDER: Final = re.compile(r"\s[a-z_]+\s*=|^(?:host|hostaddr|dbname|service)\s*=(?:/|[^/]*$)")
-_OF_OTHER_CLIENTS: Final = frozenset(
+_IGNORED_OPTIONS: Final = frozenset(
     {
         "connection_limit",
         "pool_timeout",
@@ -26,7 +26,7 @@ _OF_OTHER_CLIENTS: Final = frozenset(
 _SECRET: Final = r"(?i:\w*password|\w+_secret|scram_\w+)"  # noqa: S105 - the names of options
 
 
-class Pasted(NamedTuple):
+class ConnectionString(NamedTuple):
     """A parsed connection string."""
 
     for_libpq: str
@@ -52,14 +52,16 @@ def read_database(setting: str, text: str) -> str:
     return text
 
 
-def read_pasted(text: str) -> Pasted:
+def parse_connection_string(text: str) -> ConnectionString:
     """Extract the options that libpq does not support. libpq validates the rest."""
     if (scheme := _SCHEME.match(text)) is None:
-        return Pasted(text)
+        return ConnectionString(text)
     # As in libpq, a question mark in the password begins no options.
     match = re.fullmatch(r"((?:[^@/]*@)?[^?]*)\??(.*)", text[scheme.end() :], re.DOTALL)
     assert match is not None, "each text fits"
-    schema, pooled, kept = "", False, []
+    schema = ""
+    pooled = False
+    kept = []
     for option in filter(None, match[2].split("&")):
         name, _, value = option.partition("=")
         if name in {"schema", "currentSchema"}:
@@ -68,9 +70,9 @@ def read_pasted(text: str) -> Pasted:
             pooled = value.lower() == "true"
         elif name == "ssl" and value != "true":
             kept.append(f"sslmode={'disable' if value == 'false' else value}")
-        elif name not in _OF_OTHER_CLIENTS:
+        elif name not in _IGNORED_OPTIONS:
             kept.append(option)
-    return Pasted(f"postgresql://{match[1]}{'?' if kept else ''}{'&'.join(kept)}", schema, pooled)
+    return ConnectionString(f"postgresql://{match[1]}{'?' if kept else ''}{'&'.join(kept)}", schema, pooled)
 
 
 def without_secrets(text: str) -> str:

@@ -51,7 +51,7 @@ def bare(text: str) -> str:
     return text[1:-1].strip() if len(text) > 1 and text[0] + text[-1] in _QUOTES else text
 
 
-def _refusal(name: str, value: object, problem: str) -> ConfigError:
+def _invalid(name: str, value: object, problem: str) -> ConfigError:
     return ConfigError(name, f"{repr(value)[:200]} {problem}")
 
 
@@ -69,7 +69,7 @@ def read_choice(name: str, value: object, choices: Sequence[str]) -> str:
     for choice in choices:
         if isinstance(value, str) and bare(value).lower() == choice.lower():
             return choice
-    raise _refusal(name, value, f"is not one of {', '.join(choices)}")
+    raise _invalid(name, value, f"is not one of {', '.join(choices)}")
 
 
 def read_list(name: str, value: object) -> tuple[str, ...]:
@@ -78,7 +78,7 @@ def read_list(name: str, value: object) -> tuple[str, ...]:
         whole = value if re.search("[\"']\\s*,", value) else bare(value)
         value = [part for part in whole.split(",") if bare(part)]
     if not isinstance(value, list | tuple):
-        raise _refusal(name, value, 'is not a list: give ["a", "b"] or "a,b"')
+        raise _invalid(name, value, 'is not a list: give ["a", "b"] or "a,b"')
     return tuple(read_text(name, item) for item in value)
 
 
@@ -86,7 +86,7 @@ def read_bool(name: str, value: object) -> bool:
     """``true``, ``yes``, ``on``, ``1`` or their opposites."""
     word = bare(str(value)).lower()
     if word not in _TRUE + _FALSE:
-        raise _refusal(name, value, "is not true or false (also: yes, no, on, off, 1, 0)")
+        raise _invalid(name, value, "is not true or false (also: yes, no, on, off, 1, 0)")
     return word in _TRUE
 
 
@@ -100,20 +100,20 @@ def read_number(name: str, value: object) -> float:
     """A finite number."""
     number = _exact(bare(str(value)).lower())
     if number is None:
-        raise _refusal(name, value, "is not a number, such as 2 or 0.5")
+        raise _invalid(name, value, "is not a number, such as 2 or 0.5")
     return float(number)
 
 
-def read_whole(name: str, value: object) -> int:
+def read_integer(name: str, value: object) -> int:
     """``1000``, ``1_000``, ``1000.0`` or ``1e3``."""
     if type(value) is int:
         return value
     text = bare(str(value)).lower()
     if re.fullmatch(r"[1-9][0-9]{0,2}([., '][0-9]{3})+", text):
-        raise _refusal(name, value, "is not a whole number: write it without a thousands separator")
+        raise _invalid(name, value, "is not a whole number: write it without a thousands separator")
     number = _exact(text)
     if number is None or number.denominator != 1:
-        raise _refusal(name, value, "is not a whole number")
+        raise _invalid(name, value, "is not a whole number")
     return int(number)
 
 
@@ -130,17 +130,17 @@ def read_duration_ms(name: str, value: object, *, unit: str | None = None) -> in
     typed = f"{value.total_seconds()}s" if isinstance(value, timedelta) else bare(str(value))
     text = typed.lower()
     if re.fullmatch(_NUMBER, text) and (unit or _exact(text) == 0):
-        text = f"{read_whole(name, value)}ms" if unit == "ms" else text + (unit or "ms")
+        text = f"{read_integer(name, value)}ms" if unit == "ms" else text + (unit or "ms")
     part = rf"({_NUMBER})\s*([a-z]+)\s*"
     parts = re.findall(part, text) if len(text) < 100 and not re.sub(part, "", text) else []
     if not parts or any(word not in _MILLISECONDS for _, word in parts):
         longer = "; months and years differ in length, so give days" if re.search(r"[0-9]\s*(mo|y)", text) else ""
-        raise _refusal(name, value, f"is not a duration: give 500ms, 10s, 1m30s, 2h or 7d{longer}")
+        raise _invalid(name, value, f"is not a duration: give 500ms, 10s, 1m30s, 2h or 7d{longer}")
     total = sum((_exact(number) or 0) * _MILLISECONDS[word] for number, word in parts)
     if 0 < total < 1:
-        raise _refusal(name, value, "is shorter than 1ms")
+        raise _invalid(name, value, "is shorter than 1ms")
     if isinstance(value, str) and (doubt := _other_meaning(typed)):
-        warn_of_reading(f"{name}: {typed!r} is read as {doubt}")
+        warn_ambiguous(f"{name}: {typed!r} is read as {doubt}")
     return round(total)
 
 
@@ -154,7 +154,7 @@ def _other_meaning(duration: str) -> str:
 
 
 @lru_cache(256)
-def warn_of_reading(text: str) -> None:
+def warn_ambiguous(text: str) -> None:
     """Warn once per process about an ambiguous value. It is not rejected, because existing programs rely on it."""
     import logging
 
@@ -165,10 +165,10 @@ def read_size(name: str, value: object) -> int:
     """``4096``, ``16MB`` (powers of 1000) or ``1.5 GiB`` (powers of 1024), in bytes."""
     text = bare(str(value)).lower()
     if re.fullmatch(_NUMBER, text):
-        return read_whole(name, value)
+        return read_integer(name, value)
     match = re.fullmatch(rf"({_NUMBER})\s*([a-z]+)", text)
     if match is None or match[2] not in _BYTES:
-        raise _refusal(name, value, "is not a size: give bytes, 16MB (powers of 1000) or 16MiB (powers of 1024)")
+        raise _invalid(name, value, "is not a size: give bytes, 16MB (powers of 1000) or 16MiB (powers of 1024)")
     return round((_exact(match[1]) or 0) * int(_BYTES[match[2]]))
 
 
@@ -188,7 +188,7 @@ def read_host(name: str, value: object) -> str:
     except ValueError:
         host = ""
     if not re.fullmatch(r"[\w-]{1,63}(\.[\w-]{1,63})*\.?", host):
-        raise _refusal(name, value, "is not a host name or an IP address")
+        raise _invalid(name, value, "is not a host name or an IP address")
     return host.lower()
 
 
@@ -196,11 +196,11 @@ def read_address(name: str, value: object) -> tuple[str, int]:
     """``host:port`` or ``[IPv6]:port``, as host and port."""
     match = re.fullmatch(r"(\[.+\]|[^:/@]+):([0-9]{1,5})", bare(str(value)))
     if match is None or int(match[2]) > 65_535:
-        raise _refusal(name, value, "is not host:port")
+        raise _invalid(name, value, "is not host:port")
     try:
         return read_host(name, match[1]), int(match[2])
     except ConfigError as error:
-        raise _refusal(name, value, f"is not host:port: {error.problem}") from None
+        raise _invalid(name, value, f"is not host:port: {error.problem}") from None
 
 
 def address_text(host: str, port: int) -> str:
@@ -213,7 +213,7 @@ def read_api_address(name: str, value: object) -> tuple[str, int, bool]:
     text = bare(str(value)).rstrip("/")
     host, port = read_address(name, re.sub(r"(?i)^https?://", "", text))
     if port == 0:
-        raise _refusal(name, value, "is not host:port: cannot connect to port 0")
+        raise _invalid(name, value, "is not host:port: cannot connect to port 0")
     return host, port, text.lower().startswith("https://")
 
 
@@ -222,19 +222,20 @@ def read_path(name: str, value: object, *, base: Path | None = None) -> Path:
 
     What exists under exactly the given name is taken as it is: no data is left behind in a folder named ``~``.
     """
-    text, base = read_text(name, value), base or Path()
+    text = read_text(name, value)
+    base = base or Path()
     if os.path.lexists(literal := base / (value if isinstance(value, str) else text)):
         return literal
     if re.search(r"[\x00-\x1f]", text):
-        raise _refusal(name, value, "holds a control character: write paths with /, not with a backslash")
+        raise _invalid(name, value, "holds a control character: write paths with /, not with a backslash")
     if re.match(r"[A-Za-z]:[\\/]|\.{0,2}\\|~\\", text):
-        raise _refusal(name, value, "is a Windows path: give its path on this machine, with /")
+        raise _invalid(name, value, "is a Windows path: give its path on this machine, with /")
     if re.match(r"\$[A-Za-z{]|%\w+%", text):
-        raise _refusal(name, value, "begins with a variable that was not expanded: write it out, or use ~")
+        raise _invalid(name, value, "begins with a variable that was not expanded: write it out, or use ~")
     try:
         return base / Path(text).expanduser()
     except RuntimeError:
-        raise _refusal(name, value, "begins with a home folder that this machine does not know") from None
+        raise _invalid(name, value, "begins with a home folder that this machine does not know") from None
 
 
 def read_pem_path(name: str, value: object) -> Path:
@@ -252,7 +253,8 @@ def read_location(name: str, value: object, *, base: Path | None = None) -> str:
     match = re.fullmatch(r"([A-Za-z][A-Za-z0-9+.-]+):(.*)", text := read_text(name, value), re.DOTALL)
     if match is None:
         return text if names_table(text) else str(read_path(name, value, base=base))
-    scheme, rest = match[1].lower(), match[2]
+    scheme = match[1].lower()
+    rest = match[2]
     if scheme in {"file", "sqlite"} and rest.removeprefix("//").startswith("~"):
         rest = str(read_path(name, rest.removeprefix("//")))
     return f"{scheme}:{rest}"
@@ -263,7 +265,7 @@ def read_setting(name: str, value: object, kind: type) -> object:
     if kind is int and name.endswith("_ms"):
         return read_duration_ms(name, value, unit="ms")
     if kind is int:
-        return read_size(name, value) if "bytes" in name else read_whole(name, value)
+        return read_size(name, value) if "bytes" in name else read_integer(name, value)
     readers = {bool: read_bool, float: read_number, str: read_text}
     return value if kind not in readers or (kind is str and value == "") else readers[kind](name, value)
 

@@ -53,7 +53,7 @@ class Shards(msgspec.Struct, frozen=True, omit_defaults=True, dict=True):
     @classmethod
     def all_of(cls, kinds: Iterable[str]) -> Shards:
         """All shards of these kinds."""
-        return _made(dict.fromkeys(kinds, (1 << SHARDS) - 1))
+        return _from_bits(dict.fromkeys(kinds, (1 << SHARDS) - 1))
 
     @classmethod
     def around(cls, agents: Iterable[str]) -> Shards:
@@ -62,7 +62,7 @@ class Shards(msgspec.Struct, frozen=True, omit_defaults=True, dict=True):
         for agent in agents:
             kind = agent.partition("/")[0]
             bits[kind] = bits.get(kind, 0) | 1 << shard_of(agent)
-        return _made(bits)
+        return _from_bits(bits)
 
     @classmethod
     def union(cls, sets: Iterable[Shards]) -> Shards:
@@ -73,7 +73,7 @@ class Shards(msgspec.Struct, frozen=True, omit_defaults=True, dict=True):
             named += shards.named
             for kind, mask in shards.bits.items():
                 bits[kind] = bits.get(kind, 0) | mask
-        return _made(bits, named)
+        return _from_bits(bits, named)
 
     @cached_property
     def bits(self) -> Mapping[str, int]:
@@ -111,11 +111,11 @@ class Shards(msgspec.Struct, frozen=True, omit_defaults=True, dict=True):
 
     def first(self, kind: str, count: int) -> Shards:
         """Return the lowest `count` shards of a kind."""
-        return _made({kind: sum(1 << number for number in self.numbers(kind)[: max(0, count)])}, self.named)
+        return _from_bits({kind: sum(1 << number for number in self.numbers(kind)[: max(0, count)])}, self.named)
 
     def naming(self, agents: Iterable[str]) -> Shards:
         """The same shards, with these agents as `named`."""
-        return _made(self.bits, agents)
+        return _from_bits(self.bits, agents)
 
     def __bool__(self) -> bool:
         return bool(self.masks)
@@ -128,10 +128,10 @@ class Shards(msgspec.Struct, frozen=True, omit_defaults=True, dict=True):
 
     def __and__(self, other: Shards) -> Shards:
         """As with ``-``, the result has the `named` of the left side."""
-        return _made({kind: mask & other.bits.get(kind, 0) for kind, mask in self.bits.items()}, self.named)
+        return _from_bits({kind: mask & other.bits.get(kind, 0) for kind, mask in self.bits.items()}, self.named)
 
     def __sub__(self, other: Shards) -> Shards:
-        return _made({kind: mask & ~other.bits.get(kind, 0) for kind, mask in self.bits.items()}, self.named)
+        return _from_bits({kind: mask & ~other.bits.get(kind, 0) for kind, mask in self.bits.items()}, self.named)
 
     def __str__(self) -> str:
         counts = (f"{count} shard{'s' * (count != 1)} of {kind}" for kind, count in self.counts().items())
@@ -156,6 +156,6 @@ def _covers(bits: Mapping[str, int], agent: str) -> bool:
     return mask is not None and bool(mask >> shard_of(agent) & 1)
 
 
-def _made(bits: Mapping[str, int], named: Iterable[str] = ()) -> Shards:
+def _from_bits(bits: Mapping[str, int], named: Iterable[str] = ()) -> Shards:
     masks = tuple((kind, f"{mask:x}") for kind, mask in sorted(bits.items()) if mask)
     return Shards(masks, tuple(sorted({agent for agent in named if _covers(bits, agent)}))) if masks else NO_SHARDS

@@ -15,7 +15,7 @@ MISSED: Final = "missed"
 PAGES_PER_SECOND: Final = 250
 _BURST_SECONDS: Final = 0.1
 
-NOWHERE: Final = "0-0"
+START_POSITION: Final = "0-0"
 """The position of a listener that has not received any item."""
 EVENT_ID: Final = re.compile(r"([0-9a-z.]{1,80})-([0-9]{1,18})")
 
@@ -25,19 +25,19 @@ def event_id(edition: str, number: int) -> str:
     return f"{edition}-{number}"
 
 
-def place_of(last_id: str) -> tuple[str, int]:
+def parse_event_id(last_id: str) -> tuple[str, int]:
     """Parse an event id into edition and number. An empty id means the start.
 
     Raises:
         ValueError: It is not an event id.
     """
-    match = EVENT_ID.fullmatch(last_id or NOWHERE)
+    match = EVENT_ID.fullmatch(last_id or START_POSITION)
     if match is None:
         raise ValueError(f"{last_id[:60]!a} is not a valid stream event id")
     return match[1], int(match[2])
 
 
-def whole_events(buffer: bytearray, piece: bytes) -> bytes:
+def take_complete_events(buffer: bytearray, piece: bytes) -> bytes:
     """Append server-sent event data to the buffer, then remove and return the complete events."""
     searched = max(0, len(buffer) - 1)
     buffer += piece
@@ -48,7 +48,7 @@ def whole_events(buffer: bytearray, piece: bytes) -> bytes:
     return complete
 
 
-class Pace:
+class RateLimiter:
     """Rate-limits a process's repeated requests: stream polls and retries.
 
     A small burst is allowed. Unthrottled, hundreds of requests could overload the leader, especially right after an

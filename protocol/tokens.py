@@ -28,9 +28,9 @@ Milliseconds = Annotated[int, msgspec.Meta(ge=0, lt=10**13)]
 
 PREFIX: Final = "cc2."
 DAY_MS: Final = 86_400_000
-LIFE_MS: Final = 90 * DAY_MS
+LIFETIME_MS: Final = 90 * DAY_MS
 """The default token lifetime."""
-LIFE_MS_MAX: Final = 3650 * DAY_MS
+LIFETIME_MS_MAX: Final = 3650 * DAY_MS
 KINDS_MAX: Final = 16
 """Kinds to which one token is bound. With more it would not fit into a header."""
 TOKEN_CHARS_MAX: Final = 4096
@@ -89,8 +89,8 @@ def new_grant(
         raise ConfigError(
             "name", f"{name[:80]!a} is not a valid name: use up to 63 characters of a-z, 0-9, '.', '_' and '-'"
         )
-    if not 0 < life_ms <= LIFE_MS_MAX:
-        raise ConfigError("for", f"token lifetime must be positive, and at most {LIFE_MS_MAX // DAY_MS} days")
+    if not 0 < life_ms <= LIFETIME_MS_MAX:
+        raise ConfigError("for", f"token lifetime must be positive, and at most {LIFETIME_MS_MAX // DAY_MS} days")
     if (kinds or agent) and role != "client":
         raise ConfigError("role", f"only a client's token is bound to kinds or to an agent, not that of a {role}")
     if kinds and agent:

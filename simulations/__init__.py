@@ -7,10 +7,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from participant.hidden import demand_package as _demand_package
+from participant.hidden import require_package as _require_package
 from protocol.lazy import lazy_exports
 
-_demand_package("coordinator", "certificate_ends")
+_require_package("coordinator", "certificate_expiry")
 
 if TYPE_CHECKING:
     # isort: off

@@ -54,7 +54,7 @@ TOPOLOGIES: Final = ("mesh", "ring", "line", "star", "random", "one-way", "isola
 and a member without any channel.
 """
 WORKLOADS: Final = ("bank", "ring", "pipeline", "conversation", "growth", "hot-spot")
-ASKED_FOR: Final = (
+OPT_IN_WORKLOADS: Final = (
     "same-way",
     "long-turns",
     "cancels",
@@ -74,7 +74,7 @@ ASKED_FOR: Final = (
     "routine",
 )
 """Workloads that run only when selected with `--workload`. Each generates its own options and faults."""
-RECOVERING_WORKLOADS: Final = (*WORKLOADS, "orders", "failing", "calls", "customers", "guests", *ASKED_FOR)
+RECOVERING_WORKLOADS: Final = (*WORKLOADS, "orders", "failing", "calls", "customers", "guests", *OPT_IN_WORKLOADS)
 """All workloads, also those that need recovery."""
 FEATURES: Final = (
     *("trees", "inner", "queues", "threads", "objects", "bills", "doubts", "outages", "limits", "commits", "failures"),
@@ -188,7 +188,7 @@ class Options(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     disk: bool = False
     """The store is the product's filesystem store on a disk that may fail."""
     bucket: bool = False
-    """The store is read as a bucket is (`protocol.ports.Distant`), but one request after the other."""
+    """The store is read as a bucket is (`protocol.ports.RemoteAccess`), but one request after the other."""
     straight: bool = False
     """Has no effect. Stored replay files have it."""
     api: bool = False

@@ -17,21 +17,21 @@ from typing import TYPE_CHECKING, Final, TextIO
 import msgspec
 
 from simulations.cluster.cluster import SimulatedCluster
-from simulations.cluster.demands import demand_nothing_left, demand_scrub
+from simulations.cluster.driver_checks import check_no_leaks, check_scrub_repairs
 from simulations.components.edges.log_reader import read_beside_writer
 from simulations.components.edges.transports import carry_frames
 from simulations.faults.injection import Injector
 from simulations.faults.operators.forking import options_of_fork, run_fork
 from simulations.oracles.liveness import (
-    commits_at_work,
     demand_all_members,
     demand_commits,
     demand_ends,
     demand_quiet,
+    must_commit_under_load,
 )
 from simulations.oracles.policies import demand_no_epochs
 from simulations.oracles.refusals import demand_answers
-from simulations.oracles.stored.rot import check_rot
+from simulations.oracles.stored.corruption import check_corruption
 from simulations.workloads.catalog import workload_of
 from simulations.world.event_queue import StepsExhausted
 from simulations.world.trace import Trace
@@ -98,7 +98,7 @@ def run(
         recorder: Records events for a diagram, instead of `trace_file`.
         make_workload: Makes the workload from options and targets. Default: the one that the options name.
     """
-    with calm_collector():
+    with deferred_gc():
         return _run(spec, Trace(trace_file) if recorder is None else recorder, recorder, make_workload)
 
 
@@ -109,7 +109,7 @@ def _run(spec: Run, trace: Trace, recorder: Recorder | None, make_workload: Make
     try:
         with _with_mutant(spec.options.mutant):
             cluster = SimulatedCluster(spec.options, trace, make_workload)
-            with cluster.surroundings():
+            with cluster.patched_environment():
                 if recorder is not None:
                     recorder.attach(cluster)
                 injector = Injector(cluster)
@@ -123,7 +123,9 @@ def _run(spec: Run, trace: Trace, recorder: Recorder | None, make_workload: Make
             if spec.options.transports:
                 carry_frames(spec.options.seed, trace, cluster.probes, broker=spec.options.broker)
     except Violation as violation:
-        outcome.kind, outcome.invariant, outcome.text = violation.kind, violation.invariant, violation.text
+        outcome.kind = violation.kind
+        outcome.invariant = violation.invariant
+        outcome.text = violation.text
     except StepsExhausted as error:
         outcome.kind, outcome.invariant, outcome.text = LIVENESS, "L9", str(error)
     except Exception as error:  # noqa: BLE001 - whatever the product raises is a finding
@@ -147,9 +149,9 @@ def _with_mutant(name: str) -> AbstractContextManager[None]:
     if not name:
         return nullcontext()
     # Imported on demand: mutants reach into private code all over Cleancut, and users' tests must not depend on them.
-    from simulations.mutants.catalog import planted
+    from simulations.mutants.catalog import mutant_enabled
 
-    return planted(name)
+    return mutant_enabled(name)
 
 
 def _run_fork(spec: Run, forked: Forked, original: SimulatedCluster, trace: Trace, make_workload: MakeWorkload) -> None:
@@ -158,7 +160,7 @@ def _run_fork(spec: Run, forked: Forked, original: SimulatedCluster, trace: Trac
     cluster = SimulatedCluster(options, trace, make_workload, forked)
     cluster.workload.names = original.workload.names
     try:
-        with cluster.surroundings():
+        with cluster.patched_environment():
             run_fork(cluster)
     finally:
         for name, count in cluster.probes.hits.items():
@@ -175,9 +177,9 @@ def _run_namesake(spec: Run, first: SimulatedCluster, trace: Trace, make_workloa
     spec = msgspec.structs.replace(spec, options=options, faults=[])
     trace.note(first.world.now, "namesake", "Begins", options)
     cluster = SimulatedCluster(spec.options, trace, make_workload)
-    cluster.workload.beside(first.workload)
+    cluster.workload.share_services_with(first.workload)
     try:
-        with cluster.surroundings():
+        with cluster.patched_environment():
             _phases(cluster, Injector(cluster), spec)
             first.probes.hit("namesake.run")
     finally:
@@ -185,7 +187,7 @@ def _run_namesake(spec: Run, first: SimulatedCluster, trace: Trace, make_workloa
 
 
 @contextmanager
-def calm_collector() -> Iterator[None]:
+def deferred_gc() -> Iterator[None]:
     """Defer Python's garbage collection until after a run, which keeps almost all of its objects alive anyway.
 
     Only a very large run triggers a collection earlier. The final one scans just the young generations, and so skips
@@ -208,17 +210,17 @@ def _phases(cluster: SimulatedCluster, injector: Injector, spec: Run) -> None:
     cluster.workload.healed(cluster)
     demand_all_members(cluster)
     if cluster.workload.brief:
-        cluster.workload.demand(cluster)
+        cluster.workload.check_liveness(cluster)
         return
     demand_ends(cluster)
-    if commits_at_work(cluster):
+    if must_commit_under_load(cluster):
         # A workload that becomes idle needs only one commit here, because another is required below.
-        demand_commits(cluster, 1 if cluster.workload.comes_to_rest else 2)
+        demand_commits(cluster, 1 if cluster.workload.becomes_idle else 2)
     if cluster.api is not None:
-        cluster.api.demand_answers()
-    cluster.workload.demand(cluster)
+        cluster.api.check_requests_complete()
+    cluster.workload.check_liveness(cluster)
     cluster.workload.switch.on = False
-    if cluster.workload.comes_to_rest:
+    if cluster.workload.becomes_idle:
         # A participant may be declared lost after the faults end. It must rejoin before its messages can arrive.
         demand_all_members(cluster)
         demand_quiet(cluster)
@@ -227,28 +229,30 @@ def _phases(cluster: SimulatedCluster, injector: Injector, spec: Run) -> None:
             demand_no_epochs(cluster)
     demand_answers(cluster)
     if cluster.api is not None:
-        cluster.api.onlooker.demand_views()
-    cluster.oracles.collection.judge_end()
+        cluster.api.monitor.check_views()
+    cluster.oracles.collection.check_end()
     if spec.options.history:
         cluster.oracles.turns.judge_end()
-    demand_nothing_left(cluster)
-    check_rot(cluster)
+    check_no_leaks(cluster)
+    check_corruption(cluster)
     cluster.oracles.history.check_replicas()
-    cluster.oracles.history.check_forsaken()
-    cluster.workload.judge_end(cluster)
+    cluster.oracles.history.check_abandoned()
+    cluster.workload.check_final_state(cluster)
     if spec.options.offline:
         # Imported here, because few runs need the tools, and they load the library for encryption.
         from simulations.oracles.stored.offline import check_offline
 
         check_offline(cluster)
-    demand_scrub(cluster)
+    check_scrub_repairs(cluster)
 
 
 def _fill(outcome: Outcome, cluster: SimulatedCluster, injector: Injector) -> None:
-    ghost, history = cluster.ghost, cluster.oracles.history
+    ghost = cluster.ghost
+    history = cluster.oracles.history
     outcome.events = ghost.sends + ghost.deliveries + cluster.trace.count
     outcome.virtual_ns = cluster.world.now
-    outcome.commits, outcome.aborts = history.commits, history.aborts
+    outcome.commits = history.commits
+    outcome.aborts = history.aborts
     outcome.recorded = cluster.oracles.recorded_messages
     if outcome.recorded:
         cluster.probes.hit("cut.message_in_flight")

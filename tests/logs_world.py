@@ -5,7 +5,7 @@ from pathlib import Path
 import msgspec
 
 from participant.effects.ledger import Fenced, encode_change
-from participant.logs.parts import Life, PartName, Stretch
+from participant.logs.parts import PartName, RecordRun, WriterId
 from participant.logs.recovery import LogIdentity
 from participant.runtime.persistence.disk.folder import LocalFolder, Owner
 from participant.runtime.persistence.disk.log_files import LogFiles
@@ -30,7 +30,7 @@ def opened(
 ) -> tuple[LogFiles, list[int]]:
     """A log that can be written, and the numbers in the turns that it held when it was opened."""
     log = LogFiles(files, IDENTITY, owner=owner, now=lambda: 42, **settings)
-    log.begin(Life(incarnation, session))
+    log.begin(WriterId(incarnation, session))
     return log, numbers_in(log, TURNS, after or None)
 
 
@@ -46,7 +46,7 @@ def written(
     """One batch with these records in each of the parts. `anew` is the number with which they begin anew."""
     data = b"".join(record(number, size) for number in numbers)
     log.write(
-        {part: Stretch(anew or log.extent(part).next, len(numbers), data, bool(anew)) for part in parts}, sync=sync
+        {part: RecordRun(anew or log.extent(part).next, len(numbers), data, bool(anew)) for part in parts}, sync=sync
     )
 
 
@@ -72,6 +72,6 @@ def lose_steps(folder: Path) -> None:
     """Take the effect ledger out of a participant's folder, as if it had been elsewhere."""
     log = LogFiles(FolderFiles(folder / "log"), LogIdentity("test", folder.name))
     log.begin(LocalFolder(folder.parent, folder.name).highest())
-    log.write({EFFECTS: Stretch(1, 1, encode_change(Fenced(folder.name, 1, 1)), anew=True)}, sync=True)
+    log.write({EFFECTS: RecordRun(1, 1, encode_change(Fenced(folder.name, 1, 1)), anew=True)}, sync=True)
     log.close()
     (folder / "log/name.json").unlink()

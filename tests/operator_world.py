@@ -12,10 +12,10 @@ import msgspec
 
 from participant import Agent, Context, Participant, Retry, handler, value
 from participant.agents.failures.policies import Backoff
-from participant.logs.parts import PartName, Stretch
+from participant.logs.parts import PartName, RecordRun
 from participant.logs.recovery import LogIdentity
 from participant.logs.turns.records import EndedRecord, TurnRecord, encode_record
-from participant.runtime.persistence.disk.folder import Life
+from participant.runtime.persistence.disk.folder import WriterId
 from participant.runtime.persistence.disk.log_files import LogFiles
 from participant.state.changes import NOTHING
 from protocol.envelope import Envelope
@@ -197,9 +197,9 @@ def log_turns(participant: Path, agent: str, count: int, *, segment_bytes: int =
     log = LogFiles(
         FolderFiles.made(participant / "log"), LogIdentity(CLUSTER, participant.name), segment_bytes=segment_bytes
     )
-    log.begin(Life(1, 1))
+    log.begin(WriterId(1, 1))
     for number in range(count):
-        log.write({PartName.TURNS: Stretch(number + 1, 1, turn_record(agent, number, payload))}, sync=True)
+        log.write({PartName.TURNS: RecordRun(number + 1, 1, turn_record(agent, number, payload))}, sync=True)
     reason = EndedRecord(
         agent,
         bytes(16),
@@ -212,5 +212,5 @@ def log_turns(participant: Path, agent: str, count: int, *, segment_bytes: int =
         attempts=3,
         at=1_796_000_001_000_000_000,
     )
-    log.write({PartName.TURNS: Stretch(count + 1, 1, encode_record(reason))}, sync=True)
+    log.write({PartName.TURNS: RecordRun(count + 1, 1, encode_record(reason))}, sync=True)
     log.close()

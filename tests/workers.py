@@ -102,7 +102,7 @@ class Workers:
 
     @property
     def head(self):
-        return LedgerRows(self.pool).look(None).head
+        return LedgerRows(self.pool).read(None).head
 
     def leader(self, among):
         """Wait until one of these workers has the lease."""

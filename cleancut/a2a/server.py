@@ -49,9 +49,9 @@ log = logging.getLogger("cleancut.a2a")
 _MESSAGE_BYTES_MAX: Final = 1 << 20
 _NAME_MAX: Final = 190
 """Maximum length of a context's agent name. The runner's name adds the kind, and must stay within the name limit."""
-_LOOK_SECONDS: Final = (0.05, 1.0)
+_POLL_SECONDS: Final = (0.05, 1.0)
 """The initial and the maximum interval at which a waiting request polls for its task's questions."""
-_LOOKS_PER_SECOND: Final = 50
+_POLLS_PER_SECOND: Final = 50
 """The polling budget of this process. Each poll is a request to the coordinator leader."""
 _RESTART_SECONDS: Final = 30
 _WORDS: Final = {"yes": True, "no": False, "true": True, "false": False}
@@ -293,7 +293,7 @@ class _Job:
                 await items.put(item)
 
         clock = asyncio.get_running_loop().time
-        pause = _LOOK_SECONDS[0]
+        pause = _POLL_SECONDS[0]
         next_poll = 0.0
         append = False
         listening = asyncio.create_task(self._end(listen))
@@ -326,8 +326,8 @@ class _Job:
                 except (Refused, CallTimeout):
                     if ended:
                         raise  # otherwise the agents are unavailable, and the stream keeps waiting
-                pause = min(pause * 1.5, _LOOK_SECONDS[1])
-                next_poll = clock() + max(pause, len(_listening) / _LOOKS_PER_SECOND)
+                pause = min(pause * 1.5, _POLL_SECONDS[1])
+                next_poll = clock() + max(pause, len(_listening) / _POLLS_PER_SECOND)
                 for artifact in task.artifacts:
                     yield types.TaskArtifactUpdateEvent(**ids, artifact=artifact, last_chunk=True)
                 if (task.status.state, task.status.message) != (before.state, before.message):

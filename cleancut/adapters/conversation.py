@@ -101,7 +101,7 @@ class Conversation(Agent, sleeps_while_waiting=True):
         except Exception:
             kept = self.unfinished and self.unfinished.transcript
             if transcript.done() != (kept.done() if kept else []):
-                await self._hold_on(ctx, transcript, remember)
+                await self._protect_uncommitted_calls(ctx, transcript, remember)
             raise
         self._add(transcript.lines())
         self.unfinished = None
@@ -111,7 +111,7 @@ class Conversation(Agent, sleeps_while_waiting=True):
         self._add(written.take_settled())
         self.unfinished = _Unfinished(ctx.message_id.hex(), copy.deepcopy(written))
 
-    async def _hold_on(self, ctx: Context, transcript: Transcript, remember: Remember) -> None:
+    async def _protect_uncommitted_calls(self, ctx: Context, transcript: Transcript, remember: Remember) -> None:
         """Handle a failure after uncommitted tool calls. The model must not see another message without those calls."""
         policy = self.failure
         if isinstance(policy, Retry) and ctx.attempt < policy.attempts:

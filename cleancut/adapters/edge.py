@@ -21,12 +21,12 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, cast
 
-from cleancut.adapters.failures import Failure, failure_of, most_hopeful
+from cleancut.adapters.failures import Failure, failure_of, most_retryable
 from cleancut.adapters.keys import hide_keys
 from cleancut.adapters.models import noted_failure, rejection_for
 from cleancut.adapters.tools import tool_failure
 from participant import Rejected, current
-from participant.agents.failures.pauses import errors_in
+from participant.agents.failures.retry_after import errors_in
 from participant.agents.steps.rules import Parking
 from protocol.errors import FencedError, NoHost, describe
 
@@ -61,7 +61,7 @@ def verdict(error: BaseException, *, lasting: tuple[type[BaseException], ...] = 
     if (rejection := rejection or tool_failure(error)) is not None:
         return rejection
     model_failures = [found for cause in errors if (found := noted_failure(cause)) is not None]
-    failure = most_hopeful(model_failures) if model_failures else Failure("unknown")
+    failure = most_retryable(model_failures) if model_failures else Failure("unknown")
     if failure.sort != "unknown":
         return rejection_for(error, failure)
     while isinstance(error, ExceptionGroup) and len(error.exceptions) == 1:

@@ -8,13 +8,13 @@ from contextlib import suppress
 from types import SimpleNamespace
 from typing import Any, Final, Literal, NamedTuple, TypeAlias
 
-from participant.agents.failures.pauses import errors_in, headers_of, said_by
+from participant.agents.failures.retry_after import error_text, errors_in, headers_of
 
 Sort: TypeAlias = Literal["outage", "account", "refusal", "unknown"]
 """``outage``: transient. ``account``: lasts until an API key or a balance is fixed. ``refusal``: the same request
 always fails. ``unknown``: cannot be classified."""
 
-_BROKEN: Final = re.compile(
+_CONNECTION_ERRORS: Final = re.compile(
     r"^(OSError|TransportError|ClientPayloadError|HTTPClientError|OperationalError|InterfaceError)$"
     r"|Connect(ion)?Error$|Timeout"
 )
@@ -23,12 +23,12 @@ _IN_ANSWER: Final = frozenset(
     {"APIError", "APIStatusError", "ModelAPIError", "ModelBehaviorError", "EventStreamError", "ResponseError"}
 )
 """Errors that clients and frameworks raise for a failure inside a response with status 200."""
-_OF_ACCOUNT: Final = re.compile(
+_ACCOUNT_ERRORS: Final = re.compile(
     r"insufficient_quota|credit balance is too low|billing_(error|hard_limit|not_active)|authentication_error"
     r"|API_KEY_INVALID|API key (not valid|expired)|ExpiredToken|specified (workspace )?API usage limits"
 )
 """Account problems. OpenAI reports them with status 429; Anthropic, Google and Bedrock with 400."""
-_OF_REQUEST: Final = re.compile(
+_REQUEST_ERRORS: Final = re.compile(
     r"context_length_exceeded|exceeds the context window|invalid_request_error|invalid_prompt|[vV]alidationException"
     # All other codes of OpenAI's ResponseError, except server_error, rate_limit_exceeded and vector_store_timeout.
     r"|data_residency_mismatch|bio_policy|_policy_violation|invalid_(base64_)?image|unsupported_image_media_type"
@@ -53,13 +53,13 @@ def failure_of(error: BaseException, *, of_model: bool = True) -> Failure:
     """
     errors = list(errors_in(error))
     if group := next((cause for cause in errors if isinstance(cause, BaseExceptionGroup)), None):
-        return most_hopeful([failure_of(member, of_model=of_model) for member in group.exceptions])
+        return most_retryable([failure_of(member, of_model=of_model) for member in group.exceptions])
     status = next(filter(None, map(_status, errors)), 0)
-    text = " ".join(map(said_by, errors))
+    text = " ".join(map(error_text, errors))
     should_retry = next(filter(None, (headers_of(cause).get("x-should-retry") for cause in errors)), None)
     classes = {cls.__name__ for cause in errors for cls in type(cause).__mro__}
     sort: Sort = "unknown"
-    if status in {401, 402, 403} or (of_model and status in {0, 400, 429} and _OF_ACCOUNT.search(text)):
+    if status in {401, 402, 403} or (of_model and status in {0, 400, 429} and _ACCOUNT_ERRORS.search(text)):
         sort = "account"
     elif of_model and status in {0, 429} and "Request too large" in text:
         # This request alone exceeds the account's tokens per minute, so waiting cannot help.
@@ -68,15 +68,15 @@ def failure_of(error: BaseException, *, of_model: bool = True) -> Failure:
         sort = "account" if should_retry == "false" else "outage"
     elif status:
         sort = "outage" if should_retry == "true" else "refusal"
-    elif of_model and _OF_REQUEST.search(text):
+    elif of_model and _REQUEST_ERRORS.search(text):
         sort = "refusal"
         status = 400
-    elif any(map(_BROKEN.search, classes)) or (of_model and classes & _IN_ANSWER):
+    elif any(map(_CONNECTION_ERRORS.search, classes)) or (of_model and classes & _IN_ANSWER):
         sort = "outage"
     return Failure(sort, status)
 
 
-def most_hopeful(failures: list[Failure]) -> Failure:
+def most_retryable(failures: list[Failure]) -> Failure:
     """Return the most retryable of several failures."""
     return min(failures, key=lambda failure: ("outage", "account", "unknown", "refusal").index(failure.sort))
 

@@ -28,7 +28,7 @@ from blake3 import blake3
 from cleancut.adapters.pinned import captured_by, is_cleancut_object, is_framework_object, prompts_and_functions
 from cleancut.adapters.recording.requests import timeless
 from cleancut.adapters.turns import Work, awaited, setting
-from cleancut.adapters.values import is_of_the_program
+from cleancut.adapters.values import is_user_defined
 from participant import current
 from participant.agents.replay.lanes import LANE
 from participant.agents.steps.nested import InnerContext
@@ -45,7 +45,7 @@ _CREDENTIALS: Final = ("api_key", "token", "secret", "password")
 """Suffixes of attributes that may differ in each process."""
 _PREVIEW_CHARS: Final = 1_000
 _SCALARS: Final = (str, bytes, int, float, Decimal, UUID, date, Enum, PurePath)
-_SAYS: Final = ("content", "parts", "url", "data", "file_id")
+_CONTENT_FIELDS: Final = ("content", "parts", "url", "data", "file_id")
 """The fields of a message or a file that are digested. The others hold ids and timestamps."""
 _STEP: Final = "a {} gets its name"
 RUN_NAMED: Final = _STEP.format("run")
@@ -103,7 +103,7 @@ def _settings_digest(values: list[object]) -> bytes:
 def _identity(value: Any, depth: int) -> Iterator[str]:
     """Yield the texts that identify a setting. Lists and most dict entries are skipped, since tools modify them."""
     parts: list[object] = []
-    cls = type(value)
+    cls: Any = type(value)
     if issubclass(cls, _SCALARS) or _is_system_message(value):
         yield _text(value)
     elif cls is FunctionType:
@@ -197,10 +197,12 @@ def _texts(value: Any, depth: int, *, whole: bool = False, omitted: list[object]
             yield from _texts(pair, depth, whole=whole, omitted=omitted)
     elif sort == "message":
         fields = _fields(value)
-        yield from _texts([fields[name] for name in _SAYS if name in fields], depth, whole=whole, omitted=omitted)
+        yield from _texts(
+            [fields[name] for name in _CONTENT_FIELDS if name in fields], depth, whole=whole, omitted=omitted
+        )
     elif sort == "record":
         yield from _texts(_fields(value), depth - 1, whole=whole, omitted=omitted)
-    elif whole and is_of_the_program(type(value)):
+    elif whole and is_user_defined(type(value)):
         yield from _texts(_identifying_fields(value), depth - 1)
     elif whole and omitted is not None:
         omitted.append(value)
@@ -277,7 +279,7 @@ class Naming:
             blocks: The caller is a thread.
             secret: Operators must not see `main`.
         """
-        if self._context is None or self._context is not INNER.get() or self._is_stored():
+        if self._context is None or self._context is not INNER.get() or self._has_unnamed_records():
             return ""
         if subject is None:
             subject = also
@@ -292,7 +294,7 @@ class Naming:
         turn_run: Any = cast("InnerContext", self._context).top.run
         if not turn_run.has_unversioned_records():  # releases before 0.4.0 recorded intents without the settings
             intent += digests.settings.hex()
-        self._warn_of_twins(intent)
+        self._warn_of_equal_runs(intent)
         options: dict[str, Any] = {"name": self._step, "repeatable": True, "intent": intent, "diverged": "replay"}
         with setting(LANE, self._lane):
             if blocks:
@@ -303,7 +305,7 @@ class Naming:
         self.memo = json.loads(recorded_memo or "{}")
         return name
 
-    def _warn_of_twins(self, digest: str) -> None:
+    def _warn_of_equal_runs(self, digest: str) -> None:
         """Warn of runs with equal digests. They may differ in something unreadable, such as a private attribute."""
         context: Any = self._context
         with setting(LANE, None):
@@ -313,7 +315,7 @@ class Naming:
                     "the same. They are matched by position. Start them in a fixed order, or make their inputs differ"
                 )
 
-    def _is_stored(self) -> bool:
+    def _has_unnamed_records(self) -> bool:
         """Whether this step's runs were recorded without naming steps, as by releases before 0.3.0."""
         context: Any = self._context
         if self._sort == "run" and NAMES_ALL_RUNS.get() is context:

@@ -16,7 +16,7 @@ HIDDEN: Final = "[hidden]"
 _SECRETS: Final = ("key", "token", "secret", "password", "signature", "credential", "authorization")
 _NAME: Final = rf"[\w-]*(?:{'|'.join(_SECRETS)})|sig|code"
 _IN_URL: Final = re.compile(rf"(?i)[?&](?:{_NAME})=([^&#\s'\"]+)|://[^/\s:@]*:([^/\s@]+)@")
-_LOOKS_LIKE_ONE: Final = re.compile(
+_KEY_PATTERN: Final = re.compile(
     r"\b(?:sk-|AIza)[\w*-]{16,}|(?<![\w*-])(?:[\w-]+\*{4,}[\w-]*|\*{4,}[\w-]+)|(?<=Bearer )[\w.~+/=-]{12,}"
     r"|(?<=Illegal header value b['\"])[^'\"]+"
 )
@@ -44,7 +44,7 @@ def without_keys(text: str, keys: set[str]) -> str:
     for key in sorted(keys, key=len, reverse=True):
         text = text.replace(key, HIDDEN)
     text = _IN_URL.sub(lambda match: HIDDEN.join(match[0].rsplit(match[1] or match[2], 1)), text)
-    return _LOOKS_LIKE_ONE.sub(HIDDEN, text)
+    return _KEY_PATTERN.sub(HIDDEN, text)
 
 
 def hide_keys(error: BaseException, known: Iterable[str] = ()) -> None:

@@ -15,9 +15,9 @@ from cleancut.adapters.inputs import Input
 from cleancut.adapters.keys import hide_keys
 from cleancut.adapters.recording.streams import complete_streams
 from cleancut.adapters.turns import Work, awaited, setting
-from cleancut.adapters.values import is_of_the_program
+from cleancut.adapters.values import is_user_defined
 from participant import Backoff, Codec, Context, Rejected, Restarted, Retry, current
-from participant.agents.failures.pauses import asked_pause_ns, errors_in
+from participant.agents.failures.retry_after import errors_in, retry_after_ns
 from participant.agents.replay.lanes import ONE_LANE
 from participant.agents.steps.rules import INNER
 from participant.state.fields import TURN_CONTEXT
@@ -106,7 +106,7 @@ class _Request(Work):
             if self._given is not None:
                 if (refused := rejection_for(error, failure)) is not None:
                     raise refused from error
-                self._plan(self._given, failure, asked_pause_ns(error))
+                self._plan(self._given, failure, retry_after_ns(error))
             raise
 
     def _plan(self, policy: Retry, failure: Failure, asked_ns: int) -> None:
@@ -144,7 +144,7 @@ def in_client(model: object) -> Iterator[None]:
     A library's client starts tasks and timers for each connection, or even each token. They run no steps, so replay
     need not reproduce their order, and they share one lane (the identity of a task in the replay history).
     """
-    is_library = hasattr(model, "__module__") and not is_of_the_program(model)
+    is_library = hasattr(model, "__module__") and not is_user_defined(model)
     # A program's own model may handle its client's error, and answer in another way.
     with setting(ONE_LANE, INNER.get() if is_library else None), complete_streams(raise_ignored_errors=is_library):
         yield

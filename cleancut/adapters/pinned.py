@@ -13,7 +13,7 @@ from functools import lru_cache, partial
 from types import FunctionType, MethodType
 from typing import Any, Final
 
-from cleancut.adapters.values import is_of_the_program
+from cleancut.adapters.values import is_user_defined
 from participant.agents.persistence.code_digest import OBJECT_READERS
 
 _ATTRIBUTES: Final = {
@@ -90,7 +90,7 @@ def _is_user_function(function: FunctionType) -> bool:
     is_wrapper = function.__globals__.get("__name__") != function.__module__
     if is_wrapper or not function.__module__:
         return False
-    return is_of_the_program(function) and not function.__module__.startswith(_OWN_PACKAGES)
+    return is_user_defined(function) and not function.__module__.startswith(_OWN_PACKAGES)
 
 
 def program_of(root: object) -> list[object]:

@@ -46,7 +46,7 @@ _Values: TypeAlias = list[Any]
 """The possible values of an expression: real objects, or the abstract values below."""
 
 
-class _Some(Enum):
+class _Abstract(Enum):
     DATA = "texts, numbers and results of runs, or collections of these"
     OWN = "a collection, task or coroutine that the tool has made, which may hold anything"
     OBJECT = "anything"
@@ -66,7 +66,7 @@ class _Local(NamedTuple):
 
 
 @dataclasses.dataclass
-class Reading:
+class Analysis:
     """What a tool does up to its first act."""
 
     act: str = ""
@@ -93,9 +93,9 @@ class _Act(Exception):
     """Stops the analysis at a possible side effect."""
 
 
-def read(function: object) -> Reading:
+def read(function: object) -> Analysis:
     """Analyse a tool's function or method without calling it."""
-    reading = Reading()
+    reading = Analysis()
     try:
         _Scope(reading, None, 0).apply(function, None, {}, awaited=True)
     except Exception:  # noqa: BLE001 - inspecting an arbitrary object may raise, which counts as an act
@@ -137,21 +137,21 @@ def _is_data(hint: Any) -> bool:
     return hint in _PLAIN or origin is typing.Literal
 
 
-def _need(harmless: object) -> None:
+def _require_harmless(harmless: object) -> None:
     if not harmless:
         raise _Act
 
 
 def _distinct(values: Iterable[Any]) -> _Values:
-    abstracted = (_Some.DATA if type(value) in _PLAIN else value for value in values)
+    abstracted = (_Abstract.DATA if type(value) in _PLAIN else value for value in values)
     return list({id(value): value for value in abstracted}.values())
 
 
 def _items(value: Any) -> _Values:
     if type(value) in _COLLECTIONS:
-        _need(len(value) <= _NODES_MAX)
-        return _distinct([*value, *value.values()] if isinstance(value, dict) else value) or [_Some.OBJECT]
-    return [value if value is _Some.DATA else _Some.OBJECT]
+        _require_harmless(len(value) <= _NODES_MAX)
+        return _distinct([*value, *value.values()] if isinstance(value, dict) else value) or [_Abstract.OBJECT]
+    return [value if value is _Abstract.DATA else _Abstract.OBJECT]
 
 
 def _bases(value: Any) -> list[str]:
@@ -161,7 +161,7 @@ def _bases(value: Any) -> list[str]:
 class _Scope:
     """The abstract state of one function call."""
 
-    def __init__(self, reading: Reading, function: Any, depth: int) -> None:
+    def __init__(self, reading: Analysis, function: Any, depth: int) -> None:
         self._reading = reading
         self._function = function
         self._depth = depth
@@ -172,7 +172,7 @@ class _Scope:
         self.on_loop = False
 
     @contextmanager
-    def _perhaps(self, *, only: bool = True) -> Iterator[None]:
+    def _conditional(self, *, only: bool = True) -> Iterator[None]:
         before = self.certain
         self.certain = self.certain and not only
         yield
@@ -184,7 +184,7 @@ class _Scope:
     def of(self, node: ast.AST, *, awaited: bool = False) -> _Values:
         try:
             self._reading.nodes += 1
-            _need(self._reading.nodes <= _NODES_MAX)
+            _require_harmless(self._reading.nodes <= _NODES_MAX)
             if isinstance(node, ast.Call):
                 return _distinct(self._call(node, awaited=awaited))
             return _distinct(self._expression(node) if isinstance(node, ast.expr) else self._statement(node) or ())
@@ -206,18 +206,24 @@ class _Scope:
             case ast.AnnAssign(target, _, given):
                 self._bind([target], self.all([given]))
             case ast.AugAssign(target, _, value):
-                _need(all(possible is _Some.DATA or possible is _Some.OWN for possible in self.of(target)))
-                self._bind([target], [possible if possible is _Some.DATA else _Some.OWN for possible in self.of(value)])
+                _require_harmless(
+                    all(possible is _Abstract.DATA or possible is _Abstract.OWN for possible in self.of(target))
+                )
+                self._bind(
+                    [target], [possible if possible is _Abstract.DATA else _Abstract.OWN for possible in self.of(value)]
+                )
             case ast.Return(given):
-                self.returns += self.all([given]) or [_Some.DATA]
+                self.returns += self.all([given]) or [_Abstract.DATA]
             case ast.For(target, over) | ast.AsyncFor(target, over) | ast.comprehension(target, over):
                 self._bind([target], self._each(over))
                 self._loop(node.ifs if isinstance(node, ast.comprehension) else [*node.body, *node.orelse])
             case ast.While(test, body, otherwise):
                 self._loop([test, *body, *otherwise])
             case ast.withitem(ast.Call() as manager, name):
-                _need(all(possible is _Some.DATA or possible is _Some.OWN for possible in self.of(manager)))
-                self._bind([name] if name else [], [_Some.DATA])
+                _require_harmless(
+                    all(possible is _Abstract.DATA or possible is _Abstract.OWN for possible in self.of(manager))
+                )
+                self._bind([name] if name else [], [_Abstract.DATA])
             case ast.FunctionDef(name, decorator_list=[]) | ast.AsyncFunctionDef(name, decorator_list=[]):
                 self._bind([ast.Name(name)], self._local(node))
             case ast.Import(names) | ast.ImportFrom(_, names, 0):
@@ -226,17 +232,17 @@ class _Scope:
                     imported = getattr(imported, alias.name) if isinstance(node, ast.ImportFrom) else imported
                     self._bind([ast.Name(alias.asname or alias.name)], [imported])
             case ast.If() | ast.Try() | ast.ExceptHandler() | ast.Assert() | ast.With() | ast.AsyncWith():
-                self._bind([ast.Name(getattr(node, "name", None) or "")], [_Some.OBJECT])
-                with self._perhaps():
+                self._bind([ast.Name(getattr(node, "name", None) or "")], [_Abstract.OBJECT])
+                with self._conditional():
                     self.all(ast.iter_child_nodes(node))
             case _:
-                _need(isinstance(node, ast.Expr | ast.Raise | ast.Pass | ast.Break | ast.Continue))
+                _require_harmless(isinstance(node, ast.Expr | ast.Raise | ast.Pass | ast.Break | ast.Continue))
                 self.all(ast.iter_child_nodes(node))
 
     def _loop(self, body: Iterable[ast.AST]) -> None:
         """Repeat until no variable gains a value, since later iterations see earlier assignments."""
         before = -1
-        with self._perhaps():
+        with self._conditional():
             while before < (before := sum(map(len, self.names.values()))):
                 self.all(body)
 
@@ -247,12 +253,14 @@ class _Scope:
             elif isinstance(target, ast.Tuple | ast.List):
                 self._bind(target.elts, [item for value in values for item in _items(value)])
             else:
-                _need(isinstance(target, ast.Subscript) and all(value is _Some.OWN for value in self.of(target.value)))
+                _require_harmless(
+                    isinstance(target, ast.Subscript) and all(value is _Abstract.OWN for value in self.of(target.value))
+                )
                 self.of(target)
 
     def _each(self, over: ast.expr) -> _Values:
         values = self.of(over)
-        _need(all(isinstance(value, _Some) or type(value) in _COLLECTIONS for value in values))
+        _require_harmless(all(isinstance(value, _Abstract) or type(value) in _COLLECTIONS for value in values))
         return [item for value in values for item in _items(value)]
 
     def _local(self, definition: _Definition) -> _Values:
@@ -263,7 +271,7 @@ class _Scope:
         code = self._function.__code__
         function = self._function
         if name in self.names or name in code.co_varnames or name in code.co_cellvars:
-            return self.names.get(name) or [_Some.OBJECT]
+            return self.names.get(name) or [_Abstract.OBJECT]
         if name in code.co_freevars:
             return [function.__closure__[code.co_freevars.index(name)].cell_contents]
         return [function.__globals__[name] if name in function.__globals__ else function.__builtins__[name]]
@@ -285,26 +293,26 @@ class _Scope:
                 return self._each(over)
             case ast.Await(operand):
                 values = self.of(operand, awaited=True)
-                _need(
+                _require_harmless(
                     isinstance(operand, ast.Call)
-                    or all(possible is _Some.OWN or possible is _Some.DATA for possible in values)
+                    or all(possible is _Abstract.OWN or possible is _Abstract.DATA for possible in values)
                 )
-                return [_Some.OBJECT if possible is _Some.OWN else possible for possible in values]
+                return [_Abstract.OBJECT if possible is _Abstract.OWN else possible for possible in values]
             case ast.NamedExpr(target, value):
                 self._bind([target], values := self.of(value))
                 return values
             case ast.Lambda():
                 return self._local(node)
             case ast.ListComp() | ast.SetComp() | ast.DictComp() | ast.GeneratorExp():
-                _need(not any(isinstance(child, ast.NamedExpr) for child in ast.walk(node)))
+                _require_harmless(not any(isinstance(child, ast.NamedExpr) for child in ast.walk(node)))
                 around = self.names
                 self.names = dict(self.names)
-                with self._perhaps():
+                with self._conditional():
                     self.all([*node.generators, *parts])
                 self.names = around
-                return [_Some.OWN]
+                return [_Abstract.OWN]
             case _:
-                with self._perhaps(only=isinstance(node, ast.BoolOp | ast.IfExp | ast.Compare)):
+                with self._conditional(only=isinstance(node, ast.BoolOp | ast.IfExp | ast.Compare)):
                     return self._combined(node, self.all(parts))
 
     @staticmethod
@@ -313,37 +321,41 @@ class _Scope:
             case ast.BoolOp() | ast.IfExp():
                 return values
             case ast.List() | ast.Tuple() | ast.Set() | ast.Dict():
-                return [_Some.OWN]
-            case ast.BinOp() if not all(isinstance(value, _Some) or type(value) in _COLLECTIONS for value in values):
-                _need(
+                return [_Abstract.OWN]
+            case ast.BinOp() if not all(
+                isinstance(value, _Abstract) or type(value) in _COLLECTIONS for value in values
+            ):
+                _require_harmless(
                     isinstance(node.op, ast.BitOr)
                     and any("langchain_core" in str(_bases(value)) or isinstance(value, _Chain) for value in values)
                 )
                 return [_Chain(values)]
             case ast.BinOp() | ast.UnaryOp():
-                return [value if isinstance(value, _Some) else _Some.OWN for value in values]
+                return [value if isinstance(value, _Abstract) else _Abstract.OWN for value in values]
             case _:
-                _need(isinstance(node, ast.Constant | ast.JoinedStr | ast.FormattedValue | ast.Compare | ast.Slice))
-                return [_Some.DATA]
+                _require_harmless(
+                    isinstance(node, ast.Constant | ast.JoinedStr | ast.FormattedValue | ast.Compare | ast.Slice)
+                )
+                return [_Abstract.DATA]
 
     @staticmethod
     def _values(collection: Any) -> _Values:
         return _items([*collection.values()] if type(collection) is dict else collection)
 
     def _attribute(self, owner: Any, name: str) -> _Values:
-        if isinstance(owner, _Some):
+        if isinstance(owner, _Abstract):
             return _items(owner)
         if isinstance(owner, ModuleType | type):
             return [getattr(owner, name)]
         if isinstance(owner, _Instance) and (owner.of.__name__, name) == ("ToolRuntime", "state"):
-            return [_Some.DATA]
+            return [_Abstract.DATA]
         cls = owner.of if isinstance(owner, _Instance) else type(owner)
-        attribute = inspect.getattr_static(cls if isinstance(owner, _Instance) else owner, name, _Some.OBJECT)
+        attribute = inspect.getattr_static(cls if isinstance(owner, _Instance) else owner, name, _Abstract.OBJECT)
         if isinstance(attribute, FunctionType) and attribute is inspect.getattr_static(cls, name, None):
             return [MethodType(attribute, owner)]
         if isinstance(attribute, property):
             return self.apply(attribute.fget, [[owner]], {}, awaited=False)
-        return [_Some.OBJECT if isinstance(owner, _Instance) else attribute]
+        return [_Abstract.OBJECT if isinstance(owner, _Instance) else attribute]
 
     # --- calls ---
 
@@ -353,8 +365,8 @@ class _Scope:
         given = [*map(self.of, node.args)]
         named = {keyword.arg or "**": self.of(keyword.value) for keyword in node.keywords}
         if any(isinstance(argument, ast.Starred) for argument in node.args):
-            given = [[*values, _Some.OBJECT] for values in given]  # the parameter positions are unknown
-        with self._perhaps(only=len(owners) > 1):
+            given = [[*values, _Abstract.OBJECT] for values in given]  # the parameter positions are unknown
+        with self._conditional(only=len(owners) > 1):
             if method:
                 return [
                     result for owner in owners for result in self._method(owner, method, given, named, awaited=awaited)
@@ -364,18 +376,18 @@ class _Scope:
     def _method(
         self, owner: Any, name: str, given: list[_Values], named: dict[str, _Values], *, awaited: bool
     ) -> _Values:
-        if isinstance(owner, _Some) or type(owner) in _COLLECTIONS:
-            if owner is _Some.OBJECT:
+        if isinstance(owner, _Abstract) or type(owner) in _COLLECTIONS:
+            if owner is _Abstract.OBJECT:
                 allowed = known.OF_ANYTHING
-            elif owner is _Some.OWN:
+            elif owner is _Abstract.OWN:
                 allowed = known.OF_COLLECTIONS
             else:
                 allowed = known.OF_DATA
-            _need(name in allowed and not name.startswith("_"))
+            _require_harmless(name in allowed and not name.startswith("_"))
             self._callbacks(named)
             if name == "get":
                 return self._values(owner) + [value for default in given[1:] for value in default]
-            return [_Some.DATA if owner is _Some.DATA or name in known.OF_ANYTHING else _Some.OBJECT]
+            return [_Abstract.DATA if owner is _Abstract.DATA or name in known.OF_ANYTHING else _Abstract.OBJECT]
         bases = [base.rpartition(".")[2] for base in _bases(owner) if base.startswith("langchain_core.")]
         if name in known.CONFIGURE and (bases or isinstance(owner, _Chain)):
             return [owner]
@@ -383,12 +395,12 @@ class _Scope:
         for attribute in (known.CHAINS[base] for base in bases if base in known.CHAINS):
             members = [owner.bound] if attribute == "bound" else [*getattr(owner, attribute)]
         if members is not None:
-            with self._perhaps(only=isinstance(owner, _Chain) or "RunnableWithFallbacks" in bases):
+            with self._conditional(only=isinstance(owner, _Chain) or "RunnableWithFallbacks" in bases):
                 return [
                     result for member in members for result in self._method(member, name, given, named, awaited=awaited)
                 ]
         if is_among(_bases(owner)[0], known.GIVE_DATA) and bases and name != "save":
-            return [_Some.DATA]  # a prompt or a parser
+            return [_Abstract.DATA]  # a prompt or a parser
         return [
             result
             for method in self._attribute(owner, name)
@@ -397,11 +409,13 @@ class _Scope:
 
     def _callbacks(self, named: dict[str, _Values]) -> None:
         """Check arguments that cause effects, as in ``sorted(orders, key=pay)`` or ``print(line, file=outbox)``."""
-        _need("**" not in named and all(file is sys.stderr or file is sys.stdout for file in named.get("file", ())))
-        with self._perhaps():
+        _require_harmless(
+            "**" not in named and all(file is sys.stderr or file is sys.stdout for file in named.get("file", ()))
+        )
+        with self._conditional():
             for name in ("key", "default", "object_hook", "cls"):
                 for callback in named.get(name, ()):
-                    if callback is not _Some.DATA:
+                    if callback is not _Abstract.DATA:
                         self.apply(callback, [], {}, awaited=False)
 
     def apply(self, function: Any, given: list[_Values] | None, named: dict[str, _Values], *, awaited: bool) -> _Values:
@@ -416,15 +430,17 @@ class _Scope:
         name = name if package in {name.partition(".")[0], "cleancut", "contextlib", "typing_extensions"} else ""
         if name in known.RUNS or name in known.OTHER_RUNS:
             is_async = inspect.iscoroutinefunction(function)
-            _need(not (self.on_loop and name.endswith((".invoke", ".stream"))))  # it cannot wait for a step there
+            _require_harmless(
+                not (self.on_loop and name.endswith((".invoke", ".stream")))
+            )  # it cannot wait for a step there
             reading.runs_an_agent = True
             # A method that was bound before its adapter was imported does not report its completion.
             reports_end = name in known.RUNS and function.__code__ is pkgutil.resolve_name(name).__code__
             reading.runs_ended += reports_end and self._is_certain() and (awaited or not is_async)
-            return [_Some.DATA]
+            return [_Abstract.DATA]
         if (package == "cleancut" and getattr(function, MADE_OF_STEPS, False)) or is_among(name, known.STEPS):
             reading.takes_steps = True
-            return [_Some.DATA]
+            return [_Abstract.DATA]
         if name in known.MAKERS:
             return [_instance(pkgutil.resolve_name(known.MAKERS[name]))]
         if isinstance(function, type) and name.startswith("langchain") and known.MODEL in _bases(_instance(function)):
@@ -435,19 +451,19 @@ class _Scope:
             if isinstance(maker, type) and hasattr(maker, "invoke"):
                 return [_instance(maker)]
             if name.startswith("asyncio.t") or function in (*_COLLECTIONS, sorted):
-                return [_Some.OWN]
-            plain = all(value is _Some.DATA for values in (*(given or ()), *named.values()) for value in values)
+                return [_Abstract.OWN]
+            plain = all(value is _Abstract.DATA for values in (*(given or ()), *named.values()) for value in values)
             holds = name in known.PASS_ON or (isinstance(function, type) and package != "builtins")
-            return [_Some.OBJECT if holds and not plain else _Some.DATA]
+            return [_Abstract.OBJECT if holds and not plain else _Abstract.DATA]
         if isinstance(function, type):
             factories = default_factories(function)
-            _need(factories is not None)
-            with self._perhaps():
+            _require_harmless(factories is not None)
+            with self._conditional():
                 for factory in factories or ():
                     self.apply(factory, [], {}, awaited=False)
-            return [_Some.OBJECT]
+            return [_Abstract.OBJECT]
         if function is asyncio.to_thread and given:
-            with self._perhaps(only=not awaited or len(given[0]) > 1):
+            with self._conditional(only=not awaited or len(given[0]) > 1):
                 on_loop = self.on_loop
                 self.on_loop = False
                 results = [
@@ -467,7 +483,7 @@ class _Scope:
         owner = [[function.__self__]] if isinstance(function, MethodType) else []
         function = function.__func__ if owner else function
         # The standard library soon leads to C code, and its files are slow to parse.
-        _need(
+        _require_harmless(
             isinstance(function, FunctionType)
             and function.__globals__.get("__name__", "").partition(".")[0] not in sys.stdlib_module_names
         )
@@ -480,7 +496,7 @@ class _Scope:
     def _enter(
         self, definition: _Definition, around: _Scope, given: list[_Values], named: dict[str, _Values], *, awaited: bool
     ) -> _Values:
-        _need(self._depth < _DEPTH_MAX)
+        _require_harmless(self._depth < _DEPTH_MAX)
         scope = _Scope(self._reading, around._function, self._depth + 1)
         signature = definition.args
         is_async = isinstance(definition, ast.AsyncFunctionDef)
@@ -489,15 +505,15 @@ class _Scope:
         positional = [parameter.arg for parameter in (*signature.posonlyargs, *signature.args)]
         names = [*positional, *(parameter.arg for parameter in signature.kwonlyargs)]
         scope.names = around.names | {
-            parameter.arg: [_Some.OWN] for parameter in (signature.vararg, signature.kwarg) if parameter
+            parameter.arg: [_Abstract.OWN] for parameter in (signature.vararg, signature.kwarg) if parameter
         }
-        scope.names |= {name: named.get(name, [_Some.OBJECT]) for name in names} | dict(
+        scope.names |= {name: named.get(name, [_Abstract.OBJECT]) for name in names} | dict(
             zip(positional, given, strict=False)
         )
         if isinstance(definition, ast.Lambda):
             return scope.of(definition.body)
         scope.all(definition.body)
-        return scope.returns or [_Some.DATA]
+        return scope.returns or [_Abstract.DATA]
 
 
 _instance: Final = functools.cache(_Instance)
@@ -510,4 +526,4 @@ def _parameters(function: FunctionType) -> dict[str, _Values]:
         hints = typing.get_type_hints(function, include_extras=True)
     classes = {name: typing.get_origin(hint) or hint for name, hint in hints.items()}
     runtimes = {name: [_instance(cls)] for name, cls in classes.items() if name_of(cls).endswith(".ToolRuntime")}
-    return runtimes | {name: [_Some.DATA] for name, hint in hints.items() if _is_data(hint)}
+    return runtimes | {name: [_Abstract.DATA] for name, hint in hints.items() if _is_data(hint)}

@@ -26,11 +26,11 @@ import msgspec
 from cleancut.adapters.inputs import input_of, stay_awake_in_step
 from cleancut.adapters.messages import Say
 from cleancut.adapters.models import noted_failure
-from cleancut.adapters.second_call import Stretch, record, record_blocking
-from cleancut.adapters.tool_code import MADE_OF_STEPS, Reading, read
+from cleancut.adapters.resumable_tools import SafeSection, record, record_blocking
+from cleancut.adapters.tool_code import MADE_OF_STEPS, Analysis, read
 from cleancut.adapters.turns import Work, awaited, in_turn, setting
 from participant import CallFailed, CallTimeout, Codec, NotDone, Rejected, current
-from participant.agents.failures.pauses import errors_in
+from participant.agents.failures.retry_after import errors_in
 from participant.agents.steps.arguments import values_bound_to
 from participant.agents.steps.rules import PLAIN, Parking, WithSteps, is_async
 from participant.effects.entries import shown_arguments
@@ -61,10 +61,10 @@ ANSWERS: Final[ContextVar[tuple[object, ...]]] = ContextVar("cleancut answers of
 _RULES: Final[ContextVar[ToolRules | None]] = ContextVar("cleancut rules of tools", default=None)
 
 
-class _Unsaid(str):  # noqa: SLOT000 - a str can have no slots
+class _DefaultRule(str):  # noqa: SLOT000 - a str can have no slots
     """The default rule ``doubt``. Unlike a declared one, it lets a tool resume if it has only run agents."""
 
-    reading: Reading
+    reading: Analysis
 
 
 def _checked(rule: object) -> CutOff:
@@ -111,7 +111,7 @@ class ToolRules:
         _load_adapters()
         if harmless or (reading := read(function)).only_steers:
             return "repeat"
-        default = _Unsaid("doubt")
+        default = _DefaultRule("doubt")
         default.reading = reading
         return cast("CutOff", default)
 
@@ -173,7 +173,7 @@ class _Call(Work):
         self._name = name
         self._cut_off = cut_off
         self._rules = rules or _RULES.get() or ToolRules()
-        self._stretch = Stretch(name, getattr(cut_off, "reading", None))
+        self._stretch = SafeSection(name, getattr(cut_off, "reading", None))
         _load_adapters()
 
     def settings(self, unknown: object, codec: Codec | None) -> dict[str, Any]:

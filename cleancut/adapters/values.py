@@ -58,7 +58,7 @@ def _parts(holder: Any) -> dict[Any, Any]:
     return slot_values | getattr(holder, "__dict__", {})
 
 
-def is_of_the_program(cls: object) -> bool:
+def is_user_defined(cls: object) -> bool:
     """Whether a class, instance or function is defined by the user's program rather than a library."""
     file = getattr(sys.modules.get(cls.__module__), "__file__", None) or ""
     is_library = cls.__module__.partition(".")[0] in sys.stdlib_module_names or "-packages" in file

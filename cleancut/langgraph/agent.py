@@ -49,7 +49,7 @@ from cleancut.adapters.transcript import Answer
 from cleancut.adapters.turns import setting
 from cleancut.adapters.values import Changes, stay_awake
 from cleancut.langgraph import pinned
-from cleancut.langgraph.folders import lead_back_ends
+from cleancut.langgraph.folders import redirect_backends
 from cleancut.langgraph.framework import LANGGRAPH
 from cleancut.langgraph.listing import list_graph, node_function, warn_of_rules_for_nodes
 from cleancut.langgraph.memory import ANSWERED, MESSAGES, Part, Writes, closed, list_in, message_of, messages_in, plain
@@ -61,7 +61,7 @@ from cleancut.langgraph.saver import Local
 from cleancut.langgraph.threads import Find, Key, Rows, Saved, Thread, Write
 from cleancut.langgraph.tuples import with_lists
 from cleancut.langgraph.values import Values, ref_of
-from cleancut.langgraph.writes import can_keep, check_targets
+from cleancut.langgraph.writes import can_save, check_targets
 from participant import Context, Rejected, handler, keyed, message, value
 from participant.agents.steps.interruptions import Interruptions
 from participant.state.warn_once import warn_once
@@ -72,7 +72,7 @@ _PRUNE_EVERY: Final = 64
 """Old checkpoints are deleted after this many supersteps, and in a short conversation at the start of each run."""
 _SHORT: Final = reprlib.Repr()
 _SHORT.maxstring = _SHORT.maxother = 200
-_LASTING: Final = {
+_PERMANENT_ERRORS: Final = {
     "ModelCallLimitExceededError",
     "ToolCallLimitExceededError",
     "PIIDetectionError",
@@ -122,7 +122,7 @@ def _without_random_ids(value: Any) -> Any:
 
 
 @functools.lru_cache(64)
-def _warm(_participant: int, _kind: object, _agent: str) -> tuple[dict[bytes, bytes], Recent]:
+def _caches_of(_participant: int, _kind: object, _agent: str) -> tuple[dict[bytes, bytes], Recent]:
     """Return an agent's blob and message caches. They are content-addressed, so they survive sleep and rollbacks."""
     return {}, Recent()
 
@@ -140,7 +140,7 @@ class _Commits(Local):
         self.ctx = ctx
         self.written = Transcript()
         kind: object = type(agent)
-        blobs, self.recent = _warm(id(ctx.host.caller), kind, agent.id) if in_turn() else ({}, Recent())
+        blobs, self.recent = _caches_of(id(ctx.host.caller), kind, agent.id) if in_turn() else ({}, Recent())
         self.run = Running(agent.graph, self.serde, ToolRules(agent.cut_off), blobs=blobs, recent=self.recent)
         self.known = lambda _: blobs
         self._input: tuple[RunnableConfig, Any] | None = None
@@ -153,7 +153,7 @@ class _Commits(Local):
         all_cached = all(ref[:1] != b"#" or ref in blobs for ref in rows.refs())  # a cached blob implies its children
         return Rows(rows.checkpoints, rows.writes, blobs) if all_cached else await super()._find(thread, find)
 
-    def meet(self, loop: Any) -> None:
+    def before_run(self, loop: Any) -> None:
         """Called before LangGraph reads the input."""
         self.loop: Any = weakref.proxy(loop)  # a cycle would keep its lists of all messages until a collection
         self.run.channels = loop.channels
@@ -169,7 +169,7 @@ class _Commits(Local):
             if pinned.input_message_id(run_id, "messages", 0) not in taken:
                 pinned.ensure_message_ids(loop.specs, [("messages", new_messages)], input_run_id=run_id)
 
-    def tidy(self, *also: Key) -> None:
+    def prune_checkpoints(self, *also: Key) -> None:
         """Delete all checkpoints except the newest and those in `also`."""
         self.run.blobs.clear()
         self.run.blobs.update(self.thread.keep_only({*self.thread.newest(), *(self.thread.checkpoints.keys() & also)}))
@@ -202,7 +202,7 @@ class _Commits(Local):
             # Values are stored incrementally anyway, so a full `DeltaChannel` value avoids reading a checkpoint chain.
             if isinstance(channels[name], DeltaChannel) or (
                 name in self.untracked
-                and (can_keep(values, name, content, channels) if name in new_versions else name in self.run.refs)
+                and (can_save(values, name, content, channels) if name in new_versions else name in self.run.refs)
             ):
                 checkpoint["channel_values"][name] = content
         if self._input is not None:
@@ -230,7 +230,7 @@ class _Commits(Local):
         self._sizes = sizes
         self.agent.keep(self.ctx, self.written)
         if self.ctx.committed % _PRUNE_EVERY == _PRUNE_EVERY - 1:
-            self.tidy()
+            self.prune_checkpoints()
         await self.ctx.commit()
         return saved
 
@@ -290,7 +290,7 @@ class GraphAgent(Conversation):
     def __init_subclass__(cls, **settings: Any) -> None:
         super().__init_subclass__(**settings)
         if hasattr(cls, "__cleancut_files__"):
-            lead_back_ends()
+            redirect_backends()
         if "graph" not in vars(cls):
             return
         given: object = cls.graph
@@ -378,7 +378,7 @@ class GraphAgent(Conversation):
                 self.begun = begun = Begun(ctx.message_id.hex(), ctx.committed, saver.thread.newest())
             self.open_calls = {}
             if len(self.checkpoints) > min(_PRUNE_EVERY, len(self.blobs) // _PRUNE_EVERY):  # it walks all blobs
-                saver.tidy(*begun.checkpoint)
+                saver.prune_checkpoints(*begun.checkpoint)
             saver.begin_superstep()
             given = saver.resumption() if resuming else _without_random_ids(input)
             output = await self._invoke(
@@ -414,7 +414,9 @@ class GraphAgent(Conversation):
             # LangGraph adds this note when the state fails schema validation.
             invalid_state = any(note.startswith("Before task") for note in getattr(error, "__notes__", ()))
             permanent = (
-                (type(error),) if invalid_state or _LASTING & {cls.__name__ for cls in type(error).__mro__} else ()
+                (type(error),)
+                if invalid_state or _PERMANENT_ERRORS & {cls.__name__ for cls in type(error).__mro__}
+                else ()
             )
             rejection = verdict(error, lasting=(GraphRecursionError, InvalidUpdateError, EmptyInputError, *permanent))
             if rejection is None or rejection is error:

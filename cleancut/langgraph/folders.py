@@ -60,7 +60,7 @@ def _attribute(name: str, in_turn: Callable[[Any], object]) -> property:
     )
 
 
-def lead_back_ends() -> None:
+def redirect_backends() -> None:
     """Patch deepagents, if it is imported. This affects only the turns of agents that have a workspace."""
     if (backends := sys.modules.get("deepagents.backends")) is not None:
         backends.FilesystemBackend.cwd = _attribute("cwd", _in_workspace)

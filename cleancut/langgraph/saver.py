@@ -44,7 +44,7 @@ _PAGE: Final = 64
 _THREADS_CACHED: Final = 128
 
 
-def at_once(work: Awaitable[T]) -> T:
+def run_without_loop(work: Awaitable[T]) -> T:
     """Run a coroutine that never suspends. This lets one implementation serve both async and blocking callers."""
     try:
         work.__await__().send(None)
@@ -73,7 +73,7 @@ def _config(thread: str, key: tuple[str, str]) -> RunnableConfig:
 
 def _blocking(name: str) -> Any:
     def method(self: Checkpointer, *arguments: Any, **keywords: Any) -> Any:
-        return at_once(getattr(self.blocking_twin(), name)(*arguments, **keywords))
+        return run_without_loop(getattr(self.blocking_twin(), name)(*arguments, **keywords))
 
     return method
 
@@ -194,7 +194,7 @@ class Local(Checkpointer):
         super().__init__(serde)
         self.thread = thread
 
-    def meet(self, loop: Any) -> None:
+    def before_run(self, loop: Any) -> None:
         """Called before LangGraph reads the input of a run that has this checkpointer."""
 
     async def ask(self, thread: str, message: Any) -> Any:
@@ -257,7 +257,7 @@ class Saver(Checkpointer):
 
     def list(self, config: RunnableConfig | None, **which: Any) -> Iterator[base.CheckpointTuple]:
         checkpoints = self.blocking_twin().alist(config, **which)
-        while (checkpoint := at_once(anext(checkpoints, None))) is not None:
+        while (checkpoint := run_without_loop(anext(checkpoints, None))) is not None:
             yield checkpoint
 
     async def adelete_thread(self, thread_id: str) -> None:

@@ -30,14 +30,14 @@ def node(result: Any) -> Any:
     written = dict[str, list[Any]]()
     for name, ref in writes:
         if not name.startswith(_STEERING):
-            written.setdefault(name, []).append(_said(_loaded(ref, blobs)))
+            written.setdefault(name, []).append(_simplified(_loaded(ref, blobs)))
     return {name: values[0] if len(values) == 1 else values for name, values in written.items()}
 
 
 def tool(outcome: bytes) -> Any:
     """What a tool has returned, or the question with which it has stopped."""
     status, value = _loaded(outcome, {})
-    return _said(value) if status == "value" else {status: _said(value)}
+    return _simplified(value) if status == "value" else {status: _simplified(value)}
 
 
 def model(result: Any) -> Any:
@@ -46,7 +46,7 @@ def model(result: Any) -> Any:
     if isinstance(answer, dict):  # from a decision model
         return answer
     if not all(isinstance(chunk, dict) for chunk in answer):
-        answers = [_said(message) for message, _ in answer[0]]
+        answers = [_simplified(message) for message, _ in answer[0]]
         return answers[0] if len(answers) == 1 else answers
     calls: dict[object, dict[str, str]] = {}
     for part in (piece for chunk in answer for piece in chunk["tool_call_chunks"]):
@@ -83,15 +83,15 @@ def _object(code: int, data: memoryview) -> Any:
 _decode: Final[Any] = msgpack.Decoder(ext_hook=_object).decode
 
 
-def _said(value: Any) -> Any:
+def _simplified(value: Any) -> Any:
     """Replace each message in a value by its text and tool calls."""
     if isinstance(value, list):
-        return list(map(_said, value))
+        return list(map(_simplified, value))
     if not isinstance(value, dict):
         return value
     if "response_metadata" in value and value.get("type") in _MESSAGES:
         return _answer(_text(value), value.get("tool_calls") or ())
-    return {key: _said(item) for key, item in value.items()}
+    return {key: _simplified(item) for key, item in value.items()}
 
 
 def _text(message: dict[str, Any]) -> str:

@@ -25,7 +25,7 @@ _PIECE_BYTES: Final = 60_000
 """Data attached to an error is split at this size, since only attributes of up to 64 KiB are recorded."""
 
 
-def can_keep(values: Values, name: str, value: Any, channels: Mapping[str, Any]) -> bool:
+def can_save(values: Values, name: str, value: Any, channels: Mapping[str, Any]) -> bool:
     """Return False for an untracked value that does not survive serialization, such as a session."""
     with suppress(Exception):  # serializing or comparing an arbitrary object may raise
         if not isinstance(channels.get(name), UntrackedValue) or values.load(values.dump(value)) == value:
@@ -42,14 +42,14 @@ def _keepable(values: Values, value: Any, channels: Mapping[str, Any]) -> Any:
     if isinstance(value, Send):
         return sanitize_untracked_values_in_send(value, channels)
     if isinstance(value, Command) and isinstance(update := value.update or {}, dict):
-        update = {name: item for name, item in update.items() if can_keep(values, name, item, channels)}
+        update = {name: item for name, item in update.items() if can_save(values, name, item, channels)}
         return dataclasses.replace(value, update=update or None, goto=_keepable(values, value.goto, channels))
     if type(value) in {list, tuple} and value and isinstance(value[-1], Send | Command):
         return [_keepable(values, item, channels) for item in value]
     return value
 
 
-def kept(values: Values, value: Any, channels: Mapping[str, Any], what: str, *, whole: bool = True) -> bytes:
+def encode_value(values: Values, value: Any, channels: Mapping[str, Any], what: str, *, whole: bool = True) -> bytes:
     """Encode a value as one blob (if `whole`) or as a ref. If that fails, return ``!`` followed by the reason."""
     try:
         return (values.dump if whole else values.keep)(_keepable(values, value, channels))
@@ -64,8 +64,8 @@ def kept(values: Values, value: Any, channels: Mapping[str, Any], what: str, *, 
         return b"!" + reason.encode()
 
 
-def loaded(values: Values, ref: bytes) -> Any:
-    """Decode the result of `kept`. Raises `Rejected` if the value could not be saved."""
+def decode_value(values: Values, ref: bytes) -> Any:
+    """Decode the result of `encode_value`. Raises `Rejected` if the value could not be saved."""
     if ref[:1] == b"!":
         raise Rejected(ref[1:].decode())
     return values.load(ref)
@@ -74,9 +74,9 @@ def loaded(values: Values, ref: bytes) -> Any:
 def packed(values: Values, writes: Iterable[tuple[str, Any]], channels: Mapping[str, Any]) -> list[Any]:
     """Encode writes as ``[[[channel, ref], ...], new blobs]``."""
     refs = [
-        [name, kept(values, value, channels, f"the value {name} of a graph", whole=False)]
+        [name, encode_value(values, value, channels, f"the value {name} of a graph", whole=False)]
         for name, value in writes
-        if name != keys.RESUME and can_keep(values, name, value, channels)
+        if name != keys.RESUME and can_save(values, name, value, channels)
     ]
     return [refs, msgpack.encode(values.new)]
 
@@ -84,7 +84,7 @@ def packed(values: Values, writes: Iterable[tuple[str, Any]], channels: Mapping[
 def unpacked(serde: Any, known: dict[bytes, bytes], refs: list[list[Any]], blobs: bytes) -> list[tuple[str, Any]]:
     """Decode the result of `packed`."""
     values = Values(serde, ChainMap(msgpack.decode(blobs), known))
-    return [(name, loaded(values, ref)) for name, ref in refs]
+    return [(name, decode_value(values, ref)) for name, ref in refs]
 
 
 def attach(error: BaseException, writes: list[Any]) -> None:

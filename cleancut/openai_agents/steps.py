@@ -34,7 +34,7 @@ from cleancut.adapters.models import can_stream, in_client
 from cleancut.adapters.nested import nested_runs, own_transcript
 from cleancut.adapters.recording.shown import asked
 from cleancut.adapters.recording.streams import metered
-from cleancut.adapters.second_call import run_has_ended
+from cleancut.adapters.resumable_tools import run_has_ended
 from cleancut.adapters.tools import is_plain
 from cleancut.adapters.turns import setting
 from cleancut.adapters.values import Changes, packed, stay_awake, unpacked
@@ -45,7 +45,7 @@ from participant import current
 from participant.state.warn_once import warn_once
 from protocol.history.records import without_type
 
-_TAKEN: Final = (
+_SUPPORTED_TOOLS: Final = (
     agents.FunctionTool,
     agents.CustomTool,
     agents.ShellTool,
@@ -82,7 +82,7 @@ class Run:
     name: str = ""
     """The stable name of a nested run, which is set at its first request."""
 
-    def see(self, items: Iterable[Any]) -> None:
+    def record_outputs(self, items: Iterable[Any]) -> None:
         """Add the tool outputs among these items to the transcript."""
         for item in items:
             if isinstance(item, dict) and item.get("type", "").endswith("_output") and item.get("call_id") in self.open:
@@ -140,7 +140,7 @@ def check(members: list[agents.Agent[Any]], rules: ToolRules, options: dict[str,
                         "HostedMCPTool acts inside a model request, which is repeated after a crash. If that is safe, "
                         f"declare cut_off={{{tool.name!r}: 'repeat'}}. Otherwise put the server into mcp_servers="
                     )
-            elif not isinstance(tool, _TAKEN):
+            elif not isinstance(tool, _SUPPORTED_TOOLS):
                 raise agents.UserError(
                     f"Cleancut cannot record the calls of {type(tool).__name__} {tool.name!r}, so a crash would "
                     "repeat them. Use a function_tool instead"
@@ -148,7 +148,7 @@ def check(members: list[agents.Agent[Any]], rules: ToolRules, options: dict[str,
 
 
 @contextmanager
-def _begun(agent: agents.Agent[Any], run_input: Any, options: dict[str, Any]) -> Iterator[Run | None]:
+def _run_scope(agent: agents.Agent[Any], run_input: Any, options: dict[str, Any]) -> Iterator[Run | None]:
     """Wrap a run and yield its state, or None if it is not recorded as steps."""
     outer = _run()
     rules = adapters.rules_around()
@@ -190,14 +190,14 @@ async def _runner(original: Any, runner: Any, starting_agent: Any, input: Any, *
     outer = RUN.get()
     declared = APPROVALS.get()
     # A declaration applies to this run, and not to the runs that its tools start.
-    with _begun(agent, run_input, options) as run, setting(APPROVALS, None):
+    with _run_scope(agent, run_input, options) as run, setting(APPROVALS, None):
         if run is None:
             await run_has_ended(recorded=False)
         while True:
             result = await original(runner, agent, run_input, **options)
             if run is None:
                 return result
-            run.see(dumped(item.raw_item) for item in result.new_items if run.open)
+            run.record_outputs(dumped(item.raw_item) for item in result.new_items if run.open)
             if not result.interruptions or (outer and outer.around == "agent") or caller_handles_approvals(declared):
                 await run_has_ended()
                 return result
@@ -213,7 +213,7 @@ async def _runner(original: Any, runner: Any, starting_agent: Any, input: Any, *
 
 
 def _streamed(original: Any, runner: Any, starting_agent: Any, input: Any, **options: Any) -> Any:  # noqa: A002
-    with _begun(starting_agent, input, options):
+    with _run_scope(starting_agent, input, options):
         return original(runner, starting_agent, input, **options)
 
 
@@ -273,7 +273,7 @@ class _Model:
         offered = {tool.name for tool in given["tools"]}
         check([self._agent], run.rules, given)
         if run.open and run.answers:
-            run.see(given["input"][-2 * len(run.answers[-1][0]) :])
+            run.record_outputs(given["input"][-2 * len(run.answers[-1][0]) :])
 
         async def recorded() -> Any:
             """Record only the fields that the runner reads. A full response repeats the instructions and tools."""

@@ -51,7 +51,7 @@ from cleancut.adapters import (
 from cleancut.adapters.inputs import Naming
 from cleancut.adapters.nested import own_transcript
 from cleancut.adapters.patches import patch
-from cleancut.adapters.second_call import run_has_ended
+from cleancut.adapters.resumable_tools import run_has_ended
 from cleancut.adapters.tools import ask_about
 from cleancut.adapters.turns import setting
 from cleancut.adapters.values import stay_awake

@@ -29,7 +29,7 @@ from participant.agents.steps.interruptions import Interruptions
 from participant.state.workspace import Folder, as_field
 
 _OURS: Final = {"user_prompt", "message_history", "conversation", "deferred_tool_results", "run_id"}
-_LASTING: Final = (ai.UnexpectedModelBehavior, ai.UsageLimitExceeded, ai.exceptions.RunCancelled, ai.UserError)
+_PERMANENT_ERRORS: Final = (ai.UnexpectedModelBehavior, ai.UsageLimitExceeded, ai.exceptions.RunCancelled, ai.UserError)
 """Errors that depend only on recorded responses, so a retry would raise them again."""
 _URLS: Final[dict[str, Any]] = {"image": ai.ImageUrl, "audio": ai.AudioUrl, "video": ai.VideoUrl}
 
@@ -95,7 +95,8 @@ def kind(
 
     Args:
         name: The kind's name: ``"desk"`` gives the agents ``desk/ann``, ``desk/bob`` and so on.
-        agent: The agent, which is not modified. If it has the `Cleancut` capability, set `cut_off` and `stream` there.
+        agent: The agent, which is not modified. If it has the `Cleancut` capability, set `cut_off` and
+            `stream` there.
         deps: Dependencies shared by all conversations, or a sync or async function that builds them from each turn's
             `Context`. With a function, the changes that tools make are saved for that conversation.
         configure: A function, ``async`` or not, of the turn's `Context` and the settings of a `SayWith`. It returns
@@ -165,7 +166,7 @@ def kind(
             past = [*memory.messages]
 
             def keep(messages: list[ai.ModelMessage]) -> None:
-                same = memory.become(messages)
+                same = memory.update(messages)
                 self.messages[same:] = memory.texts[same:]
                 self._memory = memory
                 self.changed.update(watch.found())
@@ -180,7 +181,7 @@ def kind(
                         prompt = [_content(part, model) for part in say.content] if say.parts else say.text
                         result = await agent.run(prompt, message_history=past, deps=run_deps, **options)
                     except Exception as error:
-                        if (rejection := verdict(error, lasting=_LASTING)) is None or rejection is error:
+                        if (rejection := verdict(error, lasting=_PERMANENT_ERRORS)) is None or rejection is error:
                             raise
                         raise rejection from error
             keep(result.all_messages())

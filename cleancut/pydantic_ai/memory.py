@@ -24,18 +24,18 @@ class Memory:
         # Decode before copying. pydantic-ai scans all messages often, which is 10% slower if copies separate them.
         self.texts = [*texts]
         self.messages = [ModelMessagesTypeAdapter.validate_json(text)[0] for text in texts]
-        self._now = [*map(_holders, self.messages)]
-        self._then = [[holder.copy() for holder in holders] for holders in self._now]
-        self.columns: tuple[list[Any], ...] = self.texts, self.messages, self._now, self._then
+        self._containers = [*map(_holders, self.messages)]
+        self._snapshots = [[holder.copy() for holder in holders] for holders in self._containers]
+        self.columns: tuple[list[Any], ...] = self.texts, self.messages, self._containers, self._snapshots
 
-    def become(self, messages: list[ModelMessage]) -> int:
+    def update(self, messages: list[ModelMessage]) -> int:
         """Cache these messages, and return the length of the prefix that is known to be unchanged.
 
         New messages are encoded and decoded again, so that they are the same as after a restart.
         """
         same = len(self.messages)
         known = {}
-        if len(messages) < same or not all(map(is_, messages, self.messages)) or self._now != self._then:
+        if len(messages) < same or not all(map(is_, messages, self.messages)) or self._containers != self._snapshots:
             same = 0
             known = {id(row[1]): row for row in zip(*self.columns, strict=True) if row[2] == row[3]}
         texts = [

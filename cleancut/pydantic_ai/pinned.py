@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 from weakref import WeakValueDictionary
 
 from cleancut.adapters.patches import patch
-from cleancut.adapters.values import is_of_the_program
+from cleancut.adapters.values import is_user_defined
 from cleancut.adapters.versions import Framework
 from participant.state.warn_once import warn_once
 
@@ -71,7 +71,7 @@ def prompts_of(agent: Agent[Any, Any]) -> list[object]:
 def overrides_response_reader(model: Model) -> bool:
     """Whether the program has changed how this model reads a whole response, and has no streaming of its own."""
     own_names = set(vars(model))
-    for cls in filter(is_of_the_program, type(model).__mro__):
+    for cls in filter(is_user_defined, type(model).__mro__):
         own_names.update(vars(cls))
     return bool(own_names & _RESPONSE_READERS) and not own_names & {"request_stream", "_process_streamed_response"}
 

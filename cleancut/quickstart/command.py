@@ -13,7 +13,7 @@ from typing import Final
 
 import click
 
-from cleancut.quickstart.runs import Books, both
+from cleancut.quickstart.runs import Totals, both
 from cleancut.quickstart.story import ORDER, PLANS, VICTIM
 from coordinator.cli.display.output import note, print_json, print_table, say
 from coordinator.cli.exits import Exit, Failure
@@ -45,7 +45,7 @@ def quickstart(framework: str | None, *, as_json: bool) -> None:
     # The team must not reach a real cluster that the shell points to.
     for name in [name for name in os.environ if name.startswith("CLEANCUT_") and name != "CLEANCUT_DEBUG"]:
         del os.environ[name]
-    without, with_it = asyncio.run(_tidily(team, report))
+    without, with_it = asyncio.run(_run_with_cleanup(team, report))
     if as_json:
         print_json({"frameworks": team, "without": vars(without), "with": vars(with_it)})
     else:
@@ -75,7 +75,7 @@ def _named(framework: str) -> str:
     return f"{framework} {version}"
 
 
-async def _tidily(team: dict[str, str], tell: Callable[[str], None]) -> tuple[Books, Books]:
+async def _run_with_cleanup(team: dict[str, str], tell: Callable[[str], None]) -> tuple[Totals, Totals]:
     task = asyncio.current_task()
     received: list[int] = []
     assert task is not None
@@ -94,8 +94,8 @@ async def _tidily(team: dict[str, str], tell: Callable[[str], None]) -> tuple[Bo
         raise click.exceptions.Exit(128 + received[0]) from None
 
 
-def _show(*books: Books) -> None:
-    def rows(count: Callable[[Books], dict[str, int]], label: str) -> list[list[object]]:
+def _show(*books: Totals) -> None:
+    def rows(count: Callable[[Totals], dict[str, int]], label: str) -> list[list[object]]:
         names = dict.fromkeys(name for totals in books for name in count(totals))
         return [[label.format(name), *(count(totals).get(name, 0) for totals in books)] for name in names]
 

@@ -24,9 +24,9 @@ from simulations.processes.demo import children
 from simulations.processes.demo.cluster import LocalCluster
 from simulations.processes.demo.ports import free_ports
 
-_PATIENCE_SECONDS: Final = 180
+_TIMEOUT_SECONDS: Final = 180
 """The timeout of each wait. It exists only to end a run that hangs."""
-_WAY_OUT: Final = "`--framework plain` needs no other package"
+_HINT: Final = "`--framework plain` needs no other package"
 _ENVIRONMENT: Final = {
     "PYTHONSAFEPATH": "1",  # no file of the current folder hides a package
     **dict.fromkeys(("NO_PROXY", "no_proxy"), "127.0.0.1"),
@@ -38,7 +38,7 @@ _ENVIRONMENT: Final = {
 
 
 @dataclass
-class Books:
+class Totals:
     """What the shop and the model have counted in one run."""
 
     shop: dict[str, int] = field(default_factory=dict)
@@ -55,7 +55,7 @@ class Books:
         return [item for item, count in self.shop.items() if count > 1] + answers
 
 
-async def both(team: dict[str, str], folder: Path, tell: Callable[[str], None]) -> tuple[Books, Books]:
+async def both(team: dict[str, str], folder: Path, tell: Callable[[str], None]) -> tuple[Totals, Totals]:
     """Return the totals without and with Cleancut. `team` maps each agent to its framework.
 
     Raises:
@@ -81,9 +81,9 @@ class _Run:
     team: dict[str, str]
     folder: Path
     tell: Callable[[str], None]
-    books: Books = field(default_factory=Books)
+    books: Totals = field(default_factory=Totals)
 
-    async def go(self, *, durable: bool) -> Books:
+    async def go(self, *, durable: bool) -> Totals:
         """Send the customer's order, kill one agent, and restart it."""
         self.folder.mkdir()
         async with AsyncExitStack() as stack:
@@ -99,7 +99,9 @@ class _Run:
 
             async def start(name: str) -> None:
                 cluster_folder = str(self.folder) if durable else ""
-                await self._order("start", name, str(self._log(name)), variables, name, self.team[name], cluster_folder)
+                await self._command(
+                    "start", name, str(self._log(name)), variables, name, self.team[name], cluster_folder
+                )
 
             for name in self.team:
                 await start(name)
@@ -114,9 +116,9 @@ class _Run:
 
             await self._until(f"the {VICTIM}'s request", lambda: model.held or reply.done())
             if model.held:
-                pid, _ = (await self._order("look"))[VICTIM]
+                pid, _ = (await self._command("look"))[VICTIM]
                 self.tell(f"  kill -9 {pid}: the {VICTIM} dies while the model answers it, and is started again")
-                await self._order("kill", VICTIM)
+                await self._command("kill", VICTIM)
                 model.hold = None
                 await start(VICTIM)
             await self._until("the desk's reply", lambda: reply.done() and not model.held)
@@ -126,7 +128,7 @@ class _Run:
                 raise self._failure("the desk has answered with an error", *self.team) from None
             self.tell(f'  the desk replies: "{self.books.reply}"')
             for name in self.team:
-                await self._order("kill", name)
+                await self._command("kill", name)
             self.books.answered = dict(Counter(asker(call) for call in model.calls if call.state == "answered"))
             self.books.cut_off = sum(call.state == "cut" for call in model.calls)
         return self.books
@@ -139,22 +141,22 @@ class _Run:
             self.tell(f"  the shop charges {CENTS[item] / 100:5.2f} for {item}")
         return f"Paid for {item}."
 
-    async def _order(self, *command: object) -> dict[str, Any]:
+    async def _command(self, *command: object) -> dict[str, Any]:
         """Send a command to the starter process. Returns the pid and exit code of each agent's process."""
         with suppress(ConnectionError):
             await self.starter.write_line(json.dumps(command))
         if not (line := await self.starter.read_line()):
-            raise Failure(Exit.FAILED, f"the agents cannot be started: {self.starter.last_lines(1).strip()}", _WAY_OUT)
+            raise Failure(Exit.FAILED, f"the agents cannot be started: {self.starter.last_lines(1).strip()}", _HINT)
         return dict(json.loads(line))
 
     async def _until(self, what: str, condition: Callable[[], object]) -> None:
-        end = time.monotonic() + _PATIENCE_SECONDS
+        end = time.monotonic() + _TIMEOUT_SECONDS
         while not condition():
-            for name, (_, code) in (await self._order("look")).items():
+            for name, (_, code) in (await self._command("look")).items():
                 if code is not None:
                     raise self._failure(f"the {name}'s process has ended with {code}", name)
             if time.monotonic() > end:
-                raise self._failure(f"timed out after {_PATIENCE_SECONDS} s while waiting for {what}", *self.team)
+                raise self._failure(f"timed out after {_TIMEOUT_SECONDS} s while waiting for {what}", *self.team)
             await asyncio.sleep(0.03)
 
     def _log(self, name: str) -> Path:
@@ -166,4 +168,4 @@ class _Run:
     def _failure(self, what: str, *names: str) -> Failure:
         """Build an error that includes the last log lines, since the logs are deleted with the folder."""
         ends = [f"{name}: {line}" for name in names for line in self._read(name).splitlines()[-3:]]
-        return Failure(Exit.FAILED, "\n".join([what, *ends]), _WAY_OUT)
+        return Failure(Exit.FAILED, "\n".join([what, *ends]), _HINT)

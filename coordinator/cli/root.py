@@ -18,8 +18,8 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 import click
 
-from coordinator.cli.arguments.command_line import ARGUMENTS, PLACE, without_passwords
-from coordinator.cli.arguments.flag_values import reading_as_settings
+from coordinator.cli.arguments.command_line import ARGUMENTS, CONNECTION_FLAGS, without_passwords
+from coordinator.cli.arguments.flag_values import use_setting_parsers
 from coordinator.cli.arguments.options import cluster_options
 from coordinator.cli.exits import Exit, Failure, as_failure
 from coordinator.cli.plugins import SUMMARIES, load_plugin, plugin_commands
@@ -129,9 +129,9 @@ class LazyGroup(click.Group):
             module, _, attribute = known[0].partition(":")
             command = getattr(importlib.import_module(module), attribute)
             assert isinstance(command, click.Command)
-            return reading_as_settings(command)
+            return use_setting_parsers(command)
         target = plugin_commands().get(cmd_name)
-        return None if target is None else reading_as_settings(load_plugin(cmd_name, target))
+        return None if target is None else use_setting_parsers(load_plugin(cmd_name, target))
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """The commands, without importing any, and then the options."""
@@ -179,9 +179,9 @@ def root(
     as_json: bool,
 ) -> None:
     """Stateful AI agents that survive crashes and deploys, built on consistent global snapshots."""
-    from coordinator.cli.arguments.settings import Given
+    from coordinator.cli.arguments.settings import ConnectionFlags
 
-    context.obj = Given(
+    context.obj = ConnectionFlags(
         coordinators=coordinators,
         folder=folder,
         database=database,
@@ -210,11 +210,11 @@ def main(arguments: Sequence[str] | None = None) -> NoReturn:
     try:
         sys.stdout.flush()
     except BrokenPipeError:
-        _forget_output()
+        _discard_output()
         code = PIPE_CLOSED
     except OSError as error:
-        _forget_output()
-        code = _tell(as_failure(error), as_json=False)
+        _discard_output()
+        code = _report_failure(as_failure(error), as_json=False)
     sys.exit(code)
 
 
@@ -223,39 +223,39 @@ def run(arguments: list[str]) -> int:
     as_json = "--json" in arguments
     output = sys.stdout
     ARGUMENTS.set(tuple(arguments))
-    PLACE.set(())
+    CONNECTION_FLAGS.set(())
     try:
-        result: Any = reading_as_settings(root).main(
+        result: Any = use_setting_parsers(root).main(
             args=arguments, prog_name="cleancut", standalone_mode=False, terminal_width=_help_width()
         )
     except Failure as failure:
         _trace()
-        return _tell(failure, as_json=as_json)
+        return _report_failure(failure, as_json=as_json)
     except click.UsageError as error:
-        return _tell_usage(error, as_json=as_json)
+        return _report_usage_error(error, as_json=as_json)
     except click.ClickException as error:
-        return _tell(Failure(Exit.FAILED, error.format_message()), as_json=as_json)
+        return _report_failure(Failure(Exit.FAILED, error.format_message()), as_json=as_json)
     except (click.Abort, KeyboardInterrupt):
         click.echo("cleancut: interrupted", err=True)
         return INTERRUPTED
     except BrokenPipeError:
-        _forget_output()
+        _discard_output()
         return PIPE_CLOSED
     except (SnapshotError, OSError) as error:
         _trace()
-        return _tell(as_failure(error), as_json=as_json)
+        return _report_failure(as_failure(error), as_json=as_json)
     except SystemExit as end:
         # On a broken pipe, click wraps standard output and exits with 1. The wrapper identifies that case.
         if sys.stdout is not output:
             sys.stdout = output
-            _forget_output()
+            _discard_output()
             return PIPE_CLOSED
         # Commands of other packages may end themselves.
         return end.code if isinstance(end.code, int) else int(end.code is not None)
     except Exception as error:  # noqa: BLE001 - top level: print a message, not a traceback
         _trace()
         message = f"a bug in cleancut: {type(error).__name__}: {error}"
-        return _tell(
+        return _report_failure(
             Failure(Exit.FAILED, message, "set CLEANCUT_DEBUG=1 for the traceback, and report it"), as_json=as_json
         )
     return result if isinstance(result, int) and not isinstance(result, bool) else Exit.DONE
@@ -287,7 +287,7 @@ def _trace() -> None:
             note(line)
 
 
-def _tell(failure: Failure, *, as_json: bool) -> int:
+def _report_failure(failure: Failure, *, as_json: bool) -> int:
     from coordinator.cli.display.output import note, print_json
 
     failure.message = without_passwords(failure.message)
@@ -303,7 +303,7 @@ def _tell(failure: Failure, *, as_json: bool) -> int:
     return int(failure.exit)
 
 
-def _tell_usage(error: click.UsageError, *, as_json: bool) -> int:
+def _report_usage_error(error: click.UsageError, *, as_json: bool) -> int:
     path = error.ctx.command_path if error.ctx is not None else "cleancut"
     if isinstance(error, click.exceptions.NoArgsIsHelpError):
         note_help = error.format_message()
@@ -326,9 +326,9 @@ def _tell_usage(error: click.UsageError, *, as_json: bool) -> int:
         message += "; put --dir before a program's folder"
     elif extra.startswith(("postgres://", "postgresql://")):
         message += "; put --database before the URL"
-    return _tell(Failure(Exit.USAGE, message, f"see `{path} --help`"), as_json=as_json)
+    return _report_failure(Failure(Exit.USAGE, message, f"see `{path} --help`"), as_json=as_json)
 
 
-def _forget_output() -> None:
+def _discard_output() -> None:
     """Replace standard output, so that the interpreter does not complain at its end that the pipe is closed."""
     os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())

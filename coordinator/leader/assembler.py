@@ -41,7 +41,7 @@ from protocol.ids import ParticipantId, TopologyVersion
 from protocol.keys import ClusterKeys
 from protocol.limits import SNAPSHOT_OBJECT_BYTES_MAX
 from protocol.members import Member
-from protocol.ports import distant, side_by_side
+from protocol.ports import distant, map_parallel
 from protocol.shards import NO_SHARDS
 from protocol.snapshot.cut import Violation
 from protocol.snapshot.topology import Topology
@@ -166,7 +166,7 @@ def assemble(
     # The objects of suspended agents were checked with their own epoch.
     for name in sorted({*objects, *members}.difference(row.participant for row in request.suspended)):
         agents_match = heads[name].placed == placed.get(name) if heads and name in heads else None
-        cause = _foreign(request, members.get(name), objects.get(name), agents_match)
+        cause = _mismatch(request, members.get(name), objects.get(name), agents_match)
         if cause is not None:
             return Refusal(participant=name, cause=cause)
     snapshots = {name: objects[name] for name in sorted(members)}
@@ -233,7 +233,7 @@ def assemble_from_store(
         data[participant] = store.get(snapshot_key(digests[participant]), size_max=SNAPSHOT_OBJECT_BYTES_MAX)
 
     try:
-        side_by_side(store, read, [participant for participant in digests if participant not in data])
+        map_parallel(store, read, [participant for participant in digests if participant not in data])
     except StoreError as error:
         participant = next(name for name in digests if name not in data)
         if isinstance(error, ObjectCorrupt):
@@ -254,7 +254,7 @@ def assemble_from_store(
     if (
         table
         and request.unchanged
-        and (digest(table) in cached or (not is_first_idle_epoch and _is_whole(store, table)))
+        and (digest(table) in cached or (not is_first_idle_epoch and _is_intact(store, table)))
     ):
         # The table is already stored, so it is cached instead of being written again.
         objects[digest(table)] = table
@@ -270,14 +270,14 @@ def assemble_from_store(
     )
 
 
-def _is_whole(store: ObjectStore, table: bytes) -> bool:
+def _is_intact(store: ObjectStore, table: bytes) -> bool:
     try:
         return store.get(snapshot_key(digest(table)), size_max=len(table)) == table
     except StoreError:
         return False  # writing it again either repairs it or reports the error
 
 
-def _foreign(
+def _mismatch(
     request: AssemblyRequest,
     member: Member | None,
     snapshot: LocalSnapshot | None,

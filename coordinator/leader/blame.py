@@ -54,7 +54,7 @@ def missing(record: EpochRecord) -> list[str]:
     return [name for name, member in sorted(record.members.items()) if not member.snapshot]
 
 
-def judge_deadline(
+def explain_deadline(
     record: EpochRecord, notes: EpochNotes, *, heard_at: Callable[[int], Instant | None], now: Instant
 ) -> Verdict:
     """Why an epoch missed its deadline.

@@ -15,8 +15,8 @@ arbitrarily late, even from a deposed leader.
 Rounds never block epochs, and persist no progress: after a crash, the next round finds the same garbage. Only
 repacking writes to the store, so a round can free a full disk.
 
-The turn history needs no marking. A separate job compacts it (`protocol.history.tidy`) every few epochs, and before
-each round that an operator requests.
+The turn history needs no marking. A separate job compacts it (`protocol.history.compaction`) every few epochs, and
+before each round that an operator requests.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from coordinator.ledger.commands import RetainCommand, RetireCommand
 from coordinator.ledger.records import COMMITTED, SEALED, STARTED
 from coordinator.retention import wanted
 from protocol.epochs.digests import epoch_of_key, manifest_key, pack_key
-from protocol.history.tidy import Tidy
+from protocol.history.compaction import CompactionJob
 from protocol.ids import Instant
 from protocol.limits import COLLECTOR_JOBS_MAX, RETIRED_SPANS_MAX
 
@@ -47,16 +47,16 @@ if TYPE_CHECKING:
     from coordinator.retention import Retention
 
 _SECOND: Final = 1_000_000_000
-TIDIED_EVERY = 8
+COMPACT_EVERY = 8
 """Epochs between history compactions. Each epoch adds a history segment per busy participant."""
-TIDY_PAUSE_NS = 2 * _SECOND
+COMPACT_DELAY_NS = 2 * _SECOND
 """Minimum time between compactions. Callers can trigger fifty epochs a second, and merging in bulk is cheaper."""
-_DELETED_AT_ONCE: Final = 32
-_REST_FACTOR: Final = 10
+_DELETE_BATCH: Final = 32
+_COOLDOWN_FACTOR: Final = 10
 """The cooldown after a round, as a multiple of the time spent marking."""
 UNCOLLECTED_MAX: Final = 1_000
 """More epochs than this since the last round means that the collector is not keeping up."""
-_BY_ITSELF: Final = CollectRequested(request="")
+_AUTOMATIC: Final = CollectRequested(request="")
 
 
 class Pace(msgspec.Struct, frozen=True, kw_only=True):
@@ -125,24 +125,24 @@ class Collector:
         self._through = 0
         """The newest epoch that the last round covered."""
         self._kept = 0
-        self._rest_ns = 0
+        self._cooldown_ns = 0
         self._ended_at = 0
         self._soon = False
         self._seen: object = None
-        """`_grounds` when the last round began."""
-        self._vain = 0
+        """`_fingerprint` when the last round began."""
+        self._empty_rounds = 0
         """Consecutive rounds since that value changed that found no garbage."""
         self.trouble = ""
         self.bases: dict[int, int] = {}
-        self._tidying = 0
+        self._compaction_job = 0
         """The job number of the running history compaction, or 0."""
-        self._tidied_through = 0
+        self._compacted_through = 0
         """The newest committed epoch when compaction was last considered."""
-        self._tidies_from = 0
+        self._next_compaction_at = 0
         """The earliest instant for the next compaction."""
         self._had_history = False
-        self._tidied_for: CollectRequested | None = None
-        self._untidy = ""
+        self._compacted_for: CollectRequested | None = None
+        self._compaction_error = ""
         """The last compaction's error; empty if there is none."""
 
     def begin(self, now: Instant) -> None:
@@ -152,13 +152,13 @@ class Collector:
         self._kept = state.retention_in_force.keep_last
         # Start with a cooldown, because a new leader is busy reconnecting participants.
         self._ended_at = now
-        self._rest_ns = self._pace.retry_ns if self._pace else 0
+        self._cooldown_ns = self._pace.retry_ns if self._pace else 0
         self.trouble = ""
         # The previous leader may have stopped in the middle of a round, or just after the rules changed.
         self._soon = state.retention is not None
         self._seen = None
-        self._tidying = 0
-        self._tidied_through = state.committed
+        self._compaction_job = 0
+        self._compacted_through = state.committed
 
     def end(self) -> None:
         """Reject pending requests after losing leadership. Running jobs are harmless and may finish."""
@@ -202,7 +202,7 @@ class Collector:
         if round_ is not None:
             self._start(round_.asked)  # it may have chosen this epoch's objects as garbage
 
-    def look_soon(self) -> None:
+    def collect_soon(self) -> None:
         """Schedule a round soon, because fewer epochs may need to be kept."""
         self._soon = True
 
@@ -223,9 +223,9 @@ class Collector:
         """Advance the round with the outcome of a job."""
         round_ = self._round
         outcome = event.outcome
-        if event.number == self._tidying:
-            self._tidying = 0
-            self._untidy = outcome.cause if isinstance(outcome, Failed) else ""
+        if event.number == self._compaction_job:
+            self._compaction_job = 0
+            self._compaction_error = outcome.cause if isinstance(outcome, Failed) else ""
         if round_ is None or event.number not in round_.running:
             return
         round_.running.remove(event.number)
@@ -234,7 +234,7 @@ class Collector:
             round_.through = self._context.ledger.state.epoch
             return
         if round_.retire is not None and not round_.stages:
-            self._rest_ns = _REST_FACTOR * (now - round_.marking_since)
+            self._cooldown_ns = _COOLDOWN_FACTOR * (now - round_.marking_since)
         if isinstance(outcome, Garbage):
             self._marked(round_, outcome, now)
             return
@@ -257,57 +257,57 @@ class Collector:
 
     # --- reconciliation -----------------------------------------------------------------------------------------------
 
-    def keep(self, now: Instant) -> None:
+    def reconcile(self, now: Instant) -> None:
         """Advance the current round, or start one if it is due."""
         round_ = self._round
         if self._context.proposals.busy("readmit"):
             return
-        if round_ is not None and round_.listed is not None and not self._uploads_go_on(round_.through):
+        if round_ is not None and round_.listed is not None and not self._uploads_pending(round_.through):
             listed = round_.listed
             round_.listed = None
             self._mark(round_, listed, now)
-        self._tidy(now)
+        self._compact_history(now)
         if self._round is None:
             if self._requests:
-                if not self._tidying:
+                if not self._compaction_job:
                     self._start(self._requests.popleft())
             elif any(due <= now for due in self.next_instant()):
-                if self._at_rest():
+                if self._is_idle():
                     self._ended_at = now
                 else:
-                    self._start(_BY_ITSELF)
+                    self._start(_AUTOMATIC)
 
-    def _at_rest(self) -> bool:
+    def _is_idle(self) -> bool:
         """Whether a round would find nothing. Retention ignores the current time, so waiting creates no garbage."""
         assert self._pace is not None, "a round is due"
         urged = self._soon or self._stuck() or self._context.ledger.state.failures
-        return not urged and self._vain >= self._pace.vain_rounds and self._seen == self._grounds()
+        return not urged and self._empty_rounds >= self._pace.vain_rounds and self._seen == self._fingerprint()
 
-    def _grounds(self) -> object:
+    def _fingerprint(self) -> object:
         """Return a fingerprint of the state whose changes can create garbage."""
         ledger = self._context.ledger
         state = ledger.state
         holds = held(ledger, self.bases)
         return state.epoch, state.ended_through, state.incarnation, state.suspended, set(holds), self._restoring()
 
-    def _tidy(self, now: Instant) -> None:
+    def _compact_history(self, now: Instant) -> None:
         ledger = self._context.ledger
         committed = ledger.state.committed
         keep_ns = ledger.policy.keep_history_ns
         self._had_history |= bool(keep_ns)
-        if self._tidying or self._pace is None:
+        if self._compaction_job or self._pace is None:
             return
         asked = self._requests[0] if self._requests and self._round is None else None
-        thorough = asked is not None and asked is not self._tidied_for and not asked.dry_run
+        thorough = asked is not None and asked is not self._compacted_for and not asked.dry_run
         # Based on epoch numbers, so that it also triggers for programs that take only a few epochs per run.
-        due = self._had_history and committed // TIDIED_EVERY > self._tidied_through // TIDIED_EVERY
-        self._tidied_through = committed
-        if thorough or (due and self._pace.by_itself and now >= self._tidies_from):
-            self._tidying = self._jobs = self._jobs + 1
-            self._tidied_for = asked
-            self._tidies_from = now + TIDY_PAUSE_NS
+        due = self._had_history and committed // COMPACT_EVERY > self._compacted_through // COMPACT_EVERY
+        self._compacted_through = committed
+        if thorough or (due and self._pace.by_itself and now >= self._next_compaction_at):
+            self._compaction_job = self._jobs = self._jobs + 1
+            self._compacted_for = asked
+            self._next_compaction_at = now + COMPACT_DELAY_NS
             newest = ledger.state.epochs.get(committed)
-            job = Tidy(
+            job = CompactionJob(
                 now_us=0 if newest is None else newest.started_at // 1000,
                 keep_us=keep_ns // 1000,
                 links=ledger.lineage.ancestry.links(),
@@ -332,15 +332,15 @@ class Collector:
         wait = pace.retry_ns if self.trouble or state.failures or self._stuck() else pace.period_ns
         if not self.trouble and (self._soon or self.behind):
             wait = pace.pause_ns
-        yield Instant(self._ended_at + min(pace.period_ns, max(wait, self._rest_ns)))
+        yield Instant(self._ended_at + min(pace.period_ns, max(wait, self._cooldown_ns)))
 
     # --- a round ------------------------------------------------------------------------------------------------------
 
     def _start(self, asked: CollectRequested) -> None:
         self._round = _Round(asked=asked)
-        if (grounds := self._grounds()) != self._seen:
+        if (grounds := self._fingerprint()) != self._seen:
             self._seen = grounds
-            self._vain = 0
+            self._empty_rounds = 0
         self._soon = self._soon and asked.dry_run
         self._run(self._round, ListStore())
 
@@ -349,7 +349,7 @@ class Collector:
         round_.running.add(self._jobs)
         self._context.out.append(RunJob(number=self._jobs, job=job))
 
-    def _uploads_go_on(self, through: int) -> bool:
+    def _uploads_pending(self, through: int) -> bool:
         """Whether marking must wait for an open epoch. A stuck sealed one is skipped: it may need the disk space."""
         states = {record.state for record in self._context.ledger.epochs.open() if record.epoch <= through}
         return STARTED in states or (SEALED in states and not self._stuck())
@@ -444,16 +444,18 @@ class Collector:
             self.trouble = failure
             self._ended_at = now
             self._through = round_.through
-            self._vain = 0 if failure or round_.garbage.sizes or round_.garbage.repacks else self._vain + 1
+            self._empty_rounds = (
+                0 if failure or round_.garbage.sizes or round_.garbage.repacks else self._empty_rounds + 1
+            )
         if round_.asked.request:
-            if self._untidy and round_.asked is self._tidied_for and not failure:
-                sentence = f"old epochs were removed, but compacting the history failed: {self._untidy}"
+            if self._compaction_error and round_.asked is self._compacted_for and not failure:
+                sentence = f"old epochs were removed, but compacting the history failed: {self._compaction_error}"
                 result = {"ok": False, "code": "not-collected", "sentence": sentence}
             self._context.answer(round_.asked.request, **result)
 
 
 def _deletes(keys: list[str]) -> deque[Job]:
-    return deque(Delete(tuple(keys[at : at + _DELETED_AT_ONCE])) for at in range(0, len(keys), _DELETED_AT_ONCE))
+    return deque(Delete(tuple(keys[at : at + _DELETE_BATCH])) for at in range(0, len(keys), _DELETE_BATCH))
 
 
 def report(round_: _Round, kept: int) -> dict[str, Any]:

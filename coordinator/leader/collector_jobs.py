@@ -8,7 +8,7 @@ from typing import TypeAlias
 import msgspec
 
 from coordinator.retention import Retention
-from protocol.history.tidy import Tidy
+from protocol.history.compaction import CompactionJob
 
 
 class ListStore(msgspec.Struct, frozen=True):
@@ -82,5 +82,5 @@ class Failed(msgspec.Struct, frozen=True):
     cause: str
 
 
-Job: TypeAlias = ListStore | Mark | Delete | Repack | Tidy
+Job: TypeAlias = ListStore | Mark | Delete | Repack | CompactionJob
 Outcome: TypeAlias = Listed | Garbage | Done | Failed

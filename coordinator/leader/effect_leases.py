@@ -35,7 +35,7 @@ class EffectLeases:
         self._needed = needed
         self._takers = -1, False
         """Cache: the ledger's `membership` version, and whether any participant can take over agents."""
-        self._told: LeaseRule = "none"
+        self._announced: LeaseRule = "none"
 
     @property
     def rule(self) -> LeaseRule:
@@ -65,11 +65,11 @@ class EffectLeases:
         if lease.evict_at is None and self._context.leases.was_awake(now):
             self._send(lease.session, asked_at)
 
-    def keep(self) -> None:
+    def reconcile(self) -> None:
         """Notify all sessions if the rule has changed."""
         rule = self.rule
-        if rule != self._told:
-            self._told = rule
+        if rule != self._announced:
+            self._announced = rule
             for lease in self._context.leases.all():
                 if lease.rule != rule:
                     lease.rule = rule

@@ -1,7 +1,7 @@
 """Drives each epoch (one global snapshot) from its start to its commit or abort.
 
-After every event, `keep` compares the ledger with this leader's in-memory progress (`EpochNotes`) and takes the next
-action. A leader that takes over in the middle of an epoch therefore runs the same code as the one that started it:
+After every event, `reconcile` compares the ledger with this leader's in-memory progress (`EpochNotes`) and takes the
+next action. A leader that takes over in the middle of an epoch therefore runs the same code as the one that started it:
 
 =========  ==================================================================================================
 state      next actions
@@ -37,7 +37,7 @@ import msgspec
 
 from coordinator.leader import markers
 from coordinator.leader.assembler import request_for
-from coordinator.leader.blame import judge_deadline, missing, waiting_notes
+from coordinator.leader.blame import explain_deadline, missing, waiting_notes
 from coordinator.leader.events import AssembleCut, ForsakeManifest, StoreManifest
 from coordinator.leader.known_objects import KnownObjects
 from coordinator.leader.progress import EpochNotes, begin_notes
@@ -102,7 +102,7 @@ class Epochs:
     def end(self) -> None:
         """After losing leadership, report an unknown outcome to operators who asked to abandon an epoch."""
         for notes in self.notes.values():
-            self._answer_forsaking(notes, "unknown-outcome", "leadership was lost before the outcome was known")
+            self._refuse_abandon_request(notes, "unknown-outcome", "leadership was lost before the outcome was known")
 
     # --- messages from participants -----------------------------------------------------------------------------------
 
@@ -111,7 +111,7 @@ class Epochs:
         context = self._context
         record = context.ledger.epochs.get(message.epoch)
         if record is None or not record.open:
-            self._tell_end(lease.session, message.epoch, is_report=True)
+            self._send_outcome(lease.session, message.epoch, is_report=True)
             return
         member = record.members.get(lease.participant)
         if (
@@ -124,7 +124,7 @@ class Epochs:
             return
         if member.snapshot:  # the report was repeated, so it is answered again
             if record.state == SEALED:
-                self._tell_sealed(lease.session, record.epoch)
+                self._send_sealed(lease.session, record.epoch)
             return
         notes = self._notes_of(record, now)
         report = Report(
@@ -155,7 +155,7 @@ class Epochs:
         """A participant cannot complete its part: the epoch aborts at once, not at its deadline."""
         record = self._context.ledger.epochs.get(message.epoch)
         if record is None or not record.open:
-            self._tell_end(lease.session, message.epoch, is_report=False)
+            self._send_outcome(lease.session, message.epoch, is_report=False)
             return
         member = record.members.get(lease.participant)
         if member is None or member.session != lease.session or record.state != STARTED:
@@ -177,17 +177,17 @@ class Epochs:
         if member is not None and member.session == lease.session:
             sources = tuple(filter(record.members.__contains__, message.open_channels))
             notes = self._notes_of(record, now)
-            notes.told(lease.participant, message.phase, sources, now)
-            markers.told(self._context, record, notes, lease.participant, message.marked)
+            notes.record_phase(lease.participant, message.phase, sources, now)
+            markers.reported(self._context, record, notes, lease.participant, message.marked)
 
     def heartbeat(self, session: int, open_epochs: tuple[int, ...]) -> None:
         """Notify a participant of any epoch that it considers open but that has ended."""
         for number in open_epochs[:16]:
             record = self._context.ledger.epochs.get(number)
             if record is None or not record.open:
-                self._tell_end(session, number, is_report=False)
+                self._send_outcome(session, number, is_report=False)
 
-    def brief(self, session: int, now: Instant) -> None:
+    def catch_up(self, session: int, now: Instant) -> None:
         """Send the state of recent epochs to a participant that has just registered."""
         state = self._context.ledger.state
         for number in sorted({state.committed, *range(state.ended_through + 1, state.epoch + 1)}):
@@ -197,12 +197,12 @@ class Epochs:
                 continue
             if record.state == STARTED and not member.snapshot:
                 notes = self._notes_of(record, now)
-                self._order(session, record, notes, now)
+                self._send_start(session, record, notes, now)
                 markers.registered(self._context, record, notes, self._participant(session))
             elif record.state == SEALED:
-                self._tell_sealed(session, number)
+                self._send_sealed(session, number)
             elif not record.open:
-                self._tell_end(session, number, is_report=False)
+                self._send_outcome(session, number, is_report=False)
 
     # --- results from the driver --------------------------------------------------------------------------------------
 
@@ -270,7 +270,9 @@ class Epochs:
         notes.stored = True
         notes.forsaking = None
         notes.trouble = ""
-        self._answer_forsaking(notes, "sealed", f"the manifest of epoch {event.epoch} is in the store: it commits")
+        self._refuse_abandon_request(
+            notes, "sealed", f"the manifest of epoch {event.epoch} is in the store: it commits"
+        )
         notes.retry_at = None
         notes.phases["manifest"] = event.took_ns
 
@@ -283,7 +285,9 @@ class Epochs:
             if notes.forsaking is not None and notes.forsaking.phase == "operator":
                 # Forget the operator's request: when the store answers again, the epoch may be able to commit.
                 notes.forsaking = None
-            self._answer_forsaking(notes, "store", f"cannot mark the epoch as abandoned in the store: {event.cause}")
+            self._refuse_abandon_request(
+                notes, "store", f"cannot mark the epoch as abandoned in the store: {event.cause}"
+            )
 
     def not_storable(self, event: ManifestRefused) -> None:
         """Abandon the epoch, because a different object permanently occupies its manifest's key."""
@@ -314,13 +318,13 @@ class Epochs:
             if member is None or outcome["outcome"] in ("accepted", "duplicate"):
                 continue  # the participant is notified when the epoch ends
             if outcome["outcome"] == "late":
-                self._tell_end(member.session, outcome["epoch"], is_report=True)
+                self._send_outcome(member.session, outcome["epoch"], is_report=True)
             else:
                 self._refuse_report(member.session, outcome["epoch"], f"it is {outcome['outcome']}")
 
     # --- reconciliation -----------------------------------------------------------------------------------------------
 
-    def keep(self, now: Instant) -> None:
+    def reconcile(self, now: Instant) -> None:
         """Advance every open epoch, and announce those that have ended."""
         ledger = self._context.ledger
         for number in list(self.notes):
@@ -332,10 +336,10 @@ class Epochs:
         for record in ledger.epochs.open():
             notes = self._notes_of(record, now)
             if record.state == STARTED:
-                self._keep_started(record, notes, now, earlier_started=earlier_started)
+                self._advance_started(record, notes, now, earlier_started=earlier_started)
                 earlier_started = True
             else:
-                self._keep_sealed(record, notes, now)
+                self._advance_sealed(record, notes, now)
 
     def with_reports(self, record: EpochRecord) -> EpochRecord:
         """Return the epoch's record including the reports that are still buffered here."""
@@ -362,10 +366,10 @@ class Epochs:
                 notes.marked = markers.begin(self._context, record)
                 for _, member in sorted(record.members.items()):
                     if not member.snapshot:
-                        self._order(member.session, record, notes, now, defer=notes.marked is not None)
+                        self._send_start(member.session, record, notes, now, defer=notes.marked is not None)
         return notes
 
-    def _order(
+    def _send_start(
         self, session: int, record: EpochRecord, notes: EpochNotes, now: Instant, *, defer: bool = False
     ) -> None:
         self._context.send(
@@ -384,7 +388,7 @@ class Epochs:
             ),
         )
 
-    def _keep_started(self, record: EpochRecord, notes: EpochNotes, now: Instant, *, earlier_started: bool) -> None:
+    def _advance_started(self, record: EpochRecord, notes: EpochNotes, now: Instant, *, earlier_started: bool) -> None:
         if notes.reports.complete:
             if notes.complete_at is None:
                 notes.complete_at = now
@@ -395,7 +399,7 @@ class Epochs:
                 self._assemble_or_seal(record, notes, now)
         self._propose_due_reports(notes, now)
         if now >= notes.deadline and not self._context.proposals.busy("abort", str(record.epoch)):
-            verdict = judge_deadline(self.with_reports(record), notes, heard_at=self._heard_at, now=now)
+            verdict = explain_deadline(self.with_reports(record), notes, heard_at=self._heard_at, now=now)
             self._context.propose(
                 ("abort", str(record.epoch)),
                 AbortCommand(
@@ -440,14 +444,14 @@ class Epochs:
             at_hand = self._known.at_hand(request, notes.heads, now)
             self._context.out.append(AssembleCut(epoch=record.epoch, request=request, at_hand=at_hand))
 
-    def _keep_sealed(self, record: EpochRecord, notes: EpochNotes, now: Instant) -> None:
+    def _advance_sealed(self, record: EpochRecord, notes: EpochNotes, now: Instant) -> None:
         context = self._context
         if not notes.seal_told:
             notes.seal_told = True
             if notes.seal_asked_at is not None:
                 notes.phases["seal"] = now - notes.seal_asked_at
             for _, member in sorted(record.members.items()):
-                self._tell_sealed(member.session, record.epoch)
+                self._send_sealed(member.session, record.epoch)
         if notes.forsaken:
             self._propose_forsake(record, notes, now)
         elif notes.forsaking is not None and not notes.stored:
@@ -507,14 +511,14 @@ class Epochs:
         notes = self._notes_of(record, now)
         if notes.stored or not notes.trouble:
             return False
-        self._answer_forsaking(notes, "busy", "superseded by another request to abort this epoch")
+        self._refuse_abandon_request(notes, "busy", "superseded by another request to abort this epoch")
         why = f"{cause}; it was sealed, and: {notes.trouble}"
         notes.forsaking = AbortRecord(participant="", phase="operator", cause=why)
         notes.forsake_request = request
         notes.retry_at = None
         return True
 
-    def _answer_forsaking(self, notes: EpochNotes, code: str, text: str) -> None:
+    def _refuse_abandon_request(self, notes: EpochNotes, code: str, text: str) -> None:
         request = notes.forsake_request
         notes.forsake_request = ""
         if request:
@@ -568,9 +572,9 @@ class Epochs:
         if request:  # the request came after the entry that ends the epoch was proposed
             self._context.answer(request, ok=True, epoch=number)
         for _, member in sorted(record.members.items()) if record is not None else ():
-            self._tell_end(member.session, number, is_report=False)
+            self._send_outcome(member.session, number, is_report=False)
 
-    def _tell_end(self, session: int, number: int, *, is_report: bool) -> None:
+    def _send_outcome(self, session: int, number: int, *, is_report: bool) -> None:
         """Notify a session of how an epoch ended. A late report is also rejected."""
         context = self._context
         state = context.ledger.state
@@ -607,7 +611,7 @@ class Epochs:
             ),
         )
 
-    def _tell_sealed(self, session: int, number: int) -> None:
+    def _send_sealed(self, session: int, number: int) -> None:
         self._context.send(session, EpochSealed(term=self._context.term, session=session, epoch=number))
 
     def _refuse_report(self, session: int, number: int, reason: str) -> None:

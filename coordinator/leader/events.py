@@ -164,7 +164,7 @@ class ProcessEnded(Plain, frozen=True, kw_only=True):
 
 
 class LeaderLapsed(Plain, frozen=True, kw_only=True):
-    """The last leader has let its lease run out while the database answered (`coordinator.vigil`)."""
+    """The last leader has let its lease run out while the database answered (`coordinator.outage_detector`)."""
 
     silent: str
     """The participant that ran in that leader's process."""

@@ -72,7 +72,7 @@ class Handovers:
 
     def begin(self) -> None:
         """Reset for a new term, once this leader's `LeadCommand` is applied."""
-        self._asked: dict[int, Suspend] = {}
+        self._suspend_requests: dict[int, Suspend] = {}
         """By session: requests to leave that are not proposed yet."""
         self._released: dict[int, Release] = {}
         """By session: requests to release shards that are not proposed yet."""
@@ -114,7 +114,7 @@ class Handovers:
     def suspend(self, lease: Lease, message: Suspend) -> None:
         """A member has stopped its agents, and wants to leave."""
         if message.incarnation == self._context.ledger.state.incarnation:
-            self._asked[lease.session] = message
+            self._suspend_requests[lease.session] = message
 
     def release(self, lease: Lease, message: Release) -> None:
         """A member has stopped shards that are more than its share."""
@@ -132,10 +132,12 @@ class Handovers:
             return
         agents = agents[: agents_that_fit(agents, COMMAND_BYTES_MAX // 2)]
         part = SuspendedPart(participant="", session=0, epoch=0, started_at=0, snapshot="", agents=agents)
-        members = [record for member in state.topology.members if (record := self._able(member.session)) is not None]
+        members = [
+            record for member in state.topology.members if (record := self._eligible(member.session)) is not None
+        ]
         takers = [member for member in self._not_failed(part, members, now) if share_of(part, member, adopt=True)]
         if takers:
-            self._order(part, min(takers, key=lambda taker: len(taker.agents)), NO_SHARDS, now, adopt=True)
+            self._send_resume(part, min(takers, key=lambda taker: len(taker.agents)), NO_SHARDS, now, adopt=True)
 
     def ready(self, lease: Lease, message: ResumeReady, now: Instant) -> None:
         """A member has loaded agents, or says why it cannot."""
@@ -157,29 +159,29 @@ class Handovers:
     def ended(self, session: int) -> None:
         """This member's attempt is over."""
         self._attempts.pop(session, None)
-        self.look_again()
+        self.replan()
 
-    def look_again(self) -> None:
+    def replan(self) -> None:
         """Something has changed that may give suspended agents a host."""
         self._planned = -1
 
     def accepted(self, session: int) -> None:
         """A member has accepted a topology."""
         if session in self._awaited:
-            self.look_again()
+            self.replan()
 
-    def brief(self, session: int) -> None:
+    def catch_up(self, session: int) -> None:
         """Resend the pending `Resume` of a session that has just registered."""
         if session in self._attempts:
             self._context.send(session, self._attempts[session].order)
 
     # --- reconciliation -----------------------------------------------------------------------------------------------
 
-    def keep(self, now: Instant) -> None:
+    def reconcile(self, now: Instant) -> None:
         """Advance all handovers. The members must have been sent the current topology."""
         context = self._context
         state = context.ledger.state
-        if self._asked:
+        if self._suspend_requests:
             self._propose_suspensions()
         if self._released:
             self._propose_releases()
@@ -187,7 +189,7 @@ class Handovers:
             return
         for session, attempt in list(self._attempts.items()):
             resume = attempt.order
-            if resume.incarnation != state.incarnation or self._able(session) is None:
+            if resume.incarnation != state.incarnation or self._eligible(session) is None:
                 self.ended(session)
             elif attempt.loaded and not context.ledger.epochs.open() and not context.proposals.busy("start"):
                 command: BeginCommand | ResumeCommand = ResumeCommand(
@@ -213,10 +215,10 @@ class Handovers:
 
     def _propose_suspensions(self) -> None:
         context = self._context
-        for session, request in list(self._asked.items()):
+        for session, request in list(self._suspend_requests.items()):
             if context.proposals.busy("suspend", str(session)) or context.proposals.full:
                 continue
-            del self._asked[session]
+            del self._suspend_requests[session]
             command = SuspendCommand(
                 session=session,
                 incarnation=request.incarnation,
@@ -242,7 +244,7 @@ class Handovers:
         record = self._context.ledger.participants.by_session(session)
         return Shards.all_of(() if record is None else record.hosts) & shards
 
-    def _able(self, session: int) -> ParticipantRecord | None:
+    def _eligible(self, session: int) -> ParticipantRecord | None:
         """Return a session's record if it can receive agents: it is a member and is not leaving."""
         record = self._context.ledger.participants.by_session(session)
         stays = record is not None and record.state == MEMBER and not record.hands_over and not record.stands_in
@@ -250,7 +252,9 @@ class Handovers:
 
     def _plan(self, now: Instant) -> None:
         state = self._context.ledger.state
-        members = [record for member in state.topology.members if (record := self._able(member.session)) is not None]
+        members = [
+            record for member in state.topology.members if (record := self._eligible(member.session)) is not None
+        ]
         members.sort(key=lambda record: (len(record.agents), record.id))
         pairs = [(part.key, record.session) for part in state.suspended for record in members]
         self._since = {pair: self._since.get(pair, now) for pair in pairs}
@@ -270,7 +274,7 @@ class Handovers:
             if host[0].session in not_ready:
                 self._awaited.add(host[0].session)  # its own agents may not have begun yet
             else:
-                self._order(part, host[0], self._shards(part, host[0], members, now), now, adopt=host[1])
+                self._send_resume(part, host[0], self._shards(part, host[0], members, now), now, adopt=host[1])
         takeover_ns = state.policy_in_force.takeover_after_ns
         instants = [Instant(since + takeover_ns) for since in self._since.values()]
         instants += [at for at, _ in self._failures.values()]
@@ -296,7 +300,7 @@ class Handovers:
                 if record.session in not_ready:
                     self._awaited.add(record.session)
                 else:
-                    self._order(part, record, share, now, adopt=False)
+                    self._send_resume(part, record, share, now, adopt=False)
 
     def _hosts(
         self, part: SuspendedPart, members: list[ParticipantRecord], now: Instant
@@ -329,7 +333,7 @@ class Handovers:
         for member in self._context.ledger.state.topology.members:
             pair = part.key, member.session
             has_tried = pair in self._declined or pair in self._failures
-            if not has_tried and self._able(member.session) and not kinds.isdisjoint(member.hosts):
+            if not has_tried and self._eligible(member.session) and not kinds.isdisjoint(member.hosts):
                 return False
         return True
 
@@ -351,7 +355,7 @@ class Handovers:
             share |= part.shards & self._own(record.session, part.bound)
         return share
 
-    def _order(
+    def _send_resume(
         self, part: SuspendedPart, record: ParticipantRecord, shards: Shards, now: Instant, *, adopt: bool
     ) -> None:
         context = self._context

@@ -42,7 +42,7 @@ class KnownObjects:
             self._objects = {name: data for name, data in self._objects.items() if name in scrubbed}
         cached = dict(self._objects)
         for member in request.members:
-            if not self._is_believed(member):
+            if not self._is_trusted(member):
                 cached.pop(names[member.id], None)
             elif member.id in reported:
                 cached[names[member.id]] = reported[member.id]
@@ -58,5 +58,5 @@ class KnownObjects:
         if table and self._sessions:
             self._objects[digest(table)] = table
 
-    def _is_believed(self, member: Member) -> bool:
+    def _is_trusted(self, member: Member) -> bool:
         return member.session in self._sessions and not member.leaving

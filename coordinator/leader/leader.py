@@ -74,10 +74,10 @@ from coordinator.leader.fitness import Fitness
 from coordinator.leader.handovers import Handovers
 from coordinator.leader.live import LiveNotes
 from coordinator.leader.members import Members
+from coordinator.leader.recovery_workers import RecoveryWorkers
 from coordinator.leader.rollbacks import Rollbacks
 from coordinator.leader.rules import Rules
 from coordinator.leader.schedule import Schedule
-from coordinator.leader.stand_ins import StandIns
 from coordinator.ledger import (
     ConfigureCommand,
     ForgetCommand,
@@ -186,7 +186,7 @@ class Leader:
         self._context = LeaderContext(ledger, client=client, lease_ns=lease_ns, ages=ages, in_database=in_database)
         self._epochs = Epochs(self._context)
         self._effect_leases = EffectLeases(self._context, needed=effect_leases, is_unrivalled=is_unrivalled)
-        self._stand_ins = StandIns(self._context)
+        self._stand_ins = RecoveryWorkers(self._context)
         self.fitness = Fitness(self._context, can_commit=is_unrivalled)
         self._members = Members(
             self._context, self._epochs.where, settle_ns, self._effect_leases, self._stand_ins, self.fitness
@@ -217,7 +217,7 @@ class Leader:
         self._trigger_refused = False
         """An operator's epoch could not start because a member was not ready. The operator will ask again."""
         self._timer: Instant | None = None
-        self._looked_at = ledger.state.topology, ledger.state.topology.leaving
+        self._leaving_cache = ledger.state.topology, ledger.state.topology.leaving
         """Caches `leaving` per topology, to avoid scanning all members after each event."""
 
     # --- reading ----------------------------------------------------------------------------------------------------
@@ -271,20 +271,20 @@ class Leader:
         Returns:
             The effects, to be executed in order.
         """
-        if isinstance(event, MessageArrived) and self._is_small_talk(event, now):
+        if isinstance(event, MessageArrived) and self._try_fast_path(event, now):
             return self._context.take_effects()
-        self._take(event, now)
+        self._dispatch(event, now)
         context = self._context
         if len(context.proposals):
             context.out.extend(context.proposals.retries(now))
         if self._active:
-            self._keep(now)
+            self._reconcile(now)
             self._arm_timer(now)
         elif len(context.proposals):
             self._arm_timer(now)
         return context.take_effects()
 
-    def _is_small_talk(self, event: MessageArrived, now: Instant) -> bool:
+    def _try_fast_path(self, event: MessageArrived, now: Instant) -> bool:
         """Handle a heartbeat or progress message on the fast path, without reconciling. Return whether it was one."""
         message = event.message
         if not self._active or not isinstance(message, Heartbeat | EpochProgress):
@@ -304,7 +304,7 @@ class Leader:
             self._epochs.progress(lease, message, now)
         return True
 
-    def _take(self, event: Event, now: Instant) -> None:
+    def _dispatch(self, event: Event, now: Instant) -> None:
         match event:
             case BecameLeader():
                 self._stop("a new term has started")
@@ -415,9 +415,9 @@ class Leader:
         if self._identity and not (state.identity or state.session or state.epoch):
             self._context.propose(("identify",), IdentifyCommand(identity=self._identity))
         else:
-            self._found()
+            self._initialize_fork()
 
-    def _found(self) -> None:
+    def _initialize_fork(self) -> None:
         """If this cluster is a fork, begin from the epoch of the original."""
         fork = self._fork
         if fork is not None and self._ledger.state.origin is None:
@@ -473,7 +473,7 @@ class Leader:
         if proposal is None:
             return
         if proposal.again is not None and result.get("code") in OVERTAKEN:
-            self._take(proposal.again, now)
+            self._dispatch(proposal.again, now)
             return
         if proposal.request:
             self._context.answer(proposal.request, **result)
@@ -483,7 +483,7 @@ class Leader:
                 self._begin(now)
             case ("register", participant):
                 for session in self._members.registered(participant, result, now):
-                    self._brief(session, now)
+                    self._catch_up(session, now)
             case ("announce", participant):
                 self._members.announced(participant, result)
             case ("mark-lost", session):
@@ -501,12 +501,12 @@ class Leader:
                         # would find no host for them.
                         self._requested = "a participant has left"
             case ("commit", _) if result.get("left"):
-                self._epochs.keep(now)  # departing members must learn of the commit before their sessions end
+                self._epochs.reconcile(now)  # departing members must learn of the commit before their sessions end
                 self._members.topology_changed(list(result["left"]), now)
             case ("configure",):
                 if proposal.request and result["ok"] and self._ledger.policy.triggers is not None:
                     self._requested = self._requested or "the policy has changed"  # `StartEpoch` carries the new limits
-                self._handovers.look_again()
+                self._handovers.replan()
             case ("resume", session):
                 self._handovers.ended(int(session))
                 # An epoch now would delay the remaining agents, and can wait since workers share one effect ledger.
@@ -522,9 +522,9 @@ class Leader:
             case ("retire",):
                 self.collector.retired(result, now)
             case ("retain",) | ("savepoint", _):
-                self.collector.look_soon()
+                self.collector.collect_soon()
             case ("identify",):
-                self._found()
+                self._initialize_fork()
             case ("found",) if not result["ok"]:
                 self._not_founded = (
                     "the store marks this cluster as a fork, but the coordinators' folders do not: "
@@ -564,7 +564,7 @@ class Leader:
             return
         lease = self._context.leases.lease_of(connection)
         if lease is None or lease.session != message.session:
-            self._stranger(connection, message.session)
+            self._on_unregistered(connection, message.session)
             return
         lease.heard(now)
         match message:
@@ -612,11 +612,11 @@ class Leader:
             case _:
                 assert_never(message)
 
-    def _stranger(self, connection: int, session: int) -> None:
+    def _on_unregistered(self, connection: int, session: int) -> None:
         """A message names a session that was not registered on its connection."""
         record = self._ledger.participants.by_session(session)
         if self._active and (record is None or not record.live):
-            self._members.fence_stranger(connection, session)
+            self._members.fence_unregistered(connection, session)
         else:
             # The session may be healthy: the message came on its old connection, or this leader is new. Fencing
             # would stop a process that only has to register again.
@@ -644,7 +644,7 @@ class Leader:
             and all(lease.connection is not None for lease in self._context.leases.all())
         )
 
-    def _keep_triggers(self, now: Instant) -> None:
+    def _process_triggers(self, now: Instant) -> None:
         waiting = self._triggers
         self._triggers = []
         for trigger, until in waiting:
@@ -725,26 +725,26 @@ class Leader:
 
     # --- reconciliation -----------------------------------------------------------------------------------------------
 
-    def _keep(self, now: Instant) -> None:
+    def _reconcile(self, now: Instant) -> None:
         """Let each component take its next actions, then start an epoch if one is due."""
         if not self._context.proposals.busy("identify") and self._ledger.state.policy is not None:
             # Registration needs both: ids are derived from the identity, and the policy sets a participant's
             # durability and whether it records history.
             for session in self._members.take_waiting(now):
-                self._brief(session, now)
-        self._members.look_for_silent(now)
-        self._members.keep_probing(now)
-        self._effect_leases.keep()
-        self._rules.keep(now)  # before commits are announced, so that a new rule holds back their outputs
-        self._members.keep_gaps()
-        self._members.keep_catalogs()
-        self._epochs.keep(now)
-        self._stand_ins.keep(now)
-        self._rollbacks.keep(now)
-        self.collector.keep(now)
-        self._members.keep_topology(now)
-        self._handovers.keep(now)  # after the members have been sent the topology
-        self._keep_triggers(now)
+                self._catch_up(session, now)
+        self._members.expire_leases(now)
+        self._members.run_probes(now)
+        self._effect_leases.reconcile()
+        self._rules.reconcile(now)  # before commits are announced, so that a new rule holds back their outputs
+        self._members.broadcast_gaps()
+        self._members.broadcast_catalogs()
+        self._epochs.reconcile(now)
+        self._stand_ins.reconcile(now)
+        self._rollbacks.reconcile(now)
+        self.collector.reconcile(now)
+        self._members.reconcile_topology(now)
+        self._handovers.reconcile(now)  # after the members have been sent the topology
+        self._process_triggers(now)
         leaving = self._leaving
         due = self._due_at()
         asked = self._requested is not None or bool(leaving)
@@ -755,9 +755,9 @@ class Leader:
     @property
     def _leaving(self) -> str:
         topology = self._ledger.state.topology
-        if self._looked_at[0] is not topology:
-            self._looked_at = topology, topology.leaving
-        return self._looked_at[1]
+        if self._leaving_cache[0] is not topology:
+            self._leaving_cache = topology, topology.leaving
+        return self._leaving_cache[1]
 
     def _earliest_start(self) -> Instant:
         """When the pause after the last epoch ends. Handovers and waiting callers skip it, unless epochs fail."""
@@ -770,12 +770,12 @@ class Leader:
             return earliest_for_caller(policy, last_started=self.schedule.last_started, last_ended=last_ended)
         return earliest_start(policy, last_ended=last_ended)
 
-    def _brief(self, session: int, now: Instant) -> None:
+    def _catch_up(self, session: int, now: Instant) -> None:
         """Send a newly registered session every command that is pending for it."""
-        self._rollbacks.restoring.brief(session, now)
-        self._epochs.brief(session, now)
-        self._handovers.brief(session)
-        self._stand_ins.brief(session)
+        self._rollbacks.restoring.catch_up(session, now)
+        self._epochs.catch_up(session, now)
+        self._handovers.catch_up(session)
+        self._stand_ins.catch_up(session)
 
     def _due_at(self) -> Instant | None:
         """When the policy wants the next epoch."""

@@ -117,7 +117,7 @@ class Leases:
             lease.connection = None
             lease.why_gone = reason
             lease.gone_at = now
-            self._lacks(lease.session)
+            self._mark_not_ready(lease.session)
             return lease.session
         return None
 
@@ -139,7 +139,7 @@ class Leases:
         lease.gone_at = None
         lease.heard(now)
         self._session_of[connection] = session
-        self._lacks(session)  # it has to accept the topology again, because it may have forgotten it
+        self._mark_not_ready(session)  # it has to accept the topology again, because it may have forgotten it
         return replaced if replaced != connection else None
 
     def expect(self, participant: str, session: int, now: Instant) -> None:
@@ -203,7 +203,7 @@ class Leases:
         """Every member is connected and has accepted the topology."""
         return not self._not_ready
 
-    def _lacks(self, session: int) -> None:
+    def _mark_not_ready(self, session: int) -> None:
         if session in self._members:
             self._not_ready[session] = None
 

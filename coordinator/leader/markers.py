@@ -27,11 +27,11 @@ def begin(context: LeaderContext, record: EpochRecord) -> MarkedChannels | None:
     return MarkedChannels(record.members) if all_registered else None
 
 
-def told(
+def reported(
     context: LeaderContext, record: EpochRecord, notes: EpochNotes, member: str, targets: tuple[str, ...] | None
 ) -> None:
     """Record a member's marker targets (None means all). After the last member's report, answer everyone."""
-    if notes.marked is not None and notes.marked.tell(member, targets):
+    if notes.marked is not None and notes.marked.report(member, targets):
         for name in sorted(record.members):
             _answer(context, record, notes, name)
 
@@ -39,7 +39,7 @@ def told(
 def registered(context: LeaderContext, record: EpochRecord, notes: EpochNotes, member: str) -> None:
     """A member has a new connection, and so marks all its channels. Messages from and to it may be lost."""
     _answer(context, record, notes, member)
-    told(context, record, notes, member, None)
+    reported(context, record, notes, member, None)
 
 
 def _answer(context: LeaderContext, record: EpochRecord, notes: EpochNotes, member: str) -> None:

@@ -33,7 +33,7 @@ from coordinator.ledger import (
 from coordinator.ledger.catalogs import catalog_statuses
 from coordinator.ledger.commands import agents_that_fit, command_bytes, sentence, word
 from coordinator.ledger.records import JOINING
-from coordinator.ledger.registration import other_program
+from coordinator.ledger.registration import program_difference
 from protocol.channels.addresses import without_key
 from protocol.channels.resumption import Resumption, UnfitLog
 from protocol.control.catalogs import CatalogStatus
@@ -74,7 +74,7 @@ if TYPE_CHECKING:
     from coordinator.leader.events import Disconnected, Probed, ProcessEnded
     from coordinator.leader.fitness import Fitness
     from coordinator.leader.leases import Lease
-    from coordinator.leader.stand_ins import StandIns
+    from coordinator.leader.recovery_workers import RecoveryWorkers
     from coordinator.ledger import ParticipantRecord, Result
     from coordinator.ledger.commands import WaitingNote
 
@@ -105,7 +105,7 @@ class Members:
         where: Where,
         settle_ns: int,
         effect_leases: EffectLeases,
-        stand_ins: StandIns,
+        stand_ins: RecoveryWorkers,
         fitness: Fitness,
     ) -> None:
         self._fitness = fitness
@@ -121,7 +121,7 @@ class Members:
         """As last sent to the participants."""
         self._catalogs_membership = -1
         """The value of `LedgerState.membership` for which they were computed."""
-        self._told = 0
+        self._announced_version = 0
         """Version of the topology that this leader has sent to the members."""
         self._waiting: dict[int, Register] = {}
         """Connections whose registration has not been proposed yet, in order of arrival."""
@@ -157,7 +157,7 @@ class Members:
                 self._prober.attached(record.session, record.address, now)
         self._context.leases.topology_set(ledger.state.topology, (), now)
         self._members = {member.id: member.session for member in ledger.state.topology.members}
-        self._told = ledger.state.topology.version if ledger.state.incarnation_begun else 0
+        self._announced_version = ledger.state.topology.version if ledger.state.incarnation_begun else 0
 
     def end(self) -> None:
         """Drop pending work after losing leadership."""
@@ -278,7 +278,7 @@ class Members:
     def _may_stand_in(self, known: ParticipantRecord | None, message: Register) -> bool:
         if known is not None and known.boot_id == message.boot_id:
             return known.stands_in == message.stands_in
-        return known is not None and not known.live and self._stand_ins.is_ordered(message)
+        return known is not None and not known.live and self._stand_ins.is_assigned(message)
 
     def epoch_first(self, now: Instant) -> None:
         """Let the next epoch start before another participant without agents registers."""
@@ -448,7 +448,7 @@ class Members:
     ) -> Iterator[int]:
         context = self._context
         participant = message.participant
-        self.keep_catalogs()
+        self.broadcast_catalogs()
         replaced = context.leases.attach(participant, session, connection, now)
         if replaced is not None:
             context.close(replaced, "superseded by a new connection of this session")
@@ -482,10 +482,10 @@ class Members:
             ),
         )
         if self._members.get(participant) == session and context.ledger.state.incarnation_begun:
-            self._tell_topology(session)
+            self._send_topology(session)
         yield session
 
-    def keep_catalogs(self) -> None:
+    def broadcast_catalogs(self) -> None:
         """Broadcast changed catalogs. This precedes a new worker's first topology, and so all of its messages."""
         context = self._context
         state = context.ledger.state
@@ -500,7 +500,7 @@ class Members:
                     message = CatalogsChanged(term=context.term, session=record.session, catalogs=catalogs)
                     context.send(record.session, message)
 
-    def keep_gaps(self) -> None:
+    def broadcast_gaps(self) -> None:
         """Notify all participants if a gap was opened or closed."""
         context = self._context
         gaps = self._context.ledger.state.gaps
@@ -511,7 +511,7 @@ class Members:
 
     # --- leases and leaves ------------------------------------------------------------------------------------------
 
-    def look_for_silent(self, now: Instant) -> None:
+    def expire_leases(self, now: Instant) -> None:
         """Declare sessions lost if their lease is over, and newcomers if they do not accept the topology in time."""
         context = self._context
         lease_ns = context.leases.lease_ns
@@ -533,9 +533,9 @@ class Members:
                         now,
                     )
 
-    def keep_probing(self, now: Instant) -> None:
+    def run_probes(self, now: Instant) -> None:
         """Probe the addresses of participants whose connection has closed, and evict workers that are unfit."""
-        self._prober.keep(now)
+        self._prober.start_due(now)
         for lease, cause in self._fitness.check(now):
             self._mark_lost(lease, cause, now)
 
@@ -574,7 +574,7 @@ class Members:
     def _mark_lost(self, lease: Lease, cause: str, now: Instant, *, damaged: bool = False) -> None:
         context = self._context
         if context.proposals.busy("mark-lost", str(lease.session)) or context.proposals.full:
-            return  # `look_for_silent` finds it again
+            return  # `expire_leases` finds it again
         epoch, waiting, count = self._where(lease.participant, now)
         record = context.ledger.participants.by_session(lease.session)
         # A cluster without an identity may hold sessions from before an upgrade. Their input needs a rollback.
@@ -626,7 +626,7 @@ class Members:
         if connection is not None:
             self._context.close(connection, "fenced")
 
-    def fence_stranger(self, connection: int, session: int) -> None:
+    def fence_unregistered(self, connection: int, session: int) -> None:
         """Fence a process that uses a session that has ended, on a connection that is not registered for it."""
         self._context.send_to(
             connection, Fenced(term=self._context.term, session=session, reason=f"session {session} is not live here")
@@ -635,13 +635,13 @@ class Members:
 
     # --- topology ---------------------------------------------------------------------------------------------------
 
-    def keep_topology(self, now: Instant) -> None:
+    def reconcile_topology(self, now: Instant) -> None:
         """Propose the wanted topology once changes have settled and no epoch is open."""
         context = self._context
         ledger = context.ledger
         if not ledger.state.incarnation_begun:
             return
-        if self._told != ledger.state.topology.version:
+        if self._announced_version != ledger.state.topology.version:
             self.topology_changed([], now)  # after a resume or a rollback, the new topology is the signal to start
         if not ledger.participants.topology_is_stale or (
             ledger.policy.recovery != "off" and ledger.participants.lost_members()
@@ -666,11 +666,11 @@ class Members:
         sessions = {member.id: member.session for member in topology.members}
         newcomers = [session for name, session in sorted(sessions.items()) if self._members.get(name) != session]
         self._members = sessions
-        self._told = topology.version
+        self._announced_version = topology.version
         self._settled_at = None
         context.leases.topology_set(topology, newcomers, now)
         for member in topology.members:
-            self._tell_topology(member.session)
+            self._send_topology(member.session)
         for session in left:
             self.left(session)
 
@@ -684,7 +684,7 @@ class Members:
             self._kinds = state.topology.version, tuple(sorted(kinds))
         return self._kinds[1]
 
-    def _tell_topology(self, session: int) -> None:
+    def _send_topology(self, session: int) -> None:
         context = self._context
         state = context.ledger.state
         context.send(
@@ -796,7 +796,7 @@ def unfit_log(known: ParticipantRecord | None, message: Register) -> UnfitLog | 
         log = message.unfit.log
         why = message.unfit.why
     elif known is not None and log is not None:
-        why = other_program(known, message.agents, message.hosts, message.targets)
+        why = program_difference(known, message.agents, message.hosts, message.targets)
     if log is None or not why:
         return None
     return UnfitLog(Resumption(session=log.session, line=log.line, incarnation=log.incarnation), sentence(why))

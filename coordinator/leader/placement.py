@@ -120,7 +120,7 @@ def newest_versions(participants: Iterable[ParticipantRecord]) -> dict[str, int]
     return newest
 
 
-def missing_in_words(missing: Mapping[str, tuple[str, ...]]) -> str:
+def describe_missing(missing: Mapping[str, tuple[str, ...]]) -> str:
     """Describe the agents without a host, grouped by their previous host."""
     parts = []
     for name in sorted(missing)[:SHOWN_MAX]:
@@ -132,7 +132,7 @@ def missing_in_words(missing: Mapping[str, tuple[str, ...]]) -> str:
     return "; ".join(parts) + more
 
 
-def standby_in_words(missing: Mapping[str, tuple[str, ...]], live: Iterable[ParticipantRecord]) -> str:
+def standby_hint(missing: Mapping[str, tuple[str, ...]], live: Iterable[ParticipantRecord]) -> str:
     """Return a hint if a live participant declares an agent that is waiting for its lost host, else ""."""
     agents = {agent for names in missing.values() for agent in names}
     for record in live:
@@ -142,7 +142,7 @@ def standby_in_words(missing: Mapping[str, tuple[str, ...]], live: Iterable[Part
     return ""
 
 
-def renamed_in_words(missing: Mapping[str, tuple[str, ...]], live: Iterable[ParticipantRecord]) -> str:
+def rename_hint(missing: Mapping[str, tuple[str, ...]], live: Iterable[ParticipantRecord]) -> str:
     """Return a hint if a participant came back without one of its kinds, which suggests a rename, else ""."""
     present = {record.id: record for record in live}
     known = {

@@ -97,7 +97,7 @@ class Prober:
         self._targets.pop(session, None)
         self._due.pop(session, None)
 
-    def keep(self, now: Instant) -> None:
+    def start_due(self, now: Instant) -> None:
         """Start the probes that are due."""
         due = []
         while self._queue and (self._queue[0][0] <= now or self._is_void(self._queue[0])):

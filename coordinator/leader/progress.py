@@ -15,7 +15,7 @@ from coordinator.leader.events import CutAssembled
 from coordinator.leader.reports import Reports
 from coordinator.ledger.records import AbortRecord
 from protocol.ids import Instant
-from protocol.limits import FORSAKE_AFTER_NS, FORSAKE_REFUSALS_MIN, STORE_RETRY_NS, STORE_RETRY_NS_MAX
+from protocol.limits import ABANDON_AFTER_NS, ABANDON_FAILURES_MIN, STORE_RETRY_NS, STORE_RETRY_NS_MAX
 from protocol.snapshot.idle_channels import MarkedChannels
 
 if TYPE_CHECKING:
@@ -101,7 +101,7 @@ class EpochNotes(msgspec.Struct, kw_only=True):
         self.refusals += 1
         if self.refused_since is None:
             self.refused_since = now
-        if self.refusals >= FORSAKE_REFUSALS_MIN and now >= self.refused_since + FORSAKE_AFTER_NS:
+        if self.refusals >= ABANDON_FAILURES_MIN and now >= self.refused_since + ABANDON_AFTER_NS:
             self.forsaking = AbortRecord(participant=participant, phase="manifest", cause=trouble)
             self.retry_at = None
 
@@ -113,7 +113,7 @@ class EpochNotes(msgspec.Struct, kw_only=True):
             return sources
         return tuple(sorted(self.marked.awaited(participant).intersection(sources)))
 
-    def told(self, participant: str, phase: str, open_channels: tuple[str, ...], now: Instant) -> None:
+    def record_phase(self, participant: str, phase: str, open_channels: tuple[str, ...], now: Instant) -> None:
         """Record a participant's phase. Earlier phases are ignored, since two connections may reorder messages."""
         if phase not in PARTICIPANT_PHASES:
             return

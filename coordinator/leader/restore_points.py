@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 from coordinator.leader.events import ReadEpoch
 from coordinator.leader.retry import Retry
 from coordinator.ledger.records import COMMITTED
-from protocol.restore.damage import way_back
+from protocol.restore.damage import fallback_epoch
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -44,7 +44,7 @@ class RestorePoints:
         self.shards: dict[int, tuple[tuple[str, Shards], ...]] = {}
         """Epoch -> `EpochRead.shards`, of the same manifests."""
         self._reading = Retry()
-        self._spoilt: dict[int, str] = {}
+        self._damaged: dict[int, str] = {}
         """Epochs that cannot be restored -> why."""
         self._tried = False
         """The epoch that the operator named was tried again for this request, and could not be read."""
@@ -58,20 +58,20 @@ class RestorePoints:
         """Allow one more attempt at the epoch that an operator requests, even if it failed before."""
         self._tried = False
 
-    def spoil(self, epoch: int, cause: str) -> None:
+    def mark_damaged(self, epoch: int, cause: str) -> None:
         """Mark an epoch as damaged, along with the epochs that share the damage."""
-        if epoch in self._spoilt:
+        if epoch in self._damaged:
             return
-        self._spoilt[epoch] = cause
-        if (last_intact := way_back(cause)) is not None:
+        self._damaged[epoch] = cause
+        if (last_intact := fallback_epoch(cause)) is not None:
             for number in self._context.ledger.state.epochs:
                 if last_intact < number < epoch:
-                    self._spoilt.setdefault(number, cause)
+                    self._damaged.setdefault(number, cause)
         # Epochs with no changes between them share their packs. Trying each would exhaust the rollback limit.
         if (parts := self._snapshots(epoch)) and "packs/" in cause:
             for number in self._context.ledger.state.epochs:
                 if self._snapshots(number) == parts:
-                    self._spoilt.setdefault(number, cause)
+                    self._damaged.setdefault(number, cause)
 
     def _snapshots(self, epoch: int) -> set[str]:
         record = self._context.ledger.epochs.get(epoch)
@@ -82,13 +82,13 @@ class RestorePoints:
         ledger = self._context.ledger
         for record in ledger.state.rollbacks.values():
             if record.why == "corrupt" and record.epoch:
-                self.spoil(record.epoch, record.failure)  # an earlier leader may have found it
+                self.mark_damaged(record.epoch, record.failure)  # an earlier leader may have found it
         named = None if request is None else request.epoch
         wanted = ledger.lineage.recovery_epoch if named is None else named
-        if wanted not in self._spoilt or (named is not None and not self._tried):
+        if wanted not in self._damaged or (named is not None and not self._tried):
             return wanted
         if named is not None:
-            return f"epoch {wanted} cannot be restored: {self._spoilt[wanted]}"
+            return f"epoch {wanted} cannot be restored: {self._damaged[wanted]}"
         # Only ancestors of the current incarnation qualify, so that work an operator has discarded stays discarded.
         # The initial state does not qualify, because it would undo everything that was ever released.
         older = [
@@ -96,22 +96,22 @@ class RestorePoints:
             for number in sorted(ledger.state.epochs, reverse=True)
             if number < wanted
             and ledger.state.epochs[number].kept
-            and number not in self._spoilt
+            and number not in self._damaged
             and ledger.lineage.descends_from(number)
         ]
         if not older:
             hint = "if the store was lost or restored from a backup, see `cleancut recover --help`"
-            return f"no committed epoch can be read; epoch {wanted}: {self._spoilt[wanted]}; {hint}"
+            return f"no committed epoch can be read; epoch {wanted}: {self._damaged[wanted]}; {hint}"
         if ledger.policy.fallback == "refuse":
             return (
                 f"epoch {wanted} cannot be restored, and the policy refuses to go back to {older[0]} "
-                f"automatically (fallback): {self._spoilt[wanted]}"
+                f"automatically (fallback): {self._damaged[wanted]}"
             )
         return older[0]
 
     def further_back(self, epoch: int, wanted: int) -> str:
         """Describe the fallback from the damaged epoch `wanted` to `epoch`, or return "" if there is none."""
-        if wanted not in self._spoilt or epoch == wanted:
+        if wanted not in self._damaged or epoch == wanted:
             return ""
         epochs = self._context.ledger.state.epochs
         damaged = epochs.get(wanted)
@@ -125,7 +125,7 @@ class RestorePoints:
                 if between > 1
                 else f", {seconds:.0f} s further back"
             )
-        return f"; epoch {epoch} in place of {wanted}{span}: {self._spoilt[wanted][:CAUSE_CHARS]}"
+        return f"; epoch {epoch} in place of {wanted}{span}: {self._damaged[wanted][:CAUSE_CHARS]}"
 
     # --- manifests ----------------------------------------------------------------------------------------------------
 
@@ -153,5 +153,5 @@ class RestorePoints:
         self.trouble = "" if event.final else f"epoch {event.epoch} cannot be read: {event.cause}"
         if event.final:
             self._tried = True
-            self._spoilt[event.epoch] = event.cause
+            self._damaged[event.epoch] = event.cause
             self._reading = Retry()

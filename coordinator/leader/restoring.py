@@ -117,14 +117,14 @@ class Restoring:
         if member is not None and not member.restored:
             self._ordered_at = now
 
-    def brief(self, session: int, now: Instant) -> None:
+    def catch_up(self, session: int, now: Instant) -> None:
         """Resend `Restore` to a newly registered session that has not finished restoring."""
         record = self._context.ledger.state.rollback
         if record is None or record.state != RESTORING:
             return
         for name, member in sorted(record.members.items()):
             if member.session == session and not member.restored:
-                self._order(name, session, record, now)
+                self._send_restore(name, session, record, now)
 
     # --- results from the driver --------------------------------------------------------------------------------------
 
@@ -158,7 +158,7 @@ class Restoring:
 
     # --- reconciliation -----------------------------------------------------------------------------------------------
 
-    def keep(self, now: Instant) -> None:
+    def reconcile(self, now: Instant) -> None:
         """Advance the running rollback, if any."""
         state = self._context.ledger.state
         if self._seen != state.incarnation:
@@ -168,26 +168,26 @@ class Restoring:
             self._failed.clear()
         record = state.rollback
         if record is not None and record.state == FENCING:
-            self._keep_fencing(record, now)
+            self._advance_fencing(record, now)
         elif record is not None and record.state == RESTORING:
-            self._keep_restoring(record, now)
+            self._advance_restoring(record, now)
             self._propose_failed(record)
 
-    def _keep_fencing(self, record: RollbackRecord, now: Instant) -> None:
+    def _advance_fencing(self, record: RollbackRecord, now: Instant) -> None:
         for fence, raised in sorted(record.fences.items()):
             retry = self._raising.setdefault(fence, Retry())
             if not raised and not retry.under_way and now >= retry.at:
                 retry.under_way = True
                 self._context.out.append(RaiseFence(fence=fence, incarnation=record.incarnation, epoch=record.epoch))
 
-    def _keep_restoring(self, record: RollbackRecord, now: Instant) -> None:
+    def _advance_restoring(self, record: RollbackRecord, now: Instant) -> None:
         if self._ordered != record.incarnation:
             self._ordered = record.incarnation
             self._ordered_at = now
             self.waiting = ""
             for name, member in sorted(record.members.items()):
                 if not member.restored:
-                    self._order(name, member.session, record, now)
+                    self._send_restore(name, member.session, record, now)
         self._propose_restored(record, now)
         if now >= self._ordered_at + RESTORE_DEADLINE_NS and not self._failed:
             missing = next((name for name, member in sorted(record.members.items()) if not member.restored), "")
@@ -195,7 +195,7 @@ class Restoring:
                 cause = f"it did not restore its snapshot within {RESTORE_DEADLINE_NS // 1_000_000_000} s"
                 self._failed[missing] = (record.members[missing].session, "store", cause)
 
-    def _order(self, name: str, session: int, record: RollbackRecord, now: Instant) -> None:
+    def _send_restore(self, name: str, session: int, record: RollbackRecord, now: Instant) -> None:
         state = self._context.ledger.state
         self._context.send(
             session,
@@ -269,7 +269,7 @@ class Restoring:
         participant = min(self._failed)
         session, why, cause = self._failed.pop(participant)
         if why == "corrupt" and record.epoch:
-            self._points.spoil(record.epoch, cause)
+            self._points.mark_damaged(record.epoch, cause)
         context.propose(
             ("rollback-failed",),
             RollbackFailedCommand(

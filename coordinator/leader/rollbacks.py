@@ -1,7 +1,7 @@
 """Prepares rollbacks: detects that one is needed, chooses the epoch, places the agents, and proposes it.
 
-After every event, `keep` compares the ledger with this leader's state and takes the next action. A leader that takes
-over in the middle of a restore therefore runs the same code.
+After every event, `reconcile` compares the ledger with this leader's state and takes the next action. A leader that
+takes over in the middle of a restore therefore runs the same code.
 
 A rollback is needed if a member is lost, a rollback has failed, or an operator requests one. A live participant may
 be declared lost by mistake. It is then a fenced zombie of the old incarnation. The steps are:
@@ -25,7 +25,7 @@ from msgspec import UNSET
 
 from coordinator.leader import crash_loops
 from coordinator.leader.ages import Spacing, rollback_begun
-from coordinator.leader.placement import missing_in_words, place, renamed_in_words, standby_in_words
+from coordinator.leader.placement import describe_missing, place, rename_hint, standby_hint
 from coordinator.leader.restore_points import CAUSE_CHARS, RestorePoints
 from coordinator.leader.restoring import Restoring
 from coordinator.ledger import (
@@ -50,7 +50,7 @@ if TYPE_CHECKING:
 
     from coordinator.leader.context import LeaderContext
     from coordinator.leader.events import RestoreRequested
-    from coordinator.leader.stand_ins import StandIns
+    from coordinator.leader.recovery_workers import RecoveryWorkers
     from coordinator.ledger import Ledger, RollbackRecord
 
 _BATCH_BYTES = COMMAND_BYTES_MAX - 1024
@@ -70,7 +70,7 @@ class Rollbacks:
         waiting: A description of what is blocking the next rollback, or "".
     """
 
-    def __init__(self, context: LeaderContext, fences: tuple[str, ...], stand_ins: StandIns) -> None:
+    def __init__(self, context: LeaderContext, fences: tuple[str, ...], stand_ins: RecoveryWorkers) -> None:
         self._stand_ins = stand_ins
         self._context = context
         self._fences = fences
@@ -156,7 +156,7 @@ class Rollbacks:
         else:
             # For a rollback to the start, the record holds all renames that were ever carried out, and not only those
             # of its request. So compare the request with what this rollback did to the names before it.
-            called = self._ledger.lineage.ancestry.called
+            called = self._ledger.lineage.ancestry.current_name
             before = record.incarnation - 1
             same_names = all(old != new and called(old, before) == new for old, new in event.renames)
         if self._ledger.participants.lost_members():
@@ -183,7 +183,7 @@ class Rollbacks:
     # --- results from the driver --------------------------------------------------------------------------------------
 
     def answered(self, slot: str, result: Mapping[str, object], now: Instant) -> None:
-        """A `RollbackCommand` has its result. If the ledger refused it, `keep` prepares another one."""
+        """A `RollbackCommand` has its result. If the ledger refused it, `reconcile` prepares another one."""
         if slot == "rollback" and result["ok"] and result.get("outcome") == "begun":
             self._need_since = None
             self._gone_since.clear()
@@ -195,9 +195,9 @@ class Rollbacks:
 
     # --- reconciliation -----------------------------------------------------------------------------------------------
 
-    def keep(self, now: Instant) -> None:
+    def reconcile(self, now: Instant) -> None:
         """Advance the running rollback, and prepare a new one if needed."""
-        self.restoring.keep(now)
+        self.restoring.reconcile(now)
         cause = self._need()
         if not cause:
             self._need_since = None
@@ -261,7 +261,7 @@ class Rollbacks:
         if context.proposals.busy("rollback") or any(record.state == SEALED for record in ledger.epochs.open()):
             return  # a sealed epoch cannot be aborted, and may become the target
         if gone := self._not_kept(self.asked_for):
-            self._give_up(*gone)  # the epoch was retired after the request arrived
+            self._refuse_request(*gone)  # the epoch was retired after the request arrived
             return
         if self._request is None and now < crash_loops.rollback_not_before(self._context):
             self.waiting = "a pause after the last rollbacks"
@@ -277,7 +277,7 @@ class Rollbacks:
         epoch = self.points.choose(self._request)
         if isinstance(epoch, str):
             self.waiting = epoch
-            self._give_up("corrupt", epoch)
+            self._refuse_request("corrupt", epoch)
             return
         last_hosts = {agent: member.id for member in ledger.state.topology.members for agent in member.agents}
         agents: Mapping[str, str]
@@ -301,7 +301,7 @@ class Rollbacks:
         dropped = self._dropped(epoch, agents)
         agents = {agent: name for agent, name in agents.items() if agent not in dropped}
         live = [record for record in ledger.participants.all() if record.live]
-        given_up = {name: self._is_over(name, since, now) for name, since in self._gone_since.items()}
+        given_up = {name: self._wait_expired(name, since, now) for name, since in self._gone_since.items()}
         adopted = ledger.state.adoptions
         placement = place(
             agents,
@@ -323,29 +323,31 @@ class Rollbacks:
             dropped = tuple(sorted({*dropped, *(agent for names in placement.missing.values() for agent in names)}))
             placement = placement._replace(missing={})
             if len(dropped) > DROPPED_MAX:
-                self._give_up("not-placed", f"{len(dropped)} agents would be given up; the limit is {DROPPED_MAX}")
+                self._refuse_request(
+                    "not-placed", f"{len(dropped)} agents would be given up; the limit is {DROPPED_MAX}"
+                )
                 return
         renames = tuple(sorted((names if epoch else self._since_the_start(names)).items()))
         if self._request is not None:
             size = command_bytes((renames, dropped, *(self._request.leave_out or ())))
             if size > RESTORE_NAMES_BYTES_MAX:
                 why = f"the ids to rename or give up take {size} bytes, over the limit of {RESTORE_NAMES_BYTES_MAX}"
-                self._give_up("bad-map", f"{why}: do it in parts, with an epoch between them")
+                self._refuse_request("bad-map", f"{why}: do it in parts, with an epoch between them")
                 return
         if self._request is not None and self._request.deferred:
             self._propose(epoch, cause, now, renames=renames, dropped=dropped)
             return
         awaited = self._awaited(now)
         if placement.missing or awaited or all(record.stands_in for record in live):
-            self._not_placed(missing_in_words(placement.missing) or awaited or "any participant")
-            self.waiting += standby_in_words(placement.missing, live) + renamed_in_words(placement.missing, live)
-            self.waiting += self._stand_ins.in_words()
+            self._not_placed(describe_missing(placement.missing) or awaited or "any participant")
+            self.waiting += standby_hint(placement.missing, live) + rename_hint(placement.missing, live)
+            self.waiting += self._stand_ins.describe()
             return
         moves = {} if self._request is None else dict(self._request.moves)
         present = frozenset(record.id for record in live)
         absent = sorted(name for name in moves.values() if name not in present)
         if absent:
-            self._give_up("not-placed", f"{absent[0]} is no longer a live participant")
+            self._refuse_request("not-placed", f"{absent[0]} is no longer a live participant")
             return
         moves = {
             agent: to for agent, to in moves.items() if (adopted.get(agent) or ledger.participants.host_of(agent)) != to
@@ -378,7 +380,7 @@ class Rollbacks:
         """Whether an operator has given up the agents of this kind since the epoch, and nobody has hosted it again."""
         ledger = self._ledger
         again = kind in placed_shards(ledger.state).kinds
-        return self._keeps() and not again and whole_kind(kind) in ledger.lineage.given_up_since(epoch)
+        return self._keeps_renames() and not again and whole_kind(kind) in ledger.lineage.given_up_since(epoch)
 
     def _with_suspended(
         self, epoch: int, agents: Mapping[str, str], *, renames: bool
@@ -408,7 +410,7 @@ class Rollbacks:
                 return ""  # it is back without its log, or the log is damaged
             absent.append(member.id)
         for name in absent:
-            if not self._is_over(name, self._gone_since.setdefault(name, now), now):
+            if not self._wait_expired(name, self._gone_since.setdefault(name, now), now):
                 return f"{name}, which may have its log"
         return ""
 
@@ -418,7 +420,7 @@ class Rollbacks:
         reason = ""
         for member in ledger.participants.lost_members():
             record = ledger.state.participants.get(member.id)
-            if record is None or not ledger.participants.may_go_on(record):
+            if record is None or not ledger.participants.may_resume(record):
                 return ""
             if not reason and (needs := record.needs or self._stand_ins.lacking(member.id)):
                 reason = (
@@ -427,12 +429,12 @@ class Rollbacks:
                 )
         return reason
 
-    def _is_over(self, participant: str, since: Instant, now: Instant) -> bool:
+    def _wait_expired(self, participant: str, since: Instant, now: Instant) -> bool:
         """Whether the wait for a lost participant is over."""
         takeover_ns = self._ledger.policy.takeover_after_ns
         return bool(takeover_ns) and now >= since + takeover_ns and not self._stand_ins.expected(participant)
 
-    def _keeps(self) -> bool:
+    def _keeps_renames(self) -> bool:
         """Whether the next rollback keeps what earlier ones since the epoch have renamed and given up.
 
         It does, unless an operator names an epoch or new names: that request alone then says what is renamed.
@@ -446,7 +448,7 @@ class Rollbacks:
         None: the request was refused.
         """
         request = self._request
-        if self._keeps():
+        if self._keeps_renames():
             return self._ledger.lineage.names_since(epoch, agents) if epoch else {}
         assert request is not None
         renames = dict(request.renames)
@@ -454,13 +456,13 @@ class Rollbacks:
         shards = placed_shards(self._ledger.state)
         problem = rename_problem(renames, agents, hosted, shards)
         if problem:
-            self._give_up("bad-map", problem)
+            self._refuse_request("bad-map", problem)
             return None
         return renames
 
     def _held(self, epoch: int, agents: Iterable[str], names: Mapping[str, str]) -> frozenset[str]:
         """The present names of the agents that an epoch holds, without the changes that an operator asks for now."""
-        called = names if self._keeps() else self._ledger.lineage.names_since(epoch, agents)
+        called = names if self._keeps_renames() else self._ledger.lineage.names_since(epoch, agents)
         return frozenset(called.get(agent, agent) for agent in agents)
 
     def _since_the_start(self, names: Mapping[str, str]) -> Mapping[str, str]:
@@ -477,14 +479,14 @@ class Rollbacks:
         return {old: new for old, new in renames.items() if old != new}
 
     def _dropped(self, epoch: int, agents: Mapping[str, str]) -> tuple[str, ...]:
-        if not self._keeps():
+        if not self._keeps_renames():
             return ()
         given_up = self._ledger.lineage.given_up_since(epoch)
         return tuple(
             sorted(agent for agent in given_up if agent in agents and self._ledger.participants.host_of(agent) is None)
         )
 
-    def _give_up(self, code: str, text: str) -> None:
+    def _refuse_request(self, code: str, text: str) -> None:
         request = self._request
         self._request = None
         if request is not None:
@@ -492,7 +494,7 @@ class Rollbacks:
 
     def _not_placed(self, agents: str) -> None:
         self.waiting = f"no host for {agents}"
-        self._give_up("not-placed", f"no live participant hosts, or can take, {agents}")
+        self._refuse_request("not-placed", f"no live participant hosts, or can take, {agents}")
 
     def _adopt(self, adoptions: Mapping[str, tuple[str, ...]], *, move: bool) -> None:
         context = self._context

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from protocol.control.rules import Clearance
 
 
-class _Asked(NamedTuple):
+class _Request(NamedTuple):
     """The latest evaluation request for one rule."""
 
     session: int
@@ -43,42 +43,42 @@ class Rules:
 
     def __init__(self, context: LeaderContext) -> None:
         self._context = context
-        self._asked: dict[str, _Asked] = {}
-        self._told: Clearance | None = None
+        self._requests: dict[str, _Request] = {}
+        self._announced: Clearance | None = None
 
     def begin(self) -> None:
         """This coordinator begins to lead. Each participant learns the clearance when it registers."""
-        self._asked.clear()
-        self._told = self._context.ledger.rules.clearance()
+        self._requests.clear()
+        self._announced = self._context.ledger.rules.clearance()
 
-    def keep(self, now: Instant) -> None:
+    def reconcile(self, now: Instant) -> None:
         """Broadcast a changed clearance, and request evaluations.
 
         Call this before announcing commits, so that a new rule holds back their outputs.
         """
         context = self._context
         rules = self._context.ledger.state.rules
-        if not rules and self._told is None:
+        if not rules and self._announced is None:
             return
-        if (clearance := context.ledger.rules.clearance()) != self._told:
-            self._told = clearance
+        if (clearance := context.ledger.rules.clearance()) != self._announced:
+            self._announced = clearance
             for lease in context.leases.all():
                 context.send(
                     lease.session, OutputsCleared(term=context.term, session=lease.session, clearance=clearance)
                 )
-        self._asked = {
-            name: request for name, request in self._asked.items() if name in rules and self._reaches(request)
+        self._requests = {
+            name: request for name, request in self._requests.items() if name in rules and self._reaches(request)
         }
         for name, rule in sorted(rules.items()):
-            request = self._asked.get(name)
+            request = self._requests.get(name)
             if (request is None or request.answered) and not context.proposals.busy("verdict", name):
                 self._ask(name, rule, request, now)
 
-    def _reaches(self, request: _Asked) -> bool:
+    def _reaches(self, request: _Request) -> bool:
         lease = self._context.leases.lease(request.session)
         return lease is not None and lease.connection == request.connection
 
-    def _ask(self, name: str, rule: RuleRecord, previous: _Asked | None, now: Instant) -> None:
+    def _ask(self, name: str, rule: RuleRecord, previous: _Request | None, now: Instant) -> None:
         context = self._context
         state = self._context.ledger.state
         if waiting := unjudged(state, rule):
@@ -95,7 +95,7 @@ class Rules:
         for session in sessions if previous is None else [previous.session]:
             lease = context.leases.lease(session)
             if lease is not None and lease.connection is not None and epoch in state.epochs:
-                self._asked[name] = _Asked(session, lease.connection, epoch)
+                self._requests[name] = _Request(session, lease.connection, epoch)
                 manifest = state.epochs[epoch].manifest
                 context.send(
                     session, AskRule(term=context.term, session=session, rule=name, epoch=epoch, manifest=manifest)
@@ -105,11 +105,11 @@ class Rules:
     def answered(self, message: RuleAnswered, now: Instant) -> None:
         """Take a verdict, if it is the one that was asked for."""
         name = message.rule
-        request = self._asked.get(message.rule)
+        request = self._requests.get(message.rule)
         if request is None or request.answered or (request.session, request.epoch) != (message.session, message.epoch):
             return
         again_at = Instant(now + RULE_AGAIN_NS) if message.state == UNKNOWN else None
-        self._asked[name] = request._replace(answered=True, again_at=again_at)
+        self._requests[name] = request._replace(answered=True, again_at=again_at)
         command = VerdictCommand(rule=name, epoch=message.epoch, state=message.state, says=sentence(message.says))
         rule = self._context.ledger.state.rules.get(name)
         known = [(span.last, span.state, span.says) for span in rule.spans[-1:]] if rule is not None else []
@@ -118,4 +118,4 @@ class Rules:
 
     def next_instant(self) -> Iterator[Instant]:
         """Yield the instants at which inconclusive evaluations are retried."""
-        return (request.again_at for request in self._asked.values() if request.again_at is not None)
+        return (request.again_at for request in self._requests.values() if request.again_at is not None)

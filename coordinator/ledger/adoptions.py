@@ -47,7 +47,7 @@ class Adoptions:
         for agent in sorted(cancelled):
             del self._state.adoptions[agent]
 
-    def carry_out(self, renames: Iterable[tuple[str, str]]) -> None:
+    def apply(self, renames: Iterable[tuple[str, str]]) -> None:
         """Move the agents to their new hosts.
 
         This is part of the rollback's entry, so no state is lost. An agent that the rollback renames does not move,
@@ -80,7 +80,7 @@ class Adoptions:
             # its first messages get the same ids as on the old host, and not those of an earlier agent of this name.
             seed = seeds.get(agent)
             if seed is None:
-                seed = max((former.fresh_as(agent) for former in former_hosts), default=record.fresh_as(agent))
+                seed = max((former.id_seed_of(agent) for former in former_hosts), default=record.id_seed_of(agent))
             agents_by_seed.setdefault(name, {}).setdefault(seed, []).append(agent)
             incoming.setdefault(name, set()).add(agent)
             self._hosts[agent] = name
@@ -94,5 +94,5 @@ class Adoptions:
             record.adopted = tuple(sorted(agents.union(record.adopted)))
             record.agents = tuple(sorted(agents.union(record.agents)))
             for seed, named in agents_by_seed[name].items():
-                record.name_fresh(named, seed)
+                record.set_id_seed(named, seed)
         self._state.adoptions = {}

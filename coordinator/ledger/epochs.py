@@ -134,7 +134,7 @@ class Epochs:
         return yes(outcomes=[self._report(report, command) for report in command.reports])
 
     def _report(self, report: Report, command: ReportsCommand | SealCommand) -> Result:
-        outcome = self._judge(report)
+        outcome = self._classify(report)
         if outcome == "accepted":
             member = enter_report(self._state.epochs[report.epoch], report)
             member.reported_at = command.at
@@ -143,7 +143,7 @@ class Epochs:
                 participant.base = report.base
         return {"epoch": report.epoch, "participant": report.participant, "outcome": outcome}
 
-    def _judge(self, report: Report) -> str:
+    def _classify(self, report: Report) -> str:
         record = self._state.epochs.get(report.epoch)
         if record is None:
             return "late" if report.epoch <= self._state.epoch else "unknown"
@@ -169,7 +169,7 @@ class Epochs:
             return no("ended", f"epoch {record.epoch} is aborted", state=record.state)
         new: dict[str, Report] = {}
         for report in command.reports or ():
-            outcome = self._judge(report) if report.epoch == record.epoch else "foreign"
+            outcome = self._classify(report) if report.epoch == record.epoch else "foreign"
             if outcome == "accepted" and new.setdefault(report.participant, report) != report:
                 outcome = "conflict"
             if outcome not in ("accepted", "duplicate"):

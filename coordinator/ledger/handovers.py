@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING
 
 from coordinator.ledger.records import MEMBER
 from coordinator.ledger.results import Result, no, yes
-from coordinator.ledger.shards import note_stay
+from coordinator.ledger.shards import record_former_host
 from protocol.epochs.suspension import SuspendedPart
 from protocol.limits import AGENTS_PER_PARTICIPANT_MAX
 from protocol.shards import Shards, whole_kind
@@ -52,7 +52,7 @@ def undeclared(state: LedgerState, lineage: Lineage, agents: Iterable[str]) -> l
     )
     wanted = {agent for agent in agents if agent.partition("/")[0] not in kinds}
     known = (holder.agents for group in (records, state.topology.members, state.suspended) for holder in group)
-    return sorted(wanted.difference(*known, lineage.names_ever_over()))
+    return sorted(wanted.difference(*known, lineage.all_freed_names()))
 
 
 class Handovers:
@@ -74,7 +74,7 @@ class Handovers:
         # Without the list of agents that need this host's effect ledger, any of them could have steps in doubt
         # elsewhere. So all shards stay bound to this host.
         record.bound = Shards.all_of(record.hosts) if command.bound and command.need_ledger is None else command.bound
-        record.keep_shards()  # cancel any release: its last epoch suspends all of its shards
+        record.cancel_release()  # cancel any release: its last epoch suspends all of its shards
         self._participants.membership_changed()
         return yes(participant=record.id)
 
@@ -94,7 +94,7 @@ class Handovers:
         self._participants.membership_changed()
         return yes(participant=record.id)
 
-    def _go_on_releasing(self, record: ParticipantRecord, epoch: EpochRecord) -> None:
+    def _advance_release(self, record: ParticipantRecord, epoch: EpochRecord) -> None:
         state = self._state
         if record.drained:
             state.session += 1  # borrow an unused session number as the part's key
@@ -109,17 +109,17 @@ class Handovers:
                 shards=record.releasing,
                 release=state.session,
             )
-            self._keep(part, epoch)
+            self._add_part(part, epoch)
             record.shards -= record.releasing
-            record.keep_shards()
+            record.cancel_release()
         else:
             record.drained = True
         self._participants.update_member(record)
 
-    def _keep(self, part: SuspendedPart, epoch: EpochRecord) -> None:
+    def _add_part(self, part: SuspendedPart, epoch: EpochRecord) -> None:
         epoch.suspends = True
         self._state.suspended = (*self._state.suspended, part)
-        note_stay(self._state, part.participant, part.shards, epoch.epoch - 1)
+        record_former_host(self._state, part.participant, part.shards, epoch.epoch - 1)
 
     def committed(self, epoch: EpochRecord) -> list[int]:
         """Advance handovers after a commit, and return the sessions that have now left."""
@@ -129,7 +129,7 @@ class Handovers:
             if record is None or record.state != MEMBER:
                 continue
             if member.releasing and record.releasing:
-                self._go_on_releasing(record, epoch)
+                self._advance_release(record, epoch)
             if not member.leaving or epoch.members[member.id].in_flight:
                 continue
             left.append(record)
@@ -147,7 +147,7 @@ class Handovers:
                     shards=member.shards,
                     bound=record.bound,
                 )
-                self._keep(part, epoch)
+                self._add_part(part, epoch)
         if left:
             self._participants.remove_members(left, epoch.ended_at)
         return [record.session for record in left]
@@ -164,7 +164,7 @@ class Handovers:
         agents = share_of(part, record, adopt=command.adopt)
         rest = (other if other is not part else part.without(agents, command.shards) for other in state.suspended)
         state.suspended = tuple(other for other in rest if other is not None)
-        _keep_numbers(part, record, agents)
+        _keep_id_seeds(part, record, agents)
         record.adopted = tuple(sorted({*record.adopted, *{*agents}.difference(record.declared)}))
         record.resumed = command.ticket
         state.epochs[part.epoch].resumed_after = state.epoch
@@ -183,7 +183,7 @@ class Handovers:
             return record
         if record.hands_over or undeclared(self._state, self._lineage, agents) != sorted(agents):
             return no("membership-changed", f"these agents have a host by now, or {record.id} is leaving")
-        record.name_fresh(agents, 0)
+        record.set_id_seed(agents, 0)
         record.adopted = tuple(sorted((*record.adopted, *agents)))
         record.resumed = command.ticket
         self._participants.place(record, tuple(sorted((*record.agents, *agents))))
@@ -227,7 +227,7 @@ class Handovers:
                 if (host := participants.host_of(agent)) is not None:
                     placed.setdefault(host, []).append(agent)
             for host, agents in placed.items():
-                _keep_numbers(part, state.participants[host], tuple(agents))
+                _keep_id_seeds(part, state.participants[host], tuple(agents))
             removed = {*command.dropped}.union(*placed.values())
             given_up = Shards.all_of(kind for kind in part.shards.kinds if whole_kind(kind) in command.dropped)
             rest = part.without(removed, given_up) if part.agents or part.shards else part
@@ -244,11 +244,11 @@ class Handovers:
                 record.resumed = ""
 
 
-def _keep_numbers(part: SuspendedPart, record: ParticipantRecord, agents: tuple[str, ...]) -> None:
+def _keep_id_seeds(part: SuspendedPart, record: ParticipantRecord, agents: tuple[str, ...]) -> None:
     """Carry over the agents' id seeds, so that their first messages keep their ids if a rollback restarts them."""
     own = dict(part.fresh_of)
     by_number: dict[int, list[str]] = {}
     for agent in agents:
         by_number.setdefault(own.get(agent, part.fresh), []).append(agent)
     for number, named in by_number.items():
-        record.name_fresh(named, number)
+        record.set_id_seed(named, number)

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from coordinator.ledger.records import KeyRecord
 from coordinator.ledger.results import Result, no, yes
-from protocol.tokens import KEYS_MAX, LIFE_MS_MAX
+from protocol.tokens import KEYS_MAX, LIFETIME_MS_MAX
 
 if TYPE_CHECKING:
     from coordinator.ledger.commands import GrantCommand, RevokeCommand
@@ -62,7 +62,7 @@ class Keys:
         if record is None:
             return _full()
         if command.unlisted:
-            record.remembered = now + LIFE_MS_MAX
+            record.remembered = now + LIFETIME_MS_MAX
         # The token's issuer may have had a clock that is ahead.
         self._void(name, record, max(now, record.grant.issued if record.grant else 0), now)
         self._state.key_changes += 1

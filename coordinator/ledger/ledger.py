@@ -492,7 +492,7 @@ class Ledger:
         had_agents = any(
             member.id == record.id and (member.agents or member.shards) for member in self.state.topology.members
         )
-        if had_agents or not record.agentless or not self.rollbacks.go_on_without(record.id, command.at):
+        if had_agents or not record.agentless or not self.rollbacks.continue_without(record.id, command.at):
             return self._mark_lost(command)
         self.participants.dismiss(record, command.cause, command.at)
         return yes(

@@ -168,12 +168,12 @@ class Lineage:
             dropped = {renames.get(agent, agent) for agent in dropped} | {*record.dropped}
         return frozenset(dropped)
 
-    def names_ever_over(self) -> frozenset[str]:
+    def all_freed_names(self) -> frozenset[str]:
         """Return the agent names that any known rollback of the lineage has dropped or replaced."""
-        return frozenset(name for record in self._all_rollbacks() for name in names_over(record))
+        return frozenset(name for record in self._all_rollbacks() for name in freed_names(record))
 
 
-def names_over(record: RollbackRecord | RollbackCommand) -> frozenset[str]:
+def freed_names(record: RollbackRecord | RollbackCommand) -> frozenset[str]:
     """Names that no agent has after a rollback, but that other agents may know."""
     renames = dict(record.renames)
     return frozenset((*record.dropped, *(renames.keys() - renames.values())))

@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING
 from coordinator.ledger.adoptions import Adoptions
 from coordinator.ledger.records import JOINING, LEAVING, LEFT, LOST, MEMBER, TopologyRecord
 from coordinator.ledger.results import Result, no, yes
-from coordinator.ledger.shards import deal_new
-from protocol.channels.resumption import line_of
+from coordinator.ledger.shards import assign_new
+from protocol.channels.resumption import lineage_of
 from protocol.limits import PARTICIPANTS_ENDED_MAX
 
 if TYPE_CHECKING:
@@ -102,12 +102,12 @@ class Participants:
             if member.id not in dismissed and (
                 record is None
                 or not record.live
-                or (record.session != member.session and (record.line or record.session) != line_of(member))
+                or (record.session != member.session and (record.line or record.session) != lineage_of(member))
             ):
                 lost.append(member)
         return tuple(lost)
 
-    def may_go_on(self, record: ParticipantRecord) -> bool:
+    def may_resume(self, record: ParticipantRecord) -> bool:
         """Whether this is a lost member that needs no rollback if a process comes with its turn log."""
         state = self._state
         policy = self._state.policy_in_force
@@ -121,7 +121,7 @@ class Participants:
             and state.incarnation_begun
             and not any(agent in state.adoptions or self.host_of(agent) is not None for agent in record.agents)
             and member is not None
-            and line_of(member) == (record.line or record.session)
+            and lineage_of(member) == (record.line or record.session)
         )
 
     def of_lost_members(self, agents: tuple[str, ...], *, but: str) -> set[str]:
@@ -181,7 +181,7 @@ class Participants:
         if not self.topology_is_stale:
             return no("topology-unchanged", f"topology {state.topology.version} already has all expected members")
         self._join_without_a_rollback()
-        deal_new(state)
+        assign_new(state)
         self._forget_derived()
         members = self.wanted_members()
         leavers = [record for record in self.all() if record.state == LEAVING]

@@ -142,7 +142,7 @@ class ParticipantRecord(msgspec.Struct, kw_only=True):
         """Whether an agent is placed here, by its name or by its shard."""
         return agent in self.shards or agent in self.agents
 
-    def keep_shards(self) -> None:
+    def cancel_release(self) -> None:
         """Cancel any release of shards."""
         self.releasing = NO_SHARDS
         self.drained = False
@@ -157,18 +157,18 @@ class ParticipantRecord(msgspec.Struct, kw_only=True):
         """The session holds its id and agents."""
         return self.state in LIVE
 
-    def fresh_as(self, agent: str) -> int:
+    def id_seed_of(self, agent: str) -> int:
         """Return the seed from which the ids of this agent's first messages are derived."""
         return self.fresh_of.get(agent, self.fresh)
 
-    def name_fresh(self, agents: Iterable[str], number: int) -> None:
+    def set_id_seed(self, agents: Iterable[str], number: int) -> None:
         """Derive the ids of these agents' first messages from this number."""
         fresh_of = {**self.fresh_of, **dict.fromkeys(agents, number)}
         self.fresh_of = {agent: seed for agent, seed in sorted(fresh_of.items()) if seed != self.fresh}
 
     def begin_as_new(self, number: int) -> None:
         """Derive the ids of the first messages from this number, for all agents that its program declares."""
-        others = {agent: self.fresh_as(agent) for agent in self.adopted if agent not in self.declared}
+        others = {agent: self.id_seed_of(agent) for agent in self.adopted if agent not in self.declared}
         self.fresh = number
         self.fresh_of = {agent: seed for agent, seed in others.items() if seed != number}
 

@@ -37,7 +37,7 @@ from coordinator.ledger.records import (
 )
 from protocol.control.gaps import Gap
 from protocol.epochs.ledger_copy import Numbers
-from protocol.restore.former_hosts import note_stays
+from protocol.restore.former_hosts import record_stays
 from protocol.shards import NO_SHARDS
 
 if TYPE_CHECKING:
@@ -131,7 +131,7 @@ def recover(
     if keeps_incarnation:
         _await_logs(state, seen, at)
     else:
-        _go_back(state, epoch, rows, seen, at)
+        _require_rollback(state, epoch, rows, seen, at)
     # With epoch durability a reply waits for its epoch, so only a store that has lost data can undo one.
     if policy is None or policy.durability == "turn" or not logs_count:
         state.replies_unknown_before = state.epoch
@@ -185,11 +185,11 @@ def forget_addresses(state: LedgerState) -> None:
     state.topology.members = tuple(replace(member, address="") for member in state.topology.members)
 
 
-def _go_back(state: LedgerState, epoch: int, rows: Collection[ManifestMember], seen: Numbers, at: int) -> None:
+def _require_rollback(state: LedgerState, epoch: int, rows: Collection[ManifestMember], seen: Numbers, at: int) -> None:
     """End all sessions, and the incarnation."""
     base = state.epochs.get(epoch)
     hosts = {agent: member.id for member in state.topology.members for agent in member.agents}
-    note_stays(state.stays, hosts, hosts, (), state.incarnation)
+    record_stays(state.stays, hosts, hosts, (), state.incarnation)
     for record in state.participants.values():
         if record.live:
             record.state = LOST

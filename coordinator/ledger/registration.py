@@ -26,7 +26,7 @@ from coordinator.ledger.commands import RegisterStandbyCommand
 from coordinator.ledger.records import JOINING, LOST, MEMBER, AnnouncedRecord, ParticipantRecord
 from coordinator.ledger.results import Result, no, yes
 from coordinator.ledger.shards import placed_shards
-from protocol.channels.resumption import line_of, ways_out_of_unfit
+from protocol.channels.resumption import incompatible_log_remedies, lineage_of
 from protocol.limits import AGENTS_PER_PARTICIPANT_MAX, ANNOUNCED_MAX, PARTICIPANTS_MAX
 
 if TYPE_CHECKING:
@@ -77,10 +77,14 @@ class Registration:
             return refusal
         if (leap := self._state.leap) is not None and self._shows_lost_changes(command):
             leap.missed = leap.missed or command.participant
-        if known is not None and command.unfit is not msgspec.UNSET and self._counts(known, command.unfit.log):
+        if (
+            known is not None
+            and command.unfit is not msgspec.UNSET
+            and self._is_resumable_log(known, command.unfit.log)
+        ):
             known.needs = command.unfit.why
             kept = f"the log of {known.id} has turns that this code cannot resume from: {known.needs}"
-            return yes(unfit=f"{kept}. {ways_out_of_unfit(command.unfit.log.line)}")
+            return yes(unfit=f"{kept}. {incompatible_log_remedies(command.unfit.log.line)}")
         excluded = self._taken_by_others(command)
         if isinstance(excluded, dict):
             return excluded
@@ -173,7 +177,7 @@ class Registration:
 
     def _new_session(self, known: ParticipantRecord | None, command: RegisterCommand) -> ParticipantRecord:
         """Begin a session; `known` is the record of the participant's last one, which has ended."""
-        resumption = self._goes_on(known, command)
+        resumption = self._resumption(known, command)
         session = self._state.session + 1
         record = ParticipantRecord(
             id=command.participant,
@@ -182,8 +186,8 @@ class Registration:
             state=JOINING,
             registered_at=command.at,
             before="" if known is None else known.cause,
-            fresh=self._fresh_after(known, session),
-            ended=None if known is None or not self._goes_back(known) else known.ended,
+            fresh=self._next_id_seed(known, session),
+            ended=None if known is None or not self._rollback_decides(known) else known.ended,
         )
         if resumption is not None:
             assert known is not None
@@ -198,17 +202,17 @@ class Registration:
         elif known is not None and self._never_began(known, command):
             self._state.topology.dismissed = (*self._state.topology.dismissed, known.id)
         if known is None:
-            record.name_fresh(self._lineage.names_ever_over().intersection(command.agents), session)
+            record.set_id_seed(self._lineage.all_freed_names().intersection(command.agents), session)
         elif record.fresh == known.fresh:
             record.fresh_of = dict(known.fresh_of)
             record.lost_as_member = known.lost_as_member
         if known is not None and known.state == LOST:
-            record.adopted = self._has_again(known, command)
+            record.adopted = self._regained_agents(known, command)
         self._state.session = session
         self._participants.begin_session(record)
         return record
 
-    def _has_again(self, known: ParticipantRecord, command: RegisterCommand) -> tuple[str, ...]:
+    def _regained_agents(self, known: ParticipantRecord, command: RegisterCommand) -> tuple[str, ...]:
         """Agents that a lost member had adopted and gets back, because nobody else hosts them or is going to."""
         member = next((member for member in self._state.topology.members if member.id == known.id), None)
         if member is None or self._state.policy_in_force.recovery == "off":
@@ -222,23 +226,23 @@ class Registration:
             and agent not in self._state.adoptions
         )
 
-    def _goes_on(self, known: ParticipantRecord | None, command: RegisterCommand) -> Resumption | None:
+    def _resumption(self, known: ParticipantRecord | None, command: RegisterCommand) -> Resumption | None:
         """Where in its turn log a lost participant continues; None: it cannot."""
         resumption = command.resumes
         if (
             resumption is None
             or known is None
-            or not self._counts(known, resumption)
+            or not self._is_resumable_log(known, resumption)
             or not _has_its_agents(known, resumption)
-            or other_program(known, command.agents, command.hosts or (), command.targets)
+            or program_difference(known, command.agents, command.hosts or (), command.targets)
         ):
             return None
         return resumption
 
-    def _counts(self, known: ParticipantRecord, log: Resumption) -> bool:
+    def _is_resumable_log(self, known: ParticipantRecord, log: Resumption) -> bool:
         """Whether this is the log from which the lost member may resume."""
         return (
-            self._participants.may_go_on(known)
+            self._participants.may_resume(known)
             and (log.incarnation, log.line) == (self._state.incarnation, known.line or known.session)
             and _is_the_last_log(known, log)
         )
@@ -257,7 +261,7 @@ class Registration:
             and state.policy_in_force.durability == "turn"
             and state.incarnation_begun
             and member is not None
-            and (line_of(member), known.state, known.damaged) == (known.session, LOST, False)
+            and (lineage_of(member), known.state, known.damaged) == (known.session, LOST, False)
             and not (member.agents or member.shards or known.agents or known.shards or known.resumed)
             and (command.resumes is None or command.resumes.line != known.session)
             and all(
@@ -266,21 +270,21 @@ class Registration:
             )
         )
 
-    def _fresh_after(self, known: ParticipantRecord | None, session: int) -> int:
+    def _next_id_seed(self, known: ParticipantRecord | None, session: int) -> int:
         """Choose a new session's id seed: the previous one if its agents continue, else the session number."""
         if known is None:
             return 0
         comes_back = self._state.policy_in_force.recovery != "off" if known.state == LOST else known.hands_over
         # For a lost member, the next rollback decides which of its agents start from scratch.
-        agents_ended = known.ended is not None and not self._goes_back(known)
+        agents_ended = known.ended is not None and not self._rollback_decides(known)
         return known.fresh if comes_back and not agents_ended else session
 
-    def _goes_back(self, known: ParticipantRecord) -> bool:
+    def _rollback_decides(self, known: ParticipantRecord) -> bool:
         """Whether it is a lost member, and a host that had adopted one of its agents has left gracefully."""
         return known.ended is not None and any(member.id == known.id for member in self._participants.lost_members())
 
 
-def other_program(
+def program_difference(
     known: ParticipantRecord, agents: Iterable[str], hosts: Iterable[str], targets: Iterable[str] | None
 ) -> str:
     """Describe a difference that prevents a program from resuming this session, or return ""."""

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from coordinator.ledger.lineage import names_over
+from coordinator.ledger.lineage import freed_names
 from coordinator.ledger.records import (
     DONE,
     FAILED,
@@ -32,10 +32,10 @@ from coordinator.ledger.records import (
     RollbackRecord,
 )
 from coordinator.ledger.results import Result, no, yes
-from coordinator.ledger.shards import deal_again
+from coordinator.ledger.shards import reassign
 from protocol.limits import LEFT_OUT_KEPT_MAX, ROLLBACKS_REMEMBERED_MAX
 from protocol.restore.ancestry import LeftOut
-from protocol.restore.former_hosts import note_stays
+from protocol.restore.former_hosts import record_stays
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -112,7 +112,7 @@ class Rollbacks:
         members = self._defer(command) if command.deferred else self._place(command)
         if ran:
             placed = hosts if command.deferred else _hosts_in(members)
-            note_stays(state.stays, hosts, placed, command.renames, state.incarnation)
+            record_stays(state.stays, hosts, placed, command.renames, state.incarnation)
         state.incarnation = command.incarnation
         state.leap = None
         state.base = command.epoch
@@ -153,11 +153,11 @@ class Rollbacks:
         )
 
     def _place(self, command: RollbackCommand) -> Sequence[Member]:
-        self._participants.adoptions.carry_out(command.renames)
+        self._participants.adoptions.apply(command.renames)
         self._handovers.roll_back(command)
-        deal_again(self._state)
-        self._note_over(command)
-        self._note_ended(command.epoch)
+        reassign(self._state)
+        self._reseed_freed_names(command)
+        self._reseed_ended_agents(command.epoch)
         return self._participants.all_become_members()
 
     def _defer(self, command: RollbackCommand) -> Sequence[Member]:
@@ -204,7 +204,7 @@ class Rollbacks:
             return no("no-members", "there is no live participant to restore")
         return None
 
-    def _note_over(self, command: RollbackCommand) -> None:
+    def _reseed_freed_names(self, command: RollbackCommand) -> None:
         """Assign new id seeds (`Member.fresh`) to the agent names that this rollback drops or replaces.
 
         If such a name is reused, its first messages need new ids, because other agents have seen the old ones. A name
@@ -212,16 +212,16 @@ class Rollbacks:
         redone by the same agent.
         """
         since = self._lineage.rollbacks_since(command.epoch)
-        freed = names_over(command).difference(*map(names_over, since))
+        freed = freed_names(command).difference(*map(freed_names, since))
         if not freed:
             return
         for participant in self._participants.all():
             # If two agents swapped names, the host of one may create the other, which the epoch does not contain.
             agents = freed.intersection((*participant.declared, *participant.adopted))
             if agents:
-                participant.name_fresh(agents, self._new_number())
+                participant.set_id_seed(agents, self._new_number())
 
-    def _note_ended(self, epoch: int) -> None:
+    def _reseed_ended_agents(self, epoch: int) -> None:
         """Assign new id seeds to adopted agents that ended with their host's shutdown, unless that is being undone.
 
         Also mark the participants whose final epoch is undone (`ParticipantRecord.log_waits`).
@@ -261,7 +261,7 @@ class Rollbacks:
         _end_if_restored(record, command.at, command.took_ns)
         return yes(outcomes=outcomes, state=record.state)
 
-    def go_on_without(self, participant: str, at: int) -> bool:
+    def continue_without(self, participant: str, at: int) -> bool:
         """Remove a member without agents from the running rollback. Return False if it is the only member."""
         record = self._state.rollback
         if record is None or not record.running or participant not in record.members:

@@ -34,16 +34,16 @@ def share_of_shards(free: Shards, record: ParticipantRecord, hosts: Sequence[Par
     )
 
 
-def deal_new(state: LedgerState) -> None:
+def assign_new(state: LedgerState) -> None:
     """Give the shards that nobody has to the members of the next topology. These shards hold no agents."""
     hosts = [
         record for _, record in sorted(state.participants.items()) if record.hosts and record.state in (JOINING, MEMBER)
     ]
     known = Shards.all_of(state.sharded)
-    state.renewed |= known & _deal(state, hosts)
+    state.renewed |= known & _assign(state, hosts)
 
 
-def deal_again(state: LedgerState) -> None:
+def reassign(state: LedgerState) -> None:
     """Place all shards for a rollback. A live host keeps its own.
 
     Args:
@@ -56,15 +56,15 @@ def deal_again(state: LedgerState) -> None:
     for record in state.participants.values():
         kept = before.get(record.id, NO_SHARDS) & Shards.all_of(record.hosts if record.live else ())
         record.shards = kept.naming(named) if kept else kept
-        record.keep_shards()
-    _deal(state, [record for _, record in sorted(state.participants.items()) if record.hosts and record.live])
+        record.cancel_release()
+    _assign(state, [record for _, record in sorted(state.participants.items()) if record.hosts and record.live])
     # Record former hosts even if the ending incarnation never ran: they may have had the shards in an earlier one.
     for name, shards in before.items():
         current = state.participants[name].shards if name in state.participants else NO_SHARDS
-        note_stay(state, name, shards - current, state.epoch)
+        record_former_host(state, name, shards - current, state.epoch)
 
 
-def note_stay(state: LedgerState, host: str, shards: Shards, epoch: int) -> None:
+def record_former_host(state: LedgerState, host: str, shards: Shards, epoch: int) -> None:
     """Record a former host of shards, whose agents may have run steps there after this epoch."""
     if not shards:
         return
@@ -80,7 +80,7 @@ def note_stay(state: LedgerState, host: str, shards: Shards, epoch: int) -> None
     state.shard_stays = tuple(stays)
 
 
-def _deal(state: LedgerState, hosts: Sequence[ParticipantRecord]) -> Shards:
+def _assign(state: LedgerState, hosts: Sequence[ParticipantRecord]) -> Shards:
     """Spread the shards that neither these hosts nor suspended parts have, and return them."""
     wanted = Shards.all_of(kind for record in hosts for kind in record.hosts)
     free = wanted - Shards.union(record.shards for record in hosts) - state.suspended_shards()

@@ -70,7 +70,7 @@ from coordinator.leader.events import (
 )
 from coordinator.leader.fences import read_epoch_from_store
 from coordinator.ledger import SealCommand, encode_command
-from coordinator.runtime.collector.collecting import Collecting
+from coordinator.runtime.collector.collecting import CollectorRunner
 from coordinator.runtime.participants.connections import CLOSE_ORDERED, ParticipantHub
 from coordinator.runtime.participants.probes import PROBES_MAX, probe, request_liveness
 from protocol.control.messages import Register
@@ -92,7 +92,7 @@ if TYPE_CHECKING:
     from coordinator.ledger.commands import ReadmitCommand
     from coordinator.policy import PolicySettings
     from coordinator.retention import Retention
-    from coordinator.runtime.participants.probes import Found
+    from coordinator.runtime.participants.probes import ProbeResult
     from protocol.control.messages import ToCoordinator
     from protocol.keys import ClusterKeys
     from protocol.ports import ObjectStore
@@ -194,8 +194,8 @@ class Driver:
         crashed: Callable[[BaseException], None],
         fences: Mapping[str, Fence],
         threads: Callable[[int, str], concurrent.futures.Executor] = concurrent.futures.ThreadPoolExecutor,
-        probe: Callable[[str], Awaitable[Found]] = probe,
-        request_liveness: Callable[[str], Awaitable[Found]] = request_liveness,
+        probe: Callable[[str], Awaitable[ProbeResult]] = probe,
+        request_liveness: Callable[[str], Awaitable[ProbeResult]] = request_liveness,
         keep_ages: Callable[[Mapping[str, int]], None] = lambda _: None,
     ) -> None:
         self.leader = leader
@@ -220,7 +220,7 @@ class Driver:
         self._own_threads = threads(OWN_STORE_THREADS, "store-own")
         self._collector_threads = threads(COLLECTOR_JOBS_MAX, "store-collector")
         self._history_threads = threads(COLLECTOR_JOBS_MAX, "store-history")
-        self.collecting = Collecting(
+        self.collecting = CollectorRunner(
             store,
             lambda work: self.in_thread(work, threads=self._collector_threads),
             lambda work: self.in_thread(work, threads=self._history_threads),
@@ -231,7 +231,7 @@ class Driver:
         self._keep_ages = keep_ages
         self._ages: dict[str, int] | None = None
         """The timestamps to persist; None while no write is in progress."""
-        self.remember: Callable[[], Awaitable[bool]] | None = None
+        self.flush_ledger_copy: Callable[[], Awaitable[bool]] | None = None
         """Brings the store's copy of the ledger up to date; None: nobody keeps one."""
         self.store_threads_busy = 0
         self.counts: dict[str, int] = {"events": 0, "proposals": 0, "refused": 0, "ambiguous": 0, "store_failures": 0}
@@ -250,7 +250,7 @@ class Driver:
                     return
                 self.counts["events"] += 1
                 for effect in self.leader.step(self._events.popleft(), self._clock.now()):
-                    self._carry_out(effect)
+                    self._execute(effect)
             self._crash(AssertionError("the leader's state machine is in an endless loop of events"))
         except Exception as error:  # noqa: BLE001 - top-level handler: any bug here ends the process
             self._crash(error)
@@ -320,7 +320,7 @@ class Driver:
 
     # --- effects ---
 
-    def _carry_out(self, effect: Effect) -> None:
+    def _execute(self, effect: Effect) -> None:
         match effect:
             case Propose():
                 self.counts["proposals"] += 1
@@ -336,7 +336,7 @@ class Driver:
             case StoreManifest():
                 self._spawn(self._store_manifest(effect))
             case ForsakeManifest():
-                self._spawn(self._forsake_manifest(effect))
+                self._spawn(self._abandon_manifest(effect))
             case RaiseFence():
                 self._spawn(self._raise_fence(effect))
             case ReadEpoch():
@@ -439,7 +439,7 @@ class Driver:
         log.warning("epoch %d: manifest not stored: %s", effect.epoch, cause)
         self.feed(ManifestFailed(epoch=effect.epoch, cause=cause))
 
-    async def _forsake_manifest(self, effect: ForsakeManifest) -> None:
+    async def _abandon_manifest(self, effect: ForsakeManifest) -> None:
         begun = self._clock.now()
         try:
             taken = await self.in_thread(lambda: self._take_key_now(effect), threads=self._own_threads)
@@ -593,8 +593,8 @@ class Driver:
     async def _set(self, make: Callable[[str], Event]) -> Result:
         """Like `ask`, but also update the store's copy of the ledger, so that the change survives a disaster."""
         result = await self.ask(make, REQUEST_SECONDS_MAX)
-        if result["ok"] and self.remember is not None:
-            await self.remember()
+        if result["ok"] and self.flush_ledger_copy is not None:
+            await self.flush_ledger_copy()
         return result
 
     def _answer(self, request: str, result: Result) -> None:

@@ -83,7 +83,7 @@ class LedgerEvents:
         """Caps the log level. Inside a user's program, warnings are left to the participant."""
         self._ledger = ledger
         self._events = events
-        self._told: dict[CommandId, None] = {}
+        self._seen: dict[CommandId, None] = {}
 
     def applied(self, command_json: str, result: Result, *, old: bool = False) -> CommandId | None:
         """Record the events of an entry.
@@ -101,13 +101,13 @@ class LedgerEvents:
         except (msgspec.MsgspecError, UnicodeError, RecursionError):
             log.warning("an entry of the log is not a command of this build: %a", command_json[:120])
             return None
-        if command.id in self._told:
+        if command.id in self._seen:
             return command.id
-        self._told[command.id] = None
-        if len(self._told) > REMEMBERED_MAX:
-            del self._told[next(iter(self._told))]
+        self._seen[command.id] = None
+        if len(self._seen) > REMEMBERED_MAX:
+            del self._seen[next(iter(self._seen))]
         if result["ok"]:
-            for kind, details in self._told_by(command, result):
+            for kind, details in self._events_of(command, result):
                 self._events.record(kind, command.at // 1_000_000, **details)
                 quiet = old or (kind == "epoch-committed" and self._was_for_caller(details["epoch"]))
                 level = logging.DEBUG if quiet else min(_LEVELS.get(kind, logging.INFO), self._level_max)
@@ -119,7 +119,7 @@ class LedgerEvents:
         record = self._ledger.epochs.get(epoch)
         return record is not None and record.reason.endswith(CALLER_WAITS)
 
-    def _told_by(self, command: Command, result: Result) -> Iterator[tuple[str, dict[str, Any]]]:
+    def _events_of(self, command: Command, result: Result) -> Iterator[tuple[str, dict[str, Any]]]:
         match command:
             case LeadCommand():
                 yield "leader-elected", {"leader": command.coordinator, "term": command.term}

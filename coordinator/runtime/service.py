@@ -32,11 +32,11 @@ from coordinator.runtime.http.listener import raise_open_files
 from coordinator.runtime.ledger_events import LedgerEvents
 from coordinator.runtime.logs import set_up_logs
 from coordinator.runtime.python_gc import collect_less
-from coordinator.runtime.shutdown import see_participants_off
+from coordinator.runtime.shutdown import wait_for_leaving_participants
 from protocol.errors import ConfigError, Refused, SnapshotError, StoreError, Unreachable
 from protocol.keys import ClusterKeys, read_secret, trust
 from protocol.storage.urls import shown
-from protocol.system.disk_space import lacks_room, start_with_room
+from protocol.system.disk_space import is_disk_full, retry_startup
 from protocol.system.failpoints import arm_failpoints, armed
 from protocol.system.loopback import is_loopback
 
@@ -58,7 +58,7 @@ log = logging.getLogger("cleancut.service")
 EXIT_DONE: Final = 0
 EXIT_FAILED: Final = 1
 EXIT_USAGE: Final = 2
-END_SECONDS_MAX: Final = 5.0
+SHUTDOWN_SECONDS_MAX: Final = 5.0
 """Timeout for a graceful shutdown."""
 LEADER_WATCH_SECONDS: Final = 0.1
 """How often a follower checks for a new leader."""
@@ -88,12 +88,12 @@ class Service:
         """The ledger that the API and the machine read. It follows the group entry by entry, on the service's loop."""
         self._group_ledger = Ledger(config.cluster)
         """The ledger to which the group applies entries, on its own thread. Two equal ledgers need no lock."""
-        self._historian = LedgerEvents(self.ledger, self.events, level_max=logging.ERROR)
+        self._ledger_events = LedgerEvents(self.ledger, self.events, level_max=logging.ERROR)
         self._crash: BaseException | None = None
         self._caught_up = False
         self._ended = asyncio.Event()
         self._ending = False
-        self._staying: asyncio.Task[None] | None = None
+        self._shutdown_delay: asyncio.Task[None] | None = None
 
     # --- lifecycle ---
 
@@ -246,10 +246,10 @@ class Service:
         await self._ended.wait()
         self._ending = True
         try:
-            async with asyncio.timeout(END_SECONDS_MAX):
+            async with asyncio.timeout(SHUTDOWN_SECONDS_MAX):
                 await self._stop()
         except TimeoutError:
-            log.warning("graceful shutdown took longer than %.0f s; exiting now", END_SECONDS_MAX)
+            log.warning("graceful shutdown took longer than %.0f s; exiting now", SHUTDOWN_SECONDS_MAX)
         if isinstance(self._crash, ConfigError):
             return EXIT_USAGE
         return EXIT_DONE if self._crash is None else EXIT_FAILED
@@ -260,8 +260,8 @@ class Service:
         self._watch.cancel()
         self._catching_up.cancel()
         self._comparing.cancel()
-        if self._staying is not None:
-            self._staying.cancel()
+        if self._shutdown_delay is not None:
+            self._shutdown_delay.cancel()
         self.events.close()
         self.driver.hub.end()
         await self.group.stop()
@@ -271,9 +271,9 @@ class Service:
 
     def signalled(self) -> None:
         """Shut down after any participants that are also shutting down. A second signal skips that wait."""
-        if self._staying is None:
-            self._staying = asyncio.create_task(see_participants_off(self, _trust(self.config)))
-            self._staying.add_done_callback(lambda _: self.end())
+        if self._shutdown_delay is None:
+            self._shutdown_delay = asyncio.create_task(wait_for_leaving_participants(self, _trust(self.config)))
+            self._shutdown_delay.add_done_callback(lambda _: self.end())
         else:
             self.end()
 
@@ -322,7 +322,7 @@ class Service:
             mine = self.ledger.apply(command_json)
             assert mine == result_json, f"two replicas in one process differ: {mine[:200]!a}, {result_json[:200]!a}"
             result = parse_result(mine)
-            command = self._historian.applied(command_json, result, old=not self._caught_up)
+            command = self._ledger_events.applied(command_json, result, old=not self._caught_up)
         except Exception as error:  # noqa: BLE001 - top-level handler: a replica that cannot follow must end
             self.crashed(error)
             return
@@ -336,7 +336,7 @@ class Service:
     async def _watch_leader(self) -> None:
         known: str | None = ""
         while True:
-            self.driver.hub.tell_coordinators(self.coordinator_urls())
+            self.driver.hub.announce_coordinators(self.coordinator_urls())
             if self.group.removed:
                 log.warning(
                     "this coordinator was removed from the group and is exiting; to add it again, empty its data_dir"
@@ -523,11 +523,11 @@ def _trust(config: CoordinatorConfig) -> ssl.SSLContext | None:
 
 def _open_store(config: CoordinatorConfig) -> ObjectStore:
     from protocol.storage import open_store
-    from protocol.storage.moving import described
+    from protocol.storage.moving import read_format
 
     try:
         store = open_store(config.store, config.cluster, secret_file=config.secret_file)
-        moved_to = described(store).get("ledger_in")
+        moved_to = read_format(store).get("ledger_in")
     except StoreError as error:
         raise ConfigError("store", f"{shown(config.store)} cannot be used: {error}") from error
     if moved_to:
@@ -552,7 +552,7 @@ async def _probe_store(service: Service) -> None:
     except TimeoutError:
         raise ConfigError("store", f"{url} did not answer within {STORE_SECONDS_MAX:.0f} s") from None
     except StoreError as error:
-        if not lacks_room(error):
+        if not is_disk_full(error):
             raise ConfigError("store", f"{url} cannot be written: {error}") from error
         log.warning("the store is full; this coordinator starts, so that the collector can make room: %s", error)
     finally:
@@ -580,8 +580,8 @@ async def serve(config: CoordinatorConfig, *, owns_process: bool = False) -> int
         await _probe_store(service)
         return service
 
-    with await start_with_room(asyncio.sleep, own_folder) as folder:
-        service = await start_with_room(asyncio.sleep, with_store)
+    with await retry_startup(asyncio.sleep, own_folder) as folder:
+        service = await retry_startup(asyncio.sleep, with_store)
         address = await service.start()
         if owns_process:
             collect_less()

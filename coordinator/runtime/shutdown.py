@@ -21,15 +21,15 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("cleancut.service")
 
-HEARING_SECONDS: Final = 0.5
+ANNOUNCE_SECONDS: Final = 0.5
 """Time for participants to announce their shutdown. It is the only delay if just the coordinator is restarted."""
 STAY_SECONDS_MAX: Final = 30.0
 """Matches a participant's default shutdown timeout."""
-_LOOK_SECONDS: Final = 0.1
+_POLL_SECONDS: Final = 0.1
 _ASK_SECONDS_MAX: Final = 2.0
 
 
-async def see_participants_off(service: RunningCoordinator, tls: ssl.SSLContext | None) -> None:
+async def wait_for_leaving_participants(service: RunningCoordinator, tls: ssl.SSLContext | None) -> None:
     """Wait until no participant that is shutting down still needs this coordinator.
 
     Args:
@@ -38,13 +38,13 @@ async def see_participants_off(service: RunningCoordinator, tls: ssl.SSLContext 
     """
     participants = service.ledger.participants
     loop = asyncio.get_running_loop()
-    announced_by = loop.time() + HEARING_SECONDS
+    announced_by = loop.time() + ANNOUNCE_SECONDS
     logged = False
     with suppress(TimeoutError):
         async with asyncio.timeout(STAY_SECONDS_MAX):
             # While a member is lost no epoch commits, so nobody can leave.
             while (participants.live_count or service.driver.hub.ending) and not participants.lost_members():
-                await asyncio.sleep(_LOOK_SECONDS)
+                await asyncio.sleep(_POLL_SECONDS)
                 if loop.time() < announced_by:
                     continue
                 ending = service.driver.hub.ending if service.leads else await _ask_leader(service, tls)

@@ -49,8 +49,8 @@ TITLES: Final = {
     "operator_requests.agents": "agent",
     "operator_requests.listing": "page",
     "agent_messages._take": "taken message",
-    "shown.shown_effect": "effect",
-    "shown.shown_question": "question",
+    "documents.shown_effect": "effect",
+    "documents.shown_question": "question",
     "history.Message": "message in a turn",
     "history.Timer": "timer that a turn has set",
     "history.Output": "output of a turn",
@@ -112,7 +112,7 @@ class Answers:
         texts = {name: text for cls in maker.__mro__[-4::-1] for name, text in described(cls).items()}
         keys = dict(zip(maker.__struct_fields__, maker.__struct_encode_fields__, strict=True))
         properties = {
-            key: saying(
+            key: with_description(
                 self.of_type(object if Any in members(kind := attribute(maker, name)) else kind),
                 texts[name].replace("None:", "null:"),
             )
@@ -130,7 +130,8 @@ class Answers:
 
     def of_type(self, kind: Any) -> Schema:  # noqa: ANN401 - a type
         """Return the JSON schema of a type. An unknown type gets the empty schema, which allows anything."""
-        origin, parts = get_origin(kind) or kind, get_args(kind)
+        origin = get_origin(kind) or kind
+        parts = get_args(kind)
         if len(members(kind)) > 1:
             return any_of(*(self.of_type(member) for member in members(kind) if member is not msgspec.UnsetType))
         if origin is Annotated or hasattr(kind, "__supertype__"):
@@ -185,11 +186,12 @@ class Answers:
                 return self.of_type(scope.type_of(node))
 
     def _of_dict(self, node: ast.Dict, scope: Scope, comments: dict[int, str]) -> Schema:
-        properties, included = {}, []
+        properties = {}
+        included = []
         for key, value in zip(node.keys, node.values, strict=True):
             if isinstance(key, ast.Constant):
                 inner = self.of_value(value, scope, {**comments, key.lineno: ""}, alone=True)
-                properties[str(key.value)] = saying(inner, comments.get(key.lineno, ""))
+                properties[str(key.value)] = with_description(inner, comments.get(key.lineno, ""))
             elif key is None and "$ref" in (inner := self.of_value(value, scope, comments)):
                 included.append(inner)
         schema = _with(_with({"type": "object"}, "allOf", included), "properties", properties)
@@ -227,7 +229,7 @@ def _is_typed(schema: Schema) -> bool:
     return "type" in schema or "$ref" in schema
 
 
-def saying(schema: Schema, text: str) -> Schema:
+def with_description(schema: Schema, text: str) -> Schema:
     """Return the schema with `text` as its description, unless `text` is empty."""
     return _with(schema, "description", text)
 

@@ -11,7 +11,7 @@ import click
 from coordinator.cli.arguments.options import cluster_options
 from coordinator.cli.exits import Exit
 from coordinator.cli.root import ALIASES, root
-from docs.generate.text import MADE, table
+from docs.generate.text import GENERATED_NOTICE, table
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -38,7 +38,7 @@ def page() -> str:
     placeholder: Any = cluster_options(click.Command(""))
     shared = {str(option.name): option for option in reversed(placeholder.params)}
     commands = list(_all(root, click.Context(root, info_name="cleancut")))
-    parts = [MADE, HEAD]
+    parts = [GENERATED_NOTICE, HEAD]
     parts += [table(("command", "what it does"), (_listed(path, command) for path, command, _ in commands))]
     parts += ["\n## Exit codes\n\n", table(("code", "meaning"), ((str(int(e)), EXITS[e]) for e in Exit))]
     parts += ["\n`cleancut simulate` has [codes of its own](#cleancut-simulate).\n"]

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from docs.generate.answers import SCHEMAS, Schema
 from docs.generate.openapi import JSON, document
-from docs.generate.text import MADE, anchor, table
+from docs.generate.text import GENERATED_NOTICE, anchor, table
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -64,7 +64,7 @@ def page() -> str:
         for code, error in spec["x-errors"].items()
     )
     parts = [
-        MADE,
+        GENERATED_NOTICE,
         HEAD,
         table(("route", "role", "what it does"), index),
         "\n## Routes\n",

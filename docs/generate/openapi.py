@@ -34,7 +34,7 @@ from coordinator.runtime.api.at_host import AtHost, not_here
 from coordinator.runtime.api.ledger_reader import LedgerReader
 from coordinator.runtime.api.operator_requests import OperatorRequests
 from coordinator.runtime.api.replies import ReplyRequests
-from coordinator.runtime.api.through_leader import ThroughLeader
+from coordinator.runtime.api.through_leader import LeaderRouter
 from coordinator.runtime.http import access
 from coordinator.runtime.http.errors import ApiError, as_api_error
 from coordinator.runtime.http.event_stream import EventLog
@@ -43,7 +43,7 @@ from coordinator.runtime.http.named_tokens import demand_agent
 from coordinator.runtime.participants.connections import ParticipantHub
 from coordinator.runtime.participants.inputs import Inputs
 from coordinator.runtime.participants.requests import ParticipantRequests
-from docs.generate.answers import JSON_VALUE, NULL, SCHEMAS, Answers, Schema, any_of, named, saying, untyped
+from docs.generate.answers import JSON_VALUE, NULL, SCHEMAS, Answers, Schema, any_of, named, untyped, with_description
 from docs.generate.inference import Scope, parsed
 from docs.generate.stated import STATED
 from docs.generate.text import plain, sections
@@ -86,7 +86,7 @@ OWNERS: Final = {
     "self._service.events": EventLog,
     "self._service.forward": LeaderClient,
     "service.forward": LeaderClient,
-    "self._way": ThroughLeader,
+    "self._way": LeaderRouter,
     "self._way.forward": LeaderClient,
     "router.forward": LeaderClient,
     "hub.ingests": Inputs,
@@ -141,7 +141,9 @@ def described(
         for properties, key in untyped(part):
             for prefix, keys in (stated or {}).items():
                 if key in keys and f"{name}/".startswith(f"{prefix}/"):
-                    properties[key] = saying(answers.of_type(keys[key]), properties[key].get("description", ""))
+                    properties[key] = with_description(
+                        answers.of_type(keys[key]), properties[key].get("description", "")
+                    )
                     unused.discard((prefix, key))
 
     for path, item in paths.items():
@@ -182,7 +184,9 @@ class Route:
     """Describes one route by analysing its handler and all functions that the handler calls."""
 
     def __init__(self, path: str, method: str, handler: Any, answers: Answers) -> None:  # noqa: ANN401 - a function or method
-        self.path, self.method, self._answers = path, method, answers
+        self.path = path
+        self.method = method
+        self._answers = answers
         self._handler: FunctionType = getattr(handler, "__func__", handler)
         self.reached: list[FunctionType] = []
         """The handler and all functions that it calls."""
@@ -230,12 +234,13 @@ class Route:
     def _in_path(self) -> Iterator[dict[str, Any]]:
         for name in re.findall(r"{(\w+)}", self.path):
             parameter = {"name": name, "in": "path", "required": True, "schema": {"type": "string", "minLength": 1}}
-            yield saying(parameter, IN_PATH.get(name, ""))
+            yield with_description(parameter, IN_PATH.get(name, ""))
 
     def _in_query(self) -> Iterable[dict[str, Any]]:
         parameters = {}
         for function in self.reached:
-            read, items = dict(_query_of(function)), sections(function)[1].get("Query", {})
+            read = dict(_query_of(function))
+            items = sections(function)[1].get("Query", {})
             assert read.keys() <= items.keys(), f"{function.__qualname__} reads {set(read)}: say so under `Query:`"
             for name, description in items.items():
                 schema = read.get(name, {"type": "string"})
@@ -246,14 +251,17 @@ class Route:
         properties: dict[str, Schema] = {}
         description = ""
         for function in self.reached:
-            read, items = _body_of(function), dict(sections(function)[1].get("Body", {}))
+            read = _body_of(function)
+            items = dict(sections(function)[1].get("Body", {}))
             assert read.keys() <= items.keys() or "*" in items, (
                 f"{function.__qualname__} reads {set(read)}: say so under `Body:`"
             )
             description = items.pop("*", description)
             for name in items | read:
-                properties[name] = saying(self._answers.of_type(read.get(name, Any)), items.get(name, ""))
-        schema = saying({"type": "object", "properties": properties, "additionalProperties": False}, description)
+                properties[name] = with_description(self._answers.of_type(read.get(name, Any)), items.get(name, ""))
+        schema = with_description(
+            {"type": "object", "properties": properties, "additionalProperties": False}, description
+        )
         for name, field in properties.items():
             if match := re.search(r"Required( without .*)?\.$", field.get("description", "")):
                 if match[1]:
@@ -266,7 +274,8 @@ class Route:
 
     def _responses(self, others: dict[str, Route]) -> dict[str, dict[str, list[Schema]]]:
         """Return the possible response schemas, by status and media type."""
-        returns, responses = self._returns, dict[str, dict[str, list[Schema]]]()
+        returns = self._returns
+        responses = dict[str, dict[str, list[Schema]]]()
         streams = re.search("server-sent|text/event-stream", f"{self._text} {returns}".lower())
         same_as = re.search(r"[Aa]s (?:by )?`([A-Z]+ /\S+)`", returns)
         if same_as is None or same_as.start():
@@ -290,10 +299,12 @@ class Route:
         """Build the response schema from the keys and documents that ``Returns:`` mentions."""
         included: list[Schema] = []
         properties: dict[str, Schema] = {}
-        into, key = properties, ""
+        into = properties
+        key = ""
         returns = re.sub(r" \(.*?\)", "", self._returns)
         for mention in _MENTION.finditer(returns):
-            maker, relation = named(mention["name"], self._handler.__globals__), mention["relation"] or ""
+            maker = named(mention["name"], self._handler.__globals__)
+            relation = mention["relation"] or ""
             if relation == "With ":
                 continue  # it names a parameter
             if mention["after"] and "." not in mention["name"]:
@@ -340,7 +351,8 @@ def _calls(function: FunctionType, owner: type) -> list[tuple[FunctionType, type
     for node in ast.walk(parsed(function)):
         if not isinstance(node, ast.Call):
             continue
-        called, callee_owner = None, owner
+        called = None
+        callee_owner = owner
         if isinstance(node.func, ast.Name):
             called = function.__globals__.get(node.func.id)
             if inspect.isclass(called) and issubclass(called, ApiError):

@@ -16,7 +16,7 @@ from textwrap import dedent
 from typing import TYPE_CHECKING, Any, Final
 
 import cleancut
-from docs.generate.text import MADE, anchor, plain, sections, table
+from docs.generate.text import GENERATED_NOTICE, anchor, plain, sections, table
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -112,7 +112,7 @@ def page() -> str:
         (f"[{title}](#{anchor(title)})", ", ".join(f"`{name}`" for name in names))
         for title, _, names in (*full_sections, (OTHERS, cleancut, others))
     ]
-    text = [MADE + HEAD + table(("section", "names"), contents)]
+    text = [GENERATED_NOTICE + HEAD + table(("section", "names"), contents)]
     for title, module, names in full_sections:
         text.append(f"## {title}")
         for name in names:
@@ -133,10 +133,10 @@ def _section(name: str) -> str:
 
 
 def _first_line(name: str) -> str:
-    return plain(_said_of(getattr(cleancut, name), name).partition("\n\n")[0])
+    return plain(_doc_of(getattr(cleancut, name), name).partition("\n\n")[0])
 
 
-def _said_of(target: object, name: str) -> str:
+def _doc_of(target: object, name: str) -> str:
     """Return the docstring of a class or function, or the string below the assignment of a constant or alias."""
     if inspect.isclass(target) or inspect.isfunction(target):
         return inspect.cleandoc(target.__doc__ or "")
@@ -162,7 +162,7 @@ def _entry(module: ModuleType, name: str) -> Iterator[str]:
     target = getattr(module, name)
     yield f"### `{name}`"
     if not (inspect.isclass(target) or inspect.isfunction(target)):
-        yield plain(_said_of(target, name))
+        yield plain(_doc_of(target, name))
         return
     node = _definition(target)
     if isinstance(node, Function):
@@ -180,7 +180,7 @@ def _class(name: str, cls: type, node: ast.ClassDef) -> Iterator[str]:
         return member in ONLY[name] if name in ONLY else not hidden
 
     methods = _methods(node)
-    for base in (parent for parent in cls.__bases__ if parent.__name__ == "GoingBack"):
+    for base in (parent for parent in cls.__bases__ if parent.__name__ == "UndoMethods"):
         inherited = _definition(base)
         assert isinstance(inherited, ast.ClassDef)
         methods |= _methods(inherited)
@@ -243,7 +243,8 @@ def _assignments(body: list[ast.stmt]) -> Iterator[tuple[str, str, str]]:
     """Yield each assignment's name, its type and default, and the docstring below it."""
     for node, after in pairwise([*body, None]):
         if isinstance(node, ast.AnnAssign):
-            target, annotation = node.target, ast.unparse(node.annotation)
+            target = node.target
+            annotation = ast.unparse(node.annotation)
             if node.value is not None and isinstance(target, ast.Name):
                 annotation += " = " + _FACTORY.sub(r"\1()", ast.unparse(node.value))
         elif isinstance(node, ast.Assign):
@@ -272,7 +273,8 @@ def _signature(name: str, node: Function, module: str) -> str:
         words.append(parameter(arguments.kwarg, stars="**"))
     words = [word for word in words if word not in {"self", "cls"}]
     if node.name == "__init__":
-        before, after = f"class {name}(", ")"
+        before = f"class {name}("
+        after = ")"
     else:
         before = f"{'async ' if isinstance(node, ast.AsyncFunctionDef) else ''}def {name}("
         after = f") -> {ast.unparse(node.returns)}" if node.returns else ")"

@@ -12,7 +12,7 @@ from coordinator.cli.commands.operations.serve import coordinator
 from coordinator.config import ENV_PREFIX, CoordinatorConfig, HttpTlsConfig, PeerConfig, TlsConfig
 from coordinator.policy import FIRST_POLICY, PolicySettings
 from coordinator.retention import DEFAULT
-from docs.generate.text import MADE, described, plain, sections, table
+from docs.generate.text import GENERATED_NOTICE, described, plain, sections, table
 from participant import Participant
 from participant.config import ParticipantConfig
 from protocol.limits import KIB, MIB
@@ -103,7 +103,7 @@ def page() -> str:
     """Render the page as Markdown."""
     return "".join(
         [
-            MADE,
+            GENERATED_NOTICE,
             HEAD,
             _coordinator(),
             _tables(),

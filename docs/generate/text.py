@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
-MADE: Final = "<!-- Written by `make docs` from the code. Change the code, then run it again. -->\n"
+GENERATED_NOTICE: Final = "<!-- Written by `make docs` from the code. Change the code, then run it again. -->\n"
 _SECTION: Final = re.compile(r"^([A-Z][a-z]+|Class arguments):$")
 _ITEM: Final = re.compile(r"^    ([\w*.-]+): ")
 
@@ -61,7 +61,8 @@ def sections(owner: Any) -> tuple[str, dict[str, dict[str, str]]]:  # noqa: ANN4
     section = item = ""
     for line in (inspect.getdoc(owner) or "").splitlines():
         if heading := _SECTION.match(line):
-            section, item = heading[1], ""
+            section = heading[1]
+            item = ""
             parsed[section] = {}
         elif not section:
             summary.append(line)

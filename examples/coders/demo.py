@@ -1,6 +1,6 @@
 """Gives a writer and a reviewer two requests, kills each in the middle of a command, and undoes the second request.
 
-pip install 'cleancut[langgraph]' -r requirements.txt
+pip install '.[langgraph]' -r requirements.txt
 python demo.py ./try
 """
 

@@ -39,7 +39,7 @@ from functools import lru_cache, wraps
 from typing import TYPE_CHECKING, Any, ClassVar, Final, TypeVar, get_args, get_origin, overload
 
 from participant.agents.context import Context
-from participant.agents.failures.policies import PATIENT, DeadLetter, Retry, Stop
+from participant.agents.failures.policies import DEFAULT_RETRY, DeadLetter, Retry, Stop
 from participant.agents.hosting.reading import reading
 from participant.agents.messaging import redefinition
 from participant.agents.messaging.message_types import shown_type
@@ -70,7 +70,7 @@ _MARK: Final = "__cleancut_handler__"
 _BLOCKING: Final = "__cleancut_blocking__"
 _READ_ONLY: Final = "__cleancut_read_only__"
 
-OWN: Final = frozenset({"kind", "state_version", "serializer", "failure", "id"})
+RESERVED_ATTRIBUTES: Final = frozenset({"kind", "state_version", "serializer", "failure", "id"})
 """Names that `Agent` itself declares."""
 
 
@@ -182,7 +182,7 @@ class Agent:
 
     else:
         # Type checkers see a property, so that a subclass may set any of the policies without an annotation.
-        failure = PATIENT
+        failure = DEFAULT_RETRY
 
     __cleancut_fields__: ClassVar[Mapping[str, Field[Any]]] = {}
     __cleancut_handlers__: ClassVar[Mapping[type, Handler]] = {}
@@ -386,7 +386,7 @@ def _handlers(cls: type[Agent], names: Mapping[str, Any]) -> dict[type, Handler]
                 del functions[name]
     handlers: dict[type, Handler] = {}
     for name, function in functions.items():
-        entry = Handler(name, _refusing(function) if _yields(function) else function)
+        entry = Handler(name, _rejecting_generators(function) if _yields(function) else function)
         for message_type in _message_types(cls, function, names):
             if message_type in handlers:
                 raise TypeError(
@@ -402,14 +402,14 @@ def _yields(function: Any) -> bool:  # noqa: ANN401 - any callable
     return inspect.isgeneratorfunction(inner) or inspect.isasyncgenfunction(inner)
 
 
-def _never_runs(function: Any) -> str:  # noqa: ANN401 - a function with yield
+def _yield_error(function: Any) -> str:  # noqa: ANN401 - a function with yield
     return (
         f"{function.__qualname__} has `yield`, so its body never runs: return a result, and deliver partial results "
         "with ctx.emit or ctx.send"
     )
 
 
-def _refusing(function: Any) -> Any:  # noqa: ANN401 - a handler
+def _rejecting_generators(function: Any) -> Any:  # noqa: ANN401 - a handler
     """Wrap a handler that contains ``yield``, so that it raises if it returns a generator.
 
     The check happens per message, so the class stays usable, and a decorator may still consume the generator.
@@ -417,7 +417,7 @@ def _refusing(function: Any) -> Any:  # noqa: ANN401 - a handler
 
     def checked(result: object) -> object:
         if inspect.isgenerator(result) or inspect.isasyncgen(result):
-            raise TypeError(_never_runs(function))
+            raise TypeError(_yield_error(function))
         return result
 
     def plain(agent: Agent, ctx: Context, message: object) -> object:
@@ -433,7 +433,7 @@ def _warn_of_yield(cls: type[Agent]) -> None:
     for name in ("on_start", "on_restored", *(entry.name for entry in cls.__cleancut_handlers__.values())):
         function = getattr(cls, name)
         if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
-            warn_once(_never_runs(function), function)
+            warn_once(_yield_error(function), function)
 
 
 def _message_types(cls: type[Agent], function: Any, names: Mapping[str, Any]) -> tuple[type, ...]:  # noqa: ANN401
@@ -477,7 +477,7 @@ def warn_of_unsaved(cls: type, *, stacklevel: int) -> None:
         shown = annotation if isinstance(annotation, str) else getattr(annotation, "__name__", str(annotation))
         constant = get_origin(annotation) in {ClassVar, Final} or annotation in (ClassVar, Final)
         constant = constant or shown.removeprefix("typing.").startswith(("ClassVar", "Final"))
-        if name in OWN or name.startswith("_") or name.isupper() or constant:
+        if name in RESERVED_ATTRIBUTES or name.startswith("_") or name.isupper() or constant:
             continue
         if not is_plain(default) and not isinstance(default, tuple | set | frozenset):
             continue

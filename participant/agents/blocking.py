@@ -104,19 +104,19 @@ class BlockingContext:
         self.planned = context.planned
         self.is_call = context.is_call
         # These only append to the turn's lists, which are not read until the turn ends.
-        self.send = self._alone(context.send)
-        self.after = self._alone(context.after)
-        self.at = self._alone(context.at)
-        self.every = self._alone(context.every)
-        self.cancel_timer = self._alone(context.cancel_timer)
-        self.uuid = self._alone(context.uuid)
+        self.send = self._serialized(context.send)
+        self.after = self._serialized(context.after)
+        self.at = self._serialized(context.at)
+        self.every = self._serialized(context.every)
+        self.cancel_timer = self._serialized(context.cancel_timer)
+        self.uuid = self._serialized(context.uuid)
         self.lane = context.lane
         self.stream = context.stream
-        self.forget = self._alone(context.forget)
-        self.emit = self._alone(context.emit)
-        self.request_epoch = self._alone(context.request_epoch)
+        self.forget = self._serialized(context.forget)
+        self.emit = self._serialized(context.emit)
+        self.request_epoch = self._serialized(context.request_epoch)
 
-    def _alone(self, method: Callable[P, T]) -> Callable[P, T]:
+    def _serialized(self, method: Callable[P, T]) -> Callable[P, T]:
         """Wrap a method so that only one thread runs it at a time."""
 
         def call(*arguments: P.args, **keywords: P.kwargs) -> T:

@@ -62,11 +62,11 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Container
 
     from participant.agents.messaging.messages import MessageRegistry
-    from participant.agents.replay.history import Made
+    from participant.agents.replay.history import RecordedCall
     from participant.agents.steps.objects import Fixtures
     from participant.agents.steps.rules import Call
     from participant.agents.streaming import Streamer, TurnSource
-    from participant.state.in_step import HandlerAtRest
+    from participant.state.in_step import HandlerActivity
     from protocol.epochs.journal import Position
     from protocol.headers import Headers
     from protocol.history.records import Step
@@ -149,8 +149,8 @@ class Steps(Protocol):
     """What a context needs of its participant to make steps and questions."""
 
     @property
-    def trails(self) -> object:
-        """Stores replay histories in the effect ledger (`participant.runtime.execution.replay.run.TrailLedger`)."""
+    def histories(self) -> object:
+        """Stores replay histories in the effect ledger (`participant.runtime.execution.replay.run.HistoryLedger`)."""
         ...
 
     async def in_doubt(self, agents: Collection[str]) -> tuple[DoubtfulStep, ...]:
@@ -179,7 +179,7 @@ class TurnRun(Protocol):
     """The handler asked for the time before the effect ledger was read. It must run again; this is not a failure."""
 
     @property
-    def order(self) -> HandlerAtRest:
+    def sequencer(self) -> HandlerActivity:
         """Delivers results to the turn, and therefore knows when its handler is running."""
         ...
 
@@ -203,11 +203,11 @@ class TurnRun(Protocol):
         """The names of the turn's recorded steps and questions that are nested in other steps. Thread-safe."""
         ...
 
-    def calls_made(self) -> list[Made]:
+    def calls_made(self) -> list[RecordedCall]:
         """The calls of all runs of its turn that the journal may still lack, including those inside steps."""
         ...
 
-    def mishaps(self, *, over: bool) -> dict[Position, Step]:
+    def failed_calls(self, *, over: bool) -> dict[Position, Step]:
         """The failures in the replay history, plus pending waits: as cancelled if the turn is `over`, else as open."""
         ...
 
@@ -616,7 +616,7 @@ class Context:
                 the turn then fails, and the agent's failure policy has the message handled again.
         """
         if self.closed or self.calls is not None:
-            self._check_place("ctx.emit")
+            self._check_outside_step("ctx.emit")
         host = self.host
         name = sink if isinstance(sink, str) else sink.name
         if name not in host.sinks:
@@ -969,7 +969,7 @@ class Context:
         Raises:
             LocalProtocolError: This is not an on-demand agent, or this is its ``on_start``.
         """
-        self._check_place("ctx.forget")
+        self._check_outside_step("ctx.forget")
         if why := self.host.forget_refused():
             raise LocalProtocolError(f"agent {self.self_id} cannot be forgotten: {why}")
         self.forgets = True
@@ -988,7 +988,7 @@ class Context:
                 f"agent {self.self_id}: the context was used after its turn; what a turn started must not outlive it"
             )
 
-    def _check_place(self, method: str) -> None:
+    def _check_outside_step(self, method: str) -> None:
         """Raise if the turn is over, and warn if this is the function of a step."""
         self.check_open()
         if step := IN_STEP.get():
@@ -1002,7 +1002,7 @@ class Context:
         self, target: AgentId, content: tuple[str, int, bytes], timer: Timer | None = None
     ) -> tuple[Envelope, bytes]:
         if self.closed or self.calls is not None:
-            self._check_place("ctx.send or ctx.after")
+            self._check_outside_step("ctx.send or ctx.after")
         host = self.host
         name, version, body = content
         ordinal = self._ordinal

@@ -22,7 +22,7 @@ from participant.agents.calls.answer_types import encode_answer, schema_of
 from protocol.errors import Unsavable
 from protocol.limits import STREAM_BYTES_MAX, STREAM_ITEM_BYTES_MAX
 from protocol.plain import Plain
-from protocol.streams import ITEM, MISSED, NOWHERE, RESTARTED, event_id, place_of
+from protocol.streams import ITEM, MISSED, RESTARTED, START_POSITION, event_id, parse_event_id
 
 _ITEM_COST: Final = 200
 """Bytes of memory that an item needs beside its value."""
@@ -179,7 +179,7 @@ def encode_item(item: object, agent: str) -> tuple[str, bytes]:
     return name, value if len(value) <= STREAM_ITEM_BYTES_MAX else b""
 
 
-class _Heard(msgspec.Struct):
+class _TurnProgress(msgspec.Struct):
     """The current run and last sequence number received from one turn, and its superseded runs."""
 
     run: str
@@ -207,21 +207,21 @@ class Buffer:
         """An integer stands for that many lost items."""
         self._dropped = 0
         """How many entries have been evicted from the front."""
-        self._heard: dict[bytes, _Heard] = {}
+        self._progress: dict[bytes, _TurnProgress] = {}
 
     def take(self, record: Record) -> None:
         """Add a record. The network may have lost earlier ones, and may bring one twice."""
-        progress = self._heard.pop(record.turn) if record.turn in self._heard else _Heard(record.run)
-        self._heard[record.turn] = progress
-        if len(self._heard) > _TURNS_MAX:
-            del self._heard[next(iter(self._heard))]
+        progress = self._progress.pop(record.turn) if record.turn in self._progress else _TurnProgress(record.run)
+        self._progress[record.turn] = progress
+        if len(self._progress) > _TURNS_MAX:
+            del self._progress[next(iter(self._progress))]
         if record.run in progress.former:
             return
         if record.run != progress.run:
             progress.former = [*progress.former[-7:], progress.run]
             progress.run = record.run
             progress.number = 0
-            self._void(record.turn, (), record.by or "a turn runs again")
+            self._invalidate(record.turn, (), record.by or "a turn runs again")
         if record.number <= progress.number:
             return
         if lost := record.number - progress.number - 1:
@@ -230,7 +230,7 @@ class Buffer:
         if record.type:
             self._add(record if record.value else 1)
         elif record.steps:
-            self._void(record.turn, record.steps, record.by)
+            self._invalidate(record.turn, record.steps, record.by)
 
     def _add(self, entry: Record | int) -> None:
         self._kept.append(entry)
@@ -239,7 +239,7 @@ class Buffer:
             self.size -= _cost(self._kept.popleft())
             self._dropped += 1
 
-    def _void(self, turn: bytes, steps: tuple[int, ...], by: str) -> None:
+    def _invalidate(self, turn: bytes, steps: tuple[int, ...], by: str) -> None:
         def is_valid(entry: Record | int) -> bool:
             return isinstance(entry, int) or entry.turn != turn or entry.steps[: len(steps)] != steps
 
@@ -261,7 +261,7 @@ class Buffer:
         """The next events for a listener. Together they are no larger than one item may be."""
         if last_id == event_id(self._edition, self._dropped + len(self._kept)):
             return []
-        edition, number = place_of(last_id)
+        edition, number = parse_event_id(last_id)
         events = []
         if edition != self._edition and number:
             reason = self._reason if edition.partition(".")[0] == self._name else _LOST
@@ -285,7 +285,7 @@ class Buffer:
 
 def without_buffer(last_id: str) -> list[Event]:
     """As `Buffer.after`, at an agent's host where nothing has been streamed for the call."""
-    return [Event(NOWHERE, RESTARTED, {"reason": _LOST})] if place_of(last_id)[1] else []
+    return [Event(START_POSITION, RESTARTED, {"reason": _LOST})] if parse_event_id(last_id)[1] else []
 
 
 def _cost(entry: Record | int) -> int:

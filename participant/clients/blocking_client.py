@@ -27,9 +27,9 @@ from protocol.undo.report import UndoReport
 
 T = TypeVar("T")
 
-_END_SECONDS: Final = 5.0
+_JOIN_SECONDS: Final = 5.0
 
-_LOOK_SECONDS: Final = 60.0
+_POLL_SECONDS: Final = 60.0
 
 
 class _LoopThread:
@@ -99,7 +99,7 @@ class _LoopThread:
         with self._lock:
             self.closed = True
             self._loop.call_soon_threadsafe(self._stop.set_result, None)
-        self._join(_END_SECONDS)
+        self._join(_JOIN_SECONDS)
 
 
 class BlockingStream:
@@ -422,5 +422,5 @@ class Wakeup:
     def wait(self) -> None:
         """Return once `set` was called."""
         # gevent reports a wait without a timeout as a deadlock if no other greenlet is waiting for anything.
-        while not self._event.wait(_LOOK_SECONDS):
+        while not self._event.wait(_POLL_SECONDS):
             pass

@@ -22,11 +22,11 @@ from participant.agents.hosting.cancelling import WhenBusy, check_when_busy
 from participant.agents.messaging.messages import MessageRegistry
 from participant.agents.steps.rules import nanoseconds
 from participant.logs.inputs import check_token
-from participant.runtime.api.calling.api_link import NOT_REACHED, UNKNOWN_OUTCOME, ApiLink, Entrance
-from participant.runtime.api.calling.going_back import GoingBack
+from participant.runtime.api.calling.api_link import NOT_REACHED, UNKNOWN_OUTCOME, ApiLink, Endpoints
 from participant.runtime.api.calling.quiet import QUIET_WANTED, until_quiet
-from participant.runtime.api.calling.remote import Awaited, Feed, Remote
+from participant.runtime.api.calling.remote import Feed, PendingCall, Remote
 from participant.runtime.api.calling.stream import Stream
+from participant.runtime.api.calling.undo_methods import UndoMethods
 from participant.runtime.api.ingress.input_log import Taken
 from participant.runtime.api.ingress.replies import Outcome
 from participant.runtime.api.ingress.reply_json import model_json
@@ -47,7 +47,7 @@ from protocol.settings import bare, read_api_address, read_bool, read_list
 from protocol.system.folder import SECRET_NAME, has_data
 
 if TYPE_CHECKING:
-    from participant.clients.database_entrance import DatabaseEntrance
+    from participant.clients.database_discovery import DatabaseDiscovery
 
 T = TypeVar("T")
 
@@ -61,7 +61,7 @@ _GRACE_SECONDS: Final = 1.0
 """Extra time for an attempt that is in progress when the timeout expires."""
 
 
-class Client(GoingBack):
+class Client(UndoMethods):
     """Talks to agents from any process, such as a web worker. `BlockingClient` is the same for threads.
 
     ::
@@ -115,15 +115,15 @@ class Client(GoingBack):
         """Question that no turn waits for -> when that was first seen."""
         self._link = ApiLink(self._find, patient=True, direct=read_bool("direct", direct))
 
-    async def _find(self) -> Entrance:
+    async def _find(self) -> Endpoints:
         if self._database is not None:
             endpoints = await self._database.find()
-            return Entrance(
+            return Endpoints(
                 self._urls or endpoints.urls, self._token or endpoints.token, self._tls or endpoints.tls, workers=True
             )
         folder = self._folder
         if folder is None:
-            return Entrance(self._urls, self._token, self._tls)
+            return Endpoints(self._urls, self._token, self._tls)
         settings = folder.read()
         if not settings:
             raise Refused(NOT_REACHED, f"no program has started in {folder.path} yet")
@@ -133,12 +133,12 @@ class Client(GoingBack):
         token = self._token or ClusterKeys.from_secret(read_secret(secret_file)).strongest_token()
         if settings.get("embedded") and not self._urls:
             connect = partial(import_quickly(_SOCKET).connect, folder.path)
-            return Entrance(("http://localhost",), token, connect=connect, name=f"the program of {folder.path}")
+            return Endpoints(("http://localhost",), token, connect=connect, name=f"the program of {folder.path}")
         if self._tls is None and settings.get("ca"):
             self._tls = trust("folder", settings["ca"])
         if not (urls := self._urls or _urls(settings.get("coordinators") or ())):
             raise ConfigError("coordinators", f"missing, and {folder.path} names none")
-        return Entrance(urls, token, self._tls)
+        return Endpoints(urls, token, self._tls)
 
     async def __aenter__(self) -> Self:
         """Nothing is opened yet."""
@@ -193,7 +193,7 @@ class Client(GoingBack):
         seconds: float | None,
         call: bool,
         wait: float = 0,
-    ) -> Taken | Outcome | Awaited:
+    ) -> Taken | Outcome | PendingCall:
         check_when_busy(when_busy)
         remote = Remote(self._link, agent_id(agent))
         encoded = self._registry.encode(message)
@@ -290,7 +290,7 @@ class Client(GoingBack):
                 while outcome.state == PENDING:
                     outcome = await (remote.reply(request, token) if feed is None else feed.reply())
         except TimeoutError:
-            why = remote.last_error if request else self._link.trouble
+            why = remote.last_error if request else self._link.last_failure
             why = why or outcome.reason or "run `cleancut status` to see what is blocking it"
             again = "Call again with the same token" if token else "With token=... you could ask for the reply again"
             raise CallTimeout(f"{agent} has not answered within {seconds:g} s: {why}. {again}") from None
@@ -431,11 +431,11 @@ class Client(GoingBack):
             async with asyncio.timeout(seconds and seconds + _GRACE_SECONDS):
                 yield
         except TimeoutError:
-            why = self._link.trouble or "run `cleancut status` to see what is blocking it"
+            why = self._link.last_failure or "run `cleancut status` to see what is blocking it"
             raise Refused(UNKNOWN_OUTCOME, f"{operation} has no answer after {seconds:g} s: {why}") from None
 
 
-def _database_of(given: str | None, folder: NamedFolder | None, urls: tuple[str, ...]) -> DatabaseEntrance | None:
+def _database_of(given: str | None, folder: NamedFolder | None, urls: tuple[str, ...]) -> DatabaseDiscovery | None:
     setting = "database" if given is not None else "CLEANCUT_DATABASE"
     if given is None and urls:
         return None
@@ -446,9 +446,9 @@ def _database_of(given: str | None, folder: NamedFolder | None, urls: tuple[str,
         raise ConfigError(setting, "cannot be combined with folder=: give one of them")
     if folder is not None and has_data(folder.path):
         return None
-    from participant.clients.database_entrance import DatabaseEntrance
+    from participant.clients.database_discovery import DatabaseDiscovery
 
-    return DatabaseEntrance(read_database(setting, url), setting)
+    return DatabaseDiscovery(read_database(setting, url), setting)
 
 
 def _urls(coordinators: str | Sequence[str]) -> tuple[str, ...]:

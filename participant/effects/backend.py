@@ -105,7 +105,7 @@ class EffectBackend(Protocol):
         ...
 
 
-class RuledEffects(ABC):
+class BaseEffects(ABC):
     """Implements the single-entry operations with `EffectLedger`'s rules. A subclass only stores the changes."""
 
     @abstractmethod
@@ -164,7 +164,7 @@ def applied(rule: Rule, entry: Entry | None) -> tuple[list[Change], Claimed | Kn
     return rule(ledger)
 
 
-class MemoryEffects(RuledEffects):
+class MemoryEffects(BaseEffects):
     """A ledger that lives as long as this object: for tests. Share one among participants that come and go."""
 
     shared = False

@@ -162,7 +162,7 @@ class Entry(msgspec.Struct, array_like=True, gc=False):
         return self.claim_id.removeprefix(_GAP_CLAIM).decode().split()[1:]
 
     @property
-    def had_by(self) -> tuple[Place, ...]:
+    def assignments(self) -> tuple[Place, ...]:
         """The positions that the entry has been assigned to, oldest first."""
         return self.places or (
             Place(
@@ -177,14 +177,14 @@ class Entry(msgspec.Struct, array_like=True, gc=False):
         """
         others = (
             earlier
-            for earlier in self.had_by
+            for earlier in self.assignments
             if earlier.after < place.after and earlier.incarnation != place.incarnation
         )
         return (*others, place)[-PLACES_MAX:]
 
     def places_if_taken(self, fence: FencingToken) -> tuple[Place, ...]:
         """The positions after `fence` takes the claim. A step that outlives a rollback stays with its undone turn."""
-        return self.places if fence == self.claimed_by or self.after < 0 else self.had_by
+        return self.places if fence == self.claimed_by or self.after < 0 else self.assignments
 
     @property
     def claimed_by(self) -> FencingToken:
@@ -199,7 +199,7 @@ class Entry(msgspec.Struct, array_like=True, gc=False):
     @property
     def spent(self) -> bool:
         """Only a rollback can make a turn ask for it again: its turn has committed, and it has no key."""
-        return self.ended and self.closed_after >= 0 and not self.key and bool(self.had_by[-1].participant)
+        return self.ended and self.closed_after >= 0 and not self.key and bool(self.assignments[-1].participant)
 
     @property
     def ended(self) -> bool:

@@ -34,7 +34,7 @@ from protocol.outputs.output import FenceState, FencingToken
 _WHERE = "the effect ledger"
 
 
-class Lasts(IntEnum):
+class RetentionClass(IntEnum):
     """An entry's retention class, by who may ask for it after its turn has committed."""
 
     PLAIN = 0
@@ -109,11 +109,11 @@ class Pruned(msgspec.Struct, array_like=True, frozen=True, tag=7):
     keys: bool = False
 
     @property
-    def up_to(self) -> Lasts:
+    def up_to(self) -> RetentionClass:
         """The highest retention class that this change deletes."""
         if not self.expired:
-            return Lasts.SPARED
-        return Lasts.KEYED if self.keys else Lasts.PLAIN
+            return RetentionClass.SPARED
+        return RetentionClass.KEYED if self.keys else RetentionClass.PLAIN
 
 
 class Archived(msgspec.Struct, array_like=True, frozen=True, tag=10):
@@ -349,16 +349,16 @@ class EffectLedger:
         """Like `prune`, but keep what a later turn may ask for: spared entries and, unless `keys`, keyed ones."""
         return self.forget(Pruned(oldest, expired=True, keys=keys), fence)
 
-    def lasts(self, entry: Entry) -> Lasts:
+    def retention_class(self, entry: Entry) -> RetentionClass:
         """The entry's retention class."""
         if entry.token in self._spared:
-            return Lasts.SPARED
-        return Lasts.KEYED if entry.key else Lasts.PLAIN
+            return RetentionClass.SPARED
+        return RetentionClass.KEYED if entry.key else RetentionClass.PLAIN
 
-    def going(self, pruned: Pruned) -> list[str]:
+    def tokens_to_delete(self, pruned: Pruned) -> list[str]:
         """Tokens that this change deletes."""
         old = (entry for entry in self.entries.values() if 0 <= entry.closed_after < pruned.oldest)
-        return [entry.token for entry in old if self.lasts(entry) <= pruned.up_to]
+        return [entry.token for entry in old if self.retention_class(entry) <= pruned.up_to]
 
     def spare(self, tokens: Iterable[str], fence: FencingToken) -> list[Change]:
         """Exempt entries from expiry, because their turn became a dead letter, which may be retried at any time."""
@@ -417,7 +417,7 @@ class EffectLedger:
                     if entry.closed_after >= base and entry.closed_in < change.incarnation:
                         self._replace(entry.token, closed_after=-1)
             case Pruned():
-                self._drop(self.going(change))
+                self._drop(self.tokens_to_delete(change))
             case Archived():
                 self.archived = change.generation
                 self._drop(change.tokens)

@@ -5,16 +5,16 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from participant.effects.entries import Kind
-from protocol.restore.leaving_out import short
+from protocol.restore.leaving_out import token_digest
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
     from participant.effects.entries import Entry
-    from participant.effects.undone import Descent
+    from participant.effects.undone import RecoveryHistory
 
 
-def orphaned_questions(entries: Iterable[Entry], history: Descent) -> Iterator[str]:
+def orphaned_questions(entries: Iterable[Entry], history: RecoveryHistory) -> Iterator[str]:
     """Yield the ids of the orphaned questions.
 
     If a restore skips all later input, only the participant that accepted an input knows whether it is affected. So
@@ -26,5 +26,5 @@ def orphaned_questions(entries: Iterable[Entry], history: Descent) -> Iterator[s
     before = max((rule.incarnation for rule in rules if not rule.named), default=0)
     for entry in entries:
         undone = entry.kind is Kind.QUESTION and history.place(entry) is None
-        if undone and (entry.had_by[-1].incarnation < before or short(entry.origin) in named):
+        if undone and (entry.assignments[-1].incarnation < before or token_digest(entry.origin) in named):
             yield entry.token

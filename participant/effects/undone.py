@@ -38,10 +38,10 @@ if TYPE_CHECKING:
     from participant.effects.entries import Entry, Place
     from protocol.restore.ancestry import Ancestry
 
-_TOLD_MAX: Final = 3
+_LISTED_MAX: Final = 3
 
 
-class Descent(NamedTuple):
+class RecoveryHistory(NamedTuple):
     """The rollbacks and log recovery that led to the present state. It decides which turns were undone."""
 
     ancestry: Ancestry
@@ -61,13 +61,13 @@ class Descent(NamedTuple):
         """The position that now owns an entry, or None if it is undone. The ledger must know of the rollback."""
         if entry.after < 0 and not entry.places:
             # Older releases did not record the claim's epoch. An entry that a rollback has reopened was undone.
-            return None if entry.closed_after < 0 < entry.closed_in else entry.had_by[0]
-        return next((place for place in reversed(entry.had_by) if self._has(place)), None)
+            return None if entry.closed_after < 0 < entry.closed_in else entry.assignments[0]
+        return next((place for place in reversed(entry.assignments) if self._has(place)), None)
 
     def agent_of(self, entry: Entry) -> str:
         """The present name of the agent that had it last."""
-        last = entry.had_by[-1]
-        return self.ancestry.called(last.agent, last.incarnation) if self.ancestry.named else last.agent
+        last = entry.assignments[-1]
+        return self.ancestry.current_name(last.agent, last.incarnation) if self.ancestry.named else last.agent
 
     def _has(self, place: Place) -> bool:
         return (
@@ -91,16 +91,16 @@ class Descent(NamedTuple):
 
         The mark must be stored in the ledger, because the turn log is truncated after each epoch.
         """
-        *others, last = entry.had_by
+        *others, last = entry.assignments
         return (*others, msgspec.structs.replace(last, participant="")) if self._lost(last) else ()
 
     def just_lost(self, entry: Entry) -> bool:
         """Whether the entry's turn was lost in a crash in this incarnation, so all that led to it is redelivered."""
-        last = entry.had_by[-1]
+        last = entry.assignments[-1]
         return last.incarnation == self.ancestry.incarnation and (not last.participant or self._lost(last))
 
 
-class Wanted(NamedTuple):
+class StepRequest(NamedTuple):
     """A step or question that a turn has reached, and that needs an id."""
 
     place: str
@@ -135,11 +135,11 @@ class Wanted(NamedTuple):
         if entry.arguments != self.arguments:
             return False
         # Within a turn, lanes and order tell calls apart.
-        own = entry.had_by[-1].message_id == self.message_id
+        own = entry.assignments[-1].message_id == self.message_id
         return own or same_objects(self.objects_of(entry), self.objects)
 
 
-class Found(NamedTuple):
+class Assignment(NamedTuple):
     """The id that is assigned to a position."""
 
     token: str
@@ -153,7 +153,7 @@ class UndoneEffects:
     """One agent's undone entries and their reassignments since the last rollback."""
 
     def __init__(self) -> None:
-        self._left: dict[str, Entry] = {}
+        self._unassigned: dict[str, Entry] = {}
         """Undone entries by token, oldest first."""
         self._by_place: dict[str, list[Entry]] = {}
         """Undone entries by their own id, and by the id of each position that has owned them."""
@@ -176,7 +176,7 @@ class UndoneEffects:
         self._have_steps: set[str] = set()
         """Tokens of the steps inside which something was done."""
         self._known = False
-        self._history: Descent | None = None
+        self._history: RecoveryHistory | None = None
         self.partial = False
         """The ledger has more entries than were learned. The caller adds those that a turn may need."""
         self.unread: dict[bytes, None] = {}
@@ -185,7 +185,12 @@ class UndoneEffects:
         """Messages for which `add_turn` was called, until their turns are over."""
 
     def learn(
-        self, entries: Iterable[Entry], history: Descent, *, partial: bool = False, running: Container[bytes] = ()
+        self,
+        entries: Iterable[Entry],
+        history: RecoveryHistory,
+        *,
+        partial: bool = False,
+        running: Container[bytes] = (),
     ) -> None:
         """Load the agent's ledger entries, ordered by claim time.
 
@@ -204,17 +209,17 @@ class UndoneEffects:
         for entry in entries:
             # A nested step that a cancellation released may be the only link between its outer and inner steps.
             released = entry.state is State.RELEASED
-            if (released and not step_around(entry.name)) or entry.token in self._left:
+            if (released and not step_around(entry.name)) or entry.token in self._unassigned:
                 continue  # it did not happen, or is known
             place = self._history.place(entry)
             if place is None and entry.token in self._taken:
                 continue
-            if place is None or (begun and (entry.closed_after < 0 or entry.had_by[-1].message_id in running)):
-                self._begun.setdefault(entry.had_by[-1].message_id, {})[entry.token] = entry
+            if place is None or (begun and (entry.closed_after < 0 or entry.assignments[-1].message_id in running)):
+                self._begun.setdefault(entry.assignments[-1].message_id, {})[entry.token] = entry
             if released or entry.kind is Kind.TRAIL:
                 continue
             if place is None:
-                self._left[entry.token] = entry
+                self._unassigned[entry.token] = entry
                 self._have_steps.add(step_around(entry.name))
                 self._undone.update(_messages(entry))
                 for token in _tokens(entry):
@@ -233,7 +238,7 @@ class UndoneEffects:
         """Unanswered questions without a key, whose turns were not undone."""
         begun = (entry for entries in self._begun.values() for entry in entries.values())
         asked = (entry for entry in begun if entry.kind is Kind.QUESTION and not entry.ended and not entry.key)
-        return [entry for entry in asked if entry.token not in self._left]
+        return [entry for entry in asked if entry.token not in self._unassigned]
 
     def has_turn(self, message_id: bytes) -> bool:
         """Whether `add_turn` was called for it."""
@@ -248,17 +253,17 @@ class UndoneEffects:
         """Index the entries of a message in `unread`."""
         del self.unread[message_id]
         self.add(entries)
-        if any(entry.token in self._left for entry in entries):
+        if any(entry.token in self._unassigned for entry in entries):
             self._over.add(message_id)
 
-    def may_match(self, wanted: Wanted) -> bool:
+    def may_match(self, wanted: StepRequest) -> bool:
         """Whether a call may be given an entry from another position."""
         if any(entry.intent == wanted.intent for entry in self._by_place.get(wanted.place, ())):
             return False
         logged = self._history is not None and bool(self._history.participant)
         return wanted.again or logged or wanted.place in self._by_place or wanted.place in self._taken
 
-    def may_give(self, entry: Entry, wanted: Wanted) -> bool:
+    def may_give(self, entry: Entry, wanted: StepRequest) -> bool:
         """Whether an entry with the same name and intent is still available for this call."""
         assert self._history is not None, "learned before"
         gone = entry.token in self._taken or (wanted.anew and entry.state is State.FAILED)
@@ -268,12 +273,12 @@ class UndoneEffects:
     @property
     def empty(self) -> bool:
         """Whether no loaded entry or assignment is left."""
-        return self._known and not (self._left or self._placed or self._taken or self._begun)
+        return self._known and not (self._unassigned or self._placed or self._taken or self._begun)
 
     @property
     def is_plain(self) -> bool:
         """Whether nothing is undone, and each position has its own id."""
-        return self._known and not (self._left or self._taken)
+        return self._known and not (self._unassigned or self._taken)
 
     @property
     def over(self) -> bool:
@@ -291,17 +296,17 @@ class UndoneEffects:
         for place in self._passing.pop(message_id, ()):
             del self._placed[place]
 
-    def come_to(self, wanted: Wanted) -> None:
+    def mark_reached(self, wanted: StepRequest) -> None:
         """Record that a turn has reached a position, so that its entry is not offered to the turn's later steps."""
         self._begun.get(wanted.message_id, {}).pop(self._placed.get(wanted.place, wanted.place), None)
 
-    def matches(self, wanted: Wanted) -> bool:
+    def matches(self, wanted: StepRequest) -> bool:
         """Whether there are candidates for this call, so that `find` needs an accurate `known`."""
         return wanted.place not in self._placed and (
             (wanted.kind, wanted.name, wanted.intent) in self._by_intent or self._keyed_otherwise(wanted) is not None
         )
 
-    def find(self, wanted: Wanted, *, known: bool) -> Found:
+    def find(self, wanted: StepRequest, *, known: bool) -> Assignment:
         """Assign an id to a position, by the rules in the module's docstring.
 
         Args:
@@ -310,18 +315,18 @@ class UndoneEffects:
         """
         place = wanted.place
         if place in self._placed:
-            return Found(self._placed[place])
+            return Assignment(self._placed[place])
         own = self._by_place.get(place, ())
         entry = next(
             (candidate for candidate in reversed(own) if wanted.intent in (candidate.intent, candidate.accepted)), None
         )
-        diverged = next((candidate for candidate in reversed(own) if candidate.had_by[-1].token == place), None)
+        diverged = next((candidate for candidate in reversed(own) if candidate.assignments[-1].token == place), None)
         if entry is None and (wanted.replays or wanted.key):
             entry = diverged
         if entry is None and not known:
             entry = self._keyed_otherwise(wanted)
         unclear = ""
-        if entry is None and (not known or place in self._left or place in self._taken):
+        if entry is None and (not known or place in self._unassigned or place in self._taken):
             entry, unclear = self._match(wanted, again=wanted.again or diverged is not None or place in self._taken)
         if entry is None and diverged is not None:
             entry = diverged
@@ -338,7 +343,7 @@ class UndoneEffects:
             self._taken.add(token)
         if token == place or not wanted.key:
             self._passing.setdefault(wanted.message_id, []).append(place)
-        return Found(token, entry, unclear)
+        return Assignment(token, entry, unclear)
 
     def asks(self, place: str) -> bool:
         """Whether the match at this position is unclear, and so is up to an operator."""
@@ -365,7 +370,7 @@ class UndoneEffects:
             self._taken.add(consumed.token)
         return consumed
 
-    def _match(self, wanted: Wanted, *, again: bool) -> tuple[Entry | None, str]:
+    def _match(self, wanted: StepRequest, *, again: bool) -> tuple[Entry | None, str]:
         """Choose an entry from another position. Returns it, or the reason why the choice is unclear."""
         assert self._history is not None, "learned before"
         candidates = [
@@ -380,7 +385,7 @@ class UndoneEffects:
         orphans = list(filter(self._is_orphan, same))
         ended = [entry for entry in orphans if entry.ended]
         if len({(entry.state, entry.result, entry.reason) for entry in ended}) > 1:
-            return None, _told(ended, "their results differ")
+            return None, _describe_unclear(ended, "their results differ")
         if orphans:
             return (ended or orphans)[0], ""
         if same:
@@ -390,19 +395,19 @@ class UndoneEffects:
             for entry, is_same in compared
             if (self._may_be_twice(entry, wanted) if is_same is None else wanted.tells and self._is_orphan(entry))
         ]
-        return None, _told(vague, "not all arguments and objects are known to be the same") if vague else ""
+        return None, _describe_unclear(vague, "not all arguments and objects are known to be the same") if vague else ""
 
     def _is_orphan(self, entry: Entry) -> bool:
         """Whether all turns that have owned the entry ended without reaching it again."""
         return self._over.issuperset(_messages(entry))
 
-    def _may_be_twice(self, entry: Entry, wanted: Wanted) -> bool:
+    def _may_be_twice(self, entry: Entry, wanted: StepRequest) -> bool:
         """Whether harm is done if this call repeats that entry. The steps inside it would get new tokens, too."""
-        if entry.had_by[-1].message_id == wanted.message_id:
+        if entry.assignments[-1].message_id == wanted.message_id:
             return False
         return not wanted.harmless or self.partial or entry.token in self._have_steps
 
-    def _keyed_otherwise(self, wanted: Wanted) -> Entry | None:
+    def _keyed_otherwise(self, wanted: StepRequest) -> Entry | None:
         """The entry that the same turn recorded before new code added or removed the step's key."""
         identity = wanted.kind, wanted.name, wanted.intent, not wanted.key
         begun = (entry for entry in self.of_turn(wanted.message_id) if entry.state is not State.RELEASED)
@@ -411,8 +416,8 @@ class UndoneEffects:
         )
 
     def _give(self, entry: Entry) -> None:
-        self._begun.get(entry.had_by[-1].message_id, {}).pop(entry.token, None)
-        if self._left.pop(entry.token, None) is None:
+        self._begun.get(entry.assignments[-1].message_id, {}).pop(entry.token, None)
+        if self._unassigned.pop(entry.token, None) is None:
             return  # it was not undone
         for token in _tokens(entry):
             self._by_place[token].remove(entry)
@@ -432,7 +437,7 @@ class UndoneEffects:
     def _free(self, place: str) -> str:
         """The position's own id, or the first substitute that is not in use."""
         token = place
-        while token in self._taken or token in self._left:
+        while token in self._taken or token in self._unassigned:
             token = next_token(token)
         return token
 
@@ -447,7 +452,7 @@ def _messages(entry: Entry) -> set[bytes]:
     return {entry.message_id, *(place.message_id for place in entry.places)}
 
 
-def _told(entries: list[Entry], why: str) -> str:
-    shown = ", ".join(f"{entry.token} {entry.shown}" for entry in entries[:_TOLD_MAX])
-    more = f" and {len(entries) - _TOLD_MAX} more" if len(entries) > _TOLD_MAX else ""
+def _describe_unclear(entries: list[Entry], why: str) -> str:
+    shown = ", ".join(f"{entry.token} {entry.shown}" for entry in entries[:_LISTED_MAX])
+    more = f" and {len(entries) - _LISTED_MAX} more" if len(entries) > _LISTED_MAX else ""
     return f"may have been done in a turn that was undone ({shown}{more}), and {why}"

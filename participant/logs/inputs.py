@@ -14,7 +14,7 @@ Theory of operation:
       Their newest tokens are appended to the log again, so that late duplicates are still detected.
     * One input can be in two participants' logs: its agent moved, the client retried at the new host, and the old host
       replays it after a rollback. The agent's host drops the later copy, using an index of received message ids
-      (`HadInputs`) that each cut records.
+      (`ReceivedInputs`) that each cut records.
 
 See invariant I14 and threat T14 in the design documents.
 """
@@ -62,7 +62,7 @@ NO_DIGEST: Final = bytes(HASH_BYTES)
 TOKENS_PER_BLOCK: Final = 512
 TOKEN_BLOCKS_MAX: Final = 64
 """Maximum blocks of tokens in an epoch: 32,768 tokens, or one megabyte."""
-CAME_OTHERWISE: Final = "this token was already used with another target or message; use a new one"
+KEY_CONFLICT: Final = "this token was already used with another target or message; use a new one"
 _IDS_AT_ONCE: Final = 64
 _TOKEN_BIT: Final = 0x80
 """This bit in the first byte of an outside message's id says that it came with a token."""
@@ -101,7 +101,7 @@ class JoinRecord(msgspec.Struct, array_like=True, frozen=True, tag="join"):
     """Identity of the cluster; "": it has only a name."""
 
 
-class Passed(msgspec.Struct, array_like=True, frozen=True):
+class RelayProgress(msgspec.Struct, array_like=True, frozen=True):
     """How far a relay (a participant without agents) has delivered its input to the agents' hosts."""
 
     position: int
@@ -109,7 +109,7 @@ class Passed(msgspec.Struct, array_like=True, frozen=True):
     """Ids of inputs up to `position` that are undelivered because their agents have no host."""
 
 
-NO_RELAY: Final = Passed(-1)
+NO_RELAY: Final = RelayProgress(-1)
 """Marks a participant that declares agents. After a crash, a rollback or its turn log recovers the input instead."""
 
 
@@ -122,7 +122,7 @@ class TokensRecord(msgspec.Struct, array_like=True, frozen=True, tag="tokens"):
 
     This is not a record type of its own because older versions cannot skip unknown types. They ignore this field.
     """
-    passed: Passed | None = None
+    passed: RelayProgress | None = None
     """Set in a record without tokens, for the same reason."""
 
 
@@ -205,7 +205,7 @@ def digests_with(registry: MessageRegistry, versions: MessageVersions | None = N
         if versions is not None and not versions.can_compare(target, type_name, version, body):
             # A client repeats its call when the agent moves. Other code would see a conflict in a partial digest.
             return (NO_DIGEST,)
-        spellings = registry.spellings(type_name, version, body, old=old)
+        spellings = registry.known_encodings(type_name, version, body, old=old)
         return tuple([input_digest(target, type_name, version, spelling) for spelling in spellings])
 
     return digests
@@ -262,10 +262,10 @@ def check_same(known: bytes, *digests: bytes) -> None:
         Refused: The token was already used with different content (``token-conflict``).
     """
     if NO_DIGEST not in (known, *digests) and not any(hmac.compare_digest(known, digest) for digest in digests):
-        raise Refused("token-conflict", CAME_OTHERWISE)
+        raise Refused("token-conflict", KEY_CONFLICT)
 
 
-class Known(msgspec.Struct, array_like=True, frozen=True, gc=False):
+class TokenEntry(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """The index entry of a token. Not tracked by the garbage collector, because there are many."""
 
     digest: bytes
@@ -275,13 +275,13 @@ class Known(msgspec.Struct, array_like=True, frozen=True, gc=False):
 class IndexState(msgspec.Struct, array_like=True, frozen=True):
     """The serializable state of an `InputIndex`. The fields mirror its attributes."""
 
-    tokens: dict[bytes, Known]
+    tokens: dict[bytes, TokenEntry]
     marks: list[MarkRecord]
     cluster: str
     joins: list[JoinRecord]
     begun: list[tuple[int, int]]
     cuts: dict[int, int]
-    passed: Passed
+    passed: RelayProgress
     last_order: int = 0
 
 
@@ -293,7 +293,7 @@ class InputIndex:
     """
 
     def __init__(self, *, tokens_kept: int = TOKENS_KEPT) -> None:
-        self._tokens: dict[bytes, Known] = {}
+        self._tokens: dict[bytes, TokenEntry] = {}
         """Oldest first."""
         self._tokens_kept = tokens_kept
         self._marks: list[MarkRecord] = []
@@ -325,7 +325,7 @@ class InputIndex:
         match record:
             case InputRecord():
                 if record.token:
-                    self._tokens[record.token] = Known(record.digest, position)
+                    self._tokens[record.token] = TokenEntry(record.digest, position)
                 elif not record.digest:
                     self.last_order = position
             case MarkRecord():
@@ -334,12 +334,12 @@ class InputIndex:
             case JoinRecord():
                 self.enter(record.cluster)
                 self._joins.append(record)
-                self.passed = Passed(min(self.passed.position, record.position), self.passed.waiting)
+                self.passed = RelayProgress(min(self.passed.position, record.position), self.passed.waiting)
                 self._begun.append((position, record.incarnation))
                 del self._joins[:-JOINS_KEPT], self._begun[:-JOINS_KEPT]
             case TokensRecord():
                 for token, digest, known in record.tokens:
-                    self._tokens.setdefault(token, Known(digest, known))
+                    self._tokens.setdefault(token, TokenEntry(digest, known))
                 self.passed = record.passed or self.passed
                 if record.cut is not None:
                     epoch, at = record.cut
@@ -399,7 +399,7 @@ class InputIndex:
             old = [mark for mark in self._marks[:-MARKS_KEPT] if mark.epoch in savepoints]
             self._marks = [*old, *self._marks[-MARKS_KEPT:]]
 
-    def look_up(self, token: bytes, *digests: bytes) -> Known | None:
+    def look_up(self, token: bytes, *digests: bytes) -> TokenEntry | None:
         """Look up an input that has this token and these digests. None: no input with this token is known.
 
         Raises:
@@ -533,7 +533,7 @@ class InputIndex:
         return self._marks[-1] if self._marks else None
 
 
-class HadInputs:
+class ReceivedInputs:
     """A bounded deduplication index of the newest inputs with tokens that local agents have received.
 
     Entries are grouped into blocks. Full blocks are immutable, so an epoch only rewrites the last one.
@@ -578,9 +578,9 @@ class HadInputs:
             self._last = []
         self.extend(entries)
 
-    def anew(self, pairs: Iterable[TokenPair] = ()) -> HadInputs:
+    def with_entries(self, pairs: Iterable[TokenPair] = ()) -> ReceivedInputs:
         """Return a new index with these entries and the same digest function."""
-        return HadInputs(pairs, self._digests_of)
+        return ReceivedInputs(pairs, self._digests_of)
 
     def is_same(self, message: Envelope) -> bool:
         """Whether a duplicate has the same content as the original. True if either digest is unknown."""

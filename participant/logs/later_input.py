@@ -17,7 +17,7 @@ from participant.agents.messaging.messages import encode_envelope
 from participant.logs.inputs import InputRecord, JoinRecord, MarkRecord, TokensRecord
 from protocol.headers import LEFT_OUT
 from protocol.limits import LEAVE_OUT_TOKENS_MAX, MESSAGE_BYTES_MAX
-from protocol.restore.leaving_out import short
+from protocol.restore.leaving_out import token_digest
 from protocol.restore.plan import LaterInput, LaterInputs
 
 if TYPE_CHECKING:
@@ -62,7 +62,7 @@ def cuts_in(records: Records, epochs: Collection[int]) -> dict[int, int]:
     return cuts | dict.fromkeys(away, number)
 
 
-class Sieve:
+class InputFilter:
     """Applies exclusion rules to one log's input. `cuts` may omit epochs older than all the input being checked."""
 
     def __init__(self, rules: Sequence[LeftOut], cuts: dict[int, int]) -> None:
@@ -77,7 +77,7 @@ class Sieve:
         for cut, rule in self._spans:
             if message.taken_in < rule.incarnation and position > cut:
                 return rule
-        return self._named.get(short(message.origin)) if self._named else None
+        return self._named.get(token_digest(message.origin)) if self._named else None
 
     def marked(self, position: int, delivery: tuple[Envelope, bytes]) -> tuple[Envelope, bytes]:
         """Return the input to replay, with the `LEFT_OUT` header added if it is excluded."""
@@ -96,7 +96,7 @@ class Sieve:
 def later_inputs(records: Records, epoch: int, rules: Sequence[LeftOut]) -> LaterInputs:
     """Count the input after an epoch. List the oldest entries, plus all that the last rule names."""
     cuts = cuts_in(records, {epoch, *(rule.epoch for rule in rules)})
-    sieve = Sieve(rules, cuts)
+    sieve = InputFilter(rules, cuts)
     wanted = set(rules[-1].named if rules else ())
     listed: dict[str, LaterInput] = {}
     count = left_out = 0
@@ -107,6 +107,6 @@ def later_inputs(records: Records, epoch: int, rules: Sequence[LeftOut]) -> Late
             token = message.origin
             count = count + 1
             left_out = left_out + excluded
-            if len(listed) < LEAVE_OUT_TOKENS_MAX or (excluded and wanted and short(token) in wanted):
+            if len(listed) < LEAVE_OUT_TOKENS_MAX or (excluded and wanted and token_digest(token) in wanted):
                 listed[token] = LaterInput(token=token, agent=message.target, type=message.type, left_out=excluded)
     return LaterInputs(count=count, left_out=left_out, listed=tuple(listed.values()))

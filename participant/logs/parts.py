@@ -26,14 +26,14 @@ class PartName(IntEnum):
         return self.name.lower()
 
 
-class Life(NamedTuple):
+class WriterId(NamedTuple):
     """One process of a participant, by incarnation and session. Newer ones compare greater."""
 
     incarnation: int
     session: int
 
 
-class Stretch(NamedTuple):
+class RecordRun(NamedTuple):
     """Consecutive records of one part."""
 
     first: int
@@ -61,12 +61,12 @@ class Extent(NamedTuple):
 class WritesAtOnce(Protocol):
     """A backend for which a short unsynced write is cheaper than a round trip to a worker thread."""
 
-    def write_at_once(self, runs: Mapping[PartName, Stretch]) -> bool:
+    def write_at_once(self, runs: Mapping[PartName, RecordRun]) -> bool:
         """Write without syncing, on the event loop. If that would block or fails, return False; then call `write`."""
         ...
 
 
-class LogHome(Protocol):
+class LogBackend(Protocol):
     """A log's storage backend: `LogFiles` for a folder, or `LogRows` for PostgreSQL.
 
     All methods except `extent` block and may raise `StoreError`. Only one thread at a time calls `write`, but other
@@ -80,7 +80,7 @@ class LogHome(Protocol):
         """Discover the existing records. A previous process may still append. Does nothing after `begin`."""
         ...
 
-    def begin(self, life: Life) -> None:
+    def begin(self, life: WriterId) -> None:
         """Become the writer: fence earlier processes and make the existing records durable.
 
         The same process may call this again, even with one of its own earlier identities.
@@ -102,7 +102,7 @@ class LogHome(Protocol):
         """
         ...
 
-    def write(self, runs: Mapping[PartName, Stretch], *, sync: bool) -> None:
+    def write(self, runs: Mapping[PartName, RecordRun], *, sync: bool) -> None:
         """Append atomically. The records survive a process crash; with `sync`, they and all earlier ones are durable.
 
         Raises:
@@ -111,7 +111,7 @@ class LogHome(Protocol):
         ...
 
     def drop(self, part: PartName, before: int) -> None:
-        """Allow deletion of the records below this number, and of those that `Stretch.anew` has invalidated.
+        """Allow deletion of the records below this number, and of those that `RecordRun.anew` has invalidated.
 
         Raises:
             FencedError: Another process is the writer.

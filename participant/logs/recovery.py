@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 
-from participant.logs.parts import PartName, Stretch
+from participant.logs.parts import PartName, RecordRun
 from participant.logs.segment import (
     Batch,
     CorruptLog,
@@ -68,14 +68,14 @@ class Segment(NamedTuple):
 class Contents(NamedTuple):
     """What a segment holds."""
 
-    runs: tuple[list[Stretch], ...]
+    runs: tuple[list[RecordRun], ...]
     """The runs of records, indexed by `PartName`."""
     damage: dict[PartName, CorruptLog]
     """The error for each part that has lost records."""
     end: End
 
 
-def encode_runs(runs: Mapping[PartName, Stretch]) -> list[bytes]:
+def encode_runs(runs: Mapping[PartName, RecordRun]) -> list[bytes]:
     """The items of a batch."""
     items = [*_NO_RUNS]
     for part, (first, count, data, _) in runs.items():
@@ -176,7 +176,7 @@ def contents_of(data: bytes, segment: Segment, size: int | None, following: Segm
         except (msgspec.MsgspecError, ValueError):
             raise CorruptLog(where, _offset(data, batch.body), "a batch is unreadable") from None
         if batch.damaged:
-            bad = [part for part, item in zip(PartName, items, strict=True) if item and not _is_whole(*item)]
+            bad = [part for part, item in zip(PartName, items, strict=True) if item and not _is_intact(*item)]
             error = CorruptLog(
                 where, _offset(data, batch.body), f"records of {' and '.join(map(str, bad or PartName))} do not verify"
             )
@@ -184,12 +184,12 @@ def contents_of(data: bytes, segment: Segment, size: int | None, following: Segm
                 raise error
             contents.damage.update(dict.fromkeys(bad, error))
         for runs, item in zip(contents.runs, items, strict=True):
-            if item is not None and (not batch.damaged or _is_whole(*item)):
-                runs.append(Stretch(item[0], item[1], item[3]))
+            if item is not None and (not batch.damaged or _is_intact(*item)):
+                runs.append(RecordRun(item[0], item[1], item[3]))
     return contents
 
 
-def _is_whole(first: int, count: int, checksum: int, data: bytes) -> bool:
+def _is_intact(first: int, count: int, checksum: int, data: bytes) -> bool:
     return min(first, count) > 0 and _checksum(first, count, data) == checksum
 
 
@@ -197,7 +197,7 @@ def _offset(data: bytes, body: memoryview) -> int:
     return data.find(body)
 
 
-def runs_of(contents: Contents, part: PartName, first: int, end: int, where: str) -> Iterator[Stretch]:
+def runs_of(contents: Contents, part: PartName, first: int, end: int, where: str) -> Iterator[RecordRun]:
     """Yield a part's records in a segment. Raise `CorruptLog` unless they are exactly `first` to `end - 1`."""
     if part in contents.damage:
         raise contents.damage[part]
@@ -208,7 +208,7 @@ def runs_of(contents: Contents, part: PartName, first: int, end: int, where: str
         if run.first != number:
             break
         if size + len(run.data) > _JOINED_BYTES and joined:
-            yield Stretch(first, number - first, b"".join(joined))
+            yield RecordRun(first, number - first, b"".join(joined))
             joined = []
             first = number
             size = 0
@@ -218,10 +218,10 @@ def runs_of(contents: Contents, part: PartName, first: int, end: int, where: str
     if number != end:
         raise CorruptLog(where, contents.end.size, f"its {part} end before record {number}, expected before {end}")
     if joined:
-        yield Stretch(first, number - first, b"".join(joined))
+        yield RecordRun(first, number - first, b"".join(joined))
 
 
-def batch_of(run: Stretch, after: int, before: int | None) -> Batch | None:
+def batch_of(run: RecordRun, after: int, before: int | None) -> Batch | None:
     """The records of a run whose numbers lie between these two; None: it has none."""
     end = run.first + run.records_count
     first = max(run.first, after + 1)

@@ -30,12 +30,12 @@ class ActivityMeter:
         """None: the leader wants no reports."""
         self._cuts: dict[int, Counts] = {0: Counts()}
         self._outputs_since: int | None = None
-        self._told: Activity | None = None
+        self._last_report: Activity | None = None
 
     def watch(self, triggers: Triggers | None) -> None:
         """Set the triggers and force the next report, since a new leader may not have the previous one."""
         self.triggers = triggers
-        self._told = None
+        self._last_report = None
 
     def cut(self, epoch: int, counts: Counts) -> None:
         """The agents are recorded for an epoch."""
@@ -58,13 +58,17 @@ class ActivityMeter:
         self._outputs_since = None
 
     @property
-    def look_at(self) -> int | None:
+    def next_poll_at(self) -> int | None:
         """When the output wait trigger fires, or None if no timer is needed."""
-        if self.triggers is None or self._outputs_since is None or (self._told is not None and self._told.due):
+        if (
+            self.triggers is None
+            or self._outputs_since is None
+            or (self._last_report is not None and self._last_report.due)
+        ):
             return None
         return self._outputs_since + self.triggers.output_wait_ns
 
-    def look(self, session: int, counts: Counts, now: int) -> Activity | None:
+    def poll(self, session: int, counts: Counts, now: int) -> Activity | None:
         """Return the report to send, or None if it is unchanged or reports are disabled."""
         if self.triggers is None:
             return None
@@ -72,9 +76,9 @@ class ActivityMeter:
         base = self._cuts[epoch]
         due = self._due(self.triggers, base, counts, now)
         report = Activity(session=session, epoch=epoch, changed=counts != base, due=due)
-        if report == self._told:
+        if report == self._last_report:
             return None
-        self._told = report
+        self._last_report = report
         return report
 
     def _due(self, limits: Triggers, base: Counts, counts: Counts, now: int) -> str:

@@ -34,7 +34,7 @@ class Arrivals:
         self._done = ""
         """Ticket of the last completed command."""
 
-    def ordered(self, order: Resume, out: list[Effect]) -> None:
+    def command_received(self, order: Resume, out: list[Effect]) -> None:
         """Start a new command, replacing the previous one, or resend the response to a duplicate."""
         if order.ticket == self._done:
             return

@@ -156,7 +156,7 @@ class Cuts:
             epoch=epoch, incoming=channels.incoming, outgoing=channels.outgoing, in_use=self._in_use(epoch)
         )
         self.feed(started, now, out, deadline=deadline)
-        out += self._epochs.ordered(epoch, deadline, message.started_at)
+        out += self._epochs.start_received(epoch, deadline, message.started_at)
         report = self._epochs.report_of(epoch)
         if report is not None:
             out.append(SendControl(message=report))
@@ -170,9 +170,9 @@ class Cuts:
         self._may_defer = False
         self.feed(MarkersNeeded(), now, out)
 
-    def heard(self, epoch: Epoch, now: Instant) -> None:
+    def extend_deadline(self, epoch: Epoch, now: Instant) -> None:
         """Extend the epoch's deadline because it has made progress."""
-        self._epochs.heard(epoch, now)
+        self._epochs.extend_deadline(epoch, now)
 
     def committed(self, epoch: Epoch, out: list[Effect]) -> None:
         """The epoch has a manifest."""

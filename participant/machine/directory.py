@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 LIST_SECONDS: Final = 10.0
 """Refresh interval of the host list. It bounds how long a host is used after the coordinators declare it lost."""
-AGAIN_SECONDS: Final = 0.25
+RETRY_SECONDS: Final = 0.25
 """Refresh interval of a list known to be stale or incomplete, and the initial backoff between probes."""
 PROBE_PAUSE_SECONDS_MAX: Final = 30.0
 
@@ -38,7 +38,7 @@ class Directory:
         self.hosts: Hosts | None = None
         """The newest list."""
         self._asked_at = -inf
-        self._doubted = False
+        self._stale = False
         self._by_name: dict[str, Host] = {}
         self._by_shard: list[Host] = []
         self._contacts: dict[str, _Contact] = {}
@@ -60,10 +60,10 @@ class Directory:
 
     def wants_list(self, host: Host | None, now: float) -> bool:
         """Whether to refresh the list for a request to this host. If True, the refresh is recorded as started."""
-        if now - self._asked_at < (AGAIN_SECONDS if host is None or self._doubted else LIST_SECONDS):
+        if now - self._asked_at < (RETRY_SECONDS if host is None or self._stale else LIST_SECONDS):
             return False
         self._asked_at = now
-        self._doubted = False
+        self._stale = False
         return True
 
     def listed(self, hosts: Hosts, *, plain: bool) -> None:
@@ -80,7 +80,7 @@ class Directory:
         contact = self._contact(host)
         if contact is None or contact.reached or now < contact.probe_at:
             return False
-        contact.probe_at = now + AGAIN_SECONDS
+        contact.probe_at = now + RETRY_SECONDS
         return True
 
     def is_promising(self, host: Host | None) -> bool:
@@ -101,12 +101,12 @@ class Directory:
         if (contact := self._contacts.get(url)) is None:
             return False
         if probe or contact.reached:  # hundreds of requests may fail together
-            contact.probe_at = now + min(AGAIN_SECONDS * 2 ** min(contact.failures, 10), PROBE_PAUSE_SECONDS_MAX)
+            contact.probe_at = now + min(RETRY_SECONDS * 2 ** min(contact.failures, 10), PROBE_PAUSE_SECONDS_MAX)
             contact.failures += 1
         contact.reached = False
-        self._doubted = True
+        self._stale = True
         return not contact.was_reached
 
     def misdirected(self) -> None:
         """Mark the list as stale, because a host rejected a request for an agent that it does not run."""
-        self._doubted = True
+        self._stale = True

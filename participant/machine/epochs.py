@@ -102,7 +102,7 @@ class LocalEpochs:
         part.channels = {}
         return [ChannelsRecorded(epoch=epoch, channels=channels, started_at=part.started_at)]
 
-    def ordered(self, epoch: Epoch, deadline: int, started_at: int) -> list[ChannelsRecorded]:
+    def start_received(self, epoch: Epoch, deadline: int, started_at: int) -> list[ChannelsRecorded]:
         """Apply `StartEpoch`, which may arrive after the markers."""
         part = self._parts.get(epoch)
         if part is None:
@@ -113,7 +113,7 @@ class LocalEpochs:
         self._find_next()
         return self.complete(epoch) if waited else []
 
-    def heard(self, epoch: Epoch, now: Instant) -> None:
+    def extend_deadline(self, epoch: Epoch, now: Instant) -> None:
         """Extend the epoch's deadline because it has made progress."""
         part = self._parts.get(epoch)
         if part is not None:
@@ -139,7 +139,7 @@ class LocalEpochs:
     def reported(self, epoch: Epoch, report: LocalReport, now: Instant) -> None:
         """The part is durable. It now waits only for the end of the epoch."""
         self._parts[epoch].report = report
-        self.heard(epoch, now)
+        self.extend_deadline(epoch, now)
 
     def report_of(self, epoch: Epoch) -> LocalReport | None:
         """The report, once there is one."""

@@ -41,7 +41,7 @@ class IncarnationGate:
         self.answer: Restored | RestoreFailed | None = None
 
     @property
-    def begins(self) -> bool:
+    def may_start(self) -> bool:
         """Whether a topology may be accepted: the epoch is loaded, or this process joins without a restore."""
         return self.order is None or isinstance(self.answer, Restored)
 
@@ -49,7 +49,7 @@ class IncarnationGate:
         """Whether the current command is already for this incarnation."""
         return self.order is not None and self.order.incarnation == incarnation
 
-    def obey(self, order: Restore) -> None:
+    def accept(self, order: Restore) -> None:
         """Make this the current command."""
         self.order = order
         self.answer = None

@@ -97,9 +97,9 @@ class EffectLease:
         incarnation is renewed any more.
         """
         if incarnation > 1:
-            self.came(now)
+            self.agents_taken_over(now)
 
-    def came(self, now: int) -> None:
+    def agents_taken_over(self, now: int) -> None:
         """Start waiting for the previous host's lease to expire, as after a takeover through a shared log."""
         self._others_until = now + self.length_ns + (self.length_ns // 2 if self.brief else EFFECT_LEASE_MARGIN_NS)
 

@@ -193,7 +193,7 @@ class HoldOutputs(Plain, frozen=True, kw_only=True):
     outputs: tuple[Output, ...]
 
 
-class LetGoOutputs(Plain, frozen=True, kw_only=True):
+class DiscardOutputs(Plain, frozen=True, kw_only=True):
     """The agent need not keep these outputs any more: they have reached their sink, or never will."""
 
     outputs: tuple[tuple[AgentId, int], ...]
@@ -207,7 +207,7 @@ class DeliverBatch(Plain, frozen=True, kw_only=True):
     outputs: tuple[Output, ...]
 
 
-class TellDiverged(Plain, frozen=True, kw_only=True):
+class ReportDiverged(Plain, frozen=True, kw_only=True):
     """Report that a sink already has a different payload for this output id."""
 
     output: Output
@@ -220,7 +220,7 @@ class PutOutputAside(Plain, frozen=True, kw_only=True):
     reason: str
 
 
-class TellSinkFailing(Plain, frozen=True, kw_only=True):
+class ReportSinkFailing(Plain, frozen=True, kw_only=True):
     """Report that a sink is failing. Emitted once per outage."""
 
     sink: str
@@ -253,11 +253,11 @@ class EndFenced(Plain, frozen=True, kw_only=True):
 
 OutboxEffect: TypeAlias = (
     HoldOutputs
-    | LetGoOutputs
+    | DiscardOutputs
     | DeliverBatch
-    | TellDiverged
+    | ReportDiverged
     | PutOutputAside
-    | TellSinkFailing
+    | ReportSinkFailing
     | WantEpoch
     | RefuseEmits
     | SetOutboxTimer
@@ -277,17 +277,17 @@ class _Entry(NamedTuple):
 class _Queue:
     """One sink's outputs."""
 
-    __slots__ = ("batch", "entries", "failing", "on_the_way", "pause_ns", "retry_at")
+    __slots__ = ("backoff_ns", "batch", "entries", "failing", "in_flight", "retry_at")
 
     def __init__(self) -> None:
         self.entries: deque[_Entry] = deque()
         """Unacknowledged outputs, oldest first. The in-flight batch is at the front."""
-        self.on_the_way = 0
+        self.in_flight = 0
         self.batch = 0
         """Number of the in-flight batch."""
         self.retry_at = 0
         """Instant of the next try after a failure; 0: the sink has not failed."""
-        self.pause_ns = RETRY_NS
+        self.backoff_ns = RETRY_NS
         self.failing = False
 
 
@@ -341,9 +341,9 @@ class Outbox:
         return sum(len(queue.entries) for queue in self._queues.values())
 
     @property
-    def on_the_way(self) -> int:
+    def in_flight(self) -> int:
         """Number of outputs that were given to a sink and have no answer yet."""
-        return sum(queue.on_the_way for queue in self._queues.values())
+        return sum(queue.in_flight for queue in self._queues.values())
 
     @property
     def holds(self) -> bool:
@@ -436,7 +436,7 @@ class Outbox:
         if event.final:
             self._end(event.reason, out)
             return
-        queue.on_the_way = 0
+        queue.in_flight = 0
         if not self._refused:
             self._refused = event.reason
             self._refused_until = now + FENCED_NS
@@ -474,7 +474,7 @@ class Outbox:
     def _reset(self, out: list[OutboxEffect]) -> None:
         for queue in self._queues.values():
             queue.entries.clear()
-            queue.on_the_way = 0
+            queue.in_flight = 0
             # Ignore the response to the in-flight batch. Its outputs are redelivered, and the sink deduplicates them.
             queue.batch = 0
             queue.retry_at = 0
@@ -505,7 +505,7 @@ class Outbox:
             return
         wake = 0
         for name, queue in self._queues.items():
-            if queue.on_the_way or not queue.entries or queue.entries[0].number > self.released:
+            if queue.in_flight or not queue.entries or queue.entries[0].number > self.released:
                 continue
             if queue.retry_at > now:
                 wake = min(wake, queue.retry_at) if wake else queue.retry_at
@@ -520,7 +520,7 @@ class Outbox:
                 batch.append(entry.output)
             self._batches += 1
             queue.batch = self._batches
-            queue.on_the_way = len(batch)
+            queue.in_flight = len(batch)
             out.append(DeliverBatch(sink=name, batch=queue.batch, outputs=tuple(batch)))
         if wake:
             self._wake_at(wake, out)
@@ -532,9 +532,9 @@ class Outbox:
 
     def _delivered(self, event: BatchDelivered, now: Instant, out: list[OutboxEffect]) -> None:
         queue = self._queues[event.sink]
-        if event.batch != queue.batch or not queue.on_the_way:
+        if event.batch != queue.batch or not queue.in_flight:
             return
-        assert len(event.receipts) == queue.on_the_way, "one receipt per output"
+        assert len(event.receipts) == queue.in_flight, "one receipt per output"
         acknowledged: list[tuple[AgentId, int]] = []
         for receipt in event.receipts:
             entry = queue.entries.popleft()
@@ -542,28 +542,28 @@ class Outbox:
             acknowledged.append((entry.output.agent, entry.number))
             self._counts[receipt.outcome.value] += 1
             if receipt.outcome is Outcome.DIVERGED:
-                out.append(TellDiverged(output=entry.output))
+                out.append(ReportDiverged(output=entry.output))
             elif receipt.outcome is Outcome.REFUSED:
                 out.append(PutOutputAside(output=entry.output, reason=receipt.reason))
-        queue.on_the_way = 0
-        queue.pause_ns = RETRY_NS
+        queue.in_flight = 0
+        queue.backoff_ns = RETRY_NS
         queue.failing = False
-        out.append(LetGoOutputs(outputs=tuple(acknowledged)))
+        out.append(DiscardOutputs(outputs=tuple(acknowledged)))
         if self.waiting_bytes <= self._bytes_max:
             self._let_emit(out)
         self._deliver(now, out)
 
     def _failed(self, event: BatchFailed, now: Instant, out: list[OutboxEffect]) -> None:
         queue = self._queues[event.sink]
-        if event.batch != queue.batch or not queue.on_the_way:
+        if event.batch != queue.batch or not queue.in_flight:
             return
         self._counts["failures"] += 1
-        queue.on_the_way = 0
-        queue.retry_at = now + queue.pause_ns
-        queue.pause_ns = min(RETRY_NS_MAX, 2 * queue.pause_ns)
+        queue.in_flight = 0
+        queue.retry_at = now + queue.backoff_ns
+        queue.backoff_ns = min(RETRY_NS_MAX, 2 * queue.backoff_ns)
         if not queue.failing:
             queue.failing = True
-            out.append(TellSinkFailing(sink=event.sink, reason=event.reason))
+            out.append(ReportSinkFailing(sink=event.sink, reason=event.reason))
         self._deliver(now, out)
 
     def _let_emit(self, out: list[OutboxEffect]) -> None:

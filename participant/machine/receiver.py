@@ -123,9 +123,9 @@ class Receiver:
             receiving.advance_frame(header.count, body)
             self._deliver(peer, header.first, messages, out)
         for first, items in runs:
-            self._hand_on(peer, first, items, now, out)
+            self._dispatch(peer, first, items, now, out)
 
-    def _hand_on(self, peer: Peer, first: int, items: list[bytes], now: Instant, out: list[Effect]) -> None:
+    def _dispatch(self, peer: Peer, first: int, items: list[bytes], now: Instant, out: list[Effect]) -> None:
         """Record and deliver consecutive items, handling markers and end-of-stream items in stream order."""
         receiving = peer.receiving
         channel = peer.incoming
@@ -133,7 +133,7 @@ class Receiver:
         start = 0
         for position in control_positions(items):
             if position > start:
-                self._hand_on_messages(peer, first + start, items[start:position], now, out)
+                self._dispatch_messages(peer, first + start, items[start:position], now, out)
             item = items[position]
             number = first + position
             event: SnapshotEvent
@@ -150,9 +150,9 @@ class Receiver:
             receiving.advance((item,))
             start = position + 1
         if start < len(items):
-            self._hand_on_messages(peer, first + start, items[start:] if start else items, now, out)
+            self._dispatch_messages(peer, first + start, items[start:] if start else items, now, out)
 
-    def _hand_on_messages(self, peer: Peer, first: int, items: list[bytes], now: Instant, out: list[Effect]) -> None:
+    def _dispatch_messages(self, peer: Peer, first: int, items: list[bytes], now: Instant, out: list[Effect]) -> None:
         receiving = peer.receiving
         assert receiving is not None, "items of a channel that is not there"
         if self._cuts.records(peer.incoming):
@@ -175,7 +175,7 @@ class Receiver:
             if get(target, peer) is not None:
                 all_here = False
         if OUTSIDE in map(_source, envelopes):
-            deliveries, numbers = self._router.not_had(deliveries, numbers, out, source=peer.id)
+            deliveries, numbers = self._router.drop_duplicates(deliveries, numbers, out, source=peer.id)
         if not deliveries:
             return
         if self._streams.logged:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from participant.logs.inputs import CAME_OTHERWISE, HadInputs, came_with_token, digests_as_sent
+from participant.logs.inputs import KEY_CONFLICT, ReceivedInputs, came_with_token, digests_as_sent
 from participant.machine.events import AnnounceEarly, AnnounceRepeated, DeadLetter, DeliverToAgents, LogSent
 from participant.machine.peers import Peer
 from protocol.channels.items import ITEM_HEADER_BYTES, message_header
@@ -89,7 +89,7 @@ class Router:
         self.state_versions: dict[str, int] = {}
         self.shards = self.closed = self.moving = NO_SHARDS
         self._by_shard = _ByShard({})
-        self.inputs = HadInputs(digests=digests)
+        self.inputs = ReceivedInputs(digests=digests)
         self.before_sending: Callable[[Peer, list[Effect]], None] | None = None
         """Puts a deferred marker onto the stream to a peer. None: no marker is deferred."""
 
@@ -151,7 +151,7 @@ class Router:
         route = self.routes.get(agent, _NOWHERE)
         return route is None or (route is _NOWHERE and self._by_shard[agent] is None)
 
-    def is_away(self, agent: str) -> bool:
+    def is_moving(self, agent: str) -> bool:
         """Whether an agent is between two hosts."""
         return agent in self.suspended or agent in self.moving
 
@@ -174,7 +174,7 @@ class Router:
         self.unrouted = deque()
         self.unrouted_bytes = 0
         self.backlogs = {}
-        unrouted, _ = self.not_had(waited, range(len(waited)), out)
+        unrouted, _ = self.drop_duplicates(waited, range(len(waited)), out)
         self.send(unrouted, out)
 
     def wait_first(self, deliveries: Iterable[Delivery]) -> None:
@@ -197,7 +197,7 @@ class Router:
         self.unrouted.clear()
         self.backlogs = {}
         self.unrouted_bytes = 0
-        self.inputs = self.inputs.anew()
+        self.inputs = self.inputs.with_entries()
         self.shards = self.closed = self.moving = NO_SHARDS
         self.close()
 
@@ -240,7 +240,7 @@ class Router:
                 continue
             size = len(data)
             if type(peer) is not Peer or size > MESSAGE_BYTES_MAX:
-                if source and self.is_away(envelope.target):
+                if source and self.is_moving(envelope.target):
                     out.append(AnnounceEarly(source=source, message=delivery))
                 self._no_route(delivery, out)
                 continue
@@ -284,19 +284,19 @@ class Router:
 
     def refusal(self, target: str, size: int) -> Overloaded | Refused | None:
         """Why a message of this size cannot be accepted now; None: it can."""
-        if self.reaches(target) or self.is_away(target):
+        if self.reaches(target) or self.is_moving(target):
             return None
-        return self._no_channel(target) or self._no_room(target, size)
+        return self._no_channel(target) or self._queue_full(target, size)
 
     def _no_channel(self, target: str) -> Refused | None:
         topology = self._streams.topology
         me = self._streams.participant
         host = None if topology is None else topology.host_of(AgentId(target))
-        if host is None or self.is_away(target):
+        if host is None or self.is_moving(target):
             return None
         return Refused("no-channel", f"{target} is hosted by {host}, to which {me} has no channel")
 
-    def _no_room(self, target: str, size: int) -> Overloaded | None:
+    def _queue_full(self, target: str, size: int) -> Overloaded | None:
         if len(self.unrouted) >= UNROUTED_MESSAGES_MAX or self.unrouted_bytes + size > UNROUTED_BYTES_MAX:
             waiting = f"{len(self.unrouted)} messages of {self.unrouted_bytes} bytes"
             return Overloaded(f"nobody hosts {target}, and the queue of unrouted messages is full ({waiting})")
@@ -326,13 +326,13 @@ class Router:
 
     # --- outside input ------------------------------------------------------------------------------------------------
 
-    def has_had(self, message: Envelope) -> bool:
+    def is_duplicate(self, message: Envelope) -> bool:
         """Whether this is a duplicate of external input that a local agent has received."""
         if not came_with_token(message.source, message.id) or self.inputs.digest(message.id) is None:
             return False
         return self.is_here(message.target)
 
-    def not_had(
+    def drop_duplicates(
         self, deliveries: Iterable[Delivery], numbers: Iterable[int], out: list[Effect], *, source: str = ""
     ) -> tuple[list[Delivery], list[int]]:
         """Filter out duplicate external input, and record the rest as received."""
@@ -352,5 +352,5 @@ class Router:
         self._counts["inputs_repeated"] += 1
         out.append(AnnounceRepeated(source=source, message=delivery))
         if not self.inputs.is_same(message):
-            self._dead_letter(delivery, CAME_OTHERWISE, out)
+            self._dead_letter(delivery, KEY_CONFLICT, out)
         return False

@@ -13,7 +13,7 @@ from participant.machine.events import LogSent, SendControl, SendFrame
 from participant.machine.peers import ALL, Peer
 from protocol.channels.frames import KIND_ACK, KIND_DATA
 from protocol.channels.items import END_ITEM
-from protocol.channels.resumption import line_of, stream_base
+from protocol.channels.resumption import lineage_of, stream_base
 from protocol.control.messages import StreamBroken
 from protocol.errors import RemoteProtocolError
 from protocol.ids import Incarnation, ParticipantId, Session
@@ -186,10 +186,10 @@ class Streams:
 
     @property
     def due(self) -> int:
-        """Instant at which `time_has_come` has something to do."""
+        """Instant at which `timer_fired` has something to do."""
         return min(self._resend_at, next(iter(self._acks.values()))) if self._acks else self._resend_at
 
-    def time_has_come(self, newest_epoch: int, now: Instant, out: list[Effect]) -> None:
+    def timer_fired(self, newest_epoch: int, now: Instant, out: list[Effect]) -> None:
         """Send acknowledgements that are due, and items that were not acknowledged in time."""
         while self._acks:
             peer_id, at = next(iter(self._acks.items()))
@@ -288,7 +288,7 @@ class Streams:
             sends = other in targets
             receives = other in sources
             peer = before.get(other)
-            if peer is not None and peer.session != member.session and not self._goes_on(peer, topology, now, out):
+            if peer is not None and peer.session != member.session and not self._try_continue(peer, topology, now, out):
                 peer = None
             if peer is None:
                 peer = self._new_peer(topology, member, now, out, sends=sends, receives=receives)
@@ -335,7 +335,7 @@ class Streams:
             sends=sends,
             receives=receives,
             limits=self._limits,
-            line=line_of(member),
+            line=lineage_of(member),
             logged=self.logged,
         )
         streams = self.resumed.get(member.id)
@@ -350,13 +350,13 @@ class Streams:
                 self._break(member, error, out)
         return peer
 
-    def _goes_on(self, peer: Peer, topology: Topology, now: Instant, out: list[Effect]) -> bool:
+    def _try_continue(self, peer: Peer, topology: Topology, now: Instant, out: list[Effect]) -> bool:
         """Keep the streams if the peer's new session continues from its turn log. Return whether they were kept."""
         me = topology.member(self.participant)
         member = topology.member(peer.id)
         assert me is not None, "a topology without us"
         assert member is not None, "the peer is not a member"
-        if line_of(member) != peer.line:
+        if lineage_of(member) != peer.line:
             return False
         try:
             self._rebase(peer, me, member)

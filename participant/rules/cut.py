@@ -1,6 +1,6 @@
 """A read-only view of a cut (the consistent global state in a committed epoch), for rules and tests.
 
-`Sums` caches each agent's contribution to a rule's sums across epochs, so only changed agents are read again.
+`SumCache` caches each agent's contribution to a rule's sums across epochs, so only changed agents are read again.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ _NS_PER_SECOND: Final = 1_000_000_000
 _AGENTS_AT_ONCE: Final = 256
 """Number of agents whose chunks are prefetched concurrently from a remote store."""
 
-_FIXED: Final = (type(None), str, bytes, Number, date, timedelta, Enum, type, ModuleType)
+_IMMUTABLE_TYPES: Final = (type(None), str, bytes, Number, date, timedelta, Enum, type, ModuleType)
 
 
 @dataclass(frozen=True)
@@ -83,7 +83,7 @@ class EpochView:
         registry: MessageRegistry,
         *,
         reader: EpochReader | None = None,
-        sums: Sums | None = None,
+        sums: SumCache | None = None,
     ) -> None:
         self.number = manifest.epoch
         self._reader = reader or EpochReader(store, manifest)
@@ -168,7 +168,7 @@ class EpochView:
         def part(agent: str) -> Any:  # noqa: ANN401 - what is summed
             return state(agent, self.state(agent))
 
-        return added(self._parts((state,), part)) + self._carried(message)
+        return stable_sum(self._parts((state,), part)) + self._carried(message)
 
     def _field_total(self, field: str, message: Callable[[Any], Any] | None) -> Any:  # noqa: ANN401 - what is summed
         def part(agent: str) -> Any:  # noqa: ANN401 - what is summed
@@ -177,19 +177,19 @@ class EpochView:
             if field_ref is None:
                 return None
             value = self._reader.field(agent, field_ref) if field_ref.segments else 0
-            return added(value.values()) if isinstance(value, dict) else value or 0
+            return stable_sum(value.values()) if isinstance(value, dict) else value or 0
 
         parts = self._parts(field, part)
         amounts = [amount for amount in parts if amount is not None]
         if parts and not amounts:
             raise ConfigError("total", f"no agent that is read has a field {field!r}")
-        return added(amounts) + self._carried(message)
+        return stable_sum(amounts) + self._carried(message)
 
     def _carried(self, message: Callable[[Any], Any] | None) -> Any:  # noqa: ANN401 - what is summed
         if message is None:
             return 0
         waiting = self._parts([message], lambda agent: sum(map(message, self._waiting(agent))))
-        return added(waiting) + added([message(pending) for pending in self.in_flight()])
+        return stable_sum(waiting) + stable_sum([message(pending) for pending in self.in_flight()])
 
     def _parts(self, summand: object, part: Callable[[str], Any]) -> Collection[Any]:
         """Each agent's part of a sum."""
@@ -240,14 +240,14 @@ class EpochView:
         return messages
 
 
-class Series:
+class CutSeries:
     """Provides one rule with the cuts of successive epochs, updating its sums incrementally. Not thread-safe."""
 
     def __init__(self, store: ObjectStore, registry: MessageRegistry, reads: Reads) -> None:
         self._store = store
         self._registry = registry
         self._reads = reads
-        self._kept: tuple[Follower, Sums] | None = None
+        self._kept: tuple[Follower, SumCache] | None = None
 
     @property
     def slow(self) -> str:
@@ -256,7 +256,7 @@ class Series:
 
     def cut(self, outline: Manifest) -> EpochView:
         """Return the cut of an epoch. This invalidates all earlier cuts."""
-        follower, sums = self._kept or (Follower(self._store, self._reads.has), Sums())
+        follower, sums = self._kept or (Follower(self._store, self._reads.has), SumCache())
         self._kept = None  # After an error, the next call starts with an empty cache.
         reader = follower.read(outline)
         sums.move_to(reader)
@@ -264,7 +264,7 @@ class Series:
         return EpochView(self._store, outline, self._registry, reader=reader, sums=sums)
 
 
-class Sums:
+class SumCache:
     """Caches each agent's contribution to the sums of one rule."""
 
     def __init__(self) -> None:
@@ -288,7 +288,7 @@ class Sums:
         `read` computes the contributions of the given agents. It must depend only on them and on `summand`.
         """
         try:
-            key = _value_of(summand, ())
+            key = _cache_key(summand, ())
         except (TypeError, ValueError, RecursionError) as error:
             self.not_kept = str(error)
             return list(read(list(self._epoch.agents())))
@@ -304,13 +304,13 @@ class Sums:
         return parts.values()
 
 
-def added(parts: Collection[Any]) -> Any:  # noqa: ANN401 - what is summed
+def stable_sum(parts: Collection[Any]) -> Any:  # noqa: ANN401 - what is summed
     """Return the sum. Floats are summed independently of their order, so tests and production agree."""
     total = sum(parts)
     return math.fsum(parts) if isinstance(total, float) else total
 
 
-def _value_of(value: object, ancestors: tuple[object, ...]) -> Hashable:
+def _cache_key(value: object, ancestors: tuple[object, ...]) -> Hashable:
     """Return a cache key that is equal for functions with the same code and the same captured values.
 
     Identity would not work, because a rule creates its lambdas again for each epoch.
@@ -318,11 +318,13 @@ def _value_of(value: object, ancestors: tuple[object, ...]) -> Hashable:
     Raises:
         TypeError: The function refers to an object that may change unnoticed, such as the cut.
     """
-    if isinstance(value, _FIXED) or (isinstance(value, BuiltinFunctionType) and isinstance(value.__self__, _FIXED)):
+    if isinstance(value, _IMMUTABLE_TYPES) or (
+        isinstance(value, BuiltinFunctionType) and isinstance(value.__self__, _IMMUTABLE_TYPES)
+    ):
         return type(value), value
     if isinstance(value, tuple | list | set | frozenset | dict):
         return type(value), *(
-            _value_of(item, ancestors) for item in (value.items() if isinstance(value, dict) else value)
+            _cache_key(item, ancestors) for item in (value.items() if isinstance(value, dict) else value)
         )
     if not isinstance(value, FunctionType):
         raise TypeError(f"its function uses an object of the type {type(value).__name__}")
@@ -330,7 +332,7 @@ def _value_of(value: object, ancestors: tuple[object, ...]) -> Hashable:
         return value.__code__
     cells = [cell.cell_contents for cell in value.__closure__ or ()]
     named = [value.__globals__.get(name) for name in _names(value.__code__)]
-    return value.__code__, _value_of((cells, named, value.__defaults__, value.__kwdefaults__), (*ancestors, value))
+    return value.__code__, _cache_key((cells, named, value.__defaults__, value.__kwdefaults__), (*ancestors, value))
 
 
 def _names(code: CodeType) -> list[str]:

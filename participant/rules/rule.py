@@ -12,7 +12,7 @@ from typing import Any, Literal, TypeAlias, overload
 from participant.agents.agent import Agent
 from participant.agents.messaging.messages import MessageRegistry
 from participant.agents.scheduling.schedules import duration_ns
-from participant.rules.cut import EpochView, Reads, Series
+from participant.rules.cut import CutSeries, EpochView, Reads
 from protocol.control.rules import RULE_PATTERN, VerdictState
 from protocol.epochs.stored import read_outline
 from protocol.errors import ConfigError
@@ -68,7 +68,7 @@ class Rule:
         return Verdict(self.name, cut.number, "held" if answer else "broken")
 
 
-class Judge:
+class RuleEvaluator:
     """Evaluates one rule against successive epochs. Not thread-safe.
 
     Attributes:
@@ -78,7 +78,7 @@ class Judge:
     def __init__(self, rule: Rule, store: ObjectStore, registry: MessageRegistry) -> None:
         self._rule = rule
         self._store = store
-        self.series = Series(store, registry, rule.reads)
+        self.series = CutSeries(store, registry, rule.reads)
         self.error: BaseException | None = None
 
     def verdict(self, epoch: int, manifest: str | None = None) -> Verdict:
@@ -181,8 +181,8 @@ def listed_rules(given: Rule | Iterable[Rule]) -> tuple[Rule, ...]:
     return tuple(by_name.values())
 
 
-def judges_in(module: ModuleType, given: Rule | Iterable[Rule], store: ObjectStore) -> dict[Rule, Judge]:
+def judges_in(module: ModuleType, given: Rule | Iterable[Rule], store: ObjectStore) -> dict[Rule, RuleEvaluator]:
     """Create evaluators for ``cleancut rules check`` that can decode the messages of the module's agents."""
     agents = [value for value in vars(module).values() if isinstance(value, type) and issubclass(value, Agent)]
     registry = MessageRegistry.of_agents(agents)
-    return {listed: Judge(listed, store, registry) for listed in listed_rules(given)}
+    return {listed: RuleEvaluator(listed, store, registry) for listed in listed_rules(given)}

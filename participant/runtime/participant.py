@@ -24,9 +24,9 @@ from participant.events import ParticipantEvent
 from participant.hooks import Hook
 from participant.rules.rule import Rule
 from participant.runtime.api.calling.api_link import UNKNOWN_OUTCOME
-from participant.runtime.api.calling.going_back import GoingBack
-from participant.runtime.api.calling.quiet import look_from, until_quiet
+from participant.runtime.api.calling.quiet import check_for_work, until_quiet
 from participant.runtime.api.calling.stream import Stream
+from participant.runtime.api.calling.undo_methods import UndoMethods
 from participant.runtime.api.ingress.input_log import Taken
 from participant.runtime.base.clock import Clock
 from participant.runtime.base.own_loop import OwnLoop, on_own_loop
@@ -34,7 +34,7 @@ from participant.runtime.base.plain_log import keep_logs_plain
 from participant.runtime.base.signals import SIGNALS
 from participant.runtime.base.trace import input_headers
 from participant.runtime.cluster.control.durability import (
-    again_after_a_second_start,
+    retry_after_restart,
 )
 from participant.runtime.cluster.operators.failures import Decided, dead_lettered, stop_reason
 from participant.runtime.execution.steps.settlement import (
@@ -49,7 +49,7 @@ from participant.runtime.execution.steps.settlement import (
 )
 from participant.runtime.lifecycle.folder_mode.open_folder import OpenFolder
 from participant.runtime.lifecycle.folder_mode.settings import NamedFolder
-from participant.runtime.lifecycle.lifecycle import Life
+from participant.runtime.lifecycle.lifecycle import Lifecycle
 from participant.runtime.network.connection.client import Control
 from participant.runtime.persistence.disk.folder import LocalFolder
 from participant.runtime.persistence.disk.processes import NOTED
@@ -81,7 +81,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 
-class Participant(Life, GoingBack):
+class Participant(Lifecycle, UndoMethods):
     """A process's agents as a member of a cluster; an async context manager.
 
     ::
@@ -374,7 +374,7 @@ class Participant(Life, GoingBack):
             self._given_up = stop.is_set
             async with nullcontext() if self._entered else self:
                 await self._lifetime.wait_or_end(stop)
-                await self._leave_if_there(timeout)
+                await self._leave_if_registered(timeout)
 
     # --- events and membership ----------------------------------------------------------------------------------------
 
@@ -385,7 +385,7 @@ class Participant(Life, GoingBack):
             SnapshotError: The participant failed, for example because it was fenced, or its id or secret was rejected.
         """
         if self._own_loop is not None:
-            self._own_loop.demand_process()
+            self._own_loop.require_process()
         async with aclosing(self._events.listen()) as events:
             async for event in events:
                 yield event
@@ -408,11 +408,13 @@ class Participant(Life, GoingBack):
         await self._running().wait_idle()
 
     @on_own_loop
-    @again_after_a_second_start
+    @retry_after_restart
     async def wait_quiet(self, *, timers: bool = False, timeout: float | None = 60) -> int:
         """Wait until the whole team has nothing left to do, as `Client.wait_quiet` does."""
         driver = self._running()
-        return await until_quiet(partial(look_from, driver.core, driver.events, driver.store, timers=timers), timeout)
+        return await until_quiet(
+            partial(check_for_work, driver.core, driver.events, driver.store, timers=timers), timeout
+        )
 
     @on_own_loop
     async def leave(self, *, timeout: float = LEAVE_SECONDS, drain: bool = True, keep_agents: bool = True) -> None:
@@ -441,7 +443,7 @@ class Participant(Life, GoingBack):
     # --- input --------------------------------------------------------------------------------------------------------
 
     @on_own_loop
-    @again_after_a_second_start
+    @retry_after_restart
     async def ingest(
         self,
         agent: str,
@@ -489,7 +491,7 @@ class Participant(Life, GoingBack):
         caller = self._running().caller
         all_headers = input_headers(headers, labels)
         if call:
-            caller.demand_no_read(agent, message)
+            caller.reject_read(agent, message)
         if timeout is None:
             return await caller.take(agent, message, token, when_busy, call=call, headers=all_headers)
         async with _within(timeout, "ingest"):
@@ -522,7 +524,7 @@ class Participant(Life, GoingBack):
         labels: Mapping[str, str] | None = None,
     ) -> Any: ...  # noqa: ANN401 - the handler's own type
     @on_own_loop
-    @again_after_a_second_start
+    @retry_after_restart
     async def call(
         self,
         agent: str,
@@ -595,7 +597,7 @@ class Participant(Life, GoingBack):
             labels: As for `ingest`.
         """
         if self._own_loop is not None:
-            self._own_loop.demand("stream")
+            self._own_loop.require("stream")
         caller = self._running().caller
         if self._rejoin is not None:
             from participant.runtime.lifecycle.database_mode.rejoin import RejoiningStream
@@ -621,7 +623,7 @@ class Participant(Life, GoingBack):
         )
 
     @on_own_loop
-    @again_after_a_second_start
+    @retry_after_restart
     async def cancel(self, agent: str, token: str | None = None, *, timeout: float | None = None) -> bool:
         """Cancel the current turn of an agent anywhere in the cluster, or the input with this token.
 
@@ -659,14 +661,14 @@ class Participant(Life, GoingBack):
         own = self._own_loop
         gate = self._running().input
         all_headers = input_headers(headers, labels)
-        if own is not None and not own.runs_this_code():
-            if own.takes_work:
+        if own is not None and not own.is_current():
+            if own.accepts_work:
                 own.loop.call_soon_threadsafe(
                     gate.take_volatile_or_log, agent, *self._program.registry.encode(message), all_headers
                 )
                 return
-            own.demand("ingest_nowait")
-        if self._rejoin is not None and self._rejoin.is_away:
+            own.require("ingest_nowait")
+        if self._rejoin is not None and self._rejoin.is_rejoining:
             raise Overloaded(f"{self.id} was replaced, and is joining again: try again, or use ingest, which waits")
         gate.take_volatile(agent, message, all_headers)
 
@@ -683,7 +685,7 @@ class Participant(Life, GoingBack):
         only = agent and agent_id(agent)
         if self._driver is None or self._own_loop is None:
             return ()
-        self._own_loop.demand_process()
+        self._own_loop.require_process()
         now = self._driver.clock.now()
         sleeping = self._driver.sleeping
         turns = ((sleeper.agent, sleeper.turn) for sleeper in sleeping.find(agent=only)) if only else sleeping.all()
@@ -699,7 +701,7 @@ class Participant(Life, GoingBack):
         return tuple({question.token: question for question in (*interrupted, *asleep, *awake)}.values())
 
     @on_own_loop
-    @again_after_a_second_start
+    @retry_after_restart
     async def answer(self, token: str, value: object, *, timeout: float | None = None) -> AnswerResult:
         """Answer a question durably. The first answer wins, and the result says whether this was the first.
 
@@ -712,14 +714,14 @@ class Participant(Life, GoingBack):
             return await answer(self._effect_ledger(), token, value)
 
     @on_own_loop
-    @again_after_a_second_start
+    @retry_after_restart
     async def effects(self, *states: State) -> tuple[Entry, ...]:
         """List effect ledger entries in these states; by default, open questions and running or in-doubt steps."""
         ledger = self._effect_ledger()
         return tuple(await (ledger.entries(states) if states else ledger.open_entries()))
 
     @on_own_loop
-    @again_after_a_second_start
+    @retry_after_restart
     async def settle(self, token: str, settlement: Settlement) -> Entry:
         """Decide the outcome of a step that is in doubt or has diverged. Its turn then resumes.
 

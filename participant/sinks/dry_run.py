@@ -84,7 +84,7 @@ class DryRunEffects:
         self._do_repeatable = do_repeatable
         self.shared = inner.shared
 
-    def _is_done(self, entry: Entry | None) -> bool:
+    def _may_execute(self, entry: Entry | None) -> bool:
         if not self._do_repeatable or entry is None or not entry.traits:
             return False
         return decode_traits(entry.traits).repeatable
@@ -111,7 +111,7 @@ class DryRunEffects:
             recorded = await self._known.entry(self.original_token(entry))
         if recorded is not None and recorded.ended:
             return Known(recorded)
-        if self._is_done(entry):
+        if self._may_execute(entry):
             return await self._inner.claim(entry, fence)
         raise DryRun(
             f"step {entry.name} of {entry.agent} was not done: this cluster is a fork of {self._origin} in dry-run, "
@@ -124,7 +124,7 @@ class DryRunEffects:
         Raises:
             DryRun: Unless the fork does such steps.
         """
-        if self._do_repeatable and self._is_done(await self._inner.entry(token)):
+        if self._do_repeatable and self._may_execute(await self._inner.entry(token)):
             return await self._inner.take(token, fence, claim_id, before=before)
         raise DryRun(f"step {token[:64]!a} cannot be resumed: this cluster is a fork of {self._origin} in dry-run")
 
@@ -172,7 +172,7 @@ class DryRunEffects:
         return getattr(self._inner, name)
 
 
-class NotedSink:
+class RecordingSink:
     """Keeps the newest outputs in memory, in place of a sink."""
 
     def __init__(self, name: str) -> None:
@@ -201,7 +201,7 @@ def dry_run_sinks(sinks: Sequence[Sink], folder: Path | None) -> tuple[Sink, ...
         folder: The folder of the participant's local files; None: there is none.
     """
     if folder is None:
-        return tuple(NotedSink(sink.name) for sink in sinks)
+        return tuple(RecordingSink(sink.name) for sink in sinks)
     directory = folder / DRY_RUN_FOLDER
     if sinks:
         directory.mkdir(parents=True, exist_ok=True)

@@ -42,7 +42,7 @@ _MYSQL_ROWS_FAULT: Final = ((1241,), (1292,), (1644,), (1690,), (3819,), (4025,)
 code), an invalid date, a trigger's SIGNAL, a number out of range, a failed CHECK."""
 _SQLSTATE_ROWS_FAULT: Final = frozenset({"42804", "44000", "54000", "P0001"})
 """PostgreSQL's row errors: type mismatch, a view's CHECK OPTION, a value too large for an index, a trigger's RAISE."""
-_UNFIT_VALUE: Final = re.compile(
+_UNSUPPORTED_VALUE: Final = re.compile(
     r"Error binding parameter|malformed JSON|can(not|'t) (adapt type|dump lists)|cannot contain NUL"
     r"|can not be used (as parameter|with MySQL)"
 )
@@ -65,7 +65,7 @@ def _refusing_wrong_rows() -> Iterator[None]:
             or any(base.__name__ in _ROWS_FAULT for base in type(error).__mro__)
             or error.args[:1] in _MYSQL_ROWS_FAULT
             or (getattr(error, "sqlstate", None) or getattr(error, "pgcode", None)) in _SQLSTATE_ROWS_FAULT
-            or _UNFIT_VALUE.search(str(error))
+            or _UNSUPPORTED_VALUE.search(str(error))
         ):
             raise RowRefused(f"{type(error).__name__}: {error}") from error
         raise
@@ -161,7 +161,7 @@ class SqlSink:
 
     def _take(self, writer: FencingToken, outputs: Sequence[SinkOutput]) -> list[Receipt]:
         def take(cursor: Cursor) -> list[Receipt]:
-            self._tables.make_room(self._connection, outputs)
+            self._tables.widen_agent_column(self._connection, outputs)
             return self._tables.take(cursor, self.name, writer, outputs, self._write)
 
         return self._transact(take, with_rows=True)

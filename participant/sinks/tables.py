@@ -51,7 +51,7 @@ class Tables(FenceTable):
             f"incarnation BIGINT NOT NULL) {ON_MYSQL}"
         )
 
-    def make_room(self, connection: Connection, outputs: Sequence[SinkOutput]) -> None:
+    def widen_agent_column(self, connection: Connection, outputs: Sequence[SinkOutput]) -> None:
         """Widen the agent's column of an older table, if these outputs need that. Call it outside of a transaction."""
         if self._narrow is not None or all(output.agent == _shortened(output.agent) for output in outputs):
             return

@@ -90,7 +90,9 @@ IDLE: Final = FrozenAgent()
 def freeze_agent(host: AgentHost, origin: int) -> FrozenAgent:
     """Capture an agent at the cut. Messages are immutable and not copied; a running turn's is still in the mailbox."""
     waiting = host.mailbox or host.retries or host.timers or host.outputs or host.journals or host.carried
-    if not (waiting or host.dead or host.letters or host.replies or host.unheard or host.stored or host.files):
+    if not (
+        waiting or host.dead or host.letters or host.replies or host.unreachable_ledgers or host.stored or host.files
+    ):
         return FrozenAgent(past=host.past, unknown=host.state.unknown) if host.past or host.state.unknown else IDLE
     return FrozenAgent(
         tuple(host.unhandled()),
@@ -102,7 +104,7 @@ def freeze_agent(host: AgentHost, origin: int) -> FrozenAgent:
         host.letters.all(),
         host.stop_cause,
         () if host.replies is None else host.replies.freeze(),
-        tuple(sorted(host.unheard)),
+        tuple(sorted(host.unreachable_ledgers)),
         origin if host.timers or host.questions or host.away else None,
         host.stored,
         host.past,

@@ -28,7 +28,7 @@ from protocol.epochs.sleeper_files import (
     name_hash,
 )
 from protocol.limits import PACK_OBJECT_BYTES_MAX
-from protocol.ports import distant, side_by_side
+from protocol.ports import distant, map_parallel
 from protocol.shards import shard_of
 
 if TYPE_CHECKING:
@@ -98,7 +98,7 @@ def copy_file(store: ObjectStore, ref: SleeperFileRef, new_scratch: NewScratch) 
 
     concurrency = _PACKS_AT_ONCE if distant(store) else 1
     for start in range(0, len(rows), concurrency):
-        for chunk in chain.from_iterable(side_by_side(store, read, rows[start : start + concurrency])):
+        for chunk in chain.from_iterable(map_parallel(store, read, rows[start : start + concurrency])):
             scratch.append(chunk)
     file = LocalFile(scratch, ref.directory)
     file.chunks = ref.chunks
@@ -145,7 +145,7 @@ class _Writer:
         self._schedules: dict[str, set[tuple[str, ...]]] = {}
 
     def add(self, record: AgentSnapshot) -> None:
-        self._counts[place_of(record.id)] += 1
+        self._counts[kind_and_shard(record.id)] += 1
         if is_tombstone(record):
             self._keys[record.id] = False
         else:
@@ -167,7 +167,7 @@ class _Writer:
         self._replies |= bool(record.replies)
         self._schedules.setdefault(record.id.partition("/")[0], set()).add(record.schedules)
         if (turn := record.waits) is not None:
-            for at, token in turn.places():
+            for at, token in turn.sort_keys():
                 self._turns.append((at, token, record.id, b"".join(sorted(map(name_hash, turn.names(token))))))
 
     def write_turns(self) -> Generator[None, None, None]:
@@ -215,6 +215,6 @@ class _Writer:
         self._scratch.append(encode_frame(value))
 
 
-def place_of(agent: str) -> tuple[str, int]:
+def kind_and_shard(agent: str) -> tuple[str, int]:
     """An agent's kind and shard."""
     return agent.partition("/")[0], shard_of(agent)

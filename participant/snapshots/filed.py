@@ -20,16 +20,16 @@ from typing import TYPE_CHECKING, Final, NamedTuple, cast
 import msgspec
 from msgspec.structs import replace
 
-from participant.effects.reach import MANY
+from participant.effects.coverage import MANY
 from participant.snapshots.agents import state_bytes_of
-from participant.snapshots.file_writer import LocalFile, copy_file, place_of, write_file
-from participant.snapshots.packing import at_once
+from participant.snapshots.file_writer import LocalFile, copy_file, kind_and_shard, write_file
+from participant.snapshots.packing import run_to_completion
 from participant.snapshots.sleepers import bounded_ledgers
 from participant.snapshots.table import GONE, PURGED_PER_EPOCH, Record
 from protocol.epochs.manifest import FiledSleepers, SleeperFileRef
 from protocol.epochs.sleeper_files import NEVER, View, entries, find, is_tombstone, tombstone
 from protocol.limits import LEDGERS_CARRIED_MAX, SLEEPER_FILES_MAX
-from protocol.ports import side_by_side
+from protocol.ports import map_parallel
 from protocol.shards import Shards
 
 if TYPE_CHECKING:
@@ -65,7 +65,7 @@ class FrozenFiles(NamedTuple):
                 continue
             # Use separate packs, so that a corrupt pack of agent state does not also destroy the index.
             writer.finish_pack()
-            writer.know(ref for ref in refs if ref.pack not in damaged)
+            writer.reuse(ref for ref in refs if ref.pack not in damaged)
             chunks: list[Chunk] = []
             for start in range(0, view.file.size, size):
                 chunks.append(writer.put(view.file.read(start, start + size), {}, compress=False))
@@ -94,7 +94,7 @@ class FrozenFiles(NamedTuple):
             local(view).chunks = refs
 
 
-class Filed:
+class SleeperIndex:
     """The sleeper files of one participant. An agent is *live* if it is in a local shard and not lifted or deleted."""
 
     def __init__(self) -> None:
@@ -106,7 +106,7 @@ class Filed:
         """Number of open questions of live agents."""
         self.purge_at = 0
         """The epoch at which the next purge is due, or 0."""
-        self.has_strangers = False
+        self.needs_purge = False
         """Whether the files name deleted or moved agents that no scheduled purge is sure to cover."""
         self.tombstones = 0
         """Upper bound on the number of lifted agents that were deleted."""
@@ -121,11 +121,11 @@ class Filed:
         shards: Shards,
         store: ObjectStore,
         new_scratch: NewScratch,
-    ) -> Filed:
+    ) -> SleeperIndex:
         """Copy the stored files that cover these shards to local disk. Blocks, and may raise `StoreError`."""
         filed = cls()
         refs = [replace(ref, shards=own) for ref in stored.files if (own := ref.shards & shards)]
-        files = side_by_side(store, lambda ref: copy_file(store, ref, new_scratch), refs)
+        files = map_parallel(store, lambda ref: copy_file(store, ref, new_scratch), refs)
         filed.purge_at = stored.purge_at
         filed._set(View(file, replace(ref, chunks=())) for file, ref in zip(files, refs, strict=True))
         return filed
@@ -156,7 +156,7 @@ class Filed:
         self.lift(agent)
         if agent in self.lifted:
             self.tombstones += 1
-            self.has_strangers = True
+            self.needs_purge = True
         return agent in self.lifted
 
     def after(self, start: str) -> Iterator[str]:
@@ -198,7 +198,7 @@ class Filed:
         self.questions = -sum(questions for _, questions in self.lifted.values())
         for view in views:
             own, records = view_counts(view)
-            self.has_strangers |= sum(counts[0] for counts in own.values()) < records
+            self.needs_purge |= sum(counts[0] for counts in own.values()) < records
             if any(counts[0] for counts in own.values()):
                 kept.append(view)
                 self._records += records
@@ -209,7 +209,7 @@ class Filed:
         self.views = tuple(kept)
         if not kept:
             self.purge_at = 0
-            self.has_strangers = False
+            self.needs_purge = False
 
     # --- restores and moves -------------------------------------------------------------------------------------------
 
@@ -235,11 +235,11 @@ class Filed:
             views.append(View(file, replace(ref, ledgers=ledgers)))
         self.views = tuple(views)
 
-    def extend(self, other: Filed) -> None:
+    def extend(self, other: SleeperIndex) -> None:
         """Add the agents of newly hosted shards."""
         self.lifted |= other.lifted
         self.purge_at = min(filter(None, (self.purge_at, other.purge_at)), default=0)
-        self.has_strangers |= other.has_strangers
+        self.needs_purge |= other.needs_purge
         self._records += other._records
         self._agents += other._agents
         self.questions += other.questions
@@ -285,12 +285,18 @@ class Filed:
             before = self.lifted.pop(record.id, (0, 0))
             exists = int(not is_tombstone(record))
             size = state_bytes_of(record)
-            _grow(growth, place_of(record.id), exists - existed, size - before[0], record.questions_count - before[1])
+            _grow(
+                growth,
+                kind_and_shard(record.id),
+                exists - existed,
+                size - before[0],
+                record.questions_count - before[1],
+            )
             self.questions += record.questions_count
             self._agents += exists
             self._state_bytes += size
         ordered = sorted(records, key=lambda record: record.id)
-        file = at_once(write_file(ordered, growth, new_scratch, page_bytes))
+        file = run_to_completion(write_file(ordered, growth, new_scratch, page_bytes))
         shards = Shards.all_of(kind for kind, _ in growth)
         self.views += (View(file, SleeperFileRef(directory=file.directory, shards=shards)),)
         self._records += len(records)
@@ -298,9 +304,9 @@ class Filed:
 
     def plan_purge(self, epoch: int) -> None:
         """Schedule a purge if one is needed. Its delay from `epoch` grows with the index, to amortize the cost."""
-        if self.has_strangers and self.views and not self.purge_at:
+        if self.needs_purge and self.views and not self.purge_at:
             self.purge_at = epoch + 1 + self._agents // PURGED_PER_EPOCH
-            self.has_strangers = False
+            self.needs_purge = False
 
     def begin_merge(self, *, purge: bool) -> tuple[View, ...]:
         """Reserve the newest files if they are worth merging, or all with `purge`. The caller must `merge` them."""
@@ -323,7 +329,7 @@ class Filed:
         bottom = self.views[:1] == views[:1]
         # Tombstones that are not filed yet hide names which this merge keeps.
         purges = self.views == views and not self.tombstones and self.purge_at
-        self.has_strangers &= not purges
+        self.needs_purge &= not purges
         for view in views:
             for shard, (_, *more) in view_counts(view)[0].items():
                 _grow(growth, shard, *more)

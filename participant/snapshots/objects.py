@@ -44,7 +44,7 @@ class Objects(NamedTuple):
     """Objects to put, by digest. Empty: an earlier snapshot is reported again."""
 
 
-def still_holds(old: LocalSnapshot, new: LocalSnapshot, *, timed: bool) -> bool:
+def is_reusable(old: LocalSnapshot, new: LocalSnapshot, *, timed: bool) -> bool:
     """Whether an earlier head with the same agents can be reused, because only markers and time have advanced."""
     if _lasting(old) != _lasting(new) or not channels_quiet(old, new):
         return False

@@ -125,7 +125,7 @@ class ChunkWriter:
             self.finish_pack()
         return chunk
 
-    def know(self, refs: Iterable[ChunkRef]) -> None:
+    def reuse(self, refs: Iterable[ChunkRef]) -> None:
         """Register chunks for reuse. The last committed epoch must reference them, or they may be deleted."""
         for ref in refs:
             chunk = Chunk(Digest(ref.digest), ref.bytes)
@@ -149,7 +149,7 @@ class ChunkWriter:
         self._builder = PackBuilder(self._epoch, self.limits.salt)
 
 
-def at_once(steps: Generator[None, None, _T]) -> _T:
+def run_to_completion(steps: Generator[None, None, _T]) -> _T:
     """Run a generator to completion and return its result."""
     while True:
         try:

@@ -267,14 +267,14 @@ def _keyed(
     cell: KeyedState[Any, Any], generation: int, since: int, saved: SavedCell | None, writer: ChunkWriter
 ) -> Steps:
     if saved is None:
-        return (yield from _keyed_anew(cell, generation, writer))
+        return (yield from _rewrite_keyed(cell, generation, writer))
     plan = saved.plan
     assert isinstance(plan, _KeyedPlan)
     changed = cell.changed(since, generation)
     yield
     overlaid = sum(len(keys) for _, keys in plan.overlays)
     if 2 * (overlaid + len(plan.removed) + len(changed)) > plan.base_keys:
-        return (yield from _keyed_anew(cell, generation, writer))
+        return (yield from _rewrite_keyed(cell, generation, writer))
     overlays = plan.overlays
     removed = dict(plan.removed)
     keys: dict[Any, None] = changed
@@ -287,7 +287,7 @@ def _keyed(
         overlays = ()
     present: list[Any] = []
     gone: list[Any] = []
-    segments = yield from _segments(_Wanted(cell, generation, list(keys), gone, present), writer)
+    segments = yield from _segments(_KeySelection(cell, generation, list(keys), gone, present), writer)
     for key in present:
         removed.pop(key, None)
     removed.update(dict.fromkeys(gone))
@@ -300,11 +300,11 @@ def _keyed(
     return SavedCell(_joined(plan), lists, plan)
 
 
-def _keyed_anew(cell: KeyedState[Any, Any], generation: int, writer: ChunkWriter) -> Steps:
+def _rewrite_keyed(cell: KeyedState[Any, Any], generation: int, writer: ChunkWriter) -> Steps:
     keys = cell.keys_at(generation)
     yield
     later: list[Any] = []
-    base = yield from _segments(_Wanted(cell, generation, keys, later), writer)
+    base = yield from _segments(_KeySelection(cell, generation, keys, later), writer)
     plan = _KeyedPlan(base, len(keys) - len(later), (), {})
     return SavedCell(_joined(plan), (), plan)
 
@@ -313,7 +313,7 @@ def _joined(plan: _KeyedPlan) -> Segments:
     return (*plan.base, *(segment for segments, _ in plan.overlays for segment in segments))
 
 
-class _Wanted(NamedTuple):
+class _KeySelection(NamedTuple):
     """The keys whose entries are written."""
 
     cell: KeyedState[Any, Any]
@@ -332,7 +332,7 @@ class _Wanted(NamedTuple):
             yield batch, self.cell.stored_many(self.generation, batch)
 
 
-def _segments(wanted: _Wanted, writer: ChunkWriter) -> Generator[None, None, Segments]:
+def _segments(wanted: _KeySelection, writer: ChunkWriter) -> Generator[None, None, Segments]:
     """Write the entries in segments."""
     cell = wanted.cell
     if cell.serializer == "msgpack" and cell.form is not None:
@@ -349,10 +349,8 @@ def _segments(wanted: _Wanted, writer: ChunkWriter) -> Generator[None, None, Seg
         at = 0
         while at < len(batch):
             fitting = _surely_fitting(batch, values, at, target - size)
-            part_keys, part_values = (
-                batch[at : at + (fitting or FEW_ENTRIES)],
-                values[at : at + (fitting or FEW_ENTRIES)],
-            )
+            part_keys = batch[at : at + (fitting or FEW_ENTRIES)]
+            part_values = values[at : at + (fitting or FEW_ENTRIES)]
             at += len(part_keys)
             if fitting:
                 # Encode all entries in one call, as an array, and leave out the array's header.
@@ -386,7 +384,7 @@ def _segments(wanted: _Wanted, writer: ChunkWriter) -> Generator[None, None, Seg
     return tuple(segments)
 
 
-def _encoded_segments(wanted: _Wanted, writer: ChunkWriter) -> Generator[None, None, Segments]:
+def _encoded_segments(wanted: _KeySelection, writer: ChunkWriter) -> Generator[None, None, Segments]:
     """Like `_segments`, for already encoded values. Their lengths give the boundaries, so bytes are copied once."""
     present = wanted.present
     gone = wanted.gone

@@ -33,7 +33,7 @@ _MERGED_AT: Final = 16
 """This many shelves of similar size are merged, if each is under a megabyte."""
 
 
-def staying(old: Shelves, needed: Container[Digest]) -> list[Shelf]:
+def reusable_shelves(old: Shelves, needed: Container[Digest]) -> list[Shelf]:
     """Return the shelves that the next epoch reuses."""
     by_size: dict[int, list[Shelf]] = {}
     for shelf in old.shelves:

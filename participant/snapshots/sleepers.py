@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from participant.agents.hosting.placeholder import NO_STATE, Unmade
-from participant.effects.reach import added
+from participant.effects.coverage import added
 from protocol.epochs.turn_index import turn_of
 from protocol.errors import RecoveryError
 from protocol.limits import SLEEPING_MESSAGES_MAX
@@ -38,12 +38,12 @@ def is_forgotten(record: AgentSnapshot) -> bool:
 
 def is_quiet(host: AgentHost) -> bool:
     """Whether the agent may sleep: only timers and a suspended turn are pending. Other work must stay visible."""
-    has_work = (host.mailbox or host.questions) and not _stays_away(host)
+    has_work = (host.mailbox or host.questions) and not _stays_suspended(host)
     waits = has_work or host.retries or host.outputs or host.letters or host.dead
     return not waits and not host.forgotten and host.stored is None
 
 
-def _stays_away(host: AgentHost) -> bool:
+def _stays_suspended(host: AgentHost) -> bool:
     return host.away is not None and len(host.mailbox) <= (SLEEPING_MESSAGES_MAX if host.stored is None else 0)
 
 
@@ -54,7 +54,7 @@ def without_bodies(host: AgentHost) -> tuple[Envelope, ...]:
 
 def turn_at_cut(host: AgentHost, origin: int) -> SleepingTurn | None:
     """Return the suspended turn with times relative to `origin`, or None if the agent cannot sleep in one."""
-    if host.away is None or not _stays_away(host) or not all(message.version for message, _ in host.mailbox):
+    if host.away is None or not _stays_suspended(host) or not all(message.version for message, _ in host.mailbox):
         return None
     return host.stored.waits if host.stored else replace(host.away, messages=without_bodies(host)).shifted(-origin)
 
@@ -100,8 +100,8 @@ def waking(host: AgentHost, record: AgentSnapshot) -> AgentHost:
     """Initialize a new host from a sleeping agent's record, without loading its state."""
     host.stored = record
     host.away = host.slept_in = turn_of(record)
-    host.descend(record.was or record.id)
-    host.has_done(record.ledgers)
+    host.set_lineage(record.was or record.id)
+    host.add_unreachable_ledgers(record.ledgers)
     return host
 
 

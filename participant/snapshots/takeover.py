@@ -133,7 +133,7 @@ def heir_of(participant: str, agents: Iterable[str], members: Iterable[str], pla
     return next((placed[agent] for agent in agents if agent in placed), names[0])
 
 
-def goes_on_here(held: Iterable[Delivery], me: str, senders: Mapping[str, str], *, heir: bool) -> list[Delivery]:
+def messages_to_forward(held: Iterable[Delivery], me: str, senders: Mapping[str, str], *, heir: bool) -> list[Delivery]:
     """Select which of an old participant's undelivered messages this participant must forward.
 
     Args:

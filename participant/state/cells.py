@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("cleancut.participant")
 
 
-IS_JUST: Final[dict[type | None, Callable[[Any], bool]]] = {
+FAST_CHECKS: Final[dict[type | None, Callable[[Any], bool]]] = {
     int: lambda value: type(value) is int and INT_MIN <= value <= INT_MAX,
     str: lambda value: type(value) is str and value.isascii() and len(value) <= VALUE_BYTES_MAX,
     bytes: lambda value: type(value) is bytes and len(value) <= VALUE_BYTES_MAX,
@@ -43,7 +43,7 @@ IS_JUST: Final[dict[type | None, Callable[[Any], bool]]] = {
 class PlainCell(Cell):
     """A `value` field of type int, str, bool, float or bytes, stored unencoded."""
 
-    __slots__ = ("_is_just", "committed", "current", "schema")
+    __slots__ = ("_fast_check", "committed", "current", "schema")
 
     shape = "value"
     serializer: Serializer = "msgpack"
@@ -51,13 +51,13 @@ class PlainCell(Cell):
     def __init__(self, spec: Value[Any], state: AgentState) -> None:
         super().__init__(spec, state)
         self.schema = spec.schema
-        self._is_just = IS_JUST[spec.schema.plain]
+        self._fast_check = FAST_CHECKS[spec.schema.plain]
         self.current = self.committed = spec.default
 
     def set(self, value: Any) -> None:  # noqa: ANN401 - of the declared type
         """Write inside a turn."""
         state = self.state
-        fast_check = self._is_just
+        fast_check = self._fast_check
         state.check_write(self)
         if not fast_check(value):
             value = self.schema.check_plain(value, state.agent_id, self.name)
@@ -157,7 +157,7 @@ class ObjectCell(Cell):
     def committed_form(self, key: object) -> object:
         return self.stored
 
-    def _let_go_if_kept(self, *, items: bool = True) -> None:
+    def _discard_if_retained(self, *, items: bool = True) -> None:
         if self.mutable and self.live is not MISSING:
             self.turns += 1
             if self.state.kept.note(self, None, [self.live], own=1, items=items):
@@ -204,7 +204,7 @@ class ObjectCell(Cell):
             self.replayed = False
 
     def apply(self) -> None:
-        self._let_go_if_kept()
+        self._discard_if_retained()
         if self.prepared != self.stored:
             self.note(None, self.stored)
             if self.written is not MISSING or not self._detached():
@@ -255,7 +255,7 @@ class WholeCell(Cell):
     captured only when a cut is encoded, since only turns change an agent.
     """
 
-    __slots__ = ("agent", "form", "fresh", "gives", "stored")
+    __slots__ = ("agent", "form", "fresh", "restores_on_load", "stored")
 
     shape = "whole"
 
@@ -267,7 +267,7 @@ class WholeCell(Cell):
         """MISSING: a turn has committed since the last capture."""
         self.fresh: Any = MISSING
         """Captured for the log, at the end of the turn that commits now."""
-        self.gives = True
+        self.restores_on_load = True
         """Whether `load` passes the state to the agent's `restore`, or only validates and stores it."""
 
     @property
@@ -310,16 +310,16 @@ class WholeCell(Cell):
         return (self.name, self.form.logged(self.fresh, ()), NOTHING)
 
     def replay(self, payload: msgspec.Raw, removed: msgspec.Raw, allowed: PickleAllowed | None) -> None:
-        """Store a logged state. `give_to_agent` passes it to the agent once the replay has finished."""
+        """Store a logged state. `restore_agent` passes it to the agent once the replay has finished."""
         self.note(None, RELEASED)
         self.stored = self.form.replayed(payload, (), allowed, self.state.agent_id, self.name)
 
-    def give_to_agent(self) -> None:
+    def restore_agent(self) -> None:
         """Pass the committed state to the agent's `restore`, as after a replay."""
         if self.stored is not MISSING and not isinstance(self.stored, Unsavable):
-            self.give(self.stored)
+            self.call_restore(self.stored)
 
-    def give(self, stored: Any, *, own: bool = False) -> None:  # noqa: ANN401 - a committed form
+    def call_restore(self, stored: Any, *, own: bool = False) -> None:  # noqa: ANN401 - a committed form
         """Call the agent's `restore` and verify the result. `own` means that this is the rollback of a failed turn.
 
         Raises:
@@ -331,7 +331,7 @@ class WholeCell(Cell):
         self.agent.restore(state)
         after = self._plain_state()
         state = self.form.load(stored)  # `restore` may have modified the first copy
-        lost, other = _left(before, state, after)
+        lost, other = _unrestored(before, state, after)
         hint = "returned by its capture(); set it in restore(), or omit it from capture()"
         if lost and not own:
             raise RecoveryError(f"agent {self.state.agent_id}: its restore() does not restore {lost} {hint}")
@@ -356,7 +356,7 @@ class WholeCell(Cell):
         self.touched = False
         if isinstance(self.stored, Unsavable):
             raise self.stored
-        self.give(self.stored, own=True)
+        self.call_restore(self.stored, own=True)
 
     def stored_at(self, generation: int) -> Any:  # noqa: ANN401 - a committed form
         """The committed form at a cut; raises `Unsavable`."""
@@ -369,27 +369,29 @@ class WholeCell(Cell):
         return stored
 
     def load(self, segments: list[bytes], removed: bytes, allowed: PickleAllowed | None) -> None:
-        """Load the committed state from a snapshot, and pass it to the agent if `gives` is set."""
+        """Load the committed state from a snapshot, and pass it to the agent if `restores_on_load` is set."""
         self.stored = self.form.restore(_only(segments), allowed, self.state.agent_id, self.name)
-        if self.gives:
-            self.give(self.stored)
+        if self.restores_on_load:
+            self.call_restore(self.stored)
         self.note(None, RELEASED)
 
 
-def _left(before: Any, given: Any, after: Any) -> tuple[str, str]:  # noqa: ANN401 - any values
+def _unrestored(before: Any, given: Any, after: Any) -> tuple[str, str]:  # noqa: ANN401 - any values
     """Describe what `restore` ignored, as (parts that are certainly lost, parts that may be mere metadata).
 
     A capture may include metadata such as a host name or a code version. That differs between processes, but unlike
     unrestored state it is never empty.
     """
     if not (isinstance(before, dict) and isinstance(given, dict) and isinstance(after, dict)):
-        return ("the state" if _is_left(before, given, after) else ""), ""
-    ignored = [key for key in given if key in before and key in after and _is_left(before[key], given[key], after[key])]
+        return ("the state" if _is_unrestored(before, given, after) else ""), ""
+    ignored = [
+        key for key in given if key in before and key in after and _is_unrestored(before[key], given[key], after[key])
+    ]
     lost = ignored if len(ignored) == len(given) else [key for key in ignored if not before[key]]
     return " and ".join(map(repr, lost)), " and ".join(repr(key) for key in ignored if key not in lost)
 
 
-def _is_left(before: Any, given: Any, after: Any) -> bool:  # noqa: ANN401 - any values
+def _is_unrestored(before: Any, given: Any, after: Any) -> bool:  # noqa: ANN401 - any values
     """Whether a part kept its old value instead of taking the given one. False if they cannot be compared."""
     if before is MISSING or after is MISSING:
         return False

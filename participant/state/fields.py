@@ -219,7 +219,7 @@ class AgentState:
         """Return to the committed state, discarding late writes by an abandoned turn. Between turns only."""
         for cell in self.cells.values():
             if isinstance(cell, WholeCell):
-                cell.give_to_agent()
+                cell.restore_agent()
                 continue
             cell.drop()
             if isinstance(cell, KeyedState):

@@ -107,7 +107,7 @@ class WholeForm:
         return self._schema.encode(value, agent, path)
 
     def again(self, value: Any, before: bytes, agent: str, path: str) -> bytes:  # noqa: ANN401 - of the declared type
-        if encoding_of(value, self._schema.to_plain) == before and self._schema.is_sure(value):
+        if encoding_of(value, self._schema.to_plain) == before and self._schema.passes_fast_check(value):
             return before
         data = self._schema.encode(value, agent, path)
         return before if data == before else data
@@ -185,7 +185,7 @@ class BlocksForm:
             self._schema.encode(value, agent, path)  # raises a descriptive error
         blocks: list[bytes] = []
         known = len(before)
-        sure = known > 0 and self._schema.is_sure(value)
+        sure = known > 0 and self._schema.passes_fast_check(value)
         for index, items in enumerate(_cut(value, self._items_per_block(value, before))):
             if sure and index < known and encoding_of(items, self._schema.to_compare) == before[index]:
                 blocks.append(before[index])

@@ -73,7 +73,7 @@ def _apply_value(cell: ObjectCell) -> None:
     cell.live = live
     cell.touch()
     if isinstance(cell, LongCell):
-        cell.go_on_with(live)
+        cell.continue_with(live)
 
 
 def _apply_keyed(cell: KeyedState[Any, Any]) -> None:

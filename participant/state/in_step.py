@@ -35,10 +35,10 @@ STEP_WATCH: Final[ContextVar[StepWatch | None]] = ContextVar("cleancut step watc
 """The watcher of the step that started the running code."""
 
 
-class HandlerAtRest(Protocol):
+class HandlerActivity(Protocol):
     """The tasks of a turn's handler."""
 
-    looks: Looks | None
+    looks: ChangeDetector | None
     """Set while steps are watched. The handler's scheduler must run a check whenever the handler becomes idle."""
 
     def rest(self) -> object:
@@ -50,7 +50,7 @@ class HandlerAtRest(Protocol):
         ...
 
 
-class _Seen(msgspec.Struct):
+class _Watched(msgspec.Struct):
     """A working copy, or an attribute that ``capture`` reads."""
 
     name: str
@@ -61,29 +61,29 @@ class _Seen(msgspec.Struct):
     """The last step known to have received this object."""
 
 
-class Looks:
+class ChangeDetector:
     """Detects in-place changes to a turn's working copies while any of its steps runs."""
 
     __slots__ = ("_handler", "_rest", "_state", "seen", "steps")
 
-    def __init__(self, state: AgentState, handler: HandlerAtRest) -> None:
+    def __init__(self, state: AgentState, handler: HandlerActivity) -> None:
         self._state = state
         self._handler = handler
         self._rest = handler.rest()
-        self.seen: dict[object, _Seen] = {}
+        self.seen: dict[object, _Watched] = {}
         self.steps: dict[StepWatch, None] = {}
 
     def add(self, key: object, name: str, about: object, make: Callable[[], Watch]) -> None:
         """Start watching an object, up to a limit."""
         if key not in self.seen and len(self.seen) < NEAR_MAX:
-            self.seen[key] = _Seen(name, about, make, make())
+            self.seen[key] = _Watched(name, about, make, make())
 
     def after_handler(self) -> None:
         """Accept the handler's changes as the new baseline."""
         if self._handler.rest() != self._rest:
-            self.look()
+            self.check()
 
-    def look(self) -> None:
+    def check(self) -> None:
         """Warn about changes made while the handler was idle. May also be called from a step's thread."""
         before = self._rest
         now = self._handler.rest()
@@ -106,11 +106,11 @@ class StepWatch:
 
     __slots__ = ("_handler", "_looks", "_over", "_state", "_thorough", "name")
 
-    def __init__(self, state: AgentState, name: str, handler: HandlerAtRest) -> None:
+    def __init__(self, state: AgentState, name: str, handler: HandlerActivity) -> None:
         self._state = state
         self.name = name
         self._handler = handler
-        self._looks: Looks | None = None
+        self._looks: ChangeDetector | None = None
         """None: the turn has no working copy, as far as this step knows."""
         self._thorough = self._over = False
 
@@ -138,7 +138,7 @@ class StepWatch:
         finally:
             self._over = True
             if (looks := self._looks) is not None:
-                looks.look()
+                looks.check()
                 looks.steps.pop(self, None)
                 if not looks.steps:
                     # Drop these references, or the commit would mistake them for ones that the user retained.
@@ -163,12 +163,12 @@ class StepWatch:
                 if (seen := self._looks.seen.get(id(argument))) is not None:
                     seen.step = self.name
 
-    def _add(self, looks: Looks, cell: Cell, value: object) -> None:
+    def _add(self, looks: ChangeDetector, cell: Cell, value: object) -> None:
         if id(value) not in looks.seen:
             looks.add(id(value), cell.name, cell.spec, partial(quick_watch, value, with_arrays=self._thorough))
 
-    def _join(self) -> Looks:
-        looks = self._looks = self._handler.looks = self._handler.looks or Looks(self._state, self._handler)
+    def _join(self) -> ChangeDetector:
+        looks = self._looks = self._handler.looks = self._handler.looks or ChangeDetector(self._state, self._handler)
         looks.steps[self] = None
         self._thorough = is_sampled(next(_calls_of(self._state.agent_id.partition("/")[0], self.name)))
         return looks

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
 import msgspec
 
-from participant.state.cells import IS_JUST
+from participant.state.cells import FAST_CHECKS
 from participant.state.changes import NOTHING, Change
 from participant.state.encoding.exact import step_into
 from participant.state.encoding.schema import ENCODER
@@ -109,7 +109,7 @@ class KeyedState(Cell, MutableMapping[K, V]):
             value = self.live[key] = self.form.load(stored)
         if self.mutable:
             # `setdefault`, because a blocking handler's thread may have written the key meanwhile.
-            value = writes.setdefault(key if type(key) is self.key_schema.plain else self._own(key), value)
+            value = writes.setdefault(key if type(key) is self.key_schema.plain else self._normalized(key), value)
             if not self.touched:
                 self.touch()
             if (watch := STEP_WATCH.get()) is not None:
@@ -123,7 +123,7 @@ class KeyedState(Cell, MutableMapping[K, V]):
     def committed_form(self, key: object) -> object:
         return self.data.get(key)
 
-    def _let_go_of_kept(self) -> None:
+    def _discard_retained(self) -> None:
         self.turns += 1
         writes = self.writes
         live = self.live
@@ -134,7 +134,7 @@ class KeyedState(Cell, MutableMapping[K, V]):
             ):
                 live.pop(key, None)
 
-    def _own(self, key: object) -> Any:  # noqa: ANN401 - a key
+    def _normalized(self, key: object) -> Any:  # noqa: ANN401 - a key
         """Normalize a key to its saved type. Equal keys such as True and 1 have different encodings."""
         with contextlib.suppress(Exception):  # a key's own code may raise anything
             copy = self.key_schema.decode(self.key_schema.write(key))
@@ -147,15 +147,15 @@ class KeyedState(Cell, MutableMapping[K, V]):
         state.check_write(self)
         schema = self.key_schema
         checked = key
-        if not IS_JUST[schema.plain](key):
+        if not FAST_CHECKS[schema.plain](key):
             if schema.plain:
                 checked = schema.check_plain(key, state.agent_id, f"key {step_into(self.name, key)}")
             else:
                 schema.encode(key, state.agent_id, f"key {step_into(self.name, key)}")
-                checked = key if schema.is_sure(key) else self._own(key)
+                checked = key if schema.passes_fast_check(key) else self._normalized(key)
         if self.form is None:
             plain = self.spec.schema
-            if not IS_JUST[plain.plain](value):
+            if not FAST_CHECKS[plain.plain](value):
                 value = plain.check_plain(value, state.agent_id, step_into(self.name, key))
         elif not (self.mutable and self.writes.get(checked, MISSING) is value):
             self.encodings[checked] = self.form.save(value, state.agent_id, step_into(self.name, key))
@@ -169,7 +169,7 @@ class KeyedState(Cell, MutableMapping[K, V]):
         state.check_write(self)
         if key not in self:
             raise KeyError(key)
-        saved_key = key if type(key) is self.key_schema.plain else self._own(key)
+        saved_key = key if type(key) is self.key_schema.plain else self._normalized(key)
         self.writes[saved_key] = DELETED
         self.encodings.pop(saved_key, None)
         if not self.touched:
@@ -326,7 +326,7 @@ class KeyedState(Cell, MutableMapping[K, V]):
     def _drop_outdated_copies(self) -> None:
         """Evict changed values from the cache, since user code may still reference objects inside them."""
         if self.mutable:
-            self._let_go_of_kept()
+            self._discard_retained()
         live = self.live
         for key, new in self.prepared.items():
             old = self.data.get(key, MISSING)

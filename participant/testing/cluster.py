@@ -41,9 +41,9 @@ from participant.events import ParticipantEvent
 from participant.hooks import Hook
 from participant.rules.cut import EpochView as EpochView  # noqa: PLC0414 - programs import it from here
 from participant.rules.rule import Rule, Verdict, listed_rules
-from participant.runtime.api.calling.going_back import GoingBack
 from participant.runtime.api.calling.quiet import QUIET_WANTED
 from participant.runtime.api.calling.stream import Stream
+from participant.runtime.api.calling.undo_methods import UndoMethods
 from participant.runtime.cluster.operators.failures import Decided
 from participant.runtime.execution.steps.settlement import AnswerResult, Question, Settlement
 from participant.runtime.network.connection.local import LocalControl
@@ -104,7 +104,7 @@ def _named(participant: Participant) -> list[Agent]:
     return [host.agent for host in _driver(participant).roster.hosts if not host.on_demand]
 
 
-class Cluster(GoingBack):
+class Cluster(UndoMethods):
     """Participants, a network, a coordinator and a store in this process.
 
     Args:
@@ -289,7 +289,7 @@ class Cluster(GoingBack):
         if failed is not None and error is None:
             raise failed
         if self._stand_ins is not None and not isinstance(error, ConfigError):
-            self._stand_ins.demand_all()
+            self._stand_ins.raise_if_incomplete()
 
     def __getitem__(self, agent: str) -> Agent:
         """An agent. Look at its state between turns. Of a sleeping one you get a copy."""
@@ -420,7 +420,7 @@ class Cluster(GoingBack):
         """
         await self._idle()
         if self._stand_ins is not None:
-            self._stand_ins.demand_all()
+            self._stand_ins.raise_if_incomplete()
         for retry in (retry for participant in self.participants.values() for retry in participant.retrying):
             wait = (retry.at - self.clock.now()) / NS_PER_SECOND
             log.warning(
@@ -667,7 +667,9 @@ class Cluster(GoingBack):
             if busy and monotonic_ns() > slow_at:
                 slow_at = monotonic_ns() + _SLOW_NS
                 agents = [
-                    agent for member in self.participants.values() for agent in _driver(member).scheduler.at_work()
+                    agent
+                    for member in self.participants.values()
+                    for agent in _driver(member).scheduler.working_agents()
                 ]
                 log.warning(
                     "the cluster still waits for %s; its clock stands still meanwhile",

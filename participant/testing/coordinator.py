@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Protocol, cast
 
-from participant.hidden import demand_package
+from participant.hidden import require_package
 from protocol.control.embedded import LocalCoordinator
 from protocol.lazy import import_quickly
 
@@ -76,7 +76,7 @@ def coordinator_in_memory(
     fork: Fork | None = None,
 ) -> Coordinator:
     """A new coordinator with an empty ledger. Its time of day moves with `now`."""
-    demand_package("coordinator", "certificate_ends")
+    require_package("coordinator", "certificate_expiry")
     module = import_quickly("coordinator.runtime.embedded.in_memory")
     made = module.InMemoryCoordinator(cluster=cluster, store=store, keys=keys, identity=identity, fork=fork)
     made.follow(now)

@@ -17,7 +17,7 @@ from typing import Any, Final, Literal, Self
 
 from participant.testing.model_formats import FORMATS, Answer, is_delta, messages_of, tools_of
 
-_LOOK_SECONDS: Final = 0.02
+_POLL_SECONDS: Final = 0.02
 
 
 @dataclass(eq=False)
@@ -94,7 +94,7 @@ class StandInModel:
         self._server.model = self
         self._server.ended = self._ended
         self._port = self._server.server_address[1]
-        threading.Thread(target=self._server.serve_forever, args=(_LOOK_SECONDS,), daemon=True).start()
+        threading.Thread(target=self._server.serve_forever, args=(_POLL_SECONDS,), daemon=True).start()
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -181,7 +181,7 @@ class _Handler(BaseHTTPRequestHandler):
         if not call.body.get("stream"):
             self._half_way(call)
             call.state = "answered"
-            return self._whole(200, whole)
+            return self._send_json(200, whole)
         self._head(200, "text/event-stream", "transfer-encoding", "chunked")
         first = next(filter(is_delta, events))
         for event in events:
@@ -203,16 +203,16 @@ class _Handler(BaseHTTPRequestHandler):
         gone = select.poll()
         gone.register(self.connection, select.POLLIN)
         while call.state == "held":
-            if gone.poll(_LOOK_SECONDS * 1000) or self.server.ended.is_set():
+            if gone.poll(_POLL_SECONDS * 1000) or self.server.ended.is_set():
                 raise ConnectionError
         if call.state == "cut":
             raise ConnectionError
 
     def _error(self, status: int, why: str) -> None:
         error = {"type": "stand_in_error", "message": f"the stand-in model answers {status}: {why}"}
-        self._whole(status, {"type": "error", "error": error})
+        self._send_json(status, {"type": "error", "error": error})
 
-    def _whole(self, status: int, document: object) -> None:
+    def _send_json(self, status: int, document: object) -> None:
         data = json.dumps(document).encode()
         self._head(status, "application/json", "content-length", str(len(data)))
         self.wfile.write(data)

@@ -17,7 +17,7 @@ import msgspec
 
 from participant.agents.agent import Agent
 from participant.agents.steps.rules import finished_of
-from participant.effects.reach import IN_DATABASE, SHARED, unnamed
+from participant.effects.coverage import IN_DATABASE, SHARED, unnamed
 from participant.runtime.shared.program import hosted_classes
 from participant.testing.recorded import at_server, in_folder
 from protocol.epochs.journal import FinishedStep
@@ -27,7 +27,7 @@ from protocol.keys import ClusterKeys, read_secret
 from protocol.limits import CONTENT_BYTES_MAX
 from protocol.offline.archive import Archive, write_archive
 from protocol.offline.reader import EpochReader
-from protocol.offline.times import beginnings, epoch_at, read_time
+from protocol.offline.times import epoch_at, epoch_start_times, read_time
 from protocol.offline.verify import committed_epochs
 from protocol.ports import ObjectStore
 from protocol.restore.forks import Fork, make_fork
@@ -178,7 +178,7 @@ class Moment:
         by_kind = {cls.kind: cls for cls in classes}
         declared = {agent.id for group in groups for agent in group}
         made = [
-            anew(by_kind[kind], agent)
+            create_agent(by_kind[kind], agent)
             for agent in self._named
             if agent not in declared and (kind := agent.partition("/")[0]) in by_kind
         ]
@@ -196,7 +196,7 @@ class Moment:
             raise ConfigError("hosts", f"epoch {self.epoch} has on-demand agents of kind {lacking[0]}: give its class")
 
 
-def anew(cls: type[Agent], agent: str) -> Agent:
+def create_agent(cls: type[Agent], agent: str) -> Agent:
     """A fresh agent with this id. Raises `ConfigError` if its class needs more than a name."""
     try:
         return cls(agent.partition("/")[2])
@@ -224,7 +224,7 @@ def _chosen(store: ObjectStore, epoch: int | None, at: str | datetime | None) ->
         if epoch is not None:
             raise ConfigError("at", "give an epoch or a time, and not both")
         text = at.isoformat(timespec="microseconds") if isinstance(at, datetime) else str(at)
-        return epoch_at(beginnings(store), read_time("at", text, datetime.now(UTC)))[0]
+        return epoch_at(epoch_start_times(store), read_time("at", text, datetime.now(UTC)))[0]
     known = committed_epochs(store)
     if not known or (epoch is not None and epoch not in known):
         held = f"{len(known)}, from {known[0]} to {known[-1]}" if known else "none"

@@ -72,7 +72,7 @@ class StandIns:
         return step if function is call.function else resolve
 
     def _recorded(self, token: str) -> FinishedStep | None:
-        """Look up a step. Read errors are saved for `demand_all`, or they would look like step failures."""
+        """Look up a step. Read errors are saved for `raise_if_incomplete`, or they would look like step failures."""
         try:
             return None if self._unreadable else self._moment.recorded(token)
         except SnapshotError as error:
@@ -84,7 +84,7 @@ class StandIns:
         exact = [key for key in self._given if key is plain or key == name]
         return next(iter(exact or (key for key in self._given if type(key) is str and fnmatchcase(name, key))), None)
 
-    def demand_all(self) -> None:
+    def raise_if_incomplete(self) -> None:
         """Raise a saved ledger error, or `ConfigError` if a step had neither a recorded result nor a stand-in."""
         if self._unreadable is not None:
             raise self._unreadable

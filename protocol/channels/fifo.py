@@ -148,7 +148,7 @@ class SendingEnd:
         self._frames: deque[OutFrame] = deque()
         """Transmitted frames that are not fully acknowledged."""
         self._window_used = 0
-        self._again = 0
+        self._resend_count = 0
         """How many of `_frames` to retransmit, starting with the oldest."""
         self._burst = 0
         """Frames that the next sign of progress sends again; 0: not recovering."""
@@ -242,11 +242,11 @@ class SendingEnd:
             through: Items with higher numbers may not leave yet. It is the last item of some `put`.
         """
         outgoing: list[OutFrame] = []
-        if self._again:
-            outgoing += [self._frames[index] for index in range(self._again)]
-            self._counts["frames_resent"] += self._again
+        if self._resend_count:
+            outgoing += [self._frames[index] for index in range(self._resend_count)]
+            self._counts["frames_resent"] += self._resend_count
             self._counts["bytes_resent"] += sum(len(frame.body) for frame in outgoing)
-            self._again = 0
+            self._resend_count = 0
         queue = self._queue
         while (
             queue
@@ -276,25 +276,25 @@ class SendingEnd:
         frames = self._frames
         if not frames or upto > frames[-1].last_seq:
             raise RemoteProtocolError(
-                f"{self.channel}: item {upto} was acknowledged, {self._left_through} had been sent"
+                f"{self.channel}: item {upto} was acknowledged, {self._transmitted_through} had been sent"
             )
         self.acknowledged_through = upto
         while frames and frames[0].last_seq <= upto:
             size = len(frames.popleft().body)
             self.in_flight_bytes -= size
             self._window_used -= size
-            self._again -= self._again > 0
+            self._resend_count -= self._resend_count > 0
         self._resend_ns = self._resend_ns_min
         if upto >= self._recovered_at:
             self._burst = 0
         elif self._burst:
             self._burst *= 2
-            self._again = min(len(frames), max(self._again, self._burst))
+            self._resend_count = min(len(frames), max(self._resend_count, self._burst))
         self._deadline = now + self._resend_ns if frames else None
 
     def reconnected(self, now: Instant) -> None:
         """Schedule all unacknowledged frames for retransmission on a new connection."""
-        self._again = len(self._frames)
+        self._resend_count = len(self._frames)
         self._burst = 0
         self._resend_ns = self._resend_ns_min
         self._deadline = now + self._resend_ns if self._frames else None
@@ -308,9 +308,9 @@ class SendingEnd:
         if self._deadline is None or now < self._deadline:
             return
         self._counts["timeouts"] += 1
-        self._recovered_at = self._left_through
+        self._recovered_at = self._transmitted_through
         self._burst = 1
-        self._again = max(self._again, 1)
+        self._resend_count = max(self._resend_count, 1)
         self._resend_ns = min(2 * self._resend_ns, self._resend_ns_max)
         self._deadline = now + self._resend_ns
 
@@ -326,7 +326,7 @@ class SendingEnd:
         }
 
     @property
-    def _left_through(self) -> int:
+    def _transmitted_through(self) -> int:
         return self._frames[-1].last_seq if self._frames else self.acknowledged_through
 
     def _split(self, first: int, items: Sequence[bytes]) -> Iterator[OutFrame]:
@@ -335,7 +335,8 @@ class SendingEnd:
         for index, item in enumerate(items):
             if index > start and (size + len(item) > self._frame_bytes or index - start == FRAME_ITEMS_MAX):
                 yield OutFrame(first + start, index - start, b"".join(items[start:index]))
-                start, size = index, 0
+                start = index
+                size = 0
             size += len(item)
         yield OutFrame(first + start, len(items) - start, b"".join(items[start:]))
 
@@ -344,7 +345,8 @@ class SendingEnd:
         queue = self._queue
         frame = queue.popleft()
         capacity = min(self._frame_bytes, self._window_bytes - self._window_used)
-        size, count = len(frame.body), frame.count
+        size = len(frame.body)
+        count = frame.count
         bodies = [frame.body]
         while (
             queue

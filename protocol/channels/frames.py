@@ -145,7 +145,7 @@ class FrameCodec:
         Returns:
             At most `FRAME_BYTES_MAX` bytes: the caller batches by `FRAME_TARGET_BYTES`, far below.
         """
-        names, hasher = self._leaving.get((source, target)) or self._learn(source, target)
+        names, hasher = self._leaving.get((source, target)) or self._cache_channel(source, target)
         head = (
             _HEADER.pack(
                 MAGIC,
@@ -262,7 +262,7 @@ class FrameCodec:
             self._arriving[names] = (header.source, header.target, hasher)
         return header, frame[body_offset:-MAC_BYTES]
 
-    def _learn(self, source: str, target: str) -> tuple[bytes, blake3]:
+    def _cache_channel(self, source: str, target: str) -> tuple[bytes, blake3]:
         """Names as bytes and the keyed hasher of a channel that this side sends on, kept for the next frame."""
         assert source != target, "a channel has two ends"
         if len(self._leaving) >= CHANNELS_REMEMBERED_MAX:

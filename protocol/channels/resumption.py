@@ -50,7 +50,7 @@ class UnfitLog(msgspec.Struct, frozen=True):
     why: str
 
 
-def ways_out_of_unfit(line: int) -> str:
+def incompatible_log_remedies(line: int) -> str:
     """Describe the operator's options for an `UnfitLog` of this lineage."""
     return (
         "Start compatible code, or start the code that wrote the log and shut it down gracefully. "
@@ -58,7 +58,7 @@ def ways_out_of_unfit(line: int) -> str:
     )
 
 
-def line_of(member: Member) -> int:
+def lineage_of(member: Member) -> int:
     """Return the lineage of a member's session."""
     return member.line or member.session
 
@@ -66,11 +66,11 @@ def line_of(member: Member) -> int:
 def stream_base(source: Member, target: Member) -> int:
     """The base of the stream from one member to the other; 0: the digest covers all of it."""
     later, other = (source, target) if source.session > target.session else (target, source)
-    if line_of(later) == later.session:
+    if lineage_of(later) == later.session:
         return 0
     for end in later.streams:
         if end.peer == other.id:
-            if end.line != line_of(other):
+            if end.line != lineage_of(other):
                 return 0
             return end.sent if later is source else end.received
     return 0

@@ -82,7 +82,8 @@ class AnsweredCalls:
     def undone(self, now: int) -> list[AnsweredCall]:
         """Return the undone calls whose alert has not expired."""
         if self._undone and self._undone[0][0] <= now:
-            self._undone, self._alerts = [entry for entry in self._undone if entry[0] > now], None
+            self._undone = [entry for entry in self._undone if entry[0] > now]
+            self._alerts = None
         return [call for _, call in self._undone]
 
     def alerts(self, now: int) -> list[Alert]:

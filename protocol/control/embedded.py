@@ -83,7 +83,7 @@ class RunningWorker(_Running, Protocol):
     """The cluster's durability mode; empty if it was not set yet."""
 
 
-class Whereabouts(NamedTuple):
+class CoordinatorStatus(NamedTuple):
     """The leader's location and the local coordinator's health, as reported to its worker."""
 
     leader: str = ""

@@ -583,7 +583,7 @@ class NewMember(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class StandIn(Control, frozen=True, kw_only=True, tag="stand-in"):
-    """Start a recovery worker (`coordinator.leader.stand_ins`). Idempotent.
+    """Start a recovery worker (`coordinator.leader.recovery_workers`). Idempotent.
 
     It resumes from a lost participant's log under that participant's id, and then shuts down gracefully.
     """

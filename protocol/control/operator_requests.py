@@ -31,7 +31,7 @@ RETRYING: Final = "retrying"
 """An interrupted step that its turn will repeat or resolve without a person."""
 OPEN: Final = "open"
 """A question that nobody has answered."""
-_SAYS_MORE: Final = {UNDER_WAY: 5, DIVERGED: 4, IN_DOUBT: 3, OPEN: 3, RETRYING: 2, CLAIMED: 1}
+_STATUS_PRIORITY: Final = {UNDER_WAY: 5, DIVERGED: 4, IN_DOUBT: 3, OPEN: 3, RETRYING: 2, CLAIMED: 1}
 
 
 class ListEffects(msgspec.Struct, frozen=True, kw_only=True, tag="list-effects"):
@@ -341,7 +341,7 @@ def agents_page(pages: Sequence[Page], limit: int) -> dict[str, Any]:
 def _rank(row: dict[str, Any]) -> tuple[int, bool, int]:
     ended = row.get("ended_at_ms")
     return (
-        _SAYS_MORE.get(str(row.get("standing")), 0),
+        _STATUS_PRIORITY.get(str(row.get("standing")), 0),
         bool(row.get("waits") or row.get("resumes")),
         ended if isinstance(ended, int) else 0,
     )

@@ -9,9 +9,9 @@ from __future__ import annotations
 from typing import Final
 
 PROTOCOL_VERSION: Final = 3
-WAY_OUT: Final = "end all processes of the cluster, install the same version of Cleancut for each, and start them again"
+REMEDY: Final = "end all processes of the cluster, install the same version of Cleancut for each, and start them again"
 
 
 def other_version(who: str, version: int, me: str) -> str:
     """Return the error message with which `me` rejects `who`."""
-    return f"{who} speaks protocol version {version} and {me} speaks {PROTOCOL_VERSION}: {WAY_OUT}"
+    return f"{who} speaks protocol version {version} and {me} speaks {PROTOCOL_VERSION}: {REMEDY}"

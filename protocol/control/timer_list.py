@@ -93,7 +93,8 @@ def timers_in(chunks: ChunkReader, record: AgentSnapshot) -> list[tuple[int, Env
 
 def stored_timers(store: ObjectStore, epoch: int, request: ListAgents) -> Page:
     """Return a page of the timers stored in an epoch. Blocks."""
-    stored, chunks = StoredEpoch(store, read_outline(store, epoch), sleepers=False), ChunkReader(store)
+    stored = StoredEpoch(store, read_outline(store, epoch), sleepers=False)
+    chunks = ChunkReader(store)
     return timers_page(
         (timer for name in stored.rows for timer in _of_member(stored, name, chunks, request)), request.limit
     )
@@ -102,8 +103,10 @@ def stored_timers(store: ObjectStore, epoch: int, request: ListAgents) -> Page:
 def _of_member(
     stored: StoredEpoch, name: str, chunks: ChunkReader, request: ListAgents
 ) -> Iterator[tuple[int, str, Envelope]]:
-    row, part = stored.rows[name], stored.without_sleepers(name)
-    cut, newer = (row.left or stored.outline).started_at, {record.id for record in part.agents}
+    row = stored.rows[name]
+    part = stored.without_sleepers(name)
+    cut = (row.left or stored.outline).started_at
+    newer = {record.id for record in part.agents}
 
     def filed(agent: str) -> bool:
         return request.wants(agent, asleep=True) and agent not in newer and (not row.left or row.holds(agent))

@@ -118,12 +118,12 @@ def decode_outputs(data: bytes, name: str) -> list[Output]:
 
 def decode_journal(data: bytes, name: str) -> list[FinishedStep]:
     """Decode the finished steps of open turns, in completion order. Empty data gives an empty list."""
-    return _of_messages(_decode(_journal, data, name), name) if data else []
+    return _check_message_ids(_decode(_journal, data, name), name) if data else []
 
 
 def decode_questions(data: bytes, name: str) -> list[OpenQuestion]:
     """Decode the unanswered questions of open turns. Empty data gives an empty list."""
-    return _of_messages(_decode(_questions, data, name), name) if data else []
+    return _check_message_ids(_decode(_questions, data, name), name) if data else []
 
 
 def decode_letters(data: bytes, name: str) -> list[Letter]:
@@ -142,7 +142,7 @@ def decode_replies(data: bytes, name: str) -> list[Answer]:
 _Saved = TypeVar("_Saved", FinishedStep, OpenQuestion)
 
 
-def _of_messages(entries: list[_Saved], name: str) -> list[_Saved]:
+def _check_message_ids(entries: list[_Saved], name: str) -> list[_Saved]:
     for entry in entries:
         if len(entry.message_id) != MESSAGE_ID_BYTES:
             raise ObjectCorrupt("get", name, f"a message id of {len(entry.message_id)} bytes, not {MESSAGE_ID_BYTES}")

@@ -17,7 +17,7 @@ EXPIRED: Final = "expired"
 PROGRAM: Final = "program"
 """The value of `Course.by` for decisions made through a `Participant` method."""
 _NOTE: Final = "course ["
-_ENDS: Final = frozenset({RAN, RESOLVED, SETTLED, ANSWERED, EXPIRED})
+_OUTCOMES: Final = frozenset({RAN, RESOLVED, SETTLED, ANSWERED, EXPIRED})
 
 
 class Course(msgspec.Struct, array_like=True, gc=False, omit_defaults=True):
@@ -49,7 +49,7 @@ class Course(msgspec.Struct, array_like=True, gc=False, omit_defaults=True):
 
     def seen_in(self, incarnation: int) -> "Course":
         """Return the course as seen by a turn in this incarnation."""
-        return self.recorded() if self.incarnation != incarnation and self.how in _ENDS else self
+        return self.recorded() if self.incarnation != incarnation and self.how in _OUTCOMES else self
 
     def after(self, notes: str = "") -> str:
         """Append this course, as a last line, to the notes of an effect ledger entry."""

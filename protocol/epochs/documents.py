@@ -57,7 +57,7 @@ class _Versioned(msgspec.Struct):
 
 _encoder: Final = msgspec.json.Encoder(order="sorted")
 _versioned: Final = msgspec.json.Decoder(_Versioned)
-_SAYS_FORMAT: Final = b'"format":'
+_FORMAT_FIELD: Final = b'"format":'
 _manifest: Final = msgspec.json.Decoder(Manifest)
 _snapshot: Final = msgspec.json.Decoder(LocalSnapshot)
 
@@ -291,7 +291,7 @@ def _decode(
         raise ObjectCorrupt("get", name, f"{len(data)} bytes; at most {size_max} can be read")
     try:
         document: _T | None = None
-        if _SAYS_FORMAT in data:
+        if _FORMAT_FIELD in data:
             # Most documents have this version and need one pass. If the schema fails, a second pass reads the version.
             with suppress(msgspec.MsgspecError, UnicodeDecodeError, ValueError, OverflowError, RecursionError):
                 document = decoder.decode(data)
@@ -311,10 +311,8 @@ def _decode(
 
 def _snapshot_problem(snapshot: LocalSnapshot) -> str | None:
     me = snapshot.participant
-    targets, sources = (
-        [channel.target for channel in snapshot.outgoing],
-        [channel.source for channel in snapshot.incoming],
-    )
+    targets = [channel.target for channel in snapshot.outgoing]
+    sources = [channel.source for channel in snapshot.incoming]
     return (
         _order_problem("agents", [agent.id for agent in snapshot.agents])
         or _order_problem("outgoing", targets)

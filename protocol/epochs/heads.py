@@ -39,7 +39,8 @@ class _Rows(Generic[_Row]):
         before, rows = self._known.get(participant, (None, ()))
         if data == before:
             return rows
-        raws, decode = _raw_rows(data), self._decoder.decode
+        raws = _raw_rows(data)
+        decode = self._decoder.decode
         if before is None or len(raws) != len(rows):
             rows = tuple(map(decode, raws))
         else:

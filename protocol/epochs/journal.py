@@ -87,7 +87,7 @@ def note_in(notes: str, beginning: str) -> str:
     return next((line.removeprefix(beginning) for line in notes.split("\n") if line.startswith(beginning)), "")
 
 
-def result_for_people(result: bytes) -> bytes:
+def result_for_display(result: bytes) -> bytes:
     """An encoded result, or a note of its size if it is too large to show."""
     return result if len(result) <= EFFECT_RESULT_BYTES_MAX else msgspec.msgpack.encode({"left_out_bytes": len(result)})
 
@@ -95,12 +95,12 @@ def result_for_people(result: bytes) -> bytes:
 def for_history(steps: Iterable[FinishedStep]) -> tuple[FinishedStep, ...]:
     """Omit large results from a committed turn's steps. The log only displays them; the effect ledger keeps them."""
     return tuple(
-        step if step.kind == CALL else msgspec.structs.replace(step, result=result_for_people(step.result))
+        step if step.kind == CALL else msgspec.structs.replace(step, result=result_for_display(step.result))
         for step in steps
     )
 
 
-def noted(entry: FinishedStep, **changes: object) -> FinishedStep:
+def with_call_note(entry: FinishedStep, **changes: object) -> FinishedStep:
     """The entry of a call with some fields of its note changed."""
     note = msgspec.structs.replace(decode_note(entry.result), **changes)
     if note.error:
@@ -115,7 +115,7 @@ def noted(entry: FinishedStep, **changes: object) -> FinishedStep:
 def renamed_calls(journal: Iterable[FinishedStep], renames: Mapping[str, str]) -> tuple[FinishedStep, ...]:
     """A journal whose calls have the new names of their targets."""
     return tuple(
-        noted(entry, target=name)
+        with_call_note(entry, target=name)
         if entry.kind == CALL and (name := renames.get(decode_note(entry.result).target))
         else entry
         for entry in journal

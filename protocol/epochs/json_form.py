@@ -67,7 +67,8 @@ def _of_line(line: bytes) -> bytes:
 
 def _joined(parts: list[bytes]) -> bytes:
     """One msgpack array or map with the items of all. The first part is empty, and says which of the two it is."""
-    count, bodies = 0, []
+    count = 0
+    bodies = []
     for part in parts:
         start = _HEADER_BYTES.get(part[0], 1)
         count += part[0] & 0x0F if start == 1 else int.from_bytes(part[1:start], "big")

@@ -132,7 +132,8 @@ def layer_frames(entries: Iterable[tuple[str, tuple[Step, ...]]]) -> Iterator[by
         size += len(agent) + sum(map(step_bytes, steps))
         if size >= _FRAME_BYTES:
             yield _frame(page)
-            page, size = {}, 0
+            page = {}
+            size = 0
     if page:
         yield _frame(page)
 
@@ -162,7 +163,8 @@ def make_patch(old: bytes, new: bytes) -> Generator[None, None, Patch]:
             if end > start:
                 parts.append((start, end))
             if piece in offsets:
-                start, end = offsets[piece], offsets[piece] + len(piece)
+                start = offsets[piece]
+                end = offsets[piece] + len(piece)
             else:
                 parts.append(piece)
                 start = end
@@ -232,7 +234,8 @@ def _patched(old: bytes, patch: Patch, size_max: int, name: str) -> bytes:
 
 
 def _frames(data: bytes, name: str) -> Iterator[bytes]:
-    offset, remaining = len(_HEADER), SNAPSHOT_OBJECT_BYTES_MAX
+    offset = len(_HEADER)
+    remaining = SNAPSHOT_OBJECT_BYTES_MAX
     if data.startswith(MAGIC) and len(data) >= offset and (version := data[len(MAGIC)]) > LAYERED:
         raise UnsupportedVersion(f"{name} has format version {version}; this build reads versions 1 and {LAYERED}")
     if not data.startswith(_HEADER):

@@ -215,9 +215,9 @@ class AgentSnapshot(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_de
     """The original name, if a restore renamed the agent; otherwise empty. Step and message positions derive from it."""
     ledgers: tuple[LedgerName, ...] = ()
     """Other effect ledgers than `LocalSnapshot.ledger` that may hold steps of this agent: those of its former hosts and
-    of lost disks (`participant.effects.reach`). Sorted."""
+    of lost disks (`participant.effects.coverage`). Sorted."""
     past: Count = 0
-    """History digest of the messages that led to this state (`participant.agents.replay.history.past_after`); 0 if the
+    """History digest of the messages that led to this state (see `next_history_digest`); 0 if the
     agent's handlers run no steps.
     """
     waits: SleepingTurn | None = None
@@ -319,7 +319,9 @@ class LocalSnapshot(msgspec.Struct, frozen=True, kw_only=True):
     Unset if there are none.
     """
     ledger: LedgerName | msgspec.UnsetType = msgspec.UNSET
-    """The effect ledger of this participant (`participant.effects.reach`). It has the steps that the agents did here,
+    """The effect ledger of this participant (`participant.effects.coverage`).
+
+    It has the steps that the agents did here,
     also those after the cut. Unset: it is not known which ledger it was."""
     shards: Shards | msgspec.UnsetType = msgspec.UNSET
     """The shards that the participant had. Their agents are among `agents`, or in `sleepers`."""

@@ -88,7 +88,8 @@ def _rows(members: Iterable[ManifestMember]) -> dict[str, list[Any]]:
         extra = msgspec.to_builtins(member if member.left else msgspec.structs.replace(member, agents=()))
         if not extra["agents"]:
             del extra["agents"]
-        name, row = extra.pop("participant"), [extra.pop("session"), extra.pop("snapshot")]
+        name = extra.pop("participant")
+        row = [extra.pop("session"), extra.pop("snapshot")]
         if member.shards and not member.shards.named and len(extra) == 1:
             extra = min(_ranges(member.shards), extra, key=lambda form: len(_encode(form)))
         rows[name] = [*row, extra] if extra else row

@@ -45,7 +45,7 @@ from protocol.epochs.digests import DIGEST_PREFIX, check_digest, digest, pack_ke
 from protocol.errors import LimitExceeded, ObjectCorrupt, ObjectTooLarge, StoreError
 from protocol.ids import Digest
 from protocol.limits import CHUNK_BYTES_MAX, DECOMPRESSED_BYTES_MAX, KIB, MIB, PACK_TARGET_BYTES
-from protocol.ports import distant, side_by_side
+from protocol.ports import distant, map_parallel
 
 if sys.version_info < (3, 14):
     from backports import zstd
@@ -162,14 +162,16 @@ class PackBuilder:
         name = name or digest(chunk)
         if name in self._entries:
             return name
-        payload, method = chunk, STORED
+        payload = chunk
+        method = STORED
         if len(chunk) >= _SMALL_BYTES and not readable:
             if self._compressor is None:
                 self._compressor = zstd.ZstdCompressor(level=COMPRESSION_LEVEL)
             compressed = self._compressor.compress(chunk, zstd.ZstdCompressor.FLUSH_FRAME)
             # If it saves less than a sixteenth, it is not worth the time to decompress.
             if len(compressed) < len(chunk) - len(chunk) // 16:
-                payload, method = compressed, ZSTD
+                payload = compressed
+                method = ZSTD
         self._entries[name] = PackEntry(name, self._offset, len(payload), len(chunk), method)
         self._index += _ENTRY.pack(bytes.fromhex(name[3:]), self._offset, len(payload), len(chunk), method)
         self._write(payload)
@@ -212,7 +214,8 @@ class PackBuilder:
         check = blake3(_HEADER.pack(_MAGIC, PACK_VERSION) + index).digest()
         self._write(_FOOTER.pack(check, start, len(self._entries), PACK_VERSION, _END_MAGIC))
         self._finished = True
-        parts, self._parts = self._parts, []
+        parts = self._parts
+        self._parts = []
         return parts, Digest(DIGEST_PREFIX + self._hasher.hexdigest())
 
     def _write(self, data: bytes) -> None:
@@ -355,11 +358,12 @@ class PackReader:
         if entry is None:
             check_digest(name)
             raise self._corrupt(f"chunk {name} is not in this pack's index of {len(self._entries)} chunks")
-        return self._unfolded(entry, self._payload(entry))
+        return self._decode_chunk(entry, self._payload(entry))
 
     def large_end(self) -> tuple[int, bytes] | None:
         """The size of a large pack, and its bytes from the index on."""
-        size, start = self._source.size(), self._payloads_end
+        size = self._source.size()
+        start = self._payloads_end
         return (size, self._source.read(start, size - start)) if size > READ_AHEAD_BYTES else None
 
     def spans(self, names: Iterable[str]) -> list[list[PackEntry]]:
@@ -377,11 +381,12 @@ class PackReader:
 
     def read_span(self, span: list[PackEntry]) -> dict[str, bytes]:
         """Read one of `spans` and return its chunks by digest. Thread-safe."""
-        start, end = span[0].offset, max(entry.offset + entry.stored for entry in span)
+        start = span[0].offset
+        end = max(entry.offset + entry.stored for entry in span)
         data = memoryview(self._source.read(start, end - start))
-        return {entry.digest: self._unfolded(entry, data[entry.offset - start :][: entry.stored]) for entry in span}
+        return {entry.digest: self._decode_chunk(entry, data[entry.offset - start :][: entry.stored]) for entry in span}
 
-    def _unfolded(self, entry: PackEntry, payload: memoryview) -> bytes:
+    def _decode_chunk(self, entry: PackEntry, payload: memoryview) -> bytes:
         name = entry.digest
         data = bytes(payload) if entry.method == STORED else self._decompress(entry, payload)
         if len(data) != entry.bytes:
@@ -397,7 +402,8 @@ class PackReader:
             yield entry, self.chunk(entry.digest)
 
     def _payload(self, entry: PackEntry) -> memoryview:
-        start, end = entry.offset, entry.offset + entry.stored
+        start = entry.offset
+        end = entry.offset + entry.stored
         if not self._window_start <= start <= end <= self._window_start + len(self._window):
             ahead = min(READ_AHEAD_BYTES, self._payloads_end - start) if start == self._next else 0
             self._window = memoryview(self._read(start, entry.stored, ahead))
@@ -500,7 +506,8 @@ def repack(data: bytes, name: str, live: Container[str]) -> bytes:
     """
     if not is_pack(data, name):
         raise ObjectCorrupt("get", pack_key(name), f"expected digest {name}, found {digest(data)}")
-    body, index = bytearray(_REPACKED), bytearray()
+    body = bytearray(_REPACKED)
+    index = bytearray()
     for entry in PackReader.from_bytes(data, key=pack_key(name)).entries:
         if entry.digest in live:
             index += _ENTRY.pack(bytes.fromhex(entry.digest[3:]), len(body), entry.stored, entry.bytes, entry.method)
@@ -517,10 +524,10 @@ def _stamp(name: str, body: bytearray | memoryview) -> bytes:
 class ChunkReader:
     """Reads chunks by reference over many packs, keeping the indexes that were used last. Not thread safe."""
 
-    __slots__ = ("_at_hand", "_expected", "_fetched", "_readers", "_store")
+    __slots__ = ("_expected", "_fetched", "_local_packs", "_readers", "_store")
 
     def __init__(self, store: ObjectStore, at_hand: dict[str, bytes] | None = None) -> None:
-        self._at_hand = at_hand or {}
+        self._local_packs = at_hand or {}
         """Packs that are not in the store, by digest."""
         self._store = store
         self._readers: OrderedDict[str, PackReader] = OrderedDict()
@@ -535,15 +542,16 @@ class ChunkReader:
         """
         if not distant(self._store):
             return self
-        wanted = OrderedDict(((ref.pack, ref.digest), ref.bytes) for ref in refs if ref.pack not in self._at_hand)
+        wanted = OrderedDict(((ref.pack, ref.digest), ref.bytes) for ref in refs if ref.pack not in self._local_packs)
         if not all(isinstance(self._fetched.get(key), bytes) for key in wanted):
             budget = EXPECTED_BYTES_MAX - sum(wanted.values())
             for ref in later:
                 if (budget := budget - max(ref.bytes, _CHUNK_COST_BYTES)) < 0:
                     break
-                if ref.pack not in self._at_hand:
+                if ref.pack not in self._local_packs:
                     wanted[ref.pack, ref.digest] = ref.bytes
-            self._expected, self._fetched = wanted, {}
+            self._expected = wanted
+            self._fetched = {}
         return self
 
     def pack(self, name: str) -> PackReader:
@@ -552,7 +560,7 @@ class ChunkReader:
         if reader is not None:
             self._readers.move_to_end(name)
             return reader
-        data = self._at_hand.get(name)
+        data = self._local_packs.get(name)
         reader = PackReader.open(self._store, name) if data is None else PackReader.from_bytes(data)
         self._keep(name, reader)
         return reader
@@ -588,7 +596,7 @@ class ChunkReader:
             budget -= size
             wanted.setdefault(pack, []).append(name)
         self._fetched = {}
-        opened = side_by_side(self._store, partial(self._fetch_pack, wanted), wanted)
+        opened = map_parallel(self._store, partial(self._fetch_pack, wanted), wanted)
         for pack, reader in zip(wanted, opened, strict=True):
             if reader is None:
                 self._readers.pop(pack, None)
@@ -597,7 +605,9 @@ class ChunkReader:
 
     def _fetch_pack(self, wanted: dict[str, list[str]], pack: str) -> PackReader | None:
         """Fetch one pack's wanted chunks, in parallel with other packs. Returns its reader if that is still usable."""
-        store, reader, remote = self._store, self._readers.get(pack), distant(self._store)
+        store = self._store
+        reader = self._readers.get(pack)
+        remote = distant(self._store)
         assert remote is not None, "nothing is expected of another store"
         try:
             if reader is None:
@@ -606,7 +616,7 @@ class ChunkReader:
                 if not known and (end := reader.large_end()):
                     remote.remember(pack, *end)
             spans = reader.spans(wanted[pack])
-            for chunks in side_by_side(store, reader.read_span, spans):
+            for chunks in map_parallel(store, reader.read_span, spans):
                 self._fetched.update({(pack, name): data for name, data in chunks.items()})
             if sum(map(len, spans)) == len(wanted[pack]):
                 return reader

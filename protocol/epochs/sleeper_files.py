@@ -56,7 +56,7 @@ Due: TypeAlias = int | bool | None
 """When an agent's first timer is due. None: it has none. False: its record is a tombstone."""
 Keys: TypeAlias = dict[str, Due]
 TurnRow: TypeAlias = tuple[int, str, str, bytes]
-"""One of `SleepingTurn.places`, the agent, and the `name_hash` of each of `SleepingTurn.names`."""
+"""One of `SleepingTurn.sort_keys`, the agent, and the `name_hash` of each of `SleepingTurn.names`."""
 
 NEVER: Final = 2**63 - 1
 _COMPRESSION: Final[dict[int, int]] = {
@@ -192,7 +192,8 @@ class SleeperFile:
 
     def records(self, page: int) -> dict[str, bytes]:
         """The encoded records of a page."""
-        keys, records = self.keys(page), self._frame(_records, 2 * page + 1)
+        keys = self.keys(page)
+        records = self._frame(_records, 2 * page + 1)
         if len(keys) != len(records):
             raise ObjectCorrupt("get", self.name, f"a page has {len(keys)} agents and {len(records)} records")
         return dict(zip(keys, records, strict=True))
@@ -205,11 +206,13 @@ class SleeperFile:
         return self._frame(_summary, -2)
 
     def _frame(self, decode: Callable[[bytes], _T], number: int) -> _T:
-        start, end = self._offsets[number], self._offsets[number + 1]
+        start = self._offsets[number]
+        end = self._offsets[number + 1]
         return self._decoded(decode, start, self._turns[0] if self._turns and start < self._turns[0] < end else end)
 
     def _decoded(self, decode: Callable[[bytes], _T], start: int, end: int) -> _T:
-        data, decompressor = self.read(start, end), zstd.ZstdDecompressor()
+        data = self.read(start, end)
+        decompressor = zstd.ZstdDecompressor()
         try:
             data = decompressor.decompress(data, CONTENT_BYTES_MAX)
             if decompressor.eof:
@@ -228,7 +231,8 @@ class View(NamedTuple):
 
     def decode(self, agent: str, data: bytes) -> AgentSnapshot:
         """Decode a record and apply the adjustments in `ref`."""
-        record, ref = decode_record(agent, data, self.file.name), self.ref
+        record = decode_record(agent, data, self.file.name)
+        ref = self.ref
         if ref.shift and record.timers_at is not None:
             record = replace(record, timers_at=record.timers_at + ref.shift)
         if ref.known or ref.ledgers:
@@ -268,7 +272,8 @@ def entries(views: Iterable[View], *, after: str = "", records: bool = True) -> 
 
 
 def _entries(view: View, after: str, *, records: bool) -> Iterator[FiledAgent]:
-    file, shards = view.file, view.ref.shards
+    file = view.file
+    shards = view.ref.shards
     for page in range(file.page_of(after), len(file.firsts)):
         data = file.records(page) if records else {}
         for agent, due in file.keys(page).items():

@@ -57,7 +57,7 @@ class SleepingTurn(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
         )
         return replace(self, until=None if self.until is None else self.until + ns, questions=questions)
 
-    def places(self) -> list[tuple[int, str]]:
+    def sort_keys(self) -> list[tuple[int, str]]:
         """Return its sort keys in listings: (time, id) per question. A turn without questions is listed last."""
         return [(question.asked_at, question.token) for question in self.questions] or [(0, NO_QUESTION)]
 

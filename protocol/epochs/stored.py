@@ -20,7 +20,7 @@ from protocol.epochs.sleeper_files import entries, is_tombstone, stored_view, wi
 from protocol.epochs.turn_index import Waiting, find_turns, turn_of
 from protocol.errors import ObjectCorrupt, printable
 from protocol.limits import MANIFEST_BYTES_MAX, SNAPSHOT_OBJECT_BYTES_MAX
-from protocol.ports import side_by_side
+from protocol.ports import map_parallel
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -74,7 +74,8 @@ def filled_in(outline: Manifest, snapshots: Mapping[str, LocalSnapshot]) -> Mani
     """Complete an outline with the fields derived from these local snapshots."""
     if not outline.parts:
         return outline
-    rows, running = [], {}
+    rows = []
+    running = {}
     for row in outline.members:
         if row.left or row.participant not in snapshots:
             rows.append(row)
@@ -82,7 +83,8 @@ def filled_in(outline: Manifest, snapshots: Mapping[str, LocalSnapshot]) -> Mani
         snapshot = running[row.participant] = snapshots[row.participant]
         rows.append(replace(row, agents=layers.placed_by_name(snapshot, (agent.id for agent in snapshot.agents))))
     channels = documents.channel_table(running)
-    root, packs = documents.merkle_root(rows, channels), documents.packs_of(snapshots.values())
+    root = documents.merkle_root(rows, channels)
+    packs = documents.packs_of(snapshots.values())
     return replace(outline, members=tuple(rows), channels=channels, packs=packs, merkle_root=root, parts=msgspec.UNSET)
 
 
@@ -133,7 +135,8 @@ def snapshot_of(objects: Sequence[SnapshotObject]) -> LocalSnapshot:
     records = records_of(objects)
     if layers.names_digest(layers.placed_by_name(head.snapshot, records)) != head.placed:
         raise ObjectCorrupt("get", key, "its layers do not contain the agents that its head describes")
-    tokens, sleepers = records.pop(layers.TOKENS, b""), records.pop(layers.SLEEPERS, b"")
+    tokens = records.pop(layers.TOKENS, b"")
+    sleepers = records.pop(layers.SLEEPERS, b"")
     snapshot = replace(
         head.snapshot,
         agents=tuple(layers.decode_record(agent, records[agent], key) for agent in sorted(records)),
@@ -179,11 +182,11 @@ class StoredEpoch:
     def snapshots(self, participants: Iterable[str]) -> dict[str, LocalSnapshot]:
         """Read several local snapshots in parallel."""
         names = list(dict.fromkeys(participants))
-        return dict(zip(names, side_by_side(self._store, self.snapshot, names), strict=True))
+        return dict(zip(names, map_parallel(self._store, self.snapshot, names), strict=True))
 
     def placements(self, participants: Iterable[str], likely: Mapping[str, Sequence[str]]) -> list[ManifestMember]:
         """Call `placement` for several participants in parallel."""
-        return side_by_side(self._store, lambda name: self.placement(name, likely.get(name, ())), participants)
+        return map_parallel(self._store, lambda name: self.placement(name, likely.get(name, ())), participants)
 
     def snapshot(self, participant: str) -> LocalSnapshot:
         """The local snapshot that a row names."""
@@ -203,12 +206,14 @@ class StoredEpoch:
 
     def unfiled(self, participant: str) -> Iterator[AgentSnapshot]:
         """Yield a member's agents outside sleeper files. Every agent with pending work is here or in `sleeping`."""
-        row, records = self.rows[participant], self.without_sleepers(participant).agents
+        row = self.rows[participant]
+        records = self.without_sleepers(participant).agents
         return (record for record in records if not is_tombstone(record) and (not row.left or row.holds(record.id)))
 
     def sleeping(self, participant: str, name: str = "", before: tuple[int, str] | None = None) -> Iterator[Waiting]:
         """Yield a member's suspended turns; see `find_turns`."""
-        row, newer = self.rows[participant], {record.id for record in self.without_sleepers(participant).agents}
+        row = self.rows[participant]
+        newer = {record.id for record in self.without_sleepers(participant).agents}
         unfiled = ((record.id, turn) for record in self.unfiled(participant) if (turn := turn_of(record)))
 
         def hidden(agent: str) -> bool:
@@ -218,12 +223,14 @@ class StoredEpoch:
 
     def views(self, participant: str) -> tuple[View, ...]:
         """A member's sleeper files, the oldest first."""
-        sleepers, chunks = self.without_sleepers(participant).sleepers, ChunkReader(self._store)
+        sleepers = self.without_sleepers(participant).sleepers
+        chunks = ChunkReader(self._store)
         return tuple(stored_view(chunks, ref) for ref in sleepers.files) if sleepers else ()
 
     def filed(self, participant: str, after: str, *, records: bool = False) -> Iterator[FiledAgent]:
         """Yield the agents in sleeper files with ids above `after`, sorted. Without `records`, records load lazily."""
-        row, newer = self.rows[participant], {record.id for record in self.without_sleepers(participant).agents}
+        row = self.rows[participant]
+        newer = {record.id for record in self.without_sleepers(participant).agents}
         for entry in entries(self.views(participant), after=after, records=records):
             if entry.due is not False and entry.agent not in newer and (not row.left or row.holds(entry.agent)):
                 yield entry
@@ -246,5 +253,6 @@ class StoredEpoch:
     def _read(self, participant: str) -> list[SnapshotObject]:
         if participant not in self._objects:
             objects = list(read_objects(self._store, self.rows[participant].snapshot, self._heads.get(participant)))
-            self._heads[participant], self._objects[participant] = objects[0], objects
+            self._heads[participant] = objects[0]
+            self._objects[participant] = objects
         return self._objects[participant]

@@ -53,7 +53,7 @@ def decode_tombstone(data: bytes) -> Tombstone | None:
     return decoded if decoded.format == 1 and _encode(decoded) == data else None
 
 
-def is_forsaken(store: ObjectStore, epoch: int) -> bool:
+def is_abandoned(store: ObjectStore, epoch: int) -> bool:
     """Whether the epoch has a tombstone; False also if the store does not answer."""
     try:
         key = manifest_key(epoch)

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from protocol.epochs.sleeper_files import View
     from protocol.epochs.sleeping_turns import SleepingTurn
 
-_place = itemgetter(0, 1)
+_sort_key = itemgetter(0, 1)
 
 
 class Waiting(NamedTuple):
@@ -50,10 +50,10 @@ def find_turns(
         name: Only those with this among their `SleepingTurn.names`.
         before: Only entries older than this (time, question id).
     """
-    others = sorted((Waiting(*at, agent, turn) for agent, turn in unfiled for at in turn.places()), key=_place)
+    others = sorted((Waiting(*at, agent, turn) for agent, turn in unfiled for at in turn.sort_keys()), key=_sort_key)
     filed = (_in_file(view, views, hidden, name, before) for view in views)
-    for entry in merge(reversed(others), *filed, key=_place, reverse=True):
-        if (before is None or _place(entry) < before) and (not name or name in entry.turn.names(entry.token)):
+    for entry in merge(reversed(others), *filed, key=_sort_key, reverse=True):
+        if (before is None or _sort_key(entry) < before) and (not name or name in entry.turn.names(entry.token)):
             yield entry
 
 

@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from protocol.ports import ObjectStore
 
 
-class Named(NamedTuple):
+class ObjectRef(NamedTuple):
     """An object, or one chunk of a pack. Either may come more than once in a walk."""
 
     key: str
@@ -51,7 +51,7 @@ class Named(NamedTuple):
     """Set if, and only if, the object is a pack."""
 
 
-class _Unfolded:
+class _MergedLayers:
     """The merged records of the last snapshot walked. The next snapshot usually shares most of its layers."""
 
     def __init__(self) -> None:
@@ -63,7 +63,8 @@ class _Unfolded:
     def move_to(self, objects: Sequence[SnapshotObject]) -> dict[str, bytes]:
         """Switch to another snapshot. Return the records that changed, with empty bytes for removed ones."""
         layers = objects[::-1] if objects[0].data.startswith(MAGIC) else ()
-        keys, records = {layer.key for layer in layers}, self._records
+        keys = {layer.key for layer in layers}
+        records = self._records
         before: dict[str, bytes] = {}
         while self._layers and self._layers[-1][0] not in keys:
             for agent, record in self._layers.pop()[1].items():
@@ -91,7 +92,8 @@ class _Unfolded:
             uncovered: Agents that only the last one had in its layers.
             reader: Reads the files.
         """
-        old, self._files = self._files, files
+        old = self._files
+        self._files = files
         pairs = zip(old, files, strict=False)
         same = len([*takewhile(lambda pair: len({(ref.chunks, ref.shards) for ref in pair}) == 1, pairs)])
         if not files or (same == len(old) == len(files) and not uncovered):
@@ -116,13 +118,13 @@ class Seen:
     def __init__(self, on_file: Callable[[SleeperFileRef], None] | None = None) -> None:
         self.on_file = on_file
         self.snapshots: set[str] = set()
-        self.last: dict[str, _Unfolded] = {}
+        self.last: dict[str, _MergedLayers] = {}
         """By participant."""
 
 
 def walk_epoch(
     store: ObjectStore, epoch: int, *, expected: str | None = None, seen: Seen | None = None
-) -> Iterator[Named]:
+) -> Iterator[ObjectRef]:
     """All that an epoch names. The manifest comes first.
 
     Args:
@@ -131,10 +133,10 @@ def walk_epoch(
         expected: Digest of its manifest, if the caller knows it.
         seen: Pass the same to the walks of several epochs. A walk then may skip what an earlier one has yielded.
     """
-    yield Named(manifest_key(epoch), expected or "")
+    yield ObjectRef(manifest_key(epoch), expected or "")
     outline = read_outline(store, epoch, expected=expected)
     if outline.table:
-        yield Named(snapshot_key(outline.table), outline.table)
+        yield ObjectRef(snapshot_key(outline.table), outline.table)
     members = with_members(store, outline).members
     if seen is not None:  # each deploy may bring new names, and old ones would keep their memory
         seen.last = {row.participant: seen.last[row.participant] for row in members if row.participant in seen.last}
@@ -144,26 +146,26 @@ def walk_epoch(
 
 def walk_snapshot(
     store: ObjectStore, named: str, *, participant: str = "", seen: Seen | None = None
-) -> Iterator[Named]:
+) -> Iterator[ObjectRef]:
     """All that one local snapshot names, itself first: for reports of open epochs, and for suspended agents."""
     seen = seen or Seen()
     if named in seen.snapshots:
         return
-    yield Named(snapshot_key(named), named, participant)
+    yield ObjectRef(snapshot_key(named), named, participant)
     objects = []
     for layer in read_objects(store, named):
         objects.append(layer)
         if layer.head.below:
-            yield Named(snapshot_key(layer.head.below), layer.head.below, participant)
+            yield ObjectRef(snapshot_key(layer.head.below), layer.head.below, participant)
 
-    def chunks(agent: str, refs: Iterable[ChunkRef]) -> Iterator[Named]:
-        return (Named(pack_key(ref.pack), ref.pack, participant, agent, ref) for ref in refs)
+    def chunks(agent: str, refs: Iterable[ChunkRef]) -> Iterator[ObjectRef]:
+        return (ObjectRef(pack_key(ref.pack), ref.pack, participant, agent, ref) for ref in refs)
 
     key, _, head = objects[0]
     for part in head.snapshot.agents:
         yield from chunks(part.id, agent_refs(part))
     # Remove the cache entry during the walk, so that an interrupted walk marks nothing as seen.
-    unfolded = seen.last.pop(head.snapshot.participant, None) or _Unfolded()
+    unfolded = seen.last.pop(head.snapshot.participant, None) or _MergedLayers()
     changed = unfolded.move_to(objects)
     for agent, record in changed.items():
         if record and agent != SLEEPERS:

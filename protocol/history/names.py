@@ -14,7 +14,7 @@ TURNS: Final = f"{HISTORY_PREFIX}turns/"
 _KEY: Final = re.compile(rf"{HISTORY_PREFIX}(?:forgotten|turns)/(\d{{17}})-(\d{{17}})-([0-9a-f]{{64}})")
 
 
-class Listed(NamedTuple):
+class ListedSegment(NamedTuple):
     """A segment in a listing. They sort by their newest records."""
 
     last: int
@@ -28,7 +28,7 @@ def key_of(prefix: str, first: int, last: int, hashed: str) -> str:
     return f"{prefix}{last:017}-{first:017}-{hashed}"
 
 
-def segments_in(sizes: Iterable[tuple[str, int]], prefix: str = HISTORY_PREFIX) -> list[Listed]:
+def segments_in(sizes: Iterable[tuple[str, int]], prefix: str = HISTORY_PREFIX) -> list[ListedSegment]:
     """Parse (key, size) pairs into segments, newest first. Unrelated files are ignored."""
     matches = ((_KEY.fullmatch(key), size) for key, size in sizes if key.startswith(prefix))
-    return sorted((Listed(int(key[1]), int(key[2]), key[0], size) for key, size in matches if key), reverse=True)
+    return sorted((ListedSegment(int(key[1]), int(key[2]), key[0], size) for key, size in matches if key), reverse=True)

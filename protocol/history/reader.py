@@ -12,14 +12,14 @@ from typing import Final, TypeVar
 
 from protocol.epochs.digests import HISTORY_PREFIX
 from protocol.errors import ObjectCorrupt, ObjectMissing
-from protocol.history.names import TOMBSTONES, TURNS, Listed, segments_in
-from protocol.history.records import FORGOTTEN, NOTES, Line, Links, Turn
+from protocol.history.names import TOMBSTONES, TURNS, ListedSegment, segments_in
+from protocol.history.records import FORGOTTEN, NOTES, Lineage, Links, Turn
 from protocol.history.segments import Edges, Segment, hash_of
-from protocol.ports import ObjectStore, side_by_side
+from protocol.ports import ObjectStore, map_parallel
 
 TASK_TURNS_MAX: Final = 2_000
 """Larger tasks are truncated to this many turns."""
-_AT_ONCE: Final = 32
+_READ_BATCH: Final = 32
 """Number of segments or blocks read in parallel before checking whether there are enough results."""
 _ATTEMPTS: Final = 5
 _T = TypeVar("_T")
@@ -29,7 +29,7 @@ Listing = Callable[[ObjectStore, str], Iterable[tuple[str, int]]]
 """`protocol.storage.listing.list_sizes`."""
 
 
-def hidden_by(tombstones: Iterable[Turn], line: Line) -> dict[str, tuple[int, int, int]]:
+def hidden_by(tombstones: Iterable[Turn], line: Lineage) -> dict[str, tuple[int, int, int]]:
     """Forgotten agent -> the `Turn.order` up to which its records are gone."""
     effective = sorted((record.order, record.message.target) for record in tombstones if not line.undone(record))
     return {agent: order for order, agent in effective}
@@ -57,7 +57,7 @@ class HistoryReader:
         self._links = [links]
         self._unstored = [turn for turn in unstored if turn.outcome != FORGOTTEN]
         self._tombstones = [turn for turn in unstored if turn.outcome == FORGOTTEN]
-        self.line = Line(self._links)
+        self.line = Lineage(self._links)
         """The incarnation lineage, covering all rollbacks since the returned turns."""
         self.damaged: dict[str, str] = {}
         """Key -> error, for corrupt segments whose turns may be missing from the result."""
@@ -81,7 +81,7 @@ class HistoryReader:
 
     def edges(self) -> Edges:
         """Count messages by sender kind and receiver kind, over all segments."""
-        counts = self._retried(lambda: self._each(lambda listed: [self._open(listed).edges], self._list()[0]))
+        counts = self._retried(lambda: self._read_parallel(lambda listed: [self._open(listed).edges], self._list()[0]))
         return sum(counts, Edges())
 
     def _retried(self, read: Callable[[], _T]) -> _T:
@@ -93,16 +93,16 @@ class HistoryReader:
                 continue
         return read()
 
-    def _list(self) -> tuple[list[Listed], list[Listed]]:
+    def _list(self) -> tuple[list[ListedSegment], list[ListedSegment]]:
         sizes = list(self._listing(self._store, HISTORY_PREFIX))
         return segments_in(sizes, TURNS), segments_in(sizes, TOMBSTONES)
 
-    def _open(self, listed: Listed) -> Segment:
+    def _open(self, listed: ListedSegment) -> Segment:
         segment = Segment(self._store, listed)
         self._links.append(segment.links)
         return segment
 
-    def _all_of(self, listed: Listed) -> list[Turn]:
+    def _all_of(self, listed: ListedSegment) -> list[Turn]:
         segment = self._open(listed)
         return [turn for block in range(len(segment.spans)) for turn in segment.turns(block)]
 
@@ -113,9 +113,9 @@ class HistoryReader:
             self.damaged[error.key] = error.reason
             return []
 
-    def _each(self, read: Callable[[_Item], list[_T]], items: Iterable[_Item]) -> list[_T]:
+    def _read_parallel(self, read: Callable[[_Item], list[_T]], items: Iterable[_Item]) -> list[_T]:
         return [
-            result for results in side_by_side(self._store, partial(self._guarded, read), items) for result in results
+            result for results in map_parallel(self._store, partial(self._guarded, read), items) for result in results
         ]
 
     def _find(self, name: str, wanted: Callable[[Turn], bool], before: int, most: int, *, newest: bool) -> list[Turn]:
@@ -125,13 +125,13 @@ class HistoryReader:
         def nearest(first: int, last: int) -> int:
             return -last if newest else first
 
-        def blocks_of(listed: Listed) -> list[tuple[int, Segment, int]]:
+        def blocks_of(listed: ListedSegment) -> list[tuple[int, Segment, int]]:
             segment = self._open(listed)
             spans = [(block, *segment.spans[block]) for block in sorted(segment.blocks_with((hash_of(name),)))]
             return [(nearest(first, last), segment, block) for block, first, last in spans if first < before]
 
         listed, tombstone_segments = self._list()
-        tombstones = [*self._tombstones, *self._each(self._all_of, tombstone_segments)]
+        tombstones = [*self._tombstones, *self._read_parallel(self._all_of, tombstone_segments)]
         # Those above `before` are opened, too: they know which rollbacks came later.
         listed.sort(key=lambda segment: nearest(segment.first, segment.last))
         blocks: list[tuple[int, Segment, int]] = []
@@ -139,20 +139,23 @@ class HistoryReader:
         matches: dict[tuple[int, str], Turn] = {}
         turns = self._unstored
         while True:
-            self.line = Line(self._links)
+            self.line = Lineage(self._links)
             hidden = hidden_by(tombstones, self.line)
             for turn in turns:
                 if wanted(turn) and turn.number < before and turn.outcome not in NOTES and not is_hidden(turn, hidden):
                     matches[sign * turn.number, turn.message.target] = turn
-            best, turns = sorted(matches)[:most], []
+            best = sorted(matches)[:most]
+            turns = []
             cutoff = best[-1][0] if len(best) == most else 1 << 63
             blocks = sorted((block for block in blocks if block[0] <= cutoff), key=lambda block: block[0])
             next_segment = nearest(listed[0].first, listed[0].last) if listed else 1 << 64
             if blocks and blocks[0][0] <= next_segment:
-                turns = self._each(lambda block: list(filter(wanted, block[1].turns(block[2]))), blocks[:_AT_ONCE])
-                del blocks[:_AT_ONCE]
+                turns = self._read_parallel(
+                    lambda block: list(filter(wanted, block[1].turns(block[2]))), blocks[:_READ_BATCH]
+                )
+                del blocks[:_READ_BATCH]
             elif next_segment <= cutoff:
-                blocks += self._each(blocks_of, listed[:_AT_ONCE])
-                del listed[:_AT_ONCE]
+                blocks += self._read_parallel(blocks_of, listed[:_READ_BATCH])
+                del listed[:_READ_BATCH]
             else:
                 return [matches[key] for key in best]

@@ -116,7 +116,10 @@ decode_turns: Final = msgspec.msgpack.Decoder(list[Turn]).decode
 
 def step_of(entry: FinishedStep, answered: Mapping[bytes, int]) -> Step:
     """An entry of a turn's journal. `answered` has the time at which each request got its answer."""
-    kind, name, ordinal, state = entry.kind, entry.name, entry.ordinal, entry.state
+    kind = entry.kind
+    name = entry.name
+    ordinal = entry.ordinal
+    state = entry.state
     if kind != CALL:
         kind = kind.removeprefix(ROUND)
         step = Step(kind, name, ordinal, state, entry.began, entry.ended, entry.shown, b"", entry.reason)
@@ -126,7 +129,8 @@ def step_of(entry: FinishedStep, answered: Mapping[bytes, int]) -> Step:
             step.course = entry.course or course_in(entry.reason)
         return step
     note = decode_note(entry.result)
-    answer, ended = note.answer, answered.get(entry.key, 0)
+    answer = note.answer
+    ended = answered.get(entry.key, 0)
     result, reason = (b"", "") if answer is None else (answer.value, answer.reason or (answer.error and answer.type))
     result = b"" if name == LOOK_TYPE else result  # it may hold another agent's state
     reason = note.sentence or reason or ""
@@ -134,7 +138,7 @@ def step_of(entry: FinishedStep, answered: Mapping[bytes, int]) -> Step:
     return Step(kind, name, ordinal, state, note.since, ended, "", result, reason, note.target, entry.key)
 
 
-def followed(before: Step | None, now: Step) -> Step:
+def merge_step(before: Step | None, now: Step) -> Step:
     """Merge a step's earlier record with its latest state."""
     if before is None:
         return now
@@ -175,10 +179,8 @@ def mapped(turn: Turn, value: Callable[[bytes], bytes], text: Callable[[str], st
     def step(entry: Step) -> Step:
         reason = entry.reason if entry.state == "done" and entry.kind != CALL else entry.reason and text(entry.reason)
         result = entry.result and value(entry.result)
-        arguments, failed_with = (
-            entry.arguments and text(entry.arguments),
-            entry.failed_with and text(entry.failed_with),
-        )
+        arguments = entry.arguments and text(entry.arguments)
+        failed_with = entry.failed_with and text(entry.failed_with)
         return replace(entry, arguments=arguments, result=result, reason=reason, failed_with=failed_with)
 
     return replace(
@@ -204,7 +206,7 @@ def left_out(value: bytes) -> bytes:
     return encode_turn({"left_out_bytes": len(value)})
 
 
-class Line:
+class Lineage:
     """The lineage of the newest incarnation: its ancestors, each with the epoch that was restored from it."""
 
     def __init__(self, links: Iterable[Links]) -> None:

@@ -25,7 +25,7 @@ from protocol.epochs.course import SETTLED
 from protocol.epochs.digests import DIGEST_PREFIX, digest
 from protocol.epochs.layers import zstd  # type: ignore[attr-defined]  # the one for this Python
 from protocol.errors import ObjectConflict, ObjectCorrupt, UnsupportedVersion
-from protocol.history.names import Listed, key_of
+from protocol.history.names import ListedSegment, key_of
 from protocol.history.records import DROPPED, FILES, NOTES, REDONE, RETRIED, UNDONE, Links, Turn, decode_turns
 from protocol.history.summaries import Summary, decode_summary, summary_of
 from protocol.limits import KIB, MIB
@@ -91,7 +91,8 @@ def hash_of(name: str) -> int:
 
 def edges_of(turns: Iterable[Turn]) -> Edges:
     """Count messages by sender kind and receiver kind, excluding those that an agent sends to itself."""
-    edges, messages = Edges(), [turn.message for turn in turns if turn.outcome not in _NO_TURNS]
+    edges = Edges()
+    messages = [turn.message for turn in turns if turn.outcome not in _NO_TURNS]
     for (source, target), count in Counter(map(attrgetter("source", "target"), messages)).items():
         if source != target:
             edges[source.partition("/")[0], target.partition("/")[0]] += count
@@ -115,7 +116,8 @@ class OpenBlock:
 
     def sealed(self) -> Block:
         """Compress the collected records into a block. There must be at least one."""
-        turns, numbers = self.turns, [turn.number for turn in self.turns]
+        turns = self.turns
+        numbers = [turn.number for turn in self.turns]
         names = {*map(attrgetter("message.target"), turns), *map(attrgetter("message.origin"), turns)} - {""}
         data = _frame(b"".join((struct.pack(">BI", 0xDD, len(self.records)), *self.records)))  # a msgpack array
         summary = _frame(_encode(summary_of(turns)))
@@ -163,7 +165,8 @@ def encode_segment(prefix: str, blocks: Sequence[Block], links: Links) -> tuple[
     start = _frame(_encode(head))
     parts = *pages.values(), *(block.data for block in blocks), *(block.summary for block in blocks)
     data = b"".join((_START.pack(_MAGIC, FORMAT, len(start)), start, *parts))
-    first, last = min(block.first for block in blocks), max(block.last for block in blocks)
+    first = min(block.first for block in blocks)
+    last = max(block.last for block in blocks)
     return key_of(prefix, first, last, digest(data).removeprefix(DIGEST_PREFIX)), data
 
 
@@ -176,8 +179,9 @@ class Segment:
         whole: Read all of it at once.
     """
 
-    def __init__(self, store: ObjectStore, listed: Listed, *, whole: bool = False) -> None:
-        self._store, self.key = store, listed.key
+    def __init__(self, store: ObjectStore, listed: ListedSegment, *, whole: bool = False) -> None:
+        self._store = store
+        self.key = listed.key
         if whole or listed.size <= _READ_AT_ONCE:
             self._start = read_whole(store, self.key)
         else:
@@ -225,7 +229,8 @@ class Segment:
         blocks: set[int] = set()
         pages: dict[int, list[int]] = {}
         for hashed in hashes:
-            low, high = hashed << 32, (hashed + 1) << 32
+            low = hashed << 32
+            high = (hashed + 1) << 32
             for page in range(max(0, bisect_right(self._firsts, low) - 1), bisect_left(self._firsts, high)):
                 entries = pages[page] = pages.get(page) or self.entries(page)
                 blocks.update(entry - low for entry in entries[bisect_left(entries, low) : bisect_left(entries, high)])

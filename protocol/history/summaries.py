@@ -75,7 +75,8 @@ def turn_key(turn: Turn) -> int:
 
 def state_of(turn: Turn) -> str:
     """Return the turn state that a record implies."""
-    outcome, message = turn.outcome, turn.message
+    outcome = turn.outcome
+    message = turn.message
     if outcome == COMMITTED or (outcome in {CANCELLED, REJECTED} and message.is_call and message.source != OUTSIDE):
         return DONE  # the caller's turn determines the effect on the task
     if outcome == REDONE:

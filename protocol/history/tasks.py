@@ -17,7 +17,7 @@ import msgspec
 
 from protocol.envelope import OUTSIDE
 from protocol.history.reader import HistoryReader, hidden_by, is_hidden
-from protocol.history.records import WAITING, Line, Turn
+from protocol.history.records import WAITING, Lineage, Turn
 from protocol.history.segments import Segment, hash_of
 from protocol.history.summaries import (
     DONE,
@@ -39,7 +39,7 @@ _LOOKED_UP_MAX: Final = 1_000
 """Above this many tasks, an index lookup would read the whole index and match most blocks anyway."""
 
 
-class Wanted(msgspec.Struct, frozen=True, kw_only=True):
+class TaskQuery(msgspec.Struct, frozen=True, kw_only=True):
     """A task query. Times are in microseconds since 1970, like `Turn.number`."""
 
     state: str = ""
@@ -49,11 +49,11 @@ class Wanted(msgspec.Struct, frozen=True, kw_only=True):
     since: int = 0
     until: int = NO_END
     before: tuple[int, int] = (NO_END, 0)
-    """Cursor: the `Found.place` of the previous page's last row."""
+    """Cursor: the `TaskMatch.place` of the previous page's last row."""
     limit: int = 50
 
 
-class Found(NamedTuple):
+class TaskMatch(NamedTuple):
     """One task."""
 
     token: str
@@ -93,7 +93,7 @@ def _block_of(turns: list[Turn]) -> _Block:
 
 
 class TaskReader(HistoryReader):
-    def page(self, wanted: Wanted, present: Sequence[Turn] = ()) -> tuple[list[Found], bool]:
+    def page(self, wanted: TaskQuery, present: Sequence[Turn] = ()) -> tuple[list[TaskMatch], bool]:
         """Tasks, the one with the newest record first, and whether there are more.
 
         Args:
@@ -102,7 +102,7 @@ class TaskReader(HistoryReader):
         """
         return self._retried(lambda: self._page(wanted, _block_of([*present])))
 
-    def _page(self, wanted: Wanted, present: _Block) -> tuple[list[Found], bool]:
+    def _page(self, wanted: TaskQuery, present: _Block) -> tuple[list[TaskMatch], bool]:
         stored, unstored = self._blocks()
         everything = [unstored, *(block for blocks in stored.values() for block in blocks)]
 
@@ -113,7 +113,9 @@ class TaskReader(HistoryReader):
             hashes = set(map(hash_of, tasks))
             return [
                 unstored,
-                *self._each(lambda segment: [stored[segment][at] for at in segment.blocks_with(hashes)], stored),
+                *self._read_parallel(
+                    lambda segment: [stored[segment][at] for at in segment.blocks_with(hashes)], stored
+                ),
             ]
 
         only: set[str] | None = None
@@ -131,7 +133,8 @@ class TaskReader(HistoryReader):
             only = set(having) if only is None else only.intersection(having)
             candidates = blocks_of(only) if candidates is everything else candidates
         if only is not None:
-            only, never = only - never, set()
+            only = only - never
+            never = set()
         matches = dict(islice(_newest_first([present, *candidates], wanted, only, never), wanted.limit + 1))
         sort_keys = dict(islice(matches.items(), wanted.limit))
         candidates = blocks_of(sort_keys) if candidates is everything else candidates
@@ -141,9 +144,9 @@ class TaskReader(HistoryReader):
 
     def _blocks(self) -> tuple[dict[Segment, list[_Block]], _Block]:
         listed, tombstone_segments = self._list()
-        tombstones = [*self._tombstones, *self._each(self._all_of, tombstone_segments)]
-        segments = self._each(lambda entry: [self._open(entry)], listed)
-        self.line = line = Line(self._links)
+        tombstones = [*self._tombstones, *self._read_parallel(self._all_of, tombstone_segments)]
+        segments = self._read_parallel(lambda entry: [self._open(entry)], listed)
+        self.line = line = Lineage(self._links)
         hidden = hidden_by(tombstones, line)
         hashes = set(map(hash_of, hidden))
 
@@ -165,9 +168,11 @@ class TaskReader(HistoryReader):
             ]
             return [(segment, views)]
 
-        return dict(self._each(blocks, segments)), _block_of(counting(self._unstored))
+        return dict(self._read_parallel(blocks, segments)), _block_of(counting(self._unstored))
 
-    def _rows(self, sort_keys: dict[str, tuple[int, int]], marks: list[Mark], candidates: list[_Block]) -> list[Found]:
+    def _rows(
+        self, sort_keys: dict[str, tuple[int, int]], marks: list[Mark], candidates: list[_Block]
+    ) -> list[TaskMatch]:
         """Build the rows. A task may span all blocks, so only the blocks with its start and its mark are read."""
         shown = {item.task: item for item in sorted(marks, key=lambda item: (-item.state, item.number))}
         begins: dict[str, _Block] = {}
@@ -181,7 +186,7 @@ class TaskReader(HistoryReader):
                 causes.append(block)
         records: dict[str, list[Turn]] = {task: [] for task in sort_keys}
         needed = dict.fromkeys((*(begins | inputs).values(), *causes))
-        for turn in self._each(
+        for turn in self._read_parallel(
             lambda block: [record for record in block.turns() if record.message.origin in sort_keys], needed
         ):
             records[turn.message.origin].append(turn)
@@ -191,7 +196,7 @@ class TaskReader(HistoryReader):
             if turns:  # else its block is damaged, and the answer says so
                 first = min(turns, key=lambda record: (record.message.source != OUTSIDE, record.number))
                 cause = next((record for record in turns if mark and record.number == mark.number), None)
-                rows.append(Found(task, sort_keys[task], STATES[mark.state] if mark else DONE, first, cause))
+                rows.append(TaskMatch(task, sort_keys[task], STATES[mark.state] if mark else DONE, first, cause))
         return rows
 
 
@@ -216,7 +221,7 @@ def _marks(blocks: list[_Block], present: _Block) -> list[Mark]:
 
 
 def _newest_first(
-    blocks: list[_Block], wanted: Wanted, only: set[str] | None, never: set[str]
+    blocks: list[_Block], wanted: TaskQuery, only: set[str] | None, never: set[str]
 ) -> Iterator[tuple[str, tuple[int, int]]]:
     """Yield matching tasks with their sort keys, newest first. Visited tasks are added to `never`."""
     blocks = sorted(

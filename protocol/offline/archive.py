@@ -91,11 +91,12 @@ def _contents(store: ObjectStore, epoch: int, more: dict[str, bytes]) -> Iterato
 
 def _header(key: str, size: int) -> bytes:
     member = tarfile.TarInfo(key)
-    member.size, member.mode = size, 0o600
+    member.size = size
+    member.mode = 0o600
     return member.tobuf(tarfile.USTAR_FORMAT)
 
 
-class _Place(NamedTuple):
+class _Extent(NamedTuple):
     offset: int
     size: int
 
@@ -114,11 +115,11 @@ class Archive:
     def __init__(self, file: BinaryIO, name: str) -> None:
         self.url = name
         self._descriptor = file.fileno()
-        self._places: dict[str, _Place] = {}
+        self._extents: dict[str, _Extent] = {}
         offset = 0
         while (block := os.pread(self._descriptor, len(_END) + 1, offset)) != _END:
             offset = self._add(block[:_BLOCK], offset)
-        epochs = list(filter(None, map(epoch_of_key, self._places)))
+        epochs = list(filter(None, map(epoch_of_key, self._extents)))
         if len(epochs) != 1:
             self._refuse(f"it has {len(epochs)} manifests, and an export has one")
         self.epoch: int = epochs[0]
@@ -126,17 +127,19 @@ class Archive:
     def _add(self, block: bytes, offset: int) -> int:
         try:
             member = tarfile.TarInfo.frombuf(block, "ascii", "strict")
-            canonical = block == _header(member.name, member.size) and member.name > next(reversed(self._places), "")
+            canonical = block == _header(member.name, member.size) and member.name > next(reversed(self._extents), "")
         except (tarfile.TarError, ValueError):
-            member, canonical = None, False
+            member = None
+            canonical = False
         if member is None or not canonical:
             self._refuse(
                 f"it is damaged at byte {offset}" if offset else "it is not an archive from `cleancut epoch export`"
             )
-        end, padding = offset + _BLOCK + member.size, -member.size % _BLOCK
+        end = offset + _BLOCK + member.size
+        padding = -member.size % _BLOCK
         if os.pread(self._descriptor, padding, end) != bytes(padding):
             self._refuse(f"it is damaged or cut short in {printable(member.name)}")
-        self._places[member.name] = _Place(offset + _BLOCK, member.size)
+        self._extents[member.name] = _Extent(offset + _BLOCK, member.size)
         return end + padding
 
     def verify(self, key: Ed25519PublicKey | None) -> VerifyReport:
@@ -150,9 +153,10 @@ class Archive:
         data = self.get(manifest_key(self.epoch), size_max=MANIFEST_BYTES_MAX)
         unsigned, signature = split_signature(data)
         more = {}
-        if SIGNATURE_KEY in self._places:
+        if SIGNATURE_KEY in self._extents:
             more[SIGNATURE_KEY] = self.get(SIGNATURE_KEY, size_max=KIB)
-            unsigned, signature = data, more[SIGNATURE_KEY].decode(errors="replace")
+            unsigned = data
+            signature = more[SIGNATURE_KEY].decode(errors="replace")
         if key is not None and not signature:
             self._refuse("it is not signed; export it again with the cluster's secret")
         if key is not None and not is_genuine(unsigned, signature, key):
@@ -160,7 +164,7 @@ class Archive:
         report = verify_epoch(self, self.epoch, None, stop_at_first=True)
         if not report.ok:
             self._refuse(str(report.findings[0]))
-        others = set(self._places)
+        others = set(self._extents)
         for name, data in _contents(self, self.epoch, more):
             if self.get(name, size_max=_OBJECT_BYTES_MAX) == data:
                 others.remove(name)
@@ -172,9 +176,9 @@ class Archive:
         raise ObjectCorrupt("open", self.url, reason) from None
 
     def size(self, key: str) -> int:
-        if key not in self._places:
+        if key not in self._extents:
             raise ObjectMissing("get", key, "it is not in the file")
-        return self._places[key].size
+        return self._extents[key].size
 
     def get(self, key: str, *, size_max: int) -> bytes:
         if self.size(key) > size_max:
@@ -186,10 +190,10 @@ class Archive:
             raise ObjectCorrupt(
                 "get", key, f"{length} bytes from {offset} were requested, but the object has {self.size(key)}"
             )
-        return os.pread(self._descriptor, length, self._places[key].offset + offset)
+        return os.pread(self._descriptor, length, self._extents[key].offset + offset)
 
     def list(self, prefix: str) -> Iterator[str]:
-        return (key for key in self._places if key.startswith(prefix))
+        return (key for key in self._extents if key.startswith(prefix))
 
     def put(self, key: str, data: bytes = b"") -> NoReturn:
         """Refuse, as `replace` and `delete` do."""

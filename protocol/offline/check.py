@@ -9,10 +9,10 @@ from functools import partial
 import msgspec
 
 from protocol.epochs.digests import FORMAT_KEY, manifest_key
-from protocol.epochs.tombstones import is_forsaken
+from protocol.epochs.tombstones import is_abandoned
 from protocol.epochs.walk import Seen, walk_epoch
 from protocol.errors import ObjectMissing, StoreError, UnsupportedVersion
-from protocol.history.names import Listed, segments_in
+from protocol.history.names import ListedSegment, segments_in
 from protocol.history.segments import Segment
 from protocol.keys import ClusterKeys
 from protocol.offline.findings import Finding, Findings
@@ -55,7 +55,8 @@ def check_store(
     """
     cached = CachingReader(store, pack_sizes=not deep)
     verifier = Verifier(cached, keys, deep=deep, chain=False)
-    result, complete = StoreCheck(), True
+    result = StoreCheck()
+    complete = True
     referenced: set[str] = set()
     seen = Seen()
     for epoch in each_epoch({**dict.fromkeys(map(manifest_key, sealed), 0), **sizes}, progress):
@@ -63,7 +64,7 @@ def check_store(
         findings = report.findings
         if any(finding.kind == "unreadable" for finding in findings):
             store.size(FORMAT_KEY)  # an outage ends the check
-        elif findings and epoch not in sealed and (is_removed(store, epoch) or is_forsaken(cached, epoch)):
+        elif findings and epoch not in sealed and (is_removed(store, epoch) or is_abandoned(cached, epoch)):
             continue
         if not findings and sealed.get(epoch, report.manifest) != report.manifest:
             detail = "this is not the manifest that the coordinators sealed"
@@ -95,6 +96,6 @@ def check_store(
     return result
 
 
-def _check_segment(store: ObjectStore, segment: Listed, *, deep: bool) -> None:
+def _check_segment(store: ObjectStore, segment: ListedSegment, *, deep: bool) -> None:
     with suppress(ObjectMissing):  # it was merged into another one meanwhile
         Segment(store, segment, whole=deep)

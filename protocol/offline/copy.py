@@ -26,7 +26,7 @@ from protocol.epochs.digests import (
 )
 from protocol.epochs.ledger_copy import read_copy
 from protocol.epochs.packs import PackReader, is_pack
-from protocol.epochs.tombstones import is_forsaken
+from protocol.epochs.tombstones import is_abandoned
 from protocol.epochs.walk import walk_epoch
 from protocol.errors import ObjectConflict, ObjectCorrupt, ObjectMissing, StoreError
 from protocol.history.names import segments_in
@@ -41,7 +41,7 @@ _THREADS: Final = 4
 """Objects copied concurrently. Each is held in memory."""
 
 
-class Copied(msgspec.Struct):
+class CopyResult(msgspec.Struct):
     """The result of `Copier.run`."""
 
     epochs: list[int] = []
@@ -69,15 +69,18 @@ class Copier:
     def __init__(
         self, source: ObjectStore, target: ObjectStore, keys: ClusterKeys | None, *, repair: bool, mirror: bool = False
     ) -> None:
-        self._plain, self._mirror = source, mirror
+        self._plain = source
+        self._mirror = mirror
         self._source = CachingReader(source, pack_sizes=True)
-        self._target, self._keys, self._repair = target, keys, repair
-        self._there = set(target.list(""))
-        self._whole: dict[str, set[str]] = {}
+        self._target = target
+        self._keys = keys
+        self._repair = repair
+        self._target_keys = set(target.list(""))
+        self._verified: dict[str, set[str]] = {}
         """Key -> chunks, of the objects that are known to be intact in the target."""
-        self._result = Copied()
+        self._result = CopyResult()
 
-    def run(self, sizes: Mapping[str, int], progress: Progress) -> Copied:
+    def run(self, sizes: Mapping[str, int], progress: Progress) -> CopyResult:
         """Copy all epochs in the source's listing, and its other records.
 
         Raises:
@@ -106,7 +109,7 @@ class Copier:
 
         It is listed after the epochs, so it covers them all; and relisted after a concurrent merge.
         """
-        done: set[str] = set() if self._repair else {*self._there}
+        done: set[str] = set() if self._repair else {*self._target_keys}
         listed: list[str] = []
         again = True
         while again:
@@ -121,15 +124,16 @@ class Copier:
                 except ObjectCorrupt:
                     self._result.damaged_history.append(key)
                 else:
-                    if key not in self._there or _read(self._target, key) != data:
+                    if key not in self._target_keys or _read(self._target, key) != data:
                         self._count(self._write(key, data))
         if self._mirror and listed and not self._result.damaged_history:
-            for old in segments_in((key, 0) for key in self._there.difference(listed)):
+            for old in segments_in((key, 0) for key in self._target_keys.difference(listed)):
                 self._target.delete(old.key)
 
     def _copy_ledger(self) -> None:
         """Keep the newer ledger copy. On a tie the source wins, unless repairing, since it may have new savepoints."""
-        new, old = read_copy(self._source, self._keys), read_copy(self._target, self._keys)
+        new = read_copy(self._source, self._keys)
+        old = read_copy(self._target, self._keys)
         if new is None or new == old:
             return
         if old is None or new.numbers > old.numbers or (new.numbers == old.numbers and not self._repair):
@@ -139,21 +143,22 @@ class Copier:
 
     def _copy_record(self, key: str) -> None:
         data = _read(self._source, key)
-        if data and (key not in self._there or (self._repair and _read(self._target, key) != data)):
+        if data and (key not in self._target_keys or (self._repair and _read(self._target, key) != data)):
             self._count(self._write(key, data))
 
     def _copy_epoch(self, epoch: int, threads: ThreadPoolExecutor) -> None:
-        key, result = manifest_key(epoch), self._result
+        key = manifest_key(epoch)
+        result = self._result
         manifest = self._source.get(key, size_max=MANIFEST_BYTES_MAX)
-        if is_forsaken(self._source, epoch):
+        if is_abandoned(self._source, epoch):
             self._target.put(key, manifest)
             return
-        same = key in self._there and _read(self._target, key) == manifest
+        same = key in self._target_keys and _read(self._target, key) == manifest
         before = result.objects
         if self._repair or not same:
             if damage := self._damage(self._source, epoch):
                 raise damage
-            if key in self._there and not same:
+            if key in self._target_keys and not same:
                 self._check_replaceable(epoch)
             needed: dict[tuple[str, str], set[str]] = {}
             for ref in walk_epoch(self._source, epoch):
@@ -180,20 +185,21 @@ class Copier:
         return None
 
     def _check_replaceable(self, epoch: int) -> None:
-        key, url = manifest_key(epoch), self._target.url
+        key = manifest_key(epoch)
+        url = self._target.url
         damage = self._damage(self._target, epoch)
-        if damage is None or is_forsaken(self._target, epoch):
+        if damage is None or is_abandoned(self._target, epoch):
             raise ObjectConflict("put", key, f"{url} already has a different epoch {epoch}; copy to an empty store")
         if not self._repair:
             raise ObjectConflict("put", key, f"epoch {epoch} is damaged in {url}; --repair rewrites it")
 
     def _copy_object(self, key: str, name: str, needed: set[str]) -> int:
         """Ensure that the target has this object with the needed chunks. Return the bytes written."""
-        held = self._whole.get(key)
-        if held is None and key in self._there:
+        held = self._verified.get(key)
+        if held is None and key in self._target_keys:
             held = _chunks(key, name, _read(self._target, key))
         if held is not None and needed <= held:
-            self._whole[key] = held
+            self._verified[key] = held
             return 0
         data = self._source.get(key, size_max=PACK_OBJECT_BYTES_MAX)
         chunks = _chunks(key, name, data)
@@ -204,11 +210,11 @@ class Copier:
                 "put", key, "the two stores kept different chunks of this pack; copy to an empty store"
             )
         written = self._write(key, data)
-        self._whole[key] = chunks
+        self._verified[key] = chunks
         return written
 
     def _write(self, key: str, data: bytes) -> int:
-        (self._target.replace if key in self._there else self._target.put)(key, data)
+        (self._target.replace if key in self._target_keys else self._target.put)(key, data)
         return len(data)
 
     def _count(self, written: int) -> None:

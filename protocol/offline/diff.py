@@ -13,7 +13,7 @@ from protocol.epochs.contents import decode_value
 from protocol.errors import UnknownAgent
 from protocol.offline.files import files_between, files_of
 from protocol.offline.reader import shown
-from protocol.offline.rows import entries_of, facts_of, lists_of, under_way, value_of
+from protocol.offline.rows import entries_of, facts_of, lists_of, undelivered_messages, value_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 ABSENT: Final = object()
 _COUNTDOWNS: Final = frozenset({"in_ms", "left_ns", "left_ms"})
 """Remaining-time fields, which are ignored because they differ between any two epochs."""
-_Found = tuple[tuple[Any, ...], Any, Any]
+_Difference = tuple[tuple[Any, ...], Any, Any]
 
 
 class Change(NamedTuple):
@@ -55,7 +55,7 @@ def changes_between(old: EpochReader, new: EpochReader, only: Collection[str] = 
     for agent in sorted(set(only) or known):
         for difference in differences((), sides[0].facts(agent), sides[1].facts(agent)):
             yield Change(agent, "agent", *difference)
-        yield from _of_agent(agent, *sides)
+        yield from _agent_changes(agent, *sides)
 
 
 def changes_of(old: EpochReader, new: EpochReader, agent: str) -> Iterator[Change]:
@@ -63,7 +63,7 @@ def changes_of(old: EpochReader, new: EpochReader, agent: str) -> Iterator[Chang
     sides = _Side(old, agent), _Side(new, agent)
     if not any(side.agents for side in sides):
         raise UnknownAgent(f"neither epoch holds an agent {agent!a}")
-    return _of_agent(agent, *sides)
+    return _agent_changes(agent, *sides)
 
 
 def shown_change(change: Change) -> dict[str, Any]:
@@ -78,14 +78,16 @@ def shown_change(change: Change) -> dict[str, Any]:
     return {"change": how, **{name: shown(value) for name, value in parts.items() if value is not ABSENT}}
 
 
-def _of_agent(agent: str, old: _Side, new: _Side) -> Iterator[Change]:
-    before, after = old.fields(agent), new.fields(agent)
+def _agent_changes(agent: str, old: _Side, new: _Side) -> Iterator[Change]:
+    before = old.fields(agent)
+    after = new.fields(agent)
     workspaces = {name for side in (old, new) if agent in side.agents for name in files_of(agent, side.reader).trees}
     for name in sorted({*before, *after} - {UNDO_FIELD}):
         workspace = partial(files_between, agent, name, old.reader, new.reader) if name in workspaces else None
-        for difference in _of_field(agent, name, (old.reader, before.get(name)), (new.reader, after.get(name))):
+        for difference in _field_changes(agent, name, (old.reader, before.get(name)), (new.reader, after.get(name))):
             yield Change(agent, "state", *difference, workspace)
-    old_items, new_items = old.listed(agent), new.listed(agent)
+    old_items = old.listed(agent)
+    new_items = new.listed(agent)
     yield from (Change(agent, key[0], (), item, ABSENT) for key, item in old_items.items() if key not in new_items)
     yield from (Change(agent, key[0], (), ABSENT, item) for key, item in new_items.items() if key not in old_items)
 
@@ -94,7 +96,7 @@ class _Side:
     def __init__(self, reader: EpochReader, alone: str = "") -> None:
         self.reader = reader
         self.agents = frozenset([alone] if alone else reader.agents())
-        self.under_way = {} if alone else under_way(reader)
+        self.under_way = {} if alone else undelivered_messages(reader)
         if alone:
             try:
                 reader.host_of(alone)
@@ -119,7 +121,7 @@ class _Side:
         }
 
 
-def _of_field(agent: str, name: str, *sides: tuple[EpochReader, FieldRef | None]) -> Iterator[_Found]:
+def _field_changes(agent: str, name: str, *sides: tuple[EpochReader, FieldRef | None]) -> Iterator[_Difference]:
     (_, old), (_, new) = sides
     if old == new:
         return
@@ -132,7 +134,7 @@ def _of_field(agent: str, name: str, *sides: tuple[EpochReader, FieldRef | None]
             yield from differences((name, decode_value(key, where)) if key else (name,), before, after)
 
 
-def differences(path: tuple[Any, ...], before: Any, after: Any) -> Iterator[_Found]:  # noqa: ANN401 - plain data
+def differences(path: tuple[Any, ...], before: Any, after: Any) -> Iterator[_Difference]:  # noqa: ANN401 - plain data
     """Yield (path, before, after) for each position at which two plain values differ."""
     if type(before) is not type(after):
         yield path, before, after
@@ -141,7 +143,8 @@ def differences(path: tuple[Any, ...], before: Any, after: Any) -> Iterator[_Fou
             yield from differences((*path, key), before.get(key, ABSENT), after.get(key, ABSENT))
     elif isinstance(before, list):
         # Strip the common suffix, so that one inserted or removed item is reported as one change.
-        end, shorter = 0, min(len(before), len(after))
+        end = 0
+        shorter = min(len(before), len(after))
         while end < shorter and _same(before[-1 - end], after[-1 - end]):
             end += 1
         pairs = zip_longest(before[: len(before) - end], after[: len(after) - end], fillvalue=ABSENT)

@@ -122,11 +122,13 @@ class Findings:
                 key = error.key if of_sleepers or error.key.startswith(SNAPSHOTS_PREFIX) else key
                 raise
         except ObjectMissing as error:
-            kind, detail = "missing", error.reason
+            kind = "missing"
+            detail = error.reason
         except ObjectCorrupt as error:
             kind, detail = ("corrupt", error.reason) if key else ("content", f"{error.key}: {error.reason}")
         except UnsupportedVersion as error:
-            kind, detail = "manifest", str(error)
+            kind = "manifest"
+            detail = str(error)
         except StoreError as error:
             kind = "unreadable"
             detail = f"{error.errno_name}: {error.reason}" if error.errno_name else error.reason

@@ -64,12 +64,14 @@ class _Part:
 
     def move_to(self, row: ManifestMember, store: ObjectStore, chunks: ChunkReader) -> set[str]:
         """Switch to the member's snapshot in another epoch. Return the agents whose records may differ."""
-        before, self.row = self.row, row
+        before = self.row
+        self.row = row
         touched = self.agents() if (row.left or before.left) and row != before else set()
         if self._chain and self._chain[-1][0] == row.snapshot:
             return touched
         known = {name: depth for depth, (name, _) in enumerate(self._chain, 1)}
-        new, name = [], row.snapshot
+        new = []
+        name = row.snapshot
         for layer in read_objects(store, name):
             new.append((name, layer))
             if (name := layer.head.below) in known:
@@ -96,14 +98,16 @@ class _Part:
     def _move_files(self, chunks: ChunkReader) -> set[str]:
         listed = self._layered.get(layers.SLEEPERS)
         refs = layers.decode_sleepers(listed, snapshot_key(self.row.snapshot)).files if listed else ()
-        old, self._files = self._files, []
+        old = self._files
+        self._files = []
         for ref in refs:
             name = _identity(ref)
             records = next((records for identity, records in old if identity == name), None)
             self._files.append((name, _records_in(stored_view(chunks, ref)) if records is None else records))
         # A merge puts the same records into another file, so it touches no agent.
         same = len(list(takewhile(lambda pair: pair[0][1] is pair[1][1], zip(old, self._files, strict=False))))
-        before, after = _newest(old[same:]), _newest(self._files[same:])
+        before = _newest(old[same:])
+        after = _newest(self._files[same:])
         return (before.keys() - after.keys()).union(agent for agent in after if after[agent] != before.get(agent))
 
 
@@ -115,7 +119,8 @@ def _identity(ref: SleeperFileRef) -> object:
 def _records_in(view: View) -> dict[str, bytes]:
     """Return a file's records in the referenced shards. If that is all of them, copy whole pages for speed."""
     file, ref = view
-    bits, inside = ref.shards.bits, file.summary().shards
+    bits = ref.shards.bits
+    inside = file.summary().shards
     if (
         ref.shift
         or ref.shards.named
@@ -152,7 +157,8 @@ class Follower:
 
     def move_to(self, rows: Iterable[ManifestMember]) -> set[str]:
         """Switch to another epoch's members. Return the agents that were changed, added or removed."""
-        old, self.parts = self.parts, {}
+        old = self.parts
+        self.parts = {}
         touched: dict[str, set[str]] = {}
         for row in rows:
             part = self.parts[row.participant] = old.pop(row.participant) if row.participant in old else _Part(row)
@@ -165,7 +171,8 @@ class Follower:
                 if record and record == self.records.get(agent):
                     self.hosts[agent] = name
                 elif record and not is_tombstone(layers.decode_record(agent, record, f"snapshot of {name}")):
-                    self.records[agent], self.hosts[agent] = record, name
+                    self.records[agent] = record
+                    self.hosts[agent] = name
                     changed.add(agent)
                 elif self.hosts.get(agent) == name:
                     del self.records[agent], self.hosts[agent]

@@ -327,7 +327,7 @@ class Lookup:
         return [*self.unanswered, *(Unanswered(*item) for item in sorted(reader.damaged.items()))]
 
 
-def _shown_turns(history: Sequence[records.Turn], line: records.Line) -> list[Turn]:
+def _shown_turns(history: Sequence[records.Turn], line: records.Lineage) -> list[Turn]:
     """Convert records for display, marking the turns whose latest undo or redo record is an undo."""
     decisions = (
         record for record in history if record.outcome in {records.UNDONE, records.REDONE} and not line.undone(record)
@@ -345,9 +345,10 @@ def _shown_turns(history: Sequence[records.Turn], line: records.Line) -> list[Tu
     return turns
 
 
-def shown_turn(turn: records.Turn, line: records.Line) -> Turn:
+def shown_turn(turn: records.Turn, line: records.Lineage) -> Turn:
     """Convert one record for display."""
-    at, began = turn.number * 1000, turn.began
+    at = turn.number * 1000
+    began = turn.began
     steps = sorted((_step(step, turn.incarnation) for step in turn.steps), key=lambda step: step.began_ms or 0)
     answer = next((decode_answer(sent.body) for sent in turn.sends if sent.type == ANSWER_TYPE), None)
     return Turn(
@@ -385,7 +386,7 @@ def shown_turn(turn: records.Turn, line: records.Line) -> Turn:
 
 
 def _task(
-    token: str, history: Sequence[records.Turn], line: records.Line, unanswered: list[Unanswered], *, more: bool
+    token: str, history: Sequence[records.Turn], line: records.Lineage, unanswered: list[Unanswered], *, more: bool
 ) -> Task:
     # A turn may have ended between a participant's answer and the store read.
     ended = {(record.incarnation, record.message.turn_id) for record in history if record.outcome == records.COMMITTED}
@@ -452,7 +453,8 @@ def _step(step: records.Step, incarnation: int) -> Step:
     notes, reason = (step.reason, "") if step.state == "done" and step.kind != CALL else ("", step.reason)
     used = note_in(notes, USED)
     course = None if step.course is None else step.course.seen_in(incarnation)
-    known, counted = course or Course(), course is not None and step.kind == "step"
+    known = course or Course()
+    counted = course is not None and step.kind == "step"
     by = known.by or note_in(notes, ANSWERED_BY)
     return Step(
         kind=step.kind,

@@ -51,7 +51,8 @@ class CachingReader:
         self._cache: dict[str, bytes] = {}
         self._bytes = 0
         self.url = store.url
-        self.get_range, self.list = store.get_range, store.list
+        self.get_range = store.get_range
+        self.list = store.list
 
     def size(self, key: str) -> int:
         return self._pack_size(key) if key.startswith(PACKS_PREFIX) else self._store.size(key)
@@ -62,7 +63,8 @@ class CachingReader:
             data = self._store.get(key, size_max=size_max)
             if not key.startswith(PACKS_PREFIX):
                 if self._bytes > _CACHE_BYTES_MAX:
-                    self._cache, self._bytes = {}, 0
+                    self._cache = {}
+                    self._bytes = 0
                 self._cache[key] = data
                 self._bytes += len(data)
         return data

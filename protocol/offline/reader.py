@@ -19,7 +19,7 @@ from typing import Any, Final
 import msgspec
 
 from protocol.calls import CALL, UNDO_FIELD, decode_note
-from protocol.envelope import Envelope, Timer, schedule_in_words
+from protocol.envelope import Envelope, Timer, format_schedule
 from protocol.epochs.contents import (
     decode_channel,
     decode_journal,
@@ -191,7 +191,8 @@ class EpochReader:
             snapshot = self._with_samples(participant, snapshot)
         suspended = self._suspended.get(participant)
         if suspended is not None:
-            named, shards = frozenset(suspended.agents), suspended.shards or NO_SHARDS
+            named = frozenset(suspended.agents)
+            shards = suspended.shards or NO_SHARDS
             self._waits[participant] = kept_with(snapshot, named, shards)
             agents = tuple(agent for agent in snapshot.agents if agent.id in named or agent.id in shards)
             snapshot = msgspec.structs.replace(snapshot, agents=agents, incoming=(), outgoing=())
@@ -213,7 +214,8 @@ class EpochReader:
         """How many agents of each kind `samples` leaves out. Those in the shards `without` are not counted."""
         counts = Counter[str]()
         for name, row in self._stored.rows.items() if self._samples else ():
-            part, shards = self._stored.without_sleepers(name), (row.shards or NO_SHARDS) - without
+            part = self._stored.without_sleepers(name)
+            shards = (row.shards or NO_SHARDS) - without
             views = self._stored.views(name)
             for view in views:
                 bits = (view.ref.shards & shards).bits
@@ -409,7 +411,7 @@ def shown_timer(envelope: Envelope) -> dict[str, Any]:
     timer = envelope.timer or Timer()
     return {
         "key": timer.key,  # the timer's key; empty if it has none
-        "every": schedule_in_words(timer.schedule) if timer.schedule else "",  # its schedule; empty if it fires once
+        "every": format_schedule(timer.schedule) if timer.schedule else "",  # its schedule; empty if it fires once
     }
 
 

@@ -48,7 +48,7 @@ def rows_of(reader: EpochReader, only: Collection[str] = ()) -> Iterator[Row]:
                 )
         for kind, documents in lists_of(reader, agent).items():
             yield from (Row(agent, kind, None, index, document) for index, document in enumerate(documents))
-    for agent, lists in sorted(under_way(reader).items()):
+    for agent, lists in sorted(undelivered_messages(reader).items()):
         for kind, documents in lists.items() if not only or agent in only else ():
             yield from (Row(agent, kind, None, index, document) for index, document in enumerate(documents))
 
@@ -103,7 +103,7 @@ def lists_of(reader: EpochReader, agent: str) -> dict[str, list[dict[str, Any]]]
     }
 
 
-def under_way(reader: EpochReader) -> dict[str, dict[str, list[dict[str, Any]]]]:
+def undelivered_messages(reader: EpochReader) -> dict[str, dict[str, list[dict[str, Any]]]]:
     """Messages that are in no mailbox yet, by target and kind."""
     by_target: dict[str, dict[str, list[dict[str, Any]]]] = {}
 

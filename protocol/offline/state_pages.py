@@ -78,7 +78,8 @@ class PageReader(EpochReader):
 
     def state_page(self, agent: str) -> dict[str, Any]:
         """The agent's document, with pagination metadata."""
-        document, record = self.document(agent), self.agent_snapshot(agent)
+        document = self.document(agent)
+        record = self.agent_snapshot(agent)
         for timer in document["timers"]:
             timer["in_ms"] = timer["in_ns"] // 1_000_000
         for question in document["questions"]:
@@ -97,7 +98,8 @@ class PageReader(EpochReader):
 
     def state(self, agent: str) -> AgentState:
         """The page's part of the state. Raises `ConfigError` for a field that is not there."""
-        whole, wanted = super().state(agent), self._page.field
+        whole = super().state(agent)
+        wanted = self._page.field
         if wanted is not None and wanted not in whole.fields:
             raise ConfigError(
                 "field", f"{agent} has no saved field {wanted[:80]!r}; it has {', '.join(whole.fields) or 'none'}"

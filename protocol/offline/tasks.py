@@ -12,7 +12,7 @@ from protocol.errors import ConfigError, LimitExceeded
 from protocol.headers import label_headers, labels_in
 from protocol.history.records import DROPPED, WAITING, as_note
 from protocol.history.summaries import STATES
-from protocol.history.tasks import NO_END, Found, TaskReader, Wanted
+from protocol.history.tasks import NO_END, TaskMatch, TaskQuery, TaskReader
 from protocol.limits import CONSULT_ROWS_MAX
 from protocol.offline.history import Lookup, Unanswered, shown_turn
 
@@ -59,12 +59,14 @@ class TaskList(msgspec.Struct, kw_only=True):
     """Empty if nothing is missing. Otherwise tasks may be missing, or have another state by now."""
 
 
-def wanted_by(query: Mapping[str, str]) -> Wanted:
+def parse_task_query(query: Mapping[str, str]) -> TaskQuery:
     """Read the query of ``GET /v1/tasks``. Raises `ConfigError`."""
     # A misspelled filter would give a list that looks right.
     if unknown := [name for name in query if name not in _NAMES and not name.startswith(_LABEL)]:
         raise ConfigError(ascii(unknown[0][:60]), f"there is no such filter; use {', '.join(_NAMES)} or label.NAME")
-    state, kind, before = query.get("state", ""), query.get("kind", ""), query.get("before", "")
+    state = query.get("state", "")
+    kind = query.get("kind", "")
+    before = query.get("before", "")
     if state and state not in STATES:
         raise ConfigError("state", f"{state[:60]!a} is not one of {', '.join(STATES)}")
     if not re.fullmatch(r"[\w.-]*", kind):
@@ -83,10 +85,11 @@ def wanted_by(query: Mapping[str, str]) -> Wanted:
             raise ConfigError(name, f"{text[:60]!a} is not a whole number")
         return int(text or default)
 
-    since, until = number("since_ms", 0) * 1000, number("until_ms", NO_END // 1000) * 1000 + 999
+    since = number("since_ms", 0) * 1000
+    until = number("until_ms", NO_END // 1000) * 1000 + 999
     if since > until:
         raise ConfigError("since", "must not be later than until")
-    return Wanted(
+    return TaskQuery(
         state=state,
         kind=kind,
         prefix=query.get("prefix", ""),
@@ -98,7 +101,7 @@ def wanted_by(query: Mapping[str, str]) -> Wanted:
     )
 
 
-def list_tasks(lookup: Lookup, wanted: Wanted) -> TaskList:
+def list_tasks(lookup: Lookup, wanted: TaskQuery) -> TaskList:
     """A page of tasks. It blocks, and raises `StoreError`."""
     present = [as_note(turn) for turn in lookup.unstored if turn.outcome == "open"]
     reader = TaskReader(*lookup.source, [turn for turn in lookup.unstored if turn.outcome != "open"])
@@ -108,8 +111,9 @@ def list_tasks(lookup: Lookup, wanted: Wanted) -> TaskList:
     return TaskList(tasks=rows, more=before is not None, before=before, unanswered=lookup.missing(reader))
 
 
-def _row(task: Found, reader: TaskReader) -> ListedTask:
-    message, reason = task.first.message, ""
+def _row(task: TaskMatch, reader: TaskReader) -> ListedTask:
+    message = task.first.message
+    reason = ""
     if task.cause is not None:
         cause = shown_turn(task.cause, reader.line)
         reason = cause.reason

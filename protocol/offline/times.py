@@ -11,7 +11,7 @@ from zoneinfo import ZoneInfo
 from protocol.epochs.stored import read_outline
 from protocol.errors import ConfigError, ObjectMissing
 from protocol.offline.verify import committed_epochs
-from protocol.settings import bare, read_duration_ms, warn_of_reading
+from protocol.settings import bare, read_duration_ms, warn_ambiguous
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -59,14 +59,14 @@ def read_time(name: str, text: str, now: datetime) -> datetime:
             return _moment(name, quoted, match, now)
     examples = '"14:01", "yesterday 23:30", "2h ago", "2026-03-01 14:01" or "2026-03-01T14:01:30Z"'
     try:
-        when = _as_python_reads(text, now)
+        when = _parse_iso_fallback(text, now)
     except (ValueError, OverflowError, OSError):
         raise ConfigError(name, f"{quoted} is no time: give one such as {examples}") from None
-    warn_of_reading(f"{name}: {quoted} is read as {in_words(when)}; a clear form is one such as {examples}")
+    warn_ambiguous(f"{name}: {quoted} is read as {in_words(when)}; a clear form is one such as {examples}")
     return when
 
 
-def _as_python_reads(text: str, now: datetime) -> datetime:
+def _parse_iso_fallback(text: str, now: datetime) -> datetime:
     """Scripts rely on the odd forms that `fromisoformat` takes, such as any character between date and time."""
     cleaned = re.sub(r" *(UTC|Z)$", "+00:00", text.strip().upper())
     if match := _OF_DAY.fullmatch(cleaned):
@@ -85,11 +85,13 @@ def _day(word: str, clock: time, now: datetime) -> date:
 
 
 def _moment(name: str, quoted: str, match: re.Match[str], now: datetime) -> datetime:
-    hour, word = int(match["hour"] or 0), match["zone"] or ""
+    hour = int(match["hour"] or 0)
+    word = match["zone"] or ""
     if match["half"]:
         hour = (hour % 12 if 1 <= hour <= 12 else 24) + 12 * (match["half"].lower() == "p")
     micro = int((match["fraction"] or ("999999" if match["second"] else "")).ljust(6, "0")[:6])
-    clock, zone = time(hour, int(match["minute"] or 0), int(match["second"] or 0), micro), _zone(word)
+    clock = time(hour, int(match["minute"] or 0), int(match["second"] or 0), micro)
+    zone = _zone(word)
     shown = datetime.combine(_day(match["day"] or "", clock, now.astimezone(zone)), clock)
     # At a daylight saving transition, a local time can be ambiguous or nonexistent.
     both = dict.fromkeys(shown.replace(fold=fold, tzinfo=zone).astimezone(UTC) for fold in (0, 1))
@@ -103,9 +105,9 @@ def _moment(name: str, quoted: str, match: re.Match[str], now: datetime) -> date
         )
     when = named[0].astimezone(timezone(named[0].utcoffset() or timedelta(), str(named[0].tzname())))
     if when.replace(tzinfo=None) != shown:
-        warn_of_reading(f"{name}: {quoted} is read as {in_words(when)}, since the clocks have skipped that time")
+        warn_ambiguous(f"{name}: {quoted} is read as {in_words(when)}, since the clocks have skipped that time")
     elif len(named) > 1:
-        warn_of_reading(f"{name}: {quoted} came twice, and is read as the first; for the second, add {named[1]:%z}")
+        warn_ambiguous(f"{name}: {quoted} came twice, and is read as the first; for the second, add {named[1]:%z}")
     return when
 
 
@@ -127,7 +129,7 @@ def in_words(when: datetime) -> str:
     return f"{when:%Y-%m-%d %H:%M:%S %Z}"
 
 
-def beginnings(store: ObjectStore) -> Iterator[tuple[int, int]]:
+def epoch_start_times(store: ObjectStore) -> Iterator[tuple[int, int]]:
     """A store's epochs, the newest first, each with the wall clock at its start in nanoseconds."""
     for epoch in reversed(committed_epochs(store)):
         with suppress(ObjectMissing):  # retention has just removed it
@@ -135,7 +137,7 @@ def beginnings(store: ObjectStore) -> Iterator[tuple[int, int]]:
 
 
 def epoch_at(epochs: Iterable[tuple[int, int]], when: datetime) -> tuple[int, datetime]:
-    """Return the first epoch from `beginnings` that started at or before `when`, and its start time in that zone.
+    """Return the first epoch from `epoch_start_times` that started by `when`, and its start time in that zone.
 
     Raises:
         ConfigError: There is none.

@@ -9,8 +9,8 @@ from typing import Generic, TypeAlias, TypeVar
 import msgspec
 
 from protocol.epochs.packs import PackReader
-from protocol.epochs.tombstones import is_forsaken
-from protocol.epochs.walk import Named, walk_epoch
+from protocol.epochs.tombstones import is_abandoned
+from protocol.epochs.walk import ObjectRef, walk_epoch
 from protocol.errors import ObjectCorrupt, ObjectMissing, UnsupportedVersion
 from protocol.history.names import segments_in
 from protocol.offline.kept import CONTENT_PREFIXES, CachingReader, Progress, each_epoch, is_removed
@@ -84,7 +84,7 @@ def measure_usage(store: ObjectStore, sizes: Mapping[str, int], *, only: int | N
     cached = CachingReader(store)
     indexes: dict[str, dict[str, int]] = {}
 
-    def measured(ref: Named) -> tuple[Piece, int]:
+    def measured(ref: ObjectRef) -> tuple[Piece, int]:
         if ref.chunk is None:
             return (ref.key, ""), sizes[ref.key] if ref.key in sizes else store.size(ref.key)
         if ref.key not in indexes:
@@ -102,7 +102,7 @@ def measure_usage(store: ObjectStore, sizes: Mapping[str, int], *, only: int | N
         try:
             refs = [(ref, *measured(ref)) for ref in walk_epoch(cached, epoch)]
         except (ObjectMissing, ObjectCorrupt, UnsupportedVersion) as error:
-            if not (is_removed(store, epoch) or is_forsaken(cached, epoch)):
+            if not (is_removed(store, epoch) or is_abandoned(cached, epoch)):
                 damaged[epoch] = str(error)
             continue
         pieces = {piece: size for _, piece, size in refs}
@@ -112,7 +112,8 @@ def measure_usage(store: ObjectStore, sizes: Mapping[str, int], *, only: int | N
             for ref, piece, size in refs:
                 participants[ref.participant][piece] = agents[ref.agent][piece] = size
     keys = {key for key, _ in named}
-    total, used = sum(sizes.values()), sum(named.values())
+    total = sum(sizes.values())
+    used = sum(named.values())
     orphans = sum(size for key, size in sizes.items() if key.startswith(CONTENT_PREFIXES) and key not in keys)
     history = sum(segment.size for segment in segments_in(sizes.items()))
     return Usage(

@@ -46,7 +46,7 @@ from protocol.epochs.documents import (
 )
 from protocol.epochs.manifest import LAYERED
 from protocol.epochs.stored import filled_in, read_snapshot, with_members
-from protocol.epochs.tombstones import is_forsaken
+from protocol.epochs.tombstones import is_abandoned
 from protocol.errors import ConfigError, StoreError
 from protocol.ids import ParticipantId, TopologyVersion
 from protocol.keys import ClusterKeys
@@ -111,12 +111,14 @@ def verify_all(
 
 def committed_epochs(store: ObjectStore) -> tuple[Epoch, ...]:
     """Epochs that have a manifest, ascending. For display and checks; the newest epoch comes from the ledger."""
-    return tuple(epoch for epoch in _listed(store) if not is_forsaken(store, epoch))
+    return tuple(epoch for epoch in _listed(store) if not is_abandoned(store, epoch))
 
 
 def newest_epoch(store: ObjectStore, *, before: int = EPOCH_MAX + 1) -> Epoch | None:
     """The newest epoch with a lower number that has a manifest. Reads as few objects as possible."""
-    return next((epoch for epoch in reversed(_listed(store)) if epoch < before and not is_forsaken(store, epoch)), None)
+    return next(
+        (epoch for epoch in reversed(_listed(store)) if epoch < before and not is_abandoned(store, epoch)), None
+    )
 
 
 def _listed(store: ObjectStore) -> list[Epoch]:
@@ -150,7 +152,9 @@ class Verifier:
     def verify(self, epoch: int) -> VerifyReport:
         """Verify one epoch; see `verify_epoch`."""
         into = Findings(stop_at_first=self._stop_at_first)
-        run = _Run(self._store, self._keys, self._contents if self._deep else None, epoch, into, chain=self._chain)
+        run = _EpochVerification(
+            self._store, self._keys, self._contents if self._deep else None, epoch, into, chain=self._chain
+        )
         with suppress(EnoughFound):
             run.check()
         return VerifyReport(
@@ -165,7 +169,7 @@ class Verifier:
         )
 
 
-class _Run:
+class _EpochVerification:
     """One epoch being verified."""
 
     def __init__(
@@ -184,22 +188,22 @@ class _Run:
         self._contents = contents
         self._epoch = epoch
         self._key = ""
-        self._into = into
+        self._findings = into
         self.digest = ""
         self.signature: SignatureState = "not checked"
 
     def check(self) -> None:
         """Run all checks in order. Raises `EnoughFound`."""
-        self._key = self._into.attempt(partial(manifest_key, self._epoch), key=EPOCHS_PREFIX) or ""
+        self._key = self._findings.attempt(partial(manifest_key, self._epoch), key=EPOCHS_PREFIX) or ""
         data = self._get(self._key, MANIFEST_BYTES_MAX) if self._key else None
         if data is None:
             return
         self.digest = digest(data)
-        manifest = self._into.attempt(partial(decode_manifest, data, name=self._key), key=self._key)
+        manifest = self._findings.attempt(partial(decode_manifest, data, name=self._key), key=self._key)
         if manifest is None:
             return
         self._check_signature(data, manifest)
-        outline = self._into.attempt(partial(with_members, self._store, manifest), key=self._key)
+        outline = self._findings.attempt(partial(with_members, self._store, manifest), key=self._key)
         if outline is None:
             return
         if not outline.parts:
@@ -218,22 +222,22 @@ class _Run:
         self._check_cut(manifest, at_cut)
         packs = self._check_packs(manifest, snapshots)
         if self._contents is not None:
-            self._contents.check(packs, snapshots, self._into)
+            self._contents.check(packs, snapshots, self._findings)
             return
         for pack in packs:
-            self._into.attempt(partial(self._store.size, pack_key(pack)), key=pack_key(pack))
+            self._findings.attempt(partial(self._store.size, pack_key(pack)), key=pack_key(pack))
 
     # --- the manifest -----------------------------------------------------------------------------------------------
 
     def _check_signature(self, data: bytes, manifest: Manifest) -> None:
         if self._keys is None:
-            self._into.notes.append("the signature was not checked: no secret was given")
+            self._findings.notes.append("the signature was not checked: no secret was given")
         elif not manifest.signature:
             self.signature = "missing"
-            self._into.add("signature", "the manifest is not signed", key=self._key)
+            self._findings.add("signature", "the manifest is not signed", key=self._key)
         elif not verify_signature(data, manifest, self._keys):
             self.signature = "wrong"
-            self._into.add(
+            self._findings.add(
                 "signature",
                 "the signature does not verify: the manifest was changed, or signed with another secret",
                 key=self._key,
@@ -242,9 +246,9 @@ class _Run:
             self.signature = "verified"
 
     def _check_manifest(self, manifest: Manifest) -> None:
-        self._into.count("members", len(manifest.members))
-        self._into.count("agents", sum(len(member.agents) for member in manifest.members))
-        self._into.count("channels", len(manifest.channels))
+        self._findings.count("members", len(manifest.members))
+        self._findings.count("agents", sum(len(member.agents) for member in manifest.members))
+        self._findings.count("channels", len(manifest.channels))
         self._expect("manifest", "the manifest is stored under another epoch's key", self._epoch, manifest.epoch)
         root = merkle_root(manifest.members, manifest.channels)
         self._expect("manifest", "the Merkle root does not match its members and channels", root, manifest.merkle_root)
@@ -256,7 +260,7 @@ class _Run:
 
     def _expect(self, kind: str, detail: str, expected: object, found: object) -> None:
         if expected != found:
-            self._into.add(kind, detail, key=self._key, expected=expected, found=found)
+            self._findings.add(kind, detail, key=self._key, expected=expected, found=found)
 
     def _cluster_of_store(self) -> str | None:
         data = self._get(FORMAT_KEY, 4 * KIB)
@@ -265,7 +269,7 @@ class _Run:
         try:
             return str(msgspec.json.decode(data, type=dict[str, Any]).get("cluster"))
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError, ValueError):
-            self._into.add("corrupt", "not a format document", key=FORMAT_KEY)
+            self._findings.add("corrupt", "not a format document", key=FORMAT_KEY)
             return None
 
     def _note_chain(self, manifest: Manifest) -> None:
@@ -275,14 +279,14 @@ class _Run:
                 "" if earlier is None else digest(self._store.get(manifest_key(earlier), size_max=MANIFEST_BYTES_MAX))
             )
         except StoreError as error:
-            self._into.notes.append(f"the chain was not followed: {error}")
+            self._findings.notes.append(f"the chain was not followed: {error}")
             return
         if before == manifest.previous:
             return
         if not manifest.previous:
-            self._into.notes.append(f"it names no previous manifest, though that of epoch {earlier} is there")
+            self._findings.notes.append(f"it names no previous manifest, though that of epoch {earlier} is there")
             return
-        self._into.notes.append(
+        self._findings.notes.append(
             f"the previous manifest, {manifest.previous[:19]}..., is not the newest earlier one in the store: "
             "retention "
             "removed it, its epoch was sealed and abandoned, or an older epoch was restored"
@@ -292,8 +296,11 @@ class _Run:
 
     def _check_member(self, manifest: Manifest, member: ManifestMember) -> LocalSnapshot | None:
         """The member's local snapshot, if its bytes are the right ones."""
-        name, key = member.participant, snapshot_key(member.snapshot)
-        snapshot = self._into.attempt(partial(read_snapshot, self._store, member.snapshot), key=key, participant=name)
+        name = member.participant
+        key = snapshot_key(member.snapshot)
+        snapshot = self._findings.attempt(
+            partial(read_snapshot, self._store, member.snapshot), key=key, participant=name
+        )
         if snapshot is None:
             return None
         own = {"epoch": manifest.epoch, "incarnation": manifest.incarnation}
@@ -305,25 +312,25 @@ class _Run:
             found = getattr(snapshot, field)
             if expected != found:
                 detail = f"the local snapshot is of another {field}"
-                self._into.add("foreign", detail, key=key, participant=name, expected=expected, found=found)
+                self._findings.add("foreign", detail, key=key, participant=name, expected=expected, found=found)
         snapshot_shards = snapshot.shards or NO_SHARDS
         shards = member.shards or NO_SHARDS if member.left else snapshot_shards
         if shards:
-            self._into.count("agents", sum(agent.id in shards for agent in snapshot.agents))
+            self._findings.count("agents", sum(agent.id in shards for agent in snapshot.agents))
         if shards - snapshot_shards:
-            self._into.add("agents", f"the local snapshot lacks {shards - snapshot_shards}", key=key, participant=name)
+            self._findings.add(
+                "agents", f"the local snapshot lacks {shards - snapshot_shards}", key=key, participant=name
+            )
         if manifest.parts and not member.left:
             return snapshot  # an outline places no agents: the snapshot does
-        placed, held = (
-            tuple(sorted(member.agents)),
-            tuple(agent.id for agent in snapshot.agents if agent.id not in snapshot_shards),
-        )
+        placed = tuple(sorted(member.agents))
+        held = tuple(agent.id for agent in snapshot.agents if agent.id not in snapshot_shards)
         # A member that released only some shards kept receiving messages for the others.
         fully_suspended = member.left and (member.agents or not snapshot_shards - shards)
         if fully_suspended and any(channel.messages for channel in snapshot.incoming):
-            self._into.add("agents", "messages were on their way to suspended agents", key=key, participant=name)
+            self._findings.add("agents", "messages were on their way to suspended agents", key=key, participant=name)
         if placed != held and not (member.left and {*placed} <= {*held}):
-            self._into.add(
+            self._findings.add(
                 "agents",
                 "the local snapshot does not hold the agents that the manifest places there",
                 key=key,
@@ -340,14 +347,15 @@ class _Run:
         written = {(row.source, row.target): row for row in manifest.channels}
         members = frozenset(member.participant for member in manifest.members)
         for channel in sorted({*reported, *written}):
-            expected, found = _row(reported.get(channel)), _row(written.get(channel))
+            expected = _row(reported.get(channel))
+            found = _row(written.get(channel))
             name = "->".join(channel)
             if not members.issuperset(channel):
-                self._into.add(
+                self._findings.add(
                     "channel-table", "a channel of a participant that is not a member", key=self._key, channel=name
                 )
             elif snapshots.keys() >= set(channel) and expected != found:
-                self._into.add(
+                self._findings.add(
                     "channel-table",
                     "the manifest's row is not what the two ends reported",
                     key=self._key,
@@ -385,11 +393,11 @@ class _Run:
         try:
             return Topology(TopologyVersion(manifest.topology), members)
         except ConfigError as error:
-            self._into.add("manifest", f"its members do not form a valid topology: {error}", key=self._key)
+            self._findings.add("manifest", f"its members do not form a valid topology: {error}", key=self._key)
             return None
 
     def _add_violation(self, violation: Violation) -> None:
-        self._into.add(
+        self._findings.add(
             violation.kind,
             violation.detail,
             participant=violation.participant or "",
@@ -402,7 +410,8 @@ class _Run:
 
     def _check_packs(self, manifest: Manifest, snapshots: dict[str, LocalSnapshot]) -> list[str]:
         """Compare the list of packs with what the local snapshots name; all of them, sorted."""
-        named, listed = packs_of(snapshots.values()), frozenset(manifest.packs)
+        named = packs_of(snapshots.values())
+        listed = frozenset(manifest.packs)
         # A leader of an older build does not know of dead letters and replies, so it does not list their packs.
         excused = {
             ref.pack
@@ -412,21 +421,23 @@ class _Run:
         }
         for pack in named:
             if pack not in listed and pack not in excused:
-                self._into.add(
+                self._findings.add(
                     "packs", "a local snapshot names this pack and the manifest does not list it", key=pack_key(pack)
                 )
         if len(snapshots) == len(manifest.members):
             needed = frozenset(named)
             for pack in manifest.packs:
                 if pack not in needed:
-                    self._into.add(
+                    self._findings.add(
                         "packs", "the manifest lists this pack and no local snapshot names it", key=pack_key(pack)
                     )
-        self._into.count("packs", len(manifest.packs))
+        self._findings.count("packs", len(manifest.packs))
         return sorted({*manifest.packs, *named})
 
     def _get(self, key: str, size_max: int, *, participant: str = "") -> bytes | None:
-        return self._into.attempt(partial(self._store.get, key, size_max=size_max), key=key, participant=participant)
+        return self._findings.attempt(
+            partial(self._store.get, key, size_max=size_max), key=key, participant=participant
+        )
 
 
 def _row(row: ManifestChannel | None) -> str:

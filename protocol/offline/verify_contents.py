@@ -69,7 +69,7 @@ class ContentVerifier:
         ):
             into.count(name)
         for participant, snapshot in snapshots.items():
-            check = _Check(self, participant, into)
+            check = _SnapshotCheck(self, participant, into)
             for agent in snapshot.agents:
                 check.agent(agent)
             check.messages(f"unrouted messages of {participant}", snapshot.unrouted, snapshot.unrouted_count)
@@ -129,18 +129,18 @@ class ContentVerifier:
         return self._chunks.read(ref)
 
 
-class _Check:
+class _SnapshotCheck:
     """Checks the contents of one participant's snapshot."""
 
     def __init__(self, verifier: ContentVerifier, participant: str, into: Findings) -> None:
         self._verifier = verifier
         self._participant = participant
-        self._into = into
+        self._findings = into
 
     def agent(self, agent: AgentSnapshot) -> None:
         self.messages(f"mailbox of {agent.id}", agent.mailbox, agent.mailbox_count)
         if agent.running and not agent.mailbox_count:
-            self._into.add(
+            self._findings.add(
                 "content", f"{agent.id} was in a turn, but its mailbox is empty", participant=self._participant
             )
         place = f"timers of {agent.id}"
@@ -148,14 +148,14 @@ class _Check:
         if data is not None:
             timers = self._decoded(partial(contents.decode_timers, data, place))
             if timers is not None:
-                self._into.count("timers", len(timers))
+                self._findings.count("timers", len(timers))
                 self._compare(place, agent.timers_count, len(timers))
         place = f"outputs of {agent.id}"
         data = self._join(agent.outputs, place)
         if data is not None:
             outputs = self._decoded(partial(contents.decode_outputs, data, place))
             if outputs is not None:
-                self._into.count("outputs", len(outputs))
+                self._findings.count("outputs", len(outputs))
                 self._compare(place, agent.outputs_count, len(outputs))
         self._counted(
             f"finished steps of {agent.id}",
@@ -189,7 +189,7 @@ class _Check:
             return
         items = self._decoded(partial(decode, data, place))
         if items is not None:
-            self._into.count(name, len(items))
+            self._findings.count(name, len(items))
             self._compare(place, count, len(items))
 
     def messages(self, place: str, refs: tuple[ChunkRef, ...], count: int) -> None:
@@ -198,7 +198,7 @@ class _Check:
             return
         envelopes = self._decoded(partial(contents.decode_mailbox, data, place))
         if envelopes is not None:
-            self._into.count("messages_in_mailboxes", len(envelopes))
+            self._findings.count("messages_in_mailboxes", len(envelopes))
             self._compare(place, count, len(envelopes))
 
     def tokens(self, place: str, refs: tuple[ChunkRef, ...]) -> None:
@@ -215,13 +215,13 @@ class _Check:
         if items is None:
             return
         messages = message_count(items)
-        self._into.count("items_in_flight", len(items))
-        self._into.count("messages_in_flight", messages)
+        self._findings.count("items_in_flight", len(items))
+        self._findings.count("messages_in_flight", messages)
         self._compare("recorded messages", incoming.messages, messages, channel)
         self._decoded(partial(contents.messages_of, items, place), channel)
         skipped = (incoming.base or 0) - incoming.received
         if skipped >= 0 and (found := digest(b"".join(items[skipped:]))) != incoming.digest:
-            self._into.add(
+            self._findings.add(
                 "digest",
                 "the recorded items do not match the digest of the bytes that were sent",
                 participant=self._participant,
@@ -261,7 +261,7 @@ class _Check:
         """Join the chunks. If any is unreadable, report it and return None."""
         total = sum(ref.bytes for ref in refs)
         if total > CONTENT_BYTES_MAX:
-            self._into.add(
+            self._findings.add(
                 "content",
                 f"{place}: too large to be read",
                 participant=self._participant,
@@ -273,7 +273,7 @@ class _Check:
         if self._verifier.is_gone(refs):
             return None
         parts = [
-            self._into.attempt(
+            self._findings.attempt(
                 partial(self._verifier.read, ref),
                 key=pack_key(ref.pack),
                 participant=self._participant,
@@ -286,11 +286,11 @@ class _Check:
         return b"".join(readable) if len(readable) == len(parts) else None
 
     def _decoded(self, decode: Callable[[], _T], channel: str = "") -> _T | None:
-        return self._into.attempt(decode, participant=self._participant, channel=channel)
+        return self._findings.attempt(decode, participant=self._participant, channel=channel)
 
     def _compare(self, place: str, expected: int, found: int, channel: str = "") -> None:
         if expected != found:
-            self._into.add(
+            self._findings.add(
                 "content",
                 f"{place}: the count differs from the local snapshot",
                 participant=self._participant,

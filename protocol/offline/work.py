@@ -29,12 +29,12 @@ class Work(NamedTuple):
 def work_in(store: ObjectStore, outline: Manifest, *, timers: bool) -> Work:
     """Find the pending work in an epoch. With `timers`, timers that are not yet due count too. Blocks."""
     stored = StoredEpoch(store, outline, sleepers=timers)
-    left = list(islice(_left(stored, EpochReader(store, outline), timers=timers), WORK_NAMED_MAX))
+    left = list(islice(_pending_work(stored, EpochReader(store, outline), timers=timers), WORK_NAMED_MAX))
     inputs = sum(stored.without_sleepers(name).input_position or 0 for name in stored.rows)
     return Work(outline.epoch, left, inputs)
 
 
-def _left(stored: StoredEpoch, reader: EpochReader, *, timers: bool) -> Iterator[str]:
+def _pending_work(stored: StoredEpoch, reader: EpochReader, *, timers: bool) -> Iterator[str]:
     for name, row in stored.rows.items():
         part = reader.snapshot(name) if row.left else stored.snapshot(name)
         for agent in part.agents:

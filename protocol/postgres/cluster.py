@@ -19,9 +19,9 @@ from protocol.ids import ClusterName, cluster_name
 from protocol.keys import ClusterKeys
 from protocol.limits import LEAD_NS, LEADERS_SEATS_MAX, SEAT_NS, SEATS_TOLD_MAX, SECRET_BYTES_MIN
 from protocol.postgres import own_schema
-from protocol.postgres.statements import making
+from protocol.postgres.statements import create_tables_sql
 from protocol.postgres.witness import TABLE, Witness, first_mark
-from protocol.system.disk_space import SERVER_AWAY
+from protocol.system.disk_space import SERVER_UNAVAILABLE
 
 if TYPE_CHECKING:
     import ssl
@@ -35,7 +35,7 @@ log = logging.getLogger("cleancut.service")
 VARIABLE: Final = "CLEANCUT_DATABASE"
 DEFAULT_NAME: Final = "cleancut"
 TABLES: Final = ("cleancut_cluster", "cleancut_commands", "cleancut_seats", "cleancut_mark")
-SCHEMA: Final = making(
+SCHEMA: Final = create_tables_sql(
     "cleancut_cluster",
     f"""{TABLE}
 CREATE TABLE cleancut_commands (number bigint PRIMARY KEY, entry text NOT NULL);
@@ -58,7 +58,7 @@ _READ: Final = f"""
 SELECT format, name, secret, store, CASE WHEN renewed > now() - interval '{LEAD_NS / 1e9} s' THEN url ELSE '' \
 END, {SEATS}
 FROM cleancut_cluster"""
-_FOUND: Final = f"""
+_CREATE: Final = f"""
 WITH founded AS (
   INSERT INTO cleancut_cluster (format, name, secret, store, dump, dump_sum)
   VALUES ({DATA_FORMAT}, %(name)s, %(secret)b, %(store)s, %(dump)s, %(dump_sum)s) \
@@ -113,13 +113,13 @@ def has_table(pool: Pool, table: str) -> bool:
     return bool(pool.run(f"SELECT EXISTS ({_HAS_TABLE})", table=table)[0][0])
 
 
-def demand_whole(pool: Pool) -> None:
+def require_complete_tables(pool: Pool) -> None:
     """Raise `StoreError` if a restore of the tables is under way, or has left some out."""
     indexed = {row[0]: row[1] for row in pool.run(_INDEXED)}
     for together in (TABLES, _LOG_TABLES, ("cleancut_objects",)):
         if indexed.keys() & together and (lacking := [name for name in together if not indexed.get(name)]):
             reason = f"the table {lacking[0]} is missing, or has no index yet: let the restore finish, with all tables"
-            raise StoreError("open", pool.where, reason, errno_name=SERVER_AWAY)
+            raise StoreError("open", pool.where, reason, errno_name=SERVER_UNAVAILABLE)
 
 
 def read_cluster(pool: Pool) -> Cluster | None:
@@ -167,17 +167,18 @@ def create_own_schema(pool: Pool) -> None:
         )
 
 
-def found_cluster(pool: Pool, name: str = "", store: str = "", secret: bytes | None = None, dump: str = "") -> Cluster:
+def create_cluster(pool: Pool, name: str = "", store: str = "", secret: bytes | None = None, dump: str = "") -> Cluster:
     """Create the tables and the cluster, with `dump` as its ledger.
 
     If another process won the race, return its cluster.
     """
-    name, secret = cluster_name(name or DEFAULT_NAME), secret or secrets.token_bytes(SECRET_BYTES_MIN)
+    name = cluster_name(name or DEFAULT_NAME)
+    secret = secret or secrets.token_bytes(SECRET_BYTES_MIN)
     create_own_schema(pool)
     pool.run(SCHEMA)
-    demand_whole(pool)
+    require_complete_tables(pool)
     pool.run(
-        _FOUND,
+        _CREATE,
         mark=first_mark(pool),
         name=name,
         secret=secret,

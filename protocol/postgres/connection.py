@@ -15,7 +15,7 @@ from protocol.errors import ConfigError
 from protocol.postgres import own_schema
 from protocol.postgres.prepared import NOT_KEPT, Prepared, run_in_schema
 from protocol.postgres.statements import Frequent
-from protocol.postgres_url import read_pasted
+from protocol.postgres_url import parse_connection_string
 
 _DEFAULTS: Final = {
     "application_name": "cleancut",
@@ -42,8 +42,9 @@ class Connection:
     """What `open` and `execute` raise."""
 
     def __init__(self, url: str, *, setting: str = "log", tables: Sequence[str] = ()) -> None:
-        self._setting, self._tables = setting, tables
-        text, self._schema, pooled = read_pasted(url)
+        self._setting = setting
+        self._tables = tables
+        text, self._schema, pooled = parse_connection_string(url)
         given = _options_of(text, setting)
         host, port, database = (
             given.get(name, "" if "service" in given else os.environ.get(variable, ""))
@@ -130,7 +131,8 @@ class Connection:
 
     def close(self) -> None:
         """Disconnect, if it is open."""
-        connection, self._open = self._open, None
+        connection = self._open
+        self._open = None
         self._prepared.clear()
         if connection is not None:
             self._dropped.detach()
@@ -138,7 +140,8 @@ class Connection:
 
     def explain(self, error: Exception) -> tuple[str, bool, bool]:
         """Return an error's redacted text, whether it may be transient, and whether startup should wait it out."""
-        text, password = str(error), self._options.get("password")
+        text = str(error)
+        password = self._options.get("password")
         if isinstance(error, psycopg.errors.InsufficientPrivilege | psycopg.errors.InvalidSchemaName):
             prefix = f"{own_schema.NAME}." if self.survey and self.survey.uses_own else ""
             tables = ", ".join(prefix + table for table in self._tables)
@@ -162,7 +165,8 @@ def _options_of(text: str, setting: str) -> dict[str, Any]:
     try:
         options: dict[str, Any] | None = conninfo_to_dict(text)
     except (psycopg.Error, UnicodeError) as error:
-        options, unknown = None, re.search(r'invalid URI query parameter: "(\w+)"', str(error))
+        options = None
+        unknown = re.search(r'invalid URI query parameter: "(\w+)"', str(error))
         if unknown is not None and "@" not in text.partition("?")[2] and "password=" not in text:
             raise ConfigError(
                 setting, f"has the option {unknown[1]}, which libpq does not know: leave it out"

@@ -98,7 +98,8 @@ class Reading(NamedTuple):
     @property
     def has_branched(self) -> bool:
         """Whether this server's history may have diverged from that of the server in the mark."""
-        recorded, current = self.mark.site, self.site
+        recorded = self.mark.site
+        current = self.site
         if _differ(current.timeline, recorded.timeline) or _differ(current.branch, recorded.branch):
             return True
         return self.from_backup and current.started != recorded.started
@@ -123,7 +124,9 @@ class Verdict(Enum):
 
 def verdict(now: Reading, seen: Seen | None) -> Verdict:
     """Apply the module's decision table. `seen` is None in a newly started process."""
-    mark, recorded, current = now.mark, now.mark.site, now.site
+    mark = now.mark
+    recorded = now.mark.site
+    current = now.site
     if (
         now.reloaded
         or _differ(current.system, recorded.system)

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 from protocol.errors import ConfigError, StoreError
 from protocol.limits import SPARE_CONNECTION_SECONDS
 from protocol.postgres.statements import STANDBY
-from protocol.system.disk_space import SERVER_AWAY
+from protocol.system.disk_space import SERVER_UNAVAILABLE
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -51,7 +51,8 @@ class Pool:
     ) -> None:
         connections = [connection_to(url, setting=setting, tables=tables) for _ in range(size)]
         self.where = connections[0].where
-        self._reads_only, self._closed = reads_only, False
+        self._reads_only = reads_only
+        self._closed = False
         self._idle = deque((connection, 0.0) for connection in connections)
         """Idle connections with their last use time, most recently used last."""
         self._free = threading.Condition()
@@ -60,18 +61,18 @@ class Pool:
     def run(self, statement: str, /, **values: object) -> list[tuple[Any, ...]]:
         """Run an idempotent statement and return its rows. It is retried once if the connection was stale."""
         with self._borrowed() as connection:
-            return self._repeating(connection, statement, values)
+            return self._execute_with_retry(connection, statement, values)
 
     def run_once(self, statement: str, /, **values: object) -> list[tuple[Any, ...]]:
         """As `run`, but it is sent only once. So after a success no earlier attempt can still arrive."""
         with self._borrowed() as connection:
-            self._repeating(connection, IN_RECOVERY, {})
+            self._execute_with_retry(connection, IN_RECOVERY, {})
             return connection.execute(statement, values)
 
     def survey(self) -> Survey | None:
         """Which schemas have Cleancut's tables. None if the URL names the schema."""
         with self._borrowed() as connection:
-            self._repeating(connection, IN_RECOVERY, {})
+            self._execute_with_retry(connection, IN_RECOVERY, {})
             return connection.survey
 
     def close(self) -> None:
@@ -79,7 +80,9 @@ class Pool:
         self._closed = True
         _close_idle(self._idle, self._free, os.getpid())
 
-    def _repeating(self, connection: Connection, statement: str, values: dict[str, object]) -> list[tuple[Any, ...]]:
+    def _execute_with_retry(
+        self, connection: Connection, statement: str, values: dict[str, object]
+    ) -> list[tuple[Any, ...]]:
         if connection.is_open:
             try:
                 return connection.execute(statement, values)
@@ -89,7 +92,7 @@ class Pool:
                 connection.close()  # a server or pooler may have closed it while it was idle
         connection.open()
         if not self._reads_only and connection.execute(IN_RECOVERY, {})[0][0]:
-            raise StoreError("open", self.where, STANDBY, errno_name=SERVER_AWAY, definite=False)
+            raise StoreError("open", self.where, STANDBY, errno_name=SERVER_UNAVAILABLE, definite=False)
         return connection.execute(statement, values)
 
     @contextmanager
@@ -108,7 +111,7 @@ class Pool:
             succeeded = True
         except connection.error as error:
             reason, _, is_outage = connection.explain(error)
-            name = _ERRNO_NAMES.get(getattr(error, "sqlstate", ""), SERVER_AWAY if is_outage else None)
+            name = _ERRNO_NAMES.get(getattr(error, "sqlstate", ""), SERVER_UNAVAILABLE if is_outage else None)
             raise StoreError("open", self.where, reason, errno_name=name, definite=False) from None
         finally:
             with self._free:

@@ -31,7 +31,10 @@ if TYPE_CHECKING:
 NOT_KEPT: Final = (errors.InvalidSqlStatementName, errors.DuplicatePreparedStatement)
 """Errors that mean a pooler switched the server connection. The statement did not run."""
 _PLACEHOLDER: Final = re.compile(r"%\((\w+)\)[sb]")
-_BOOLEAN, _BYTEA, _BIGINT, _TEXT = 16, 17, 20, 25
+_BOOLEAN = 16
+_BYTEA = 17
+_BIGINT = 20
+_TEXT = 25
 
 
 class Prepared:
@@ -48,7 +51,8 @@ class Prepared:
         self, connection: psycopg.Connection[Any], statement: str, values: dict[str, Any], schema: str = ""
     ) -> None:
         self._schema = schema
-        self._connection, self._encoding = connection, connection.info.encoding
+        self._connection = connection
+        self._encoding = connection.info.encoding
         text, names = _numbered(statement)
         types, dumps = zip(*(self._type_of(values[name]) for name in names), strict=True)
         self._dumps = list(zip(names, dumps, strict=True))

@@ -29,7 +29,7 @@ class Frequent(str):
     __slots__ = ()
 
 
-def making(last_table: str, definitions: str) -> str:
+def create_tables_sql(last_table: str, definitions: str) -> str:
     """A statement that runs `definitions` unless the first schema of the ``search_path`` has `last_table`.
 
     Many may run it at once. It revokes what default privileges have granted to other roles on the new tables.

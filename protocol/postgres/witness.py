@@ -14,7 +14,7 @@ import msgspec
 from protocol.errors import ConfigError, FencedError, StoreError
 from protocol.postgres import continuity
 from protocol.postgres.continuity import Mark, Reading, Site, Verdict
-from protocol.system.disk_space import SERVER_AWAY
+from protocol.system.disk_space import SERVER_UNAVAILABLE
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -65,7 +65,7 @@ MARK: Final = (
     f"UPDATE cleancut_mark SET mark = %(mark)s, written = DEFAULT WHERE mark = %(old)s AND {STAMP} = %(stamp)s"
 )
 
-_WAYS_OUT: Final = (
+_REMEDIES: Final = (
     "If it takes the place of the original, stop all workers and run `cleancut recover --database URL`. "
     "If it has every commit, as after pg_upgrade, add --lossless. "
     "If the original is still in use, add --copy: it then does no steps and delivers no outputs"
@@ -133,7 +133,7 @@ class Witness:
         """Ask the database. Raises `StoreError`."""
         if not (rows := _read_site(self._pool, READ)):
             reason = "cleancut_mark or cleancut_cluster is empty: let the restore finish, with all tables"
-            raise StoreError("get", self._pool.where, reason, errno_name=SERVER_AWAY)
+            raise StoreError("get", self._pool.where, reason, errno_name=SERVER_UNAVAILABLE)
         stamp, text, beat, synchronous, reloaded, from_backup, clock, *site = rows[0]
         try:
             mark = msgspec.json.decode(text, type=Mark)
@@ -171,15 +171,15 @@ class Witness:
             self._seen, self.stamp = now.seen._replace(started=now.mark.site.started), unchanged["stamp"]
         elif verdict is Verdict.PENDING:
             if not allow_pending:
-                raise StoreError("open", now.address, _pending(now), errno_name=SERVER_AWAY)
+                raise StoreError("open", now.address, _pending(now), errno_name=SERVER_UNAVAILABLE)
         elif self._seen is not None:
-            copied = f". {_WAYS_OUT}" if verdict is Verdict.COPIED else ""
+            copied = f". {_REMEDIES}" if verdict is Verdict.COPIED else ""
             lost = "was restored or has failed over, and may lack commits that this process has seen"
             raise FencedError(f"{now.address} {lost}{copied}")
         elif verdict is Verdict.COPIED:
-            raise ConfigError("database", f"{now.address} was restored from a dump, or is a copy. {_WAYS_OUT}")
+            raise ConfigError("database", f"{now.address} was restored from a dump, or is a copy. {_REMEDIES}")
         elif verdict is Verdict.UNSURE:
-            raise StoreError("open", now.address, f"{_doubt(now)}. {_WAYS_OUT}", errno_name=SERVER_AWAY)
+            raise StoreError("open", now.address, f"{_doubt(now)}. {_REMEDIES}", errno_name=SERVER_UNAVAILABLE)
         return Read(now, unchanged)
 
     def _next_mark(self, now: Reading, verdict: Verdict) -> Mark:

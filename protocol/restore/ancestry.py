@@ -38,7 +38,9 @@ class LeftOut(msgspec.Struct, frozen=True, array_like=True):
     """The incarnation that the restore started."""
     epoch: int
     named: tuple[str, ...] = ()
-    """Digests of idempotency keys (`protocol.restore.leaving_out.short`). Empty: all input between epoch and restore.
+    """Digests of idempotency keys (`protocol.restore.leaving_out.token_digest`).
+
+    Empty: all input between epoch and restore.
     """
 
 
@@ -86,11 +88,11 @@ class Ancestry(msgspec.Struct, frozen=True, kw_only=True):
             agent: Its name now.
         """
         begun = {entry.incarnation: entry for entry in self.named}
-        for ancestor in _line(self.incarnation, begun):
+        for ancestor in _lineage(self.incarnation, begun):
             agent = _name_before(begun, ancestor, agent)
         return agent
 
-    def called(self, agent: str, incarnation: int) -> str:
+    def current_name(self, agent: str, incarnation: int) -> str:
         """Translate an agent's name from another incarnation to this one. Unchanged if no rename is known.
 
         Args:
@@ -98,8 +100,8 @@ class Ancestry(msgspec.Struct, frozen=True, kw_only=True):
             incarnation: The other incarnation.
         """
         begun = {entry.incarnation: entry for entry in self.named}
-        own_lineage = _line(self.incarnation, begun)
-        other_lineage = _line(incarnation, begun)
+        own_lineage = _lineage(self.incarnation, begun)
+        other_lineage = _lineage(incarnation, begun)
         shared = next((ancestor for ancestor in other_lineage if ancestor in own_lineage), None)
         if shared is None:
             return agent
@@ -120,7 +122,7 @@ def identity_of(ancestry: Ancestry | None, name: str) -> ClusterIdentity:
     return ClusterIdentity((ancestry and ancestry.identity) or name)
 
 
-def _line(incarnation: int, begun: Mapping[int, Named]) -> list[int]:
+def _lineage(incarnation: int, begun: Mapping[int, Named]) -> list[int]:
     """Return an incarnation and its ancestors, ending with 0 (the start) if the ledger remembers that far."""
     lineage = [incarnation]
     while (entry := begun.get(lineage[-1])) is not None:

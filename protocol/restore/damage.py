@@ -15,7 +15,7 @@ from protocol.epochs.packs import PACK_BYTES_MAX, ChunkReader, is_pack, remember
 from protocol.epochs.stored import StoredEpoch, read_objects, read_outline
 from protocol.errors import ObjectCorrupt, ObjectMissing
 from protocol.limits import SLEEPERS_FALLBACK_NS_MAX
-from protocol.ports import distant, side_by_side
+from protocol.ports import distant, map_parallel
 from protocol.shards import Shards
 
 if TYPE_CHECKING:
@@ -30,7 +30,7 @@ _PACKS_MIN: Final = 4
 """Minimum number of packs checked, however slow the store is."""
 _PACKS_AT_ONCE: Final = 8
 """Packs checked in parallel. Each is held in memory."""
-_WAY_BACK: Final = re.compile(r"epoch (\d{1,19}) is the newest without it")
+_FALLBACK_PATTERN: Final = re.compile(r"epoch (\d{1,19}) is the newest without it")
 
 
 class Damage(NamedTuple):
@@ -42,18 +42,20 @@ class Damage(NamedTuple):
     """Number of packs left unchecked when time ran out."""
 
     def __str__(self) -> str:
-        agent, more = min(self.agents), f" and {len(self.agents) - 1} more agents" * (len(self.agents) > 1)
+        agent = min(self.agents)
+        more = f" and {len(self.agents) - 1} more agents" * (len(self.agents) > 1)
         return f"the state of {agent}{more} is damaged or missing in {pack_key(self.agents[agent])}"
 
     def error(self, older: int) -> ObjectCorrupt:
-        """Return the error that rejects the epoch. `way_back` parses its text, so keep the two in sync."""
-        agent, way = min(self.agents), f"epoch {older} is the newest without it; " if older else ""
+        """Return the error that rejects the epoch. `fallback_epoch` parses its text, so keep the two in sync."""
+        agent = min(self.agents)
+        way = f"epoch {older} is the newest without it; " if older else ""
         return ObjectCorrupt("get", pack_key(self.agents[agent]), f"damaged or missing; {way}it has state of {agent}")
 
 
-def way_back(failure: str) -> int | None:
+def fallback_epoch(failure: str) -> int | None:
     """Extract the suggested fallback epoch from a restore failure message."""
-    match = _WAY_BACK.search(failure.partition("it has state of")[0])
+    match = _FALLBACK_PATTERN.search(failure.partition("it has state of")[0])
     return int(match[1]) if match else None
 
 
@@ -71,7 +73,8 @@ def find_damage(
     `filed` are the agents in sleeper files, and `filed_packs` their packs. They are decoded only if a pack is corrupt.
     """
     unread = dict.fromkeys(chain((ref.pack for agent in agents for ref in agent_refs(agent)), filed_packs))
-    count, suspects = len(unread), set[str]()
+    count = len(unread)
+    suspects = set[str]()
     newest = chain.from_iterable(
         zip_longest(*(_packs_in(store, snapshot) for snapshot in snapshots if count > _PACKS_MIN))
     )
@@ -82,12 +85,12 @@ def find_damage(
             group.append(pack)
         if unread and distant(store) and len(group) < _PACKS_AT_ONCE:
             continue
-        whole = side_by_side(store, partial(_is_whole, store), group)
+        whole = map_parallel(store, partial(_is_intact, store), group)
         suspects.update(name for name, is_whole in zip(group, whole, strict=True) if not is_whole)
         group.clear()
         if not unread or (count - len(unread) >= _PACKS_MIN and not has_time()):
             break
-    return Damage(_hit(store, chain(agents, filed), suspects) if suspects else {}, len(unread))
+    return Damage(_affected_agents(store, chain(agents, filed), suspects) if suspects else {}, len(unread))
 
 
 def epoch_without(store: ObjectStore, damage: Damage, epoch: int | None, ancestry: Ancestry | None = None) -> int:
@@ -153,7 +156,7 @@ def _packs_in(store: ObjectStore, snapshot: str) -> Iterator[str]:
             yield from layers.packs_in(layer.data, layer.key)
 
 
-def _is_whole(store: ObjectStore, pack: str) -> bool:
+def _is_intact(store: ObjectStore, pack: str) -> bool:
     try:
         data = store.get(pack_key(pack), size_max=2 * PACK_BYTES_MAX)
     except (ObjectCorrupt, ObjectMissing):
@@ -163,9 +166,11 @@ def _is_whole(store: ObjectStore, pack: str) -> bool:
     return intact
 
 
-def _hit(store: ObjectStore, agents: Iterable[AgentSnapshot], suspects: set[str]) -> dict[str, str]:
+def _affected_agents(store: ObjectStore, agents: Iterable[AgentSnapshot], suspects: set[str]) -> dict[str, str]:
     """Map each affected agent to a corrupt pack. Corruption in unreferenced chunks is ignored."""
-    reader, affected, lost = ChunkReader(store), {}, set()
+    reader = ChunkReader(store)
+    affected = {}
+    lost = set()
     for pack in sorted(suspects):
         try:
             reader.pack(pack)

@@ -49,7 +49,10 @@ FORK_KEY: Final = "fork.json"
 FORK_FORMAT: Final = 1
 _NO_LEDGER: Final = "none"
 _ORIGINAL_LEDGER: Final = "original/effects"
-"""Names as in `participant.effects.reach`. Not ``shared``: Redis keeps the original's steps under another identity."""
+"""Names as in `participant.effects.coverage`.
+
+Not ``shared``: Redis keeps the original's steps under another identity.
+"""
 
 
 class Fork(msgspec.Struct, frozen=True, kw_only=True):
@@ -162,7 +165,7 @@ def make_fork(
         raise ObjectCorrupt("get", key, "its signature is wrong: it was changed, or was signed with another secret")
     if manifest.cluster == cluster and not imported:
         raise ConfigError("--cluster", f"{cluster} is the original's own name; a fork needs another one")
-    _demand_empty(target, epoch)
+    _require_empty(target, epoch)
 
     manifest = StoredEpoch(source, manifest).manifest
     tally = _Tally(target, of=len(manifest.packs) + len(manifest.members) + bool(manifest.table) + 2, progress=progress)
@@ -172,7 +175,7 @@ def make_fork(
     members = []
     listed = frozenset(manifest.packs)
     for member in manifest.members:
-        snapshot = _with_turns_awake(source, _understood(source, member.snapshot))
+        snapshot = _with_turns_awake(source, _read_losslessly(source, member.snapshot))
         # A leader of an older build does not list the packs of dead letters.
         for pack in sorted(set(packs_of((snapshot,))) - listed):
             tally.put(pack_key(pack), _verified(source, pack_key(pack), pack, PACK_OBJECT_BYTES_MAX))
@@ -211,7 +214,7 @@ def make_fork(
     return ForkReport(fork, tally.copied, tally.present, tally.bytes)
 
 
-def _understood(store: ObjectStore, named: str) -> LocalSnapshot:
+def _read_losslessly(store: ObjectStore, named: str) -> LocalSnapshot:
     """Read a local snapshot, and check that this build can rewrite it without losing unknown fields."""
     objects = list(read_objects(store, named))
     snapshot, (key, data, _) = snapshot_of(objects), objects[0]
@@ -267,7 +270,7 @@ class _Tally:
         self._progress(self.copied + self.present, self._of)
 
 
-def _demand_empty(target: ObjectStore, epoch: int) -> None:
+def _require_empty(target: ObjectStore, epoch: int) -> None:
     """Reject a target store that already contains other epochs."""
     from protocol.offline.verify import committed_epochs
 

@@ -16,7 +16,7 @@ Stays: TypeAlias = "dict[str, dict[str, int]]"
 """Agent -> host -> incarnation."""
 
 
-def note_stays(
+def record_stays(
     stays: Stays,
     before: Mapping[str, str],
     after: Mapping[str, str],
@@ -44,7 +44,8 @@ def note_stays(
             for host, last in hosts.items():
                 merged[host] = max(last, merged.get(host, 0))
         if merged:
-            stays[old], stays[new] = dict(merged), merged
+            stays[old] = dict(merged)
+            stays[new] = merged
 
 
 def elsewhere(stays: Stays, agents: Iterable[str], host: str, since: int) -> dict[str, tuple[str, ...]]:

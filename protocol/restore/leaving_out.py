@@ -26,12 +26,12 @@ _OVERTAKEN: Final = (
 )
 
 
-def short(token: str) -> str:
+def token_digest(token: str) -> str:
     """Return the short digest that the ledger stores instead of a possibly long token."""
     return blake3(token.encode(errors="replace")).hexdigest(8)
 
 
-class Choice(NamedTuple):
+class InputExclusion(NamedTuple):
     """The inputs to exclude. An input without a token is identified in `tokens` by its message id."""
 
     tokens: tuple[str, ...] = ()
@@ -41,9 +41,10 @@ class Choice(NamedTuple):
         return self.everything or bool(self.tokens)
 
     @classmethod
-    def of(cls, body: Mapping[str, object]) -> Choice:
+    def of(cls, body: Mapping[str, object]) -> InputExclusion:
         """Parse a request body. Raises `LimitExceeded`."""
-        tokens, everything = body.get("leave_out", []), bool(body.get("leave_out_all"))
+        tokens = body.get("leave_out", [])
+        everything = bool(body.get("leave_out_all"))
         if not isinstance(tokens, list) or not all(isinstance(token, str) and token for token in tokens):
             raise LimitExceeded("the inputs to leave out must be a list of their tokens, and no token may be empty")
         if tokens and everything:
@@ -64,7 +65,7 @@ class Choice(NamedTuple):
     @property
     def named(self) -> tuple[str, ...] | None:
         """As `LeftOut.named`; None: nothing is left out."""
-        return tuple(sorted(map(short, self.tokens))) if self else None
+        return tuple(sorted(map(token_digest, self.tokens))) if self else None
 
     def rules(self, epoch: int, incarnation: int) -> tuple[LeftOut, ...]:
         """What a restore with this choice would add to the ledger."""

@@ -241,7 +241,8 @@ def restore_plan(
         for placed in member.agents:
             known.setdefault(placed, SavedAgent(id=placed, participant=member.participant))
     hosted = frozenset(hosts)
-    adopted, shards = hosted.union(takes), Shards.union(member.shards for member in manifest.members if member.shards)
+    adopted = hosted.union(takes)
+    shards = Shards.union(member.shards for member in manifest.members if member.shards)
     lines = []
     for agent in known.values():
         kind = agent.id.partition("/")[0]

@@ -77,7 +77,8 @@ def renamed_epoch(
 
 def renamed_envelope(envelope: Envelope, renames: Mapping[str, str]) -> Envelope:
     """A message with the new names; the same object if it names none of these agents."""
-    source, target = renames.get(envelope.source), renames.get(envelope.target)
+    source = renames.get(envelope.source)
+    target = renames.get(envelope.target)
     if source is None and target is None:
         return envelope
     return msgspec.structs.replace(envelope, source=source or envelope.source, target=target or envelope.target)

@@ -261,7 +261,8 @@ class SnapshotMachine:
                 return self._channel_opened(event)
             case TopologySet():
                 self._check_channels(event.incoming, event.outgoing)
-                self._incoming, self._outgoing = event.incoming, event.outgoing
+                self._incoming = event.incoming
+                self._outgoing = event.outgoing
                 self._deferred = {}  # a topology comes only between epochs
                 current = {*event.incoming, *event.outgoing}
                 self._ended = {channel: last for channel, last in self._ended.items() if channel in current}
@@ -279,7 +280,9 @@ class SnapshotMachine:
         return tuple(self._record(recordings, event.first, event.items))
 
     def _marker_received(self, event: MarkerReceived) -> tuple[Effect, ...]:
-        channel, epoch, number = event.channel, event.epoch, event.number
+        channel = event.channel
+        epoch = event.epoch
+        number = event.number
         recordings = self._recordings(channel)
         part = self._parts.get(epoch)
         is_new = part is None and self.is_new(epoch)
@@ -350,7 +353,8 @@ class SnapshotMachine:
         return self._raise_mark(ended_through)
 
     def _channel_ended(self, event: ChannelEnded) -> tuple[Effect, ...]:
-        channel, last = event.channel, event.number - 1
+        channel = event.channel
+        last = event.number - 1
         if channel in self._ended:
             raise RemoteProtocolError(f"{channel} ended twice")
         if self.participant not in channel or channel.source == channel.target:
@@ -386,7 +390,8 @@ class SnapshotMachine:
         if in_use is None:
             return earlier, outgoing
         marked = tuple(sorted(in_use.union(waited)))
-        self._deferred, self._deferred_epoch = dict.fromkeys(outgoing), epoch
+        self._deferred = dict.fromkeys(outgoing)
+        self._deferred_epoch = epoch
         for channel in (*marked, *self._ended):
             self._deferred.pop(channel, None)
         return earlier, marked
@@ -398,7 +403,8 @@ class SnapshotMachine:
         return [SendMarkers(epoch=self._deferred_epoch, channels=channels)] if channels else []
 
     def _channels_idle(self, event: ChannelsIdle) -> tuple[Effect, ...]:
-        part, awaited = self._parts.get(event.epoch), event.awaited
+        part = self._parts.get(event.epoch)
+        awaited = event.awaited
         if part is None:
             return ()
         effects: list[Effect] = [

@@ -163,7 +163,8 @@ def check_channel(channel: ChannelId, outgoing: OutgoingCut | None, incoming: In
     if outgoing is None or incoming is None or sent is None or received is None:
         missing = f"{channel.source} did not report it" if outgoing is None else f"{channel.target} never closed it"
         return violation("incomplete", None, missing)
-    closed_at, items = incoming.closed_at, incoming.items
+    closed_at = incoming.closed_at
+    items = incoming.items
     if min(sent, received, closed_at, items, incoming.messages) < 0 or incoming.messages > items:
         return violation("incomplete", None, "the reported counts are invalid")
     if received > sent:
@@ -188,7 +189,9 @@ def check_channel(channel: ChannelId, outgoing: OutgoingCut | None, incoming: In
 
 def _fits(outgoing: OutgoingCut, incoming: IncomingCut) -> bool:
     """Whether both ends agree. A fast path: a full mesh can have a million channels, nearly all consistent."""
-    received, closed_at, items = incoming.received, incoming.closed_at, incoming.items
+    received = incoming.received
+    closed_at = incoming.closed_at
+    items = incoming.items
     return (
         0 <= received <= closed_at == outgoing.sent
         and items == closed_at - received
@@ -197,7 +200,7 @@ def _fits(outgoing: OutgoingCut, incoming: IncomingCut) -> bool:
     )
 
 
-def _at_rest(outgoing: OutgoingCut, incoming: IncomingCut) -> bool:
+def _is_idle(outgoing: OutgoingCut, incoming: IncomingCut) -> bool:
     """Whether both ends agree with nothing in flight, in which case they may be from different epochs."""
     last = outgoing.last
     return (
@@ -213,7 +216,8 @@ def check_quiet(channel: ChannelId, outgoing: OutgoingCut, incoming: IncomingCut
     """Check a channel whose ends were recorded in two epochs: neither may know a message that the other does not."""
 
     def violation(kind: Kind, number: int | None, detail: str) -> Violation:
-        sent, received = outgoing.sent, incoming.received
+        sent = outgoing.sent
+        received = incoming.received
         return Violation(kind=kind, channel=channel, sent=sent, received=received, number=number, detail=detail)
 
     if outgoing.last is UNSET or incoming.last is UNSET:
@@ -267,7 +271,7 @@ def violations(topology: Topology, snapshots: Mapping[ParticipantId, LocalSnapsh
         for target in topology.targets_of(source):
             sent = outgoing.get(target)
             received = incoming[target].get(source)
-            if sent and received and _at_rest(sent, received):
+            if sent and received and _is_idle(sent, received):
                 continue
             if sent and received and _of_two_epochs(snapshots[source], snapshots[target]):
                 if violation := check_quiet(ChannelId(source, target), sent, received):
@@ -304,7 +308,8 @@ def _foreign(
     if snapshot.topology != topology.version:
         return violation(f"the report is of topology {snapshot.topology}, the epoch's is {topology.version}")
     for name in _SAME:
-        mine, others = getattr(snapshot, name), getattr(reference, name)
+        mine = getattr(snapshot, name)
+        others = getattr(reference, name)
         if mine != others and not (name == "epoch" and _of_two_epochs(snapshot, reference)):
             return violation(f"the report is of {name} {mine!a}, that of {reference.participant} of {others!a}")
     return None
@@ -314,7 +319,8 @@ def _foreign_channel(
     topology: Topology, participant: ParticipantId, snapshot: LocalSnapshot, ends: _Ends
 ) -> Violation | None:
     """The first channel in a member's report that is not in the topology, or that is reported twice."""
-    outgoing, incoming = ends.outgoing.keys(), ends.incoming.keys()
+    outgoing = ends.outgoing.keys()
+    incoming = ends.incoming.keys()
     if (
         len(outgoing) == len(snapshot.outgoing)
         and len(incoming) == len(snapshot.incoming)

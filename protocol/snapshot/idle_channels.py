@@ -51,20 +51,20 @@ class MarkedChannels:
     """The leader's record of which channels got a marker in one epoch. Grows with members and active channels."""
 
     def __init__(self, members: Iterable[str]) -> None:
-        self._untold = set(members)
+        self._unreported = set(members)
         self._mark_all: set[str] = set()
-        self._sources: dict[str, set[str]] = {name: set() for name in self._untold}
+        self._sources: dict[str, set[str]] = {name: set() for name in self._unreported}
 
     @property
     def complete(self) -> bool:
         """Whether all members have reported."""
-        return not self._untold
+        return not self._unreported
 
-    def tell(self, member: str, targets: Iterable[str] | None) -> bool:
+    def report(self, member: str, targets: Iterable[str] | None) -> bool:
         """Record a member's marker targets (None: all), ignoring repeats. Return whether this was the last report."""
-        if member not in self._untold:
+        if member not in self._unreported:
             return False
-        self._untold.remove(member)
+        self._unreported.remove(member)
         if targets is None:
             self._mark_all.add(member)
         for target in targets or ():
@@ -74,4 +74,4 @@ class MarkedChannels:
 
     def awaited(self, member: str) -> set[str]:
         """The members whose channel to this one is not known to be idle."""
-        return self._untold | self._mark_all | self._sources[member]
+        return self._unreported | self._mark_all | self._sources[member]

@@ -74,7 +74,8 @@ def open_store(
 
 def ready(store: ObjectStore, cluster: ClusterName, *, writable: bool, secret_file: str | Path | None) -> ObjectStore:
     """Finish opening a connected store: check its format, and wrap it if it is encrypted."""
-    described, keyring = _format_of(store, cluster, create=writable, mint=mint_identity), keyring_path(secret_file)
+    described = _format_of(store, cluster, create=writable, mint=mint_identity)
+    keyring = keyring_path(secret_file)
     if described.closed and writable:
         raise ConfigError("store", f"{store.url} {described.closed}")
     if not described.key and writable and keyring is not None and keyring.exists():
@@ -197,7 +198,8 @@ def clusters_in(url: str) -> list[str]:
 
 def connect(url: str, cluster: ClusterName, *, writable: bool) -> ObjectStore:
     """As `open_store`, but without the probe, and ``format.json`` is neither read nor written."""
-    scheme, folder = scheme_of(url), folder_of(url)
+    scheme = scheme_of(url)
+    folder = folder_of(url)
     if scheme == "memory":
         return named_store(url.removeprefix("memory:"), cluster)
     if folder is not None:

@@ -20,7 +20,7 @@ from protocol.ids import ClusterName
 from protocol.limits import MIB
 from protocol.ports import PutResult
 from protocol.storage.bucket_client import BucketClient, Client, RequestFailed
-from protocol.storage.distant import DistantReads
+from protocol.storage.distant import RemoteReads
 from protocol.storage.names import SEGMENT, check_key, check_prefix
 
 T = TypeVar("T")
@@ -34,7 +34,7 @@ class BucketStore:
     def __init__(self, client: BucketClient, cluster: ClusterName) -> None:
         self._client = client
         self._cluster = cluster
-        self.distant = DistantReads()
+        self.distant = RemoteReads()
 
     @property
     def url(self) -> str:
@@ -130,7 +130,7 @@ class BucketStore:
             once(lambda client: client.put(path, data, mode="create", use_multipart=False), sends=len(data))
         except RequestFailed as failure:
             refused = failure.status in {304, 412}
-            if failure.status == 429 or not (refused or failure.passing):
+            if failure.status == 429 or not (refused or failure.transient):
                 raise
             try:
                 same = once(lambda client: _holds(client, path, data))

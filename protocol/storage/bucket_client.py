@@ -65,7 +65,7 @@ class RequestFailed(StoreError):
     unreadable_name = False
 
     @property
-    def passing(self) -> bool:
+    def transient(self) -> bool:
         """Whether the failure is transient, so that a retry may succeed."""
         if self.unreadable_name or self.server_code == "BlobArchived":
             return False
@@ -145,7 +145,7 @@ class BucketClient:
             try:
                 return attempt()
             except RequestFailed as failure:
-                retryable = failure.passing if unanswered else failure.status in {409, 429, 503}
+                retryable = failure.transient if unanswered else failure.status in {409, 429, 503}
                 if not retryable or time.monotonic() > deadline:
                     raise
             backoff = _FIRST_PAUSE_MS << number

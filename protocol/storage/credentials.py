@@ -31,7 +31,7 @@ _SECRETS: Final = {
     },
 }
 """Variable -> obstore option. Each value can also be read from the file named by ``<variable>_FILE``."""
-_ENOUGH: Final = {
+_CREDENTIAL_SETS: Final = {
     "s3": (
         ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"),
         ("AWS_WEB_IDENTITY_TOKEN_FILE", "AWS_ROLE_ARN"),
@@ -65,7 +65,7 @@ def find_credentials(scheme: str, env: Mapping[str, str]) -> dict[str, str]:
 
     def enough() -> bool:
         return values.get(MACHINE_VARIABLE) == "machine" or any(
-            all(map(values.get, required)) for required in _ENOUGH[scheme]
+            all(map(values.get, required)) for required in _CREDENTIAL_SETS[scheme]
         )
 
     location = {}
@@ -81,7 +81,8 @@ def find_credentials(scheme: str, env: Mapping[str, str]) -> dict[str, str]:
     if not enough():
         raise ConfigError(
             "store",
-            f"no credentials for {scheme}://; set {' and '.join(_ENOUGH[scheme][0])}, or {MACHINE_VARIABLE}=machine "
+            f"no credentials for {scheme}://; set {' and '.join(_CREDENTIAL_SETS[scheme][0])}, "
+            f"or {MACHINE_VARIABLE}=machine "
             "for the role of this cloud machine (other ways: docs/reference/storage.md)",
         )
     for name in names:

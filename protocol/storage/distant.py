@@ -18,8 +18,8 @@ INDEXES_BYTES_MAX: Final = 16 * MIB
 """The indexes of 340,000 chunks."""
 
 
-class DistantReads:
-    """A `protocol.ports.Distant`. Thread safe."""
+class RemoteReads:
+    """A `protocol.ports.RemoteAccess`. Thread safe."""
 
     def __init__(self) -> None:
         self._spare_threads = threading.Semaphore(READ_THREADS_MAX)
@@ -28,8 +28,11 @@ class DistantReads:
         self._bytes = 0
         self._lock = threading.RLock()
 
-    def side_by_side(self, work: Callable[[_Item], _Result], items: Iterable[_Item]) -> list[_Result]:
-        """See `Distant`. The calling thread also takes items, so nested calls cannot deadlock waiting for a thread."""
+    def map_parallel(self, work: Callable[[_Item], _Result], items: Iterable[_Item]) -> list[_Result]:
+        """See `RemoteAccess`.
+
+        The calling thread also takes items, so nested calls cannot deadlock waiting for a thread.
+        """
         waiting = deque(enumerate(items))
         results: dict[int, _Result] = {}
         errors: dict[int, Exception] = {}
@@ -51,7 +54,8 @@ class DistantReads:
             finally:
                 self._spare_threads.release()
 
-        count, helpers = len(waiting), []
+        count = len(waiting)
+        helpers = []
         for _ in range(min(count, BUCKET_READS_MAX) - 1):
             if not waiting or not self._spare_threads.acquire(blocking=False):
                 break

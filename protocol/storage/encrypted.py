@@ -186,7 +186,9 @@ class EncryptedStore:
         header = fields + blake3(fields).digest(_CHECK_BYTES)
         if key.startswith(PACKS_PREFIX) and len(data) > BLOCK_BYTES:
             self._remember(key, _Header(header, key_id, len(data)))  # `get_range` finds out if the put has failed
-        cipher, view, out = _cipher(secret, header, key), memoryview(data), io.BytesIO()
+        cipher = _cipher(secret, header, key)
+        view = memoryview(data)
+        out = io.BytesIO()
         out.write(header)
         for number, start in enumerate(range(0, len(data), BLOCK_BYTES)):
             out.write(cipher.encrypt(number.to_bytes(12, "big"), view[start : start + BLOCK_BYTES], None))
@@ -213,7 +215,8 @@ class EncryptedStore:
         return self._decrypt(key, header, blocks, first)[skipped : skipped + length]
 
     def _decrypt(self, key: str, header: _Header, blocks: memoryview, first: int) -> bytes:
-        cipher, out = _cipher(self._key(header.key_id, "get", key), header.raw, key), io.BytesIO()
+        cipher = _cipher(self._key(header.key_id, "get", key), header.raw, key)
+        out = io.BytesIO()
         for number, start in enumerate(range(0, len(blocks), _STORED_BLOCK_BYTES), first):
             try:
                 out.write(cipher.decrypt(number.to_bytes(12, "big"), blocks[start : start + _STORED_BLOCK_BYTES], None))

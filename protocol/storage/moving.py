@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 _FILLING: Final = "is incomplete: run the move to it again"
 
 
-def described(store: ObjectStore) -> dict[str, Any]:
+def read_format(store: ObjectStore) -> dict[str, Any]:
     """Return the store's ``format.json``, or an empty dict if it has none."""
     try:
         return msgspec.json.decode(store.get(FORMAT_KEY, size_max=4 * KIB), type=dict[str, Any])
@@ -42,12 +42,12 @@ def mark(store: ObjectStore, **notes: str) -> None:
 
     Also raises the format, since older releases would ignore them.
     """
-    store.replace(FORMAT_KEY, _with(described(store), **notes))
+    store.replace(FORMAT_KEY, _with(read_format(store), **notes))
 
 
 def is_filling(store: ObjectStore) -> bool:
     """Whether a move has begun to copy into it, and has not finished."""
-    return described(store).get("closed") == _FILLING
+    return read_format(store).get("closed") == _FILLING
 
 
 def mirror(source: ObjectStore, target: ObjectStore, progress: Callable[[int, int], None]) -> None:
@@ -56,12 +56,10 @@ def mirror(source: ObjectStore, target: ObjectStore, progress: Callable[[int, in
     Raises:
         Refused: `target` has something else than an unfinished copy of `source`.
     """
-    source_format, target_format, source_objects, target_objects = (
-        described(source),
-        described(target),
-        _objects(source),
-        _objects(target),
-    )
+    source_format = read_format(source)
+    target_format = read_format(target)
+    source_objects = _objects(source)
+    target_objects = _objects(target)
     if not source_format or is_filling(source):
         raise Refused("incomplete", f"{source.url} {_FILLING if source_format else 'has no store of this cluster'}")
     filling = _with(source_format, closed=_FILLING, move="", ledger_in="", store_in="")
@@ -90,7 +88,7 @@ def mirror(source: ObjectStore, target: ObjectStore, progress: Callable[[int, in
             target.put(key, source.get(key, size_max=PACK_OBJECT_BYTES_MAX))
 
 
-def demand_equal(source: ObjectStore, target: ObjectStore) -> None:
+def require_equal(source: ObjectStore, target: ObjectStore) -> None:
     """Raise `Refused` unless both list the same objects."""
     if other := _objects(source).items() ^ _objects(target).items():
         raise Refused(

@@ -88,7 +88,8 @@ def probe_folder(path: str, system: SystemCalls | None = None) -> str:
     """
     system = system or SystemCalls()
     first, second, third = (system.temporary_name() for _ in range(3))
-    step, limitation = "create a file", ""
+    step = "create a file"
+    limitation = ""
     try:
         with ExitStack() as stack:
 
@@ -114,7 +115,8 @@ def probe_folder(path: str, system: SystemCalls | None = None) -> str:
             except OSError as error:
                 if error.errno not in NO_LINKS:
                     raise
-                limitation, step = "has no hard links", "lock a folder"
+                limitation = "has no hard links"
+                step = "lock a folder"
                 system.lock(other)
             else:
                 if not _raises(FileExistsError, system.link, second, third, other):

@@ -23,16 +23,16 @@ from protocol.limits import MIB, TABLE_OBJECT_BYTES_MAX
 from protocol.ports import PutResult
 from protocol.postgres.pool import Pool
 from protocol.postgres.receipts import receipts_for, report_object
-from protocol.postgres.statements import STANDBY, UNSAFE, loses_commits, making
+from protocol.postgres.statements import STANDBY, UNSAFE, create_tables_sql, loses_commits
 from protocol.postgres_url import without_secrets
-from protocol.storage.distant import DistantReads
+from protocol.storage.distant import RemoteReads
 from protocol.storage.names import check_key, check_prefix
-from protocol.system.disk_space import SERVER_AWAY
+from protocol.system.disk_space import SERVER_UNAVAILABLE
 
 # ruff: noqa: S608 - statements are made of constants
 
 TABLE: Final = "cleancut_objects"
-_SCHEMA: Final = making(
+_SCHEMA: Final = create_tables_sql(
     TABLE,
     f"""
 CREATE TABLE {TABLE} (cluster text COLLATE "C", key text COLLATE "C", data bytea NOT NULL, PRIMARY KEY (cluster, key));
@@ -94,8 +94,9 @@ class TableStore:
         self._pool = _shared.setdefault((url, writable, os.getpid()), _Connections(url, writable=writable))
         self._writable = writable
         self._given_url = url
-        self.url, self.cluster = without_secrets(url), cluster
-        self.distant = DistantReads()
+        self.url = without_secrets(url)
+        self.cluster = cluster
+        self.distant = RemoteReads()
         unsafe, first, table_schema = self._pool.run(_FOUND)[0]
         if not writable and table_schema is None:
             raise ConfigError("store", f"{self.url} has no table {TABLE}: no epoch was ever written there")
@@ -158,16 +159,17 @@ class TableStore:
 
     def list_sizes(self, prefix: str) -> Iterator[tuple[str, int]]:
         """As `list`, with each object's bytes."""
-        start, objects = check_prefix(prefix), dict[str, int]()
+        start = check_prefix(prefix)
+        objects = dict[str, int]()
         while True:
             # "~" sorts behind all characters of keys, and " " before them.
-            keys, sizes = self._ask("list", prefix, _LIST, start=start, end=f"{prefix}~", most=_PAGE_KEYS)
+            keys, sizes = self._query("list", prefix, _LIST, start=start, end=f"{prefix}~", most=_PAGE_KEYS)
             objects.update(zip(keys or (), sizes or (), strict=True))
             if len(keys or ()) < _PAGE_KEYS:
                 return iter(objects.items())
             start = f"{keys[-1]} "
 
-    def judged_size(self) -> tuple[bool, str, str]:
+    def check_size(self) -> tuple[bool, str, str]:
         """Check the table's size. Return whether it is acceptable, a description, and a remedy."""
         live, on_disk, vacuums = self._pool.run(_SIZES)[0]
         summary = f"{TABLE} has {live // MIB:,} MiB of objects, and takes {on_disk // MIB:,} MiB"
@@ -190,16 +192,16 @@ class TableStore:
     def _read(self, key: str, **numbers: int) -> tuple[int, bytes | None]:
         """The object's size; and the range, if that size is between ``least`` and ``most``."""
         bounded = {name: min(number, _BEYOND) for name, number in numbers.items()}
-        size, data = self._ask("get", key, _READ, key=check_key("get", key), **bounded)
+        size, data = self._query("get", key, _READ, key=check_key("get", key), **bounded)
         if size is None:
             raise ObjectMissing("get", key, f"no such object in {self.url}")
         return size, data
 
-    def _ask(self, operation: str, key: str, statement: str, /, **values: object) -> tuple[Any, ...]:
-        with self._named(operation, key):
+    def _query(self, operation: str, key: str, statement: str, /, **values: object) -> tuple[Any, ...]:
+        with self._wrap_errors(operation, key):
             (row,) = self._pool.run(statement, cluster=self.cluster, **values)
             if row[0] and self._writable:  # a pooler has changed the server behind the connection
-                raise StoreError(operation, key, STANDBY, errno_name=SERVER_AWAY)
+                raise StoreError(operation, key, STANDBY, errno_name=SERVER_UNAVAILABLE)
         return row[1:]
 
     @contextmanager
@@ -210,11 +212,11 @@ class TableStore:
                 f"{size} bytes, and a table takes {TABLE_OBJECT_BYTES_MAX} in one object: name a bucket with store="
             )
             raise StoreError(operation, key, too_large, errno_name="EFBIG")
-        with self._pool.writing, self._named(operation, key):
+        with self._pool.writing, self._wrap_errors(operation, key):
             yield
 
     @contextmanager
-    def _named(self, operation: str, key: str) -> Iterator[None]:
+    def _wrap_errors(self, operation: str, key: str) -> Iterator[None]:
         try:
             yield
         except StoreError as error:

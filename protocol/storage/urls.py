@@ -97,7 +97,8 @@ def plugin_of(url: str) -> EntryPoint:
     """
     from importlib.metadata import entry_points
 
-    scheme, installed = url.partition(":")[0], entry_points(group=ENTRY_POINTS)
+    scheme = url.partition(":")[0]
+    installed = entry_points(group=ENTRY_POINTS)
     if scheme not in installed.names:
         known = ", ".join(f"{name}://" for name in (*BUCKET_EXTRAS, *sorted(installed.names)))
         raise ConfigError(

@@ -1,8 +1,8 @@
 """Makes local writes wait while the disk is full or failing. Callers only see a slow disk.
 
 `DiskSpace.call` repeats one system call that has done nothing if it fails: open, write, mkdir, link or rename. An fsync
-is never repeated: the kernel may have dropped the pages, and the next one would "succeed" (I18). So `DiskSpace.anew`
-repeats a whole write, from memory and into a new file.
+is never repeated: the kernel may have dropped the pages, and the next one would "succeed" (I18). So
+`DiskSpace.retry_write` repeats a whole write, from memory and into a new file.
 """
 
 from __future__ import annotations
@@ -25,13 +25,13 @@ log = logging.getLogger("cleancut.disk")
 
 T = TypeVar("T")
 
-WAY_OUT: Final = "free some space or inodes there, or repair the disk; writing then resumes automatically"
-SERVER_AWAY: Final = "EHOSTDOWN"
+REMEDY: Final = "free some space or inodes there, or repair the disk; writing then resumes automatically"
+SERVER_UNAVAILABLE: Final = "EHOSTDOWN"
 """The `StoreError.errno_name` for a temporarily unavailable database."""
 SERVER_OLDER: Final = "ESTALE"
 """The `StoreError.errno_name` for a database that came back without commits it had confirmed."""
 _FULL: Final = frozenset({"ENOSPC", "EDQUOT"})
-_MAY_PASS: Final = _FULL | {"EIO", "EROFS", "EACCES"}
+_TRANSIENT: Final = _FULL | {"EIO", "EROFS", "EACCES"}
 _START_RETRY_SECONDS: Final = 1.0
 
 
@@ -52,7 +52,7 @@ class DiskSpace:
         self._waiting: dict[object, str] = {}
 
     @property
-    def lacking(self) -> str:
+    def wait_reason(self) -> str:
         """Why a write is currently waiting; empty if none is."""
         return next(iter(self._waiting.copy().values()), "") if self._waiting else ""
 
@@ -60,9 +60,9 @@ class DiskSpace:
         """Make a system call that needs room in this folder. Blocks, and raises `OSError`."""
         return self._repeat(folder, system_call, _FULL)
 
-    def anew(self, folder: Path | str, attempt: Callable[[], T]) -> T:
+    def retry_write(self, folder: Path | str, attempt: Callable[[], T]) -> T:
         """Retry a whole write until the disk works. An attempt must not rely on a failed one's data. Blocks."""
-        return self._repeat(folder, attempt, _MAY_PASS)
+        return self._repeat(folder, attempt, _TRANSIENT)
 
     def write(self, folder: Path, descriptor: int, data: bytes, at: int | None = None) -> None:
         """Write all of `data`, optionally at an offset. After a wait, resume at the first unwritten byte."""
@@ -90,7 +90,7 @@ class DiskSpace:
                             "the disk %s, and writing waits (%s); %s",
                             "is full" if name in _FULL else "fails",
                             why,
-                            WAY_OUT,
+                            REMEDY,
                         )
                     time.sleep(self.pause_seconds)
                     if not self._still_waits(folder):
@@ -112,7 +112,7 @@ class DiskSpace:
         return self.may_wait
 
 
-async def start_with_room(
+async def retry_startup(
     sleep: Callable[[float], Awaitable[None]],
     attempt: Callable[[], Awaitable[T]],
     given_up: Callable[[], bool] = lambda: False,
@@ -134,8 +134,8 @@ async def start_with_room(
         try:
             return await attempt()
         except (SnapshotError, OSError) as error:
-            unavailable = isinstance(error, StoreError) and error.errno_name == SERVER_AWAY
-            if given_up() or not (unavailable or lacks_room(error) or (waits and isinstance(error, meanwhile))):
+            unavailable = isinstance(error, StoreError) and error.errno_name == SERVER_UNAVAILABLE
+            if given_up() or not (unavailable or is_disk_full(error) or (waits and isinstance(error, meanwhile))):
                 raise
             if not waits:
                 problem = (
@@ -156,6 +156,6 @@ def _errno_name(error: BaseException) -> str:
     )
 
 
-def lacks_room(error: BaseException | None) -> bool:
+def is_disk_full(error: BaseException | None) -> bool:
     """Whether a full disk has caused this error."""
-    return error is not None and (_errno_name(error) in _FULL or lacks_room(error.__cause__ or error.__context__))
+    return error is not None and (_errno_name(error) in _FULL or is_disk_full(error.__cause__ or error.__context__))

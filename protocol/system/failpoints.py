@@ -222,7 +222,7 @@ def arm_failpoints(environment: Mapping[str, str], hosts: Iterable[str]) -> None
     _armed.clear()
     _armed.update(settings)
     _armed_text = text
-    _say(f"failpoints are armed: {text}")
+    _write_stderr(f"failpoints are armed: {text}")
 
 
 def disarm_failpoints() -> None:
@@ -258,7 +258,8 @@ def _parse(part: str) -> tuple[str, _Armed]:
     sleep_ms = int(match["ms"] or 0)
     if sleep_ms > SLEEP_MS_MAX:
         raise ConfigError(VARIABLE, f"a sleep of {sleep_ms} ms; at most {SLEEP_MS_MAX}")
-    nth, ticket = int(match["nth"] or 0), (match["ticket"] or "").strip()
+    nth = int(match["nth"] or 0)
+    ticket = (match["ticket"] or "").strip()
     return point, _Armed(match["action"], number, sleep_ms, nth, ticket, itertools.count(1))
 
 
@@ -271,7 +272,7 @@ def _pass(point: str, armed: _Armed) -> None:
         return
     if armed.ticket and not _take(armed.ticket):
         return
-    _say(f"failpoint {point}: {armed.action} (passed {passed} times)")
+    _write_stderr(f"failpoint {point}: {armed.action} (passed {passed} times)")
     if armed.action == "exit":
         os._exit(EXIT_CODE)
     if armed.sleep_ms:
@@ -288,6 +289,6 @@ def _take(ticket: str) -> bool:
     return True
 
 
-def _say(line: str) -> None:
+def _write_stderr(line: str) -> None:
     # Straight to the file: an exit flushes nothing, and a logger may be set up or not.
     os.write(2, f"{line}\n".encode())

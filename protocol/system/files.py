@@ -136,7 +136,7 @@ class FolderFiles:
         write_durably(self._folder / name, data, self.space, shared=True, replace=False)
 
     def replace(self, name: str, data: bytes) -> None:
-        self.space.anew(self._folder, partial(self._replace, self._folder / name, data))
+        self.space.retry_write(self._folder, partial(self._replace, self._folder / name, data))
 
     def _replace(self, path: Path, data: bytes) -> None:
         with _temporary(path, data, self.space, shared=False) as temporary:
@@ -158,7 +158,8 @@ class FolderFiles:
         if name not in self._zeros_until:
             fcntl.fcntl(handle, fcntl.F_SETFL, 0)  # with O_APPEND, Linux ignores the offset
             self._zeros_until[name] = 0
-        grown, self._end = at + len(data) - self._end, at + len(data)
+        grown = at + len(data) - self._end
+        self._end = at + len(data)
         if 0 < grown < _ZEROS_FROM_BYTES:  # otherwise it is the first piece of a file
             self._mean_bytes += (grown - self._mean_bytes) // 64
         if at + len(data) > self._zeros_until[name] and self._mean_bytes < _SMALL_BYTES:
@@ -179,7 +180,7 @@ class FolderFiles:
         sync_file(handle)
 
     def remove(self, names: Iterable[str]) -> None:
-        self.space.anew(self._folder, partial(self._remove, list(names)))
+        self.space.retry_write(self._folder, partial(self._remove, list(names)))
 
     def _remove(self, names: list[str]) -> None:
         for name in names:
@@ -207,7 +208,7 @@ class FolderFiles:
                 os.close(handle)
 
 
-def read_if_there(files: Files, name: str) -> bytes | None:
+def read_if_exists(files: Files, name: str) -> bytes | None:
     """A whole file; None if there is none."""
     try:
         return files.read(name)
@@ -222,7 +223,7 @@ def make_folder(folder: Path, space: DiskSpace) -> None:
         missing.append(folder)
         folder = folder.parent
     for path in reversed(missing):
-        space.anew(path.parent, partial(_make_one, path))
+        space.retry_write(path.parent, partial(_make_one, path))
 
 
 def _make_one(folder: Path) -> None:
@@ -248,7 +249,8 @@ def write_durably(
             ``.tmp-*``, which stays after a crash until the caller removes it. Otherwise each write uses the same one.
         replace: False: raise `FileExistsError` if the file exists.
     """
-    disk, folder = space or DiskSpace(), path.parent
+    disk = space or DiskSpace()
+    folder = path.parent
 
     def attempt() -> None:
         nonlocal replace
@@ -257,7 +259,7 @@ def write_durably(
         replace = True  # if the folder's fsync fails, the name is written again, for a new file
         sync(folder)
 
-    disk.anew(folder, attempt)
+    disk.retry_write(folder, attempt)
 
 
 @contextlib.contextmanager

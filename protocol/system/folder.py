@@ -98,7 +98,7 @@ def read_description(setting: str, folder: Path, *, also_moved: bool = False) ->
     return document
 
 
-def begin_folder(path: Path, cluster: str, participant: str = DEFAULT_ID) -> None:
+def initialize_folder(path: Path, cluster: str, participant: str = DEFAULT_ID) -> None:
     """Create the secret and description of a single-process program's folder. The caller must hold its lock.
 
     Raises:
@@ -131,7 +131,8 @@ def how_to_grow(folder: Path) -> str:
     """Return the hint shown when a feature needs several processes."""
     import shlex
 
-    new, old = shlex.quote(f"{folder}-cluster"), shlex.quote(str(folder))
+    new = shlex.quote(f"{folder}-cluster")
+    old = shlex.quote(str(folder))
     return (
         f"for several processes, move it into PostgreSQL (cleancut move --dir {old} --to URL), "
         f"or make a cluster of it: cleancut keys init {new} --from {old}"

@@ -30,10 +30,12 @@ def mount_of(path: str | os.PathLike[str]) -> Mount | None:
     except OSError:
         return None
     real = Path(os.path.realpath(path))
-    mount, longest = None, 0
+    mount = None
+    longest = 0
     for line in lines:
         _, mount_point, kind, options, *_ = line.split(" ")
         mount_point = re.sub(r"\\([0-7]{3})", lambda match: chr(int(match[1], 8)), mount_point)
         if len(mount_point) >= longest and real.is_relative_to(mount_point):
-            mount, longest = Mount(kind, tuple(options.split(","))), len(mount_point)
+            mount = Mount(kind, tuple(options.split(",")))
+            longest = len(mount_point)
     return mount

@@ -31,16 +31,16 @@ def raise_limit(wanted: int) -> None:
             wanted //= 2  # macOS has a ceiling below its hard limit
 
 
-class Shortage:
+class DescriptorShortage:
     """Logs one line when connections fail for lack of files, in place of asyncio's traceback for each attempt."""
 
     def __init__(self, loop: Any) -> None:  # noqa: ANN401 - asyncio is for drivers
         self._clock = loop.time
-        self._others = loop.get_exception_handler()
+        self._previous_handler = loop.get_exception_handler()
         self._due = -math.inf
 
     @classmethod
-    def of(cls, loop: Any) -> Shortage:  # noqa: ANN401 - asyncio is for drivers
+    def of(cls, loop: Any) -> DescriptorShortage:  # noqa: ANN401 - asyncio is for drivers
         """Return this loop's instance, installing it as the exception handler. Other errors are passed on."""
         current = loop.get_exception_handler()
         if isinstance(current, cls):
@@ -49,7 +49,7 @@ class Shortage:
         loop.set_exception_handler(handler)
         return handler
 
-    def tell(self) -> None:
+    def warn(self) -> None:
         """Log a rate-limited warning that a connection failed for lack of descriptors."""
         if self._clock() >= self._due:
             self._due = self._clock() + _REPEAT_SECONDS
@@ -62,11 +62,11 @@ class Shortage:
     def __call__(self, loop: Any, context: dict[str, Any]) -> None:  # noqa: ANN401 - asyncio is for drivers
         """Handle an error of the event loop."""
         if "socket" in context and is_shortage(context.get("exception")):
-            self.tell()
-        elif self._others is None:
+            self.warn()
+        elif self._previous_handler is None:
             loop.default_exception_handler(context)
         else:
-            self._others(loop, context)
+            self._previous_handler(loop, context)
 
 
 def is_shortage(error: object) -> bool:

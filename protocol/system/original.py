@@ -39,7 +39,7 @@ def is_known_copy(folder: Path) -> bool:
     return (folder / ORIGINAL_NAME).is_file() and not is_original(folder)
 
 
-def described(status: os.stat_result) -> list[bytes]:
+def inode_fields(status: os.stat_result) -> list[bytes]:
     """Return the inode attributes that the marker file stores as its content."""
     return [b"%d" % value for value in (status.st_ino, status.st_mode, status.st_uid, status.st_gid, status.st_nlink)]
 
@@ -53,6 +53,6 @@ def is_copy(written: list[bytes], status: os.stat_result) -> bool:
     """Whether the file is known to be a copy."""
     if len(written) != _FIELDS or is_stamped(status):
         return False
-    current = described(status)
+    current = inode_fields(status)
     # `chmod`, `chown` and a hard link change the ctime of the very same file.
     return current[0] != written[0] or current == written

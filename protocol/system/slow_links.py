@@ -13,7 +13,7 @@ from protocol.limits import SLOW_LINK_BYTES_PER_SECOND
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-TELL_SECONDS: Final = 0.1
+NOTIFY_SECONDS: Final = 0.1
 """Well below the time that the answer to a ping may take."""
 PIECE_BYTES_MIN: Final = 500
 """Less than a full TCP segment, and more than a ping."""
@@ -37,7 +37,7 @@ class Arrivals:
     def data_received(self, data: bytes) -> None:
         self._protocol.data_received(data)
         if len(data) >= PIECE_BYTES_MIN and (now := self._clock()) >= self._due:
-            self._due = now + TELL_SECONDS
+            self._due = now + NOTIFY_SECONDS
             self._moving()
 
     def __getattr__(self, name: str) -> object:

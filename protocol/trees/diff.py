@@ -59,9 +59,11 @@ def differences(get: Get, old: Digest, new: Digest, *, under: bytes = b"", whole
     """
     changed = changes(get, old, new, into_git=GIT in under.split(b"/"))
     selected = (change for change in changed if not under or (change[0] + b"/").startswith(under + b"/"))
-    files, budget = [], float("inf") if whole else DIFF_CHARS_MAX
+    files = []
+    budget = float("inf") if whole else DIFF_CHARS_MAX
     for path, before, after in islice(selected, None if whole else DIFF_FILES_MAX):
-        lines, notes = [], []
+        lines = []
+        notes = []
         if before and after and before.kind != after.kind:
             notes.append(f"{before.kind} before, {after.kind} now")
         elif before and after and before.mode != after.mode:
@@ -121,7 +123,8 @@ def _unified(old: list[bytes], new: list[bytes]) -> Iterator[str]:
     for group in _Matcher(old, new).get_grouped_opcodes():
         yield f"@@ -{_span(group[0][1], group[-1][2])} +{_span(group[0][3], group[-1][4])} @@"
         for tag, old_start, old_end, new_start, new_end in group:
-            removed, added = old[old_start:old_end], new[new_start:new_end]
+            removed = old[old_start:old_end]
+            added = new[new_start:new_end]
             for sign, lines in [(" ", removed)] if tag == "equal" else [("-", removed), ("+", added)]:
                 for line in lines:
                     yield sign + as_text(line.removesuffix(b"\n"))
@@ -138,13 +141,15 @@ class _Matcher(SequenceMatcher[bytes]):
 
     def __init__(self, old: list[bytes], new: list[bytes]) -> None:
         super().__init__(None, old, new)
-        self._old, self._new = old, new
+        self._old = old
+        self._new = new
         # difflib does not search for a line that makes up more than a hundredth of the text.
         self._costs = {line: count for line, count in Counter(new).items() if count <= len(new) // 100 + 1}
         self._steps_left = DIFF_STEPS_MAX
 
     def find_longest_match(self, alo: int = 0, ahi: int | None = None, blo: int = 0, bhi: int | None = None) -> Match:
-        old, new = self._old[alo:ahi], self._new[blo:bhi]
+        old = self._old[alo:ahi]
+        new = self._new[blo:bhi]
         if size := _equal_lines(old, new):
             return Match(alo, blo, size)
         if size := _equal_lines(old[::-1], new[::-1]):

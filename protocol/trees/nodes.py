@@ -140,12 +140,14 @@ def listing(get: Get, tree: Digest, depth: int = 0) -> dict[bytes, TreeEntry]:
     """
     if depth > WORKSPACE_DEPTH_MAX:
         raise ObjectCorrupt("get", tree, f"a workspace has at most {WORKSPACE_DEPTH_MAX} levels of nested folders")
-    entries, last = {}, b""
+    entries = {}
+    last = b""
     for entry in _list(get, tree):
         name = entry.name
         if name <= last or name in {b".", b".."} or b"/" in name or b"\0" in name or entry.kind == "piece":
             raise ObjectCorrupt("get", tree, f"a folder cannot have the {entry.kind} {name[:100]!r} at this place")
-        entries[name], last = entry, name
+        entries[name] = entry
+        last = name
     return entries
 
 

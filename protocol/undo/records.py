@@ -19,7 +19,7 @@ FILES: Final = "files "
 TASK: Final = "task "
 """Followed by a task's token. The value is the number of the task's first record at this agent."""
 REDO: Final = "redo "
-"""Followed by a number. The value is a `Way`."""
+"""Followed by a number. The value is a `RedoRecord`."""
 HOOK: Final = "hook "
 """Followed by a number. The value is the `Changes` of an ``on_restored`` since the last undo or redo."""
 UNDONE: Final = "undone"
@@ -158,7 +158,7 @@ class Trees(msgspec.Struct):
         return [(self.before[field], self.after[field])] if field in self.before and field in self.after else []
 
 
-class Way(msgspec.Struct):
+class RedoRecord(msgspec.Struct):
     """The data needed to redo one undo."""
 
     order: bytes

@@ -32,7 +32,7 @@ class UnknownZone(ValueError):
     """A time zone that this machine's database does not have."""
 
 
-class _Written(msgspec.Struct, array_like=True, frozen=True):
+class _StoredTime(msgspec.Struct, array_like=True, frozen=True):
     clock: str
     """ISO 8601, without a zone; with a ``T`` if there is a date."""
     fold: int
@@ -45,7 +45,7 @@ class _Written(msgspec.Struct, array_like=True, frozen=True):
 
 
 _encode: Final = msgspec.msgpack.Encoder().encode
-_decode: Final = msgspec.msgpack.Decoder(_Written).decode
+_decode: Final = msgspec.msgpack.Decoder(_StoredTime).decode
 
 
 def written(moment: Moment) -> Moment | msgspec.msgpack.Ext:
@@ -62,11 +62,11 @@ def written(moment: Moment) -> Moment | msgspec.msgpack.Ext:
     clock = moment.replace(tzinfo=None, fold=0).isoformat()
     if isinstance(zone, ZoneInfo):
         offset = moment.utcoffset()
-        stored = _Written(clock, moment.fold, zone.key, None if offset is None else offset // MICROSECOND, None)
+        stored = _StoredTime(clock, moment.fold, zone.key, None if offset is None else offset // MICROSECOND, None)
     elif fixed is not None:
-        stored = _Written(clock, moment.fold, "", fixed[0] // MICROSECOND, fixed[1])
+        stored = _StoredTime(clock, moment.fold, "", fixed[0] // MICROSECOND, fixed[1])
     else:
-        stored = _Written(clock, moment.fold, "", None, None)
+        stored = _StoredTime(clock, moment.fold, "", None, None)
     return msgspec.msgpack.Ext(CODE, _encode(stored))
 
 
@@ -97,12 +97,12 @@ def read_anywhere(code: int, data: memoryview) -> Any:  # noqa: ANN401 - as `rea
         return _moment(stored, _offset_zone(stored))
 
 
-def _moment(stored: _Written, zone: datetime.tzinfo | None) -> Moment:
+def _moment(stored: _StoredTime, zone: datetime.tzinfo | None) -> Moment:
     kind = datetime.datetime if "T" in stored.clock else datetime.time
     return kind.fromisoformat(stored.clock).replace(tzinfo=zone, fold=stored.fold)
 
 
-def _offset_zone(stored: _Written) -> datetime.timezone | None:
+def _offset_zone(stored: _StoredTime) -> datetime.timezone | None:
     if stored.offset is None:
         return None
     offset = stored.offset * MICROSECOND

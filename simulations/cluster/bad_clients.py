@@ -36,11 +36,11 @@ class BadClient(Process):
             return False
         line = self.cluster.new_line(self, leader)
         leader.enter(leader.connected, line)
-        for data in self._said():
+        for data in self._invalid_messages():
             line.put(data, up=True)
         return True
 
-    def _said(self) -> list[bytes]:
+    def _invalid_messages(self) -> list[bytes]:
         random = self.random
         others = [name for name in self.cluster.participants if name != self.name]
         beat = encode_control(Heartbeat(session=1 + random.below(3)))

@@ -25,23 +25,23 @@ from protocol.system.failpoints import disarm_failpoints, watch_failpoints
 from protocol.system.folder import LOG_NAME
 from protocol.system.uptime import Clocks
 from simulations.cluster.bad_clients import BadClient
-from simulations.cluster.coordinator import CoordinatorLife
+from simulations.cluster.coordinator import CoordinatorProcess
+from simulations.cluster.database_mode import RowLog
 from simulations.cluster.fleet import Fleet
 from simulations.cluster.limits import Limits
 from simulations.cluster.lines import ControlLine
 from simulations.cluster.lockstep import calls_in_lockstep
 from simulations.cluster.loop import Killed
-from simulations.cluster.one_url import RowLog
-from simulations.cluster.participant import ParticipantLife
+from simulations.cluster.participant import ParticipantProcess
 from simulations.faults.operators.forking import FORK_NAME, FORK_SECRET
 from simulations.faults.operators.operator import Operator
 from simulations.options import PATIENT_NS
 from simulations.oracles.delivery.seals import Seals
-from simulations.oracles.ghost import GhostLog
-from simulations.oracles.judges import Oracles
+from simulations.oracles.ground_truth import GroundTruth
 from simulations.oracles.recovery.handovers import Handovers
 from simulations.oracles.recovery.placement import Placements
 from simulations.oracles.stored.durability import check_all_committed
+from simulations.oracles.suite import Oracles
 from simulations.workloads.catalog import workload_of
 from simulations.world.event_queue import MS, SECOND, World
 from simulations.world.network import Network
@@ -77,7 +77,7 @@ WALL_NS: Final = 1_790_000_000 * SECOND
 GIVEN_UP_NS: Final = 8 * SECOND
 """Delay after the fault phase before restarting a participant whose agents the operator abandons."""
 KILLED_TWIN_NS: Final = 3 * SECOND
-QUEUED_ORDERS: Final = 6
+QUEUED_COMMANDS: Final = 6
 WRONG_REFUSALS: Final = 12
 """During the fault phase, one in this many address probes is refused although the process is alive."""
 HEALED_START_NS: Final = 100 * MS
@@ -124,7 +124,7 @@ class SimulatedCluster:
             self.store.preload(forked.objects)
         self.network = Network(self.world, options, self.probes)
         self.log = RowLog(self) if options.one_url else ReplicatedLog(self.world, options, self.probes)
-        self.ghost = GhostLog()
+        self.ghost = GroundTruth()
         self.operator = Operator(self)
         self.placements = Placements(self)
         self.handovers = Handovers(self)
@@ -134,26 +134,26 @@ class SimulatedCluster:
         self.ghost.turns.cluster = self
         self.workload.connected(self)
         if forked is not None:
-            forked.plant(self)
+            forked.initialize_oracles(self)
         self.store.put_seen = self.oracles.object_visible
         self.store.crash = self._crash_in_put
-        own_sinks = self.workload.outside_world and (forked is None or not forked.fork.dry_run)
+        own_sinks = self.workload.has_external_effects and (forked is None or not forked.fork.dry_run)
         self.fences = ("store", "receipts") if own_sinks else ("store",)
         """Names of the stores and sinks that must acknowledge an incarnation before agents are restored."""
         self.answers: dict[str, dict[str, Any]] = {}
-        self.lives: dict[str, ParticipantLife] = {}
+        self.lives: dict[str, ParticipantProcess] = {}
         self.lines: list[ControlLine] = []
         self.leaving: set[str] = set()
         """Participants that were told to leave."""
-        self.frozen: list[ParticipantLife] = []
+        self.frozen: list[ParticipantProcess] = []
         """Frozen processes for which a replacement was started."""
         self.have_left: dict[str, None] = {}
         """Participants that have left gracefully without a handover, and thereby lost their agents."""
         self.absent: dict[str, None] = dict.fromkeys(self.spares)
         """Participants that are not started again for now."""
-        self.lasting: dict[str, None] = {}
+        self.permanently_absent: dict[str, None] = {}
         """Participants that stay absent even after the fault phase."""
-        self.lasting.update(self.absent)
+        self.permanently_absent.update(self.absent)
         self.back_after: dict[str, int] = {}
         """Participants that are being deployed -> time from their end to their next start."""
         self.healing = False
@@ -174,7 +174,7 @@ class SimulatedCluster:
         self._probe_random = stream(options.seed, "probes")
         self._queued: dict[str, tuple[int, list[ToParticipant]]] = {}
         """Participant -> its process number, and the latest commands sent to that process."""
-        self.late_orders = 0
+        self.stale_command_rate = 0
         """Probability, per 1,000, that a registering participant receives commands meant for its previous process."""
         self._late_random = stream(options.seed, "late orders")
         self.participant_deaths = 0
@@ -214,7 +214,8 @@ class SimulatedCluster:
     @contextmanager
     def acts(self, process: Process) -> Iterator[None]:
         """Mark `process` as the executing process for the duration of the block."""
-        before, self.acting = self.acting, process
+        before = self.acting
+        self.acting = process
         try:
             yield
         finally:
@@ -224,7 +225,7 @@ class SimulatedCluster:
         """Return the clocks of the executing process's machine."""
         return self.clocks("" if self.acting is None else self.acting.place)
 
-    def _passed(self, point: str) -> None:
+    def _on_failpoint(self, point: str) -> None:
         """Handle a failpoint reached by a driver. An armed fault may kill the process here."""
         process = self.acting
         if process is None or not process.alive:
@@ -234,11 +235,11 @@ class SimulatedCluster:
             raise Killed
 
     @contextmanager
-    def surroundings(self) -> Iterator[None]:
+    def patched_environment(self) -> Iterator[None]:
         """Install the global patches that a run needs. On exit, kill all processes and remove the patches."""
         with ExitStack() as stack:
             stack.callback(disarm_failpoints)
-            watch_failpoints(self._passed)
+            watch_failpoints(self._on_failpoint)
             handler = _TraceHandler(self)
             for name in _LOGGERS:
                 logger = logging.getLogger(name)
@@ -279,7 +280,7 @@ class SimulatedCluster:
         """Clean up after the run, so that the interpreter does not complain about tasks that were left."""
         self.acting = None
         self.over = True
-        for life in [*self.lives.values(), *self.fleet.beside, *self.log.lives.values()]:
+        for life in [*self.lives.values(), *self.fleet.duplicates, *self.log.lives.values()]:
             life.die()
         for loop in self.loops:
             loop.close()
@@ -291,39 +292,39 @@ class SimulatedCluster:
         life = self.lives.get(name)
         if name in self.absent or (life is not None and life.alive and life.host is None) or self.fleet.waits(name):
             return
-        self.begin(ParticipantLife(self, name, self.next_life(name), self._agents_of(name)))
+        self.begin(ParticipantProcess(self, name, self.next_life(name), self._agents_of(name)))
 
     def next_life(self, name: str) -> int:
         """The number of a participant's next process."""
         self._life_numbers[name] = self._life_numbers.get(name, 0) + 1
         return self._life_numbers[name]
 
-    def begin(self, life: ParticipantLife) -> None:
+    def begin(self, life: ParticipantProcess) -> None:
         """Start a process. If another has the same name, the new one replaces it in `lives` once it has a session."""
         if life.host is None and self.participant(life.name) is None:
             self.lives[life.name] = life
         else:
-            self.fleet.beside.append(life)
+            self.fleet.duplicates.append(life)
         self.trace.note(self.world.now, life.name, "Started", f"life {life.number}")
         life.start()
 
     def _agents_of(self, name: str) -> list[Agent]:
         return [] if name in self.spares else self.workload.agents(name)
 
-    def goes_away(self, name: str, *, for_good: bool) -> bool:
+    def take_down(self, name: str, *, for_good: bool) -> bool:
         """Kill a participant without restarting it. Return False if it is already absent or is the last one."""
         present = [participant for participant in self.participants if participant not in self.absent]
         if name in self.absent or len(present) < 2:
             return False
         self.absent[name] = None
         if for_good:
-            self.lasting[name] = None
+            self.permanently_absent[name] = None
         self.crash_participant(name, 0)
         return True
 
-    def comes_back(self, name: str) -> None:
+    def bring_back(self, name: str) -> None:
         """Start a participant that was away, or that has never been there."""
-        if name in self.absent and (not self.healing or name not in self.lasting):
+        if name in self.absent and (not self.healing or name not in self.permanently_absent):
             del self.absent[name]
             self.start_participant(name)
 
@@ -337,31 +338,31 @@ class SimulatedCluster:
         self.world.after(restart_ns, self._random, self.start_participant, name)
         return True
 
-    def participant_ended(self, life: ParticipantLife) -> None:
+    def participant_ended(self, life: ParticipantProcess) -> None:
         """Clean up after a process that exited by itself, and schedule its restart."""
-        replaced = life.host is not None or life in self.fleet.beside
+        replaced = life.host is not None or life in self.fleet.duplicates
         if life.ended == "left" and not self.options.deploys and not replaced:
             self.have_left[life.name] = None
         if life in self.frozen:
             self.probes.hit("twin.ended")
-            self._over(life, "closed")
+            self._tear_down(life, "closed")
             return
         if replaced:
-            self._over(life, "closed")
+            self._tear_down(life, "closed")
             self.world.after(20 * MS + self._random.below(500 * MS), self._random, self.start_participant, life.name)
             return
         self._gone(life, "closed")
         back_ns = self.back_after.pop(life.name, 20 * MS + self._random.below(500 * MS))
         self.world.after(back_ns, self._random, self.start_participant, life.name)
 
-    def _gone(self, life: ParticipantLife, reason: str) -> None:
+    def _gone(self, life: ParticipantProcess, reason: str) -> None:
         self.participant_deaths += 1
-        self._over(life, reason)
+        self._tear_down(life, reason)
         if self.disk_of(life.name).stops_with_its_process():
             self.stop_machine(life.name)
         self.store.died(life.name)
 
-    def _over(self, life: ParticipantLife, reason: str) -> None:
+    def _tear_down(self, life: ParticipantProcess, reason: str) -> None:
         life.die()
         life.scheduler.stop()
         self.network.died(life)
@@ -374,7 +375,7 @@ class SimulatedCluster:
         if line is not None:
             self.world.after(self.options.latency_ns, self._random, line.cut, reason)
 
-    def freeze_with_twin(self, name: str) -> ParticipantLife | None:
+    def freeze_with_twin(self, name: str) -> ParticipantProcess | None:
         """Freeze a participant, as SIGSTOP does, and start a replacement process.
 
         Returns:
@@ -389,10 +390,10 @@ class SimulatedCluster:
         self.start_participant(name)
         return life
 
-    def _kill_twin(self, twin: ParticipantLife) -> None:
+    def _kill_twin(self, twin: ParticipantProcess) -> None:
         if twin.alive:
             self.probes.hit("twin.killed")
-            self._over(twin, "reset by peer")
+            self._tear_down(twin, "reset by peer")
 
     def stop_machine(self, name: str) -> None:
         """Power off the machine of a crashed participant: kill its frozen processes and lose unsynced writes."""
@@ -401,21 +402,25 @@ class SimulatedCluster:
                 self._kill_twin(twin)
         self.disk_of(name).machine_stopped()
 
-    def orders_seen(self, life: ParticipantLife, message: ToParticipant) -> None:
+    def record_command(self, life: ParticipantProcess, message: ToParticipant) -> None:
         """Remember a command, so that it can be redelivered to the participant's next process as a stale message."""
         name = life.name
         if isinstance(message, Registered):
             queued = self._queued.pop(name, None)
-            if queued is not None and queued[0] != life.number and self._late_random.chance(self.late_orders, 1000):
+            if (
+                queued is not None
+                and queued[0] != life.number
+                and self._late_random.chance(self.stale_command_rate, 1000)
+            ):
                 self.probes.hit("order.of_dead_session")
                 for command in queued[1]:
                     self.world.after(
-                        self._late_random.below(400 * MS), self._late_random, life.order_comes_late, command
+                        self._late_random.below(400 * MS), self._late_random, life.deliver_stale_command, command
                     )
         elif isinstance(message, Restore | StartEpoch | TopologyChanged):
             number, commands = self._queued.get(name, (life.number, []))
             commands = commands if number == life.number else []
-            self._queued[name] = (life.number, [*commands, message][-QUEUED_ORDERS:])
+            self._queued[name] = (life.number, [*commands, message][-QUEUED_COMMANDS:])
 
     # --- coordinators -------------------------------------------------------------------------------------------------
 
@@ -425,7 +430,7 @@ class SimulatedCluster:
         if self.options.one_url or (before is not None and before.alive):
             return
         number = self._life_numbers[name] = self._life_numbers.get(name, 0) + 1
-        life = CoordinatorLife(self, name, number, self._dumps.get(name))
+        life = CoordinatorProcess(self, name, number, self._dumps.get(name))
         self.trace.note(self.world.now, name, "Started", f"life {number}, {life.applied} entries in its snapshot")
         self.log.started(life)
 
@@ -443,11 +448,11 @@ class SimulatedCluster:
             self._dumps[name] = (life.ledger.dump(), life.applied)
         self.trace.note(self.world.now, name, "Crashed", f"again in {restart_ns / 1e6:.0f} ms")
         self.end_coordinator(life)
-        self.log.look()
+        self.log.check_leader()
         self.world.after(restart_ns, self._random, self.start_coordinator, name)
         return True
 
-    def end_coordinator(self, life: CoordinatorLife) -> None:
+    def end_coordinator(self, life: CoordinatorProcess) -> None:
         """Kill a coordinator process, if it is alive, and reset its connections."""
         if life.alive:
             life.die()
@@ -464,14 +469,18 @@ class SimulatedCluster:
 
         Return its key, or "" if there is no suitable one or the manifest may already be stored.
         """
-        life, history = self.log.lives.get(leader), self.oracles.history
+        life = self.log.lives.get(leader)
+        history = self.oracles.history
         if life is None or life is not self.log.leader:
             return ""
         for record in reversed(life.ledger.epochs.open()):
             if record.state == "sealed":
                 key = snapshot_key(record.members[random.pick(sorted(record.members))].snapshot)
                 # A rollback needs one intact epoch, and an idle member shares its snapshot between epochs.
-                needs = ({item.key for item in walk_epoch(self.store.meant, epoch)} for epoch in self.operator.there())
+                needs = (
+                    {item.key for item in walk_epoch(self.store.as_written, epoch)}
+                    for epoch in self.operator.restorable_epochs()
+                )
                 if self.options.recovery and all(key in keys for keys in needs):
                     return ""
                 stored = self.store.visible(manifest_key(record.epoch)) is not None
@@ -506,7 +515,7 @@ class SimulatedCluster:
             disk = self._disks[name] = kind(name, stream(self.options.seed, f"disk:{name}"), self._taken_over)
         return disk
 
-    def log_faults_to_come(self) -> int:
+    def pending_log_faults(self) -> int:
         """Count the armed log write and sync failures. Each fires on its disk's next use, even after `heal`."""
         logs = [disk.logs[LOG_NAME] for disk in self._disks.values() if LOG_NAME in disk.logs]
         return sum(bool(files.fail_next_sync) + bool(files.fail_next_append) for files in logs)
@@ -516,7 +525,7 @@ class SimulatedCluster:
 
     # --- control connections ------------------------------------------------------------------------------------------
 
-    def new_line(self, client: Client, coordinator: CoordinatorLife) -> ControlLine:
+    def new_line(self, client: Client, coordinator: CoordinatorProcess) -> ControlLine:
         """Open a control connection."""
         self._line_number += 1
         line = ControlLine(self._line_number, client, coordinator, self.limits.window)
@@ -529,7 +538,7 @@ class SimulatedCluster:
         blocks = self._control_blocks
         if blocks and self.options.one_url:
             worker = self.log.lives[coordinator].place
-            if worker == participant or worker in self.fleet.cut_off:
+            if worker == participant or worker in self.fleet.partitioned:
                 return worker != participant
         return bool(blocks) and bool(blocks.get((participant, coordinator)) or blocks.get((participant, "")))
 
@@ -537,11 +546,11 @@ class SimulatedCluster:
         """The address that a participant registers with."""
         return f"ws://{participant}:7000" if self.options.listens else f"memory:{participant}"
 
-    def probe_travel(self) -> int:
+    def probe_latency_ns(self) -> int:
         """How long a probe of an address takes."""
         return 2 * (self.options.latency_ns + self._probe_random.below(self.options.jitter_ns + 1))
 
-    def found_at(self, coordinator: str, address: str) -> Literal["listens", "refuses", ""]:
+    def probe_address(self, coordinator: str, address: str) -> Literal["listens", "refuses", ""]:
         """The result of a probe of a participant's address now."""
         name = address.removeprefix("ws://").partition(":")[0]
         life = self.network.lives.get(name)
@@ -588,7 +597,8 @@ class SimulatedCluster:
         self._hanging[name] -= 1
         if not self._hanging[name]:
             del self._hanging[name]
-        parked, self._parked = self._parked, []
+        parked = self._parked
+        self._parked = []
         for who, resume in parked:
             if self.hangs(who):
                 self._parked.append((who, resume))
@@ -601,8 +611,8 @@ class SimulatedCluster:
         """Decide whether a thread hangs forever, as on a dead mount. Few do, and only with short store timeouts."""
         lives = [self.participant(who), *self.coordinators()]
         life = next((process for process in lives if process is not None and process.name == who), None)
-        own_disk = self.workload.outside_world or self.options.recovery
-        if isinstance(life, ParticipantLife) and (own_disk or life.driver is None):  # a start looks for a folder
+        own_disk = self.workload.has_external_effects or self.options.recovery
+        if isinstance(life, ParticipantProcess) and (own_disk or life.driver is None):  # a start looks for a folder
             return False  # these threads also write to the process's own disk, and a disk must not hang for ever
         limits = self.limits
         if life is None or limits.store_seconds > 4 or limits.store_threads < 6:
@@ -631,7 +641,7 @@ class SimulatedCluster:
         self._bad_clients += 1
         return BadClient(self, name, self._bad_clients).begin()
 
-    def stop_in_order(self, name: str) -> bool:
+    def stop_gracefully(self, name: str) -> bool:
         """Stop a process gracefully ("" means the leader). It is restarted afterwards."""
         if name not in self.targets:
             return self._stop_coordinator(name)
@@ -646,7 +656,8 @@ class SimulatedCluster:
         life = self.participant(name)
         if life is None or not life.ghost.session or life.deploying or life.host or not self.options.deploys:
             return False
-        self.back_after[name], life.deploying = back_ns, True
+        self.back_after[name] = back_ns
+        life.deploying = True
         life.enter(life.leave)
         return True
 
@@ -658,7 +669,7 @@ class SimulatedCluster:
         life.enter(life.stop)
         return True
 
-    def coordinator_stopped(self, life: CoordinatorLife) -> None:
+    def coordinator_stopped(self, life: CoordinatorProcess) -> None:
         """Schedule the restart of a coordinator that has shut down gracefully."""
         if life.alive:
             self.crash_coordinator(life.name, 50 * MS + self._park_random.below(SECOND))
@@ -688,14 +699,14 @@ class SimulatedCluster:
             while name in self._hanging:
                 self.drivers_freed(name)
         self.healing = True
-        self.late_orders = 0
+        self.stale_command_rate = 0
         self.operator.heal()
         for name in list(self.absent):
-            if name in self.lasting:
+            if name in self.permanently_absent:
                 if self.participant(name) is None:  # otherwise a recovery worker is running for it
                     self.lives.pop(name, None)
             elif self.operator.gives_up(name):
-                self.world.after(GIVEN_UP_NS, self._random, self.comes_back, name)
+                self.world.after(GIVEN_UP_NS, self._random, self.bring_back, name)
             else:
                 del self.absent[name]
         self.probes.disarm()
@@ -726,18 +737,18 @@ class SimulatedCluster:
             if coordinator is None or not coordinator.alive:
                 self.world.after(HEALED_START_NS, self._random, self.start_coordinator, name)
 
-    def incarnation_on_disk(self, life: ParticipantLife) -> int:
+    def incarnation_on_disk(self, life: ParticipantProcess) -> int:
         """The highest incarnation on a participant's disk."""
         return self.entered.get(life.name, 0)
 
     # --- queries ------------------------------------------------------------------------------------------------------
 
-    def coordinators(self) -> list[CoordinatorLife]:
+    def coordinators(self) -> list[CoordinatorProcess]:
         """The processes of coordinators that are alive."""
         processes = [self.log.lives.get(name) for name in self.log.names]
         return [life for life in processes if life is not None and life.alive]
 
-    def participant(self, name: str) -> ParticipantLife | None:
+    def participant(self, name: str) -> ParticipantProcess | None:
         """The process of a participant that is alive."""
         life = self.lives.get(name)
         return life if life is not None and life.alive else None
@@ -748,14 +759,14 @@ class SimulatedCluster:
         if leader is None or not leader.alive or not leader.machine.leading:
             return False
         topology = leader.ledger.state.topology
-        if any(name not in self.lasting for name in self.absent):
+        if any(name not in self.permanently_absent for name in self.absent):
             return False
         present = len(self.participants) - len(self.absent)
         if len(topology.members) != present or leader.ledger.participants.topology_is_stale:
             return False
         if not leader.ledger.state.incarnation_begun or self.fleet.unfinished(leader.ledger.state):
             return False
-        if self.options.deploys and self._deploy_goes_on(leader.ledger.state):
+        if self.options.deploys and self._deploy_in_progress(leader.ledger.state):
             return False
         for member in topology.members:
             life = self.lives.get(member.id)
@@ -767,7 +778,7 @@ class SimulatedCluster:
                 return False
         return True
 
-    def _deploy_goes_on(self, state: LedgerState) -> bool:
+    def _deploy_in_progress(self, state: LedgerState) -> bool:
         """Whether a participant is about to leave, or suspended agents can have a host."""
         live = [record for record in state.participants.values() if record.live]
         declared = {agent for record in live for agent in record.declared}
@@ -785,7 +796,7 @@ class SimulatedCluster:
             and (life.driver is None or life.driver.lifetime.failure is None)  # its successor may have work
             and not life.machine.leaving  # messages to it are lost with it
             and not life.scheduler.busy
-            and not life.input_comes
+            and not life.has_pending_input
             and not life.parked_steps()
             and not life.machine.outgoing_bytes
             and not life.machine.flush_wanted

@@ -36,16 +36,16 @@ from protocol.epochs.digests import digest, snapshot_key
 from protocol.errors import Refused, Unreachable
 from protocol.ids import Instant
 from protocol.limits import SILENCE_NS
-from simulations.cluster.demands import check_one_connection
+from simulations.cluster.driver_checks import check_one_connection
 from simulations.cluster.loop import DriverLoop, Killed
 from simulations.cluster.sockets import ServerSocket
 from simulations.cluster.stores import ProcessStore
 from simulations.cluster.threads import SimulatedThreads
 from simulations.faults.operators.asking import pass_entry_points
 from simulations.oracles.refusals import Refusals, Request
-from simulations.oracles.reports import HeardReports
+from simulations.oracles.reports import ReportOracle
+from simulations.oracles.stored.corruption import check_noticed
 from simulations.oracles.stored.heads import HeadsRead
-from simulations.oracles.stored.rot import check_noticed
 from simulations.workloads.external.bank import SinkFence
 from simulations.world.event_queue import Process
 from simulations.world.prng import stream
@@ -56,7 +56,7 @@ if TYPE_CHECKING:
     from coordinator.leader.events import CutRefused, Effect, Event
     from coordinator.leader.fences import Fence
     from coordinator.runtime.driver import Group
-    from coordinator.runtime.participants.probes import Found
+    from coordinator.runtime.participants.probes import ProbeResult
     from protocol.control.busy import Busy
     from simulations.cluster.cluster import SimulatedCluster
     from simulations.cluster.lines import ControlLine
@@ -72,7 +72,7 @@ PACE = Pace(epochs=1, pause_ns=100_000_000, retry_ns=500_000_000, period_ns=1_00
 class ProcessClock(Clock):
     """The virtual clock of a coordinator process."""
 
-    def __init__(self, life: CoordinatorLife) -> None:
+    def __init__(self, life: CoordinatorProcess) -> None:
         self._life = life
 
     def now(self) -> Instant:
@@ -85,10 +85,10 @@ class ProcessClock(Clock):
 class WatchedLeader:
     """Wraps the leader state machine and reports its events to the trace and the oracles."""
 
-    def __init__(self, leader: Leader, life: CoordinatorLife) -> None:
+    def __init__(self, leader: Leader, life: CoordinatorProcess) -> None:
         self._leader = leader
         self._life = life
-        self._reports = HeardReports(life.ledger)
+        self._reports = ReportOracle(life.ledger)
         self._forsaking: set[int] = set()
         """Epochs that the leader has tried to abandon by writing a tombstone in place of the manifest."""
 
@@ -125,7 +125,7 @@ class WatchedLeader:
 class WatchedDriver(Driver):
     """The production driver, extended to report its store reads to the oracles."""
 
-    life: CoordinatorLife
+    life: CoordinatorProcess
     heads: HeadsRead
     _leaderships = 0
     _at_rest: AssembleCut | None = None
@@ -141,9 +141,10 @@ class WatchedDriver(Driver):
         await super()._assemble(order)
 
     def _assemble_now(self, order: AssembleCut) -> CutAssembled | CutRefused | SnapshotsUnreadable:
-        cluster, rotten = self.life.cluster, self.life.store.rotten
+        cluster = self.life.cluster
+        rotten = self.life.store.corrupt_reads
         rotten.clear()
-        self.life.store.got.clear()
+        self.life.store.keys_read.clear()
         result = super()._assemble_now(order)
         if rotten:
             cluster.rotten_reads.add(order.epoch)
@@ -153,14 +154,14 @@ class WatchedDriver(Driver):
             rewritten_key = snapshot_key(digest(result.table)) if result.table else ""
             check_noticed(cluster, order.epoch, [key for key in rotten if key != rewritten_key])
             if cluster.options.bucket:
-                self.heads.passed(order.request, self.life.store.got, at_rest=order is self._at_rest)
+                self.heads.passed(order.request, self.life.store.keys_read, at_rest=order is self._at_rest)
         return result
 
 
 class SimulatedGroup:
     """The replicated log as the driver uses it."""
 
-    def __init__(self, life: CoordinatorLife) -> None:
+    def __init__(self, life: CoordinatorProcess) -> None:
         self._life = life
         self._waiting: dict[tuple[str, int], list[asyncio.Future[str]]] = {}
 
@@ -192,7 +193,7 @@ class SimulatedGroup:
                     future.set_exception(answer)
 
 
-class CoordinatorLife(Process):
+class CoordinatorProcess(Process):
     """One process of a coordinator."""
 
     def __init__(
@@ -215,14 +216,15 @@ class CoordinatorLife(Process):
             is_unrivalled: See `Leader`.
         """
         super().__init__(cluster.world, stream(cluster.options.seed, f"coordinator:{name}"), name)
-        self.cluster, self.place = cluster, place or name
+        self.cluster = cluster
+        self.place = place or name
         options = cluster.options
         self.ledger = Ledger(cluster.name)
         self.applied = 0
         if dump is not None:
             self.ledger.load(dump[0])
             self.applied = dump[1]
-        self.found = len(cluster.log.entries)
+        self.entries_at_start = len(cluster.log.entries)
         """Entries that were in the log when it started."""
         self._compacted = self.applied
         self.machine = Leader(
@@ -239,7 +241,7 @@ class CoordinatorLife(Process):
                 pause_ns=options.pause_ns,
                 deadline_ns=options.deadline_ns,
                 max_concurrent=options.max_concurrent,
-                recovery=_policy_word(options),
+                recovery=_recovery_policy(options),
                 durability="turn" if options.turns else "epoch",
                 silence_timeout_ns=options.lease_ns if options.one_url else SILENCE_NS,
                 takeover_after_ns=options.takeover_ns,
@@ -297,18 +299,20 @@ class CoordinatorLife(Process):
         if not self.cluster.options.one_url:  # a worker has no disk for them
             self.cluster.ages[self.name] = dict(since)
 
-    async def _probe_address(self, address: str) -> Found:
-        await asyncio.sleep(self.cluster.probe_travel() / 1e9)
-        return self.cluster.found_at(self.name, address)
+    async def _probe_address(self, address: str) -> ProbeResult:
+        await asyncio.sleep(self.cluster.probe_latency_ns() / 1e9)
+        return self.cluster.probe_address(self.name, address)
 
-    async def _request_liveness(self, address: str) -> Found:
+    async def _request_liveness(self, address: str) -> ProbeResult:
         cluster = self.cluster
         name = address.removeprefix("ws://").partition(":")[0]
         deadline = self.now + int(REQUEST_SECONDS * 1e9)
-        await asyncio.sleep(cluster.probe_travel() / 1e9)
+        await asyncio.sleep(cluster.probe_latency_ns() / 1e9)
         while self.now < deadline:
             # A process that joins while another worker recovers its log does not own its name yet.
-            lives = [life for life in (cluster.lives.get(name), *cluster.fleet.beside) if life and life.name == name]
+            lives = [
+                life for life in (cluster.lives.get(name), *cluster.fleet.duplicates) if life and life.name == name
+            ]
             is_blocked = name in cluster.fleet.unreachable or cluster.control_blocked(name, self.name)
             if not is_blocked and any(life.alive and life.asleep is None for life in lives):
                 return "listens"
@@ -345,7 +349,7 @@ class CoordinatorLife(Process):
     def feed(self, event: Event) -> None:
         """An operator's request, as the API gives it to the driver."""
         if isinstance(event, Request | PolicyChanged):
-            self.loop.create_task(self._ask(event), name="request").add_done_callback(self._conversed)
+            self.loop.create_task(self._ask(event), name="request").add_done_callback(self._handler_finished)
         else:
             self.loop.call_soon(self.driver.feed, event)
 
@@ -364,12 +368,13 @@ class CoordinatorLife(Process):
         log = self.cluster.log
         while self.alive and self.applied < index and not log.isolated.get(self.name):
             text = log.entries[self.applied]
-            self.entry_applied(text, self.ledger.apply(text), old=self.applied < self.found)
+            self.entry_applied(text, self.ledger.apply(text), old=self.applied < self.entries_at_start)
 
     def entry_applied(self, text: str, answer: str, *, old: bool) -> None:
         """Notify the ground truth, the driver and the API that the ledger has applied the next entry."""
         log = self.cluster.log
-        command, result = log.commands[self.applied], log.result_of(answer)
+        command = log.commands[self.applied]
+        result = log.result_of(answer)
         self.applied += 1
         self.cluster.ghost.entry_applied(self, command, result)
         self.driver.pass_applied(text)
@@ -400,7 +405,7 @@ class CoordinatorLife(Process):
             if self.is_gone():
                 return
 
-    def install(self, leader: CoordinatorLife) -> None:
+    def install(self, leader: CoordinatorProcess) -> None:
         """Install the leader's snapshot instead of entries that it has compacted."""
         if self.leads_in is None and leader.alive and leader.applied > self.applied:
             self.ledger.load(leader.ledger.dump())
@@ -456,10 +461,10 @@ class CoordinatorLife(Process):
         self.lines[line.number] = line
         socket = self.sockets[line.number] = ServerSocket(line, self.loop)
         bound_to = line.client.life.place  # a stand-in has the token of its host
-        task = self.loop.create_task(self.driver.hub.converse(socket, bound_to=bound_to), name="conversation")
-        task.add_done_callback(self._conversed)
+        task = self.loop.create_task(self.driver.hub.run_connection(socket, bound_to=bound_to), name="conversation")
+        task.add_done_callback(self._handler_finished)
 
-    def _conversed(self, task: asyncio.Future[Any]) -> None:
+    def _handler_finished(self, task: asyncio.Future[Any]) -> None:
         # As in aiohttp, a timeout or a disconnected client is not a bug in the handler.
         for name, count in self.driver.hub.counts.items():
             if count > self._hub_counts.get(name, 0):
@@ -476,7 +481,7 @@ class CoordinatorLife(Process):
             socket.arrived(data)
             check_one_connection(self.name, self.driver.hub)
 
-    def told_busy(self, session: int, message: Busy) -> None:
+    def report_busy(self, session: int, message: Busy) -> None:
         """Deliver a watchdog's liveness report for a session to the hub and the leader, as the API does."""
         self.loop.call_soon(self.driver.hub.busy, session, message)
         self.feed(ParticipantBusy(session=session))
@@ -509,7 +514,7 @@ class CoordinatorLife(Process):
         self.cluster.coordinator_stopped(self)
 
 
-def _policy_word(options: Options) -> Literal["auto", "manual", "off"]:
+def _recovery_policy(options: Options) -> Literal["auto", "manual", "off"]:
     if not options.recovery:
         return "off"
     return "manual" if options.by_hand else "auto"

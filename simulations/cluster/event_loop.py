@@ -144,7 +144,8 @@ class SimulatedLoop(base_events.BaseEventLoop):
     @contextmanager
     def lent_to(self, thread: threading.Thread) -> Iterator[None]:
         """Let this thread call the loop, while the world waits for it."""
-        own, self._thread = self._thread, thread.ident or 0
+        own = self._thread
+        self._thread = thread.ident or 0
         try:
             yield
         finally:
@@ -157,7 +158,8 @@ class SimulatedLoop(base_events.BaseEventLoop):
             RealWorldError: A handler attempted real I/O.
         """
         if self._problem is not None:
-            problem, self._problem = self._problem, None
+            problem = self._problem
+            self._problem = None
             raise problem
 
     def fail(self, problem: BaseException) -> None:

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from participant.runtime.execution.turns.scheduler import TurnScheduler
     from simulations.cluster.cluster import SimulatedCluster
     from simulations.cluster.event_loop import SimulatedLoop
-    from simulations.cluster.participant import ParticipantLife
+    from simulations.cluster.participant import ParticipantProcess
 
 FRAMES_MAX: Final = 8
 TASKS_MAX: Final = 4
@@ -35,10 +35,10 @@ _NAMED_MAX: Final = 4
 
 
 @dataclass(slots=True)
-class Running:
+class RunningTurn:
     """A turn that awaits."""
 
-    life: ParticipantLife
+    life: ParticipantProcess
     loop: SimulatedLoop
     scheduler: TurnScheduler
     host: AgentHost
@@ -59,16 +59,16 @@ class Running:
         return coroutine
 
 
-def running_turns(life: ParticipantLife, loop: SimulatedLoop, scheduler: TurnScheduler) -> list[Running]:
+def running_turns(life: ParticipantProcess, loop: SimulatedLoop, scheduler: TurnScheduler) -> list[RunningTurn]:
     """Turns that await now; none if the process is dead."""
     return [
-        Running(life, loop, scheduler, host, host.turn, worker.task, life.now)
+        RunningTurn(life, loop, scheduler, host, host.turn, worker.task, life.now)
         for worker, host in scheduler._busy.items()  # noqa: SLF001 - an oracle looks at what the driver has
         if life.alive and host.turn is not None and worker.task is not None
     ]
 
 
-def demand_turns_end(cluster: SimulatedCluster, turns: Sequence[Running], patience_ns: int) -> None:
+def check_turns_finish(cluster: SimulatedCluster, turns: Sequence[RunningTurn], patience_ns: int) -> None:
     """Check that every running turn finishes or is deliberately sleeping (L9).
 
     Args:
@@ -83,7 +83,7 @@ def demand_turns_end(cluster: SimulatedCluster, turns: Sequence[Running], patien
     if not waiting:
         return
 
-    def unfinished() -> list[tuple[Running, list[asyncio.TimerHandle]]]:
+    def unfinished() -> list[tuple[RunningTurn, list[asyncio.TimerHandle]]]:
         return [(entry, timers) for entry, timers in waiting if entry.life.alive and entry.host.turn is entry.turn]
 
     def ended() -> bool:
@@ -111,7 +111,7 @@ def demand_turns_end(cluster: SimulatedCluster, turns: Sequence[Running], patien
     raise LivenessViolation("L9", f"waiting for ever, {spent}: " + "; ".join(lines))
 
 
-def describe(running: Running, now: int) -> str:
+def describe(running: RunningTurn, now: int) -> str:
     """Describe a hanging turn: its agent, handler, duration and stack."""
     seconds = (now - running.began) / SECOND
     lines = [
@@ -128,7 +128,7 @@ def describe(running: Running, now: int) -> str:
     return "\n    ".join(lines)
 
 
-def _name_of(running: Running) -> str:
+def _name_of(running: RunningTurn) -> str:
     code = getattr(running.handler(), "cr_code", None)
     return str(getattr(code, "co_qualname", "") or getattr(code, "co_name", "a handler"))
 
@@ -155,7 +155,8 @@ def _frames(coroutine: Any) -> Iterator[str]:  # noqa: ANN401 - as above
         for kind in ("cr", "ag", "gi"):
             frame = getattr(coroutine, f"{kind}_frame", None)
             if frame is not None:
-                file, line = frame.f_code.co_filename, frame.f_lineno
+                file = frame.f_code.co_filename
+                line = frame.f_lineno
                 source = linecache.getline(file, line).strip()
                 yield f"{file.rsplit('/', 1)[-1]}:{line} in {frame.f_code.co_name}: {source}"
                 coroutine = getattr(coroutine, "gi_yieldfrom" if kind == "gi" else f"{kind}_await")

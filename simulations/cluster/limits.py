@@ -19,7 +19,7 @@ import participant.runtime.cluster.hosting.arrival as arrival
 import participant.runtime.cluster.hosting.scrubber as scrubber
 import participant.runtime.cluster.operators.failures as failures
 import participant.runtime.execution.history as history
-import participant.runtime.execution.replay.mishaps as mishaps
+import participant.runtime.execution.replay.failure_records as mishaps
 import participant.runtime.execution.replay.run as replay_run
 import participant.runtime.execution.steps.ledger_client as ledger_client
 import participant.runtime.execution.turn_log.file as turn_logger
@@ -31,8 +31,8 @@ import participant.runtime.persistence.disk.log_files as log_files
 import participant.runtime.persistence.epochs.writer as writer
 import participant.runtime.persistence.ledgers.local_ledger as local_ledger
 import participant.runtime.shared.resources as parts
+import protocol.history.compaction as tidy
 import protocol.history.segments as segments
-import protocol.history.tidy as tidy
 from coordinator.retention import Retention
 from coordinator.runtime.logs import refusals
 from participant.machine.machine import ParticipantMachine
@@ -70,7 +70,8 @@ class Limits:
     """The limits of one run, generated from its seed."""
 
     def __init__(self, options: Options, cluster: str = "") -> None:
-        self._options, seed = options, options.seed
+        self._options = options
+        seed = options.seed
         self._jitter = Random(seed)  # noqa: S311 - not a secret
         """Generates retry jitter. The global generator is not deterministic: other threads (Dask's) also use it."""
         self._names = SeededNames(f"{seed} {cluster}")
@@ -104,10 +105,10 @@ class Limits:
             self.wants_epoch_bytes = turn_keeper.WANTS_EPOCH_BYTES
             self.quick_scrub = False
 
-    def _of_logs(self, stack: ExitStack, clocks: Callable[[], Clocks]) -> None:
+    def _patch_logs(self, stack: ExitStack, clocks: Callable[[], Clocks]) -> None:
         """Patch the turn log's limits. Batches are small only on a fast disk."""
         quick = self._options.store_ns < 5 * MS
-        self._put(
+        self._patch(
             stack,
             (log_files, "SEGMENT_BYTES", self.segment_bytes),
             (turn_keeper, "WANTS_EPOCH_BYTES", self.wants_epoch_bytes),
@@ -116,22 +117,22 @@ class Limits:
             (turn_logger, "read_clocks", clocks),
         )
 
-    def _of_history(self, stack: ExitStack, clocks: Callable[[], Clocks]) -> None:
+    def _patch_history(self, stack: ExitStack, clocks: Callable[[], Clocks]) -> None:
         """Patch the history to use small blocks, short waits, frequent merges and virtual timestamps."""
         random = stream(self._options.seed, "knobs of the history")
-        self._put(
+        self._patch(
             stack,
             (history, "read_clocks", clocks),
             (history, "FIRST_WAIT_NS", random.pick((100 * MS, history.FIRST_WAIT_NS))),
             (history, "SEGMENT_BYTES", random.pick((20_000, history.SEGMENT_BYTES))),
             (segments, "BLOCK_TURNS", random.pick((16, segments.BLOCK_TURNS))),
-            (collector, "TIDIED_EVERY", 2),
-            (collector, "TIDY_PAUSE_NS", 0),
+            (collector, "COMPACT_EVERY", 2),
+            (collector, "COMPACT_DELAY_NS", 0),
             (tidy, "MERGED_AT", 3),
             *((module, "time_ns", lambda: clocks().wall) for module in (backend, ledger_client)),
         )
 
-    def _of_seals(self, stack: ExitStack) -> None:
+    def _patch_keys(self, stack: ExitStack) -> None:
         """Derive process keys from the seed, because they end up in addresses and frames."""
         from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
@@ -139,18 +140,18 @@ class Limits:
 
         random = Random(f"{self._options.seed} keys")  # noqa: S311 - not a secret
         keys = SimpleNamespace(generate=lambda: X25519PrivateKey.from_private_bytes(random.randbytes(32)))
-        self._put(stack, (sealed, "X25519PrivateKey", keys))
+        self._patch(stack, (sealed, "X25519PrivateKey", keys))
 
     def apply(self, stack: ExitStack, clocks: Callable[[], Clocks]) -> None:
         """Set the limits, the jitter, and the time of day of calls, until the stack is closed."""
-        self._of_options(stack)
+        self._patch_options(stack)
         if self._options.turns:
-            self._of_logs(stack, clocks)
+            self._patch_logs(stack, clocks)
         if self._options.history:
-            self._of_history(stack, clocks)
+            self._patch_history(stack, clocks)
         if self._options.sealed:
-            self._of_seals(stack)
-        self._put(
+            self._patch_keys(stack)
+        self._patch(
             stack,
             (backoff, "random", self._jitter),
             (local_ledger, "secrets", self._names),
@@ -169,7 +170,7 @@ class Limits:
             (connections, "WRITE_SECONDS_MAX", self.write_seconds),
         )
 
-    def _of_options(self, stack: ExitStack) -> None:
+    def _patch_options(self, stack: ExitStack) -> None:
         """Patch the channel and encoding limits. They come from `Options`, so that the shrinker can simplify them."""
         options = self._options
         channels = ChannelLimits(
@@ -191,7 +192,7 @@ class Limits:
         )
         # Encoding reads the stopwatch after each step, and each read advances time by one turn.
         slice_ns = options.slice_steps * options.turn_ns
-        self._put(
+        self._patch(
             stack,
             (wiring, "ParticipantMachine", partial(ParticipantMachine, channel_limits=channels)),
             (writer, "EncodingLimits", encoding),
@@ -199,7 +200,7 @@ class Limits:
         )
 
     @staticmethod
-    def _put(stack: ExitStack, *patches: tuple[object, str, object]) -> None:
+    def _patch(stack: ExitStack, *patches: tuple[object, str, object]) -> None:
         for module, name, value in patches:
             stack.callback(setattr, module, name, getattr(module, name))
             setattr(module, name, value)

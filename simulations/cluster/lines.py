@@ -20,8 +20,8 @@ from simulations.world.event_queue import MS
 if TYPE_CHECKING:
     from simulations.cluster.bad_clients import BadClient
     from simulations.cluster.cluster import SimulatedCluster
-    from simulations.cluster.coordinator import CoordinatorLife
-    from simulations.cluster.participant import ParticipantLife
+    from simulations.cluster.coordinator import CoordinatorProcess
+    from simulations.cluster.participant import ParticipantProcess
 
 Client: TypeAlias = "SimulatedDialer | BadClient"
 """The side that opened the connection."""
@@ -34,7 +34,7 @@ _GRACE_NS: Final = 1 * MS
 class ControlLine:
     """One connection. A `None` message represents the close frame."""
 
-    def __init__(self, number: int, client: Client, coordinator: CoordinatorLife, window: int) -> None:
+    def __init__(self, number: int, client: Client, coordinator: CoordinatorProcess, window: int) -> None:
         self.number = number
         self.client = client
         self.coordinator = coordinator
@@ -44,7 +44,7 @@ class ControlLine:
         self._held: list[tuple[bool, bytes | None]] = []
         """Messages that a partition holds back."""
         self._window = window
-        self._untaken = {True: 0, False: 0}
+        self._unread = {True: 0, False: 0}
         """Bytes that were sent and not read yet, in each direction."""
         self._reason = ""
         self.probes = client.life.cluster.probes
@@ -59,25 +59,25 @@ class ControlLine:
         """Send a message."""
         if not self.open or (up and self.client_gone):
             return
-        self._untaken[up] += len(data)
+        self._unread[up] += len(data)
         self._send(data, up=up)
 
     def is_full(self, *, up: bool) -> bool:
         """Whether the sender has to wait."""
-        return self.open and self._untaken[up] > self._window
+        return self.open and self._unread[up] > self._window
 
     def taken(self, size: int, *, up: bool) -> None:
         """Free `size` bytes of the window after a read, and wake the sender."""
-        self._untaken[up] -= size
+        self._unread[up] -= size
         if not up:
-            self.coordinator.enter(self._room, up)
+            self.coordinator.enter(self._wake_sender, up)
         else:
-            self.client.life.enter(self._room, up)
+            self.client.life.enter(self._wake_sender, up)
 
-    def _room(self, up: bool) -> None:  # noqa: FBT001 - of the queue
+    def _wake_sender(self, up: bool) -> None:  # noqa: FBT001 - of the queue
         socket = (self.client if up else self.coordinator).sockets.get(self.number)
         if socket is not None:
-            socket.room()
+            socket.wake_sender()
 
     def hang_up(self, reason: str, *, up: bool) -> None:
         """One end closes, after everything that it has sent."""
@@ -116,7 +116,8 @@ class ControlLine:
         """A partition is over. Messages that were held back arrive, in order."""
         if self.dead:
             return
-        held, self._held = self._held, []
+        held = self._held
+        self._held = []
         for up, data in held:
             self._arrive(up, data)
         if self.client_gone:
@@ -125,7 +126,8 @@ class ControlLine:
 
     def _send(self, data: bytes | None, *, up: bool) -> None:
         life = self.client.life
-        sender, options = life if up else self.coordinator, life.cluster.options
+        sender = life if up else self.coordinator
+        options = life.cluster.options
         travel = options.latency_ns + life.control_random.below(options.jitter_ns + 1)
         at = self._last[up] = max(self._last[up] + 1, sender.now + travel)
         sender.world.at(at, sender.random, self._arrive, up, data)
@@ -146,7 +148,7 @@ class ControlLine:
 class SimulatedDialer:
     """The `Dialer` of a participant's control client. It owns the client end of each connection."""
 
-    def __init__(self, cluster: SimulatedCluster, life: ParticipantLife) -> None:
+    def __init__(self, cluster: SimulatedCluster, life: ParticipantProcess) -> None:
         self._cluster = cluster
         self.life = life
         self.line: ControlLine | None = None
@@ -163,7 +165,8 @@ class SimulatedDialer:
 
     async def dial(self, url: str) -> ClientSocket:
         """As `Dialer.dial`."""
-        cluster, life = self._cluster, self.life
+        cluster = self._cluster
+        life = self.life
         name = urlsplit(url).hostname or ""
         options = cluster.options
         travel = 2 * options.latency_ns + life.control_random.below(2 * options.jitter_ns + 1)

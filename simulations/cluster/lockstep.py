@@ -11,7 +11,7 @@ import time
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
-from participant.runtime.execution.turns.other_threads import OtherThreads
+from participant.runtime.execution.turns.other_threads import ThreadBridge
 from simulations.cluster.event_loop import RealWorldError
 
 if TYPE_CHECKING:
@@ -35,7 +35,7 @@ class Lockstep(threading.Thread):
         self._loop = loop
         self._work = work
         self._slept = [seconds]
-        self._goes, self._stops = threading.Semaphore(0), threading.Semaphore(0)
+        self._resume, self._yielded = threading.Semaphore(0), threading.Semaphore(0)
         self._dropped = self.ended = False
         self.result: Any = None
         self._error: BaseException | None = None
@@ -44,13 +44,13 @@ class Lockstep(threading.Thread):
 
     def run(self) -> None:
         """Call the function."""
-        self._goes.acquire()
+        self._resume.acquire()
         try:
             self.result = self._work()
         except BaseException as error:  # noqa: BLE001 - it is given to whoever awaits
             self._error = error
         self.ended = True
-        self._stops.release()
+        self._yielded.release()
 
     def advance(self) -> None:
         """Run the thread until it finishes or blocks in `wait_for`."""
@@ -62,8 +62,8 @@ class Lockstep(threading.Thread):
         time.sleep = virtual_sleep  # type: ignore[assignment]  # only with the types that are usual
         try:
             with self._loop.lent_to(self):
-                self._goes.release()
-                self._stops.acquire()
+                self._resume.release()
+                self._yielded.acquire()
         finally:
             time.sleep = sleep
         if self.ended and not self._dropped:
@@ -79,8 +79,8 @@ class Lockstep(threading.Thread):
         """Yield to the simulator until `answer` completes. Call this only from the thread itself."""
         if not self._dropped:
             answer.add_done_callback(lambda _: self._loop.call_soon(self.advance))
-            self._stops.release()
-            self._goes.acquire()
+            self._yielded.release()
+            self._resume.acquire()
         if self._dropped:
             raise asyncio.CancelledError
         return answer.result()
@@ -108,10 +108,10 @@ def own_thread() -> Lockstep:
 @contextmanager
 def calls_in_lockstep() -> Iterator[None]:
     """Patch ``ctx.blocking`` so that a thread waiting for a call yields to the simulator."""
-    threads: Any = OtherThreads
+    threads: Any = ThreadBridge
     submit, result_of = threads._submit, threads.result_of  # noqa: SLF001 - every call of a thread passes here
 
-    def checked(self: OtherThreads, context: object, call: object) -> object:
+    def checked(self: ThreadBridge, context: object, call: object) -> object:
         own_thread()
         return submit(self, context, call)
 

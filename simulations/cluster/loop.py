@@ -64,7 +64,8 @@ class DriverLoop(SimulatedLoop):
     def drop(self) -> None:
         """The process was killed: nothing runs any more, and its connections are reset."""
         super().drop()
-        connections, self.when_dropped = self.when_dropped, {}
+        connections = self.when_dropped
+        self.when_dropped = {}
         for reset in connections.values():
             reset()
 
@@ -87,7 +88,8 @@ class DriverLoop(SimulatedLoop):
     def _step(self) -> None:
         # The same as `acts`, written out here because this runs for each callback.
         cluster = self._cluster
-        before, cluster.acting = cluster.acting, self.owner
+        before = cluster.acting
+        cluster.acting = self.owner
         try:
             super()._step()
         finally:
@@ -109,7 +111,7 @@ class DriverLoop(SimulatedLoop):
         if isinstance(executor, OwnThread):
             return super().run_in_executor(executor, func, *args)  # a blocking handler must not run beside the world
         cluster = self._cluster
-        if (cluster.options.workload == "user" or cluster.workload.real_threads) and _of_a_turn(executor):
+        if (cluster.options.workload == "user" or cluster.workload.real_threads) and _belongs_to_turn(executor):
             thread = Lockstep(self, partial(func, *args), self._random.below(_THREAD_NS_MAX) / SECOND)
             self._lockstep = [other for other in self._lockstep if not other.future.done() or not other.ended] + [
                 thread
@@ -127,7 +129,8 @@ class DriverLoop(SimulatedLoop):
         """
         future = self.create_future()
         slept = [self._random.below(_THREAD_NS_MAX) / SECOND]
-        sleep, thread_id = time.sleep, threading.get_ident()
+        sleep = time.sleep
+        thread_id = threading.get_ident()
 
         def virtual_sleep(seconds: float, /) -> None:
             (slept.append if threading.get_ident() == thread_id else sleep)(seconds)
@@ -149,7 +152,7 @@ class DriverLoop(SimulatedLoop):
         return future
 
 
-def _of_a_turn(executor: object) -> bool:
+def _belongs_to_turn(executor: object) -> bool:
     """Whether this thread belongs to a handler, or to a step that may run nested steps."""
     in_turn = TURN_CONTEXT.get() is not None and LANE.get() is not NO_LANE
     return in_turn and (isinstance(executor, ThreadPoolExecutor | None) or bool(IN_STEP.get()))

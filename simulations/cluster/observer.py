@@ -38,7 +38,7 @@ from participant.machine.events import (
 )
 from participant.runtime.persistence.disk.turn_base import read_base
 from participant.runtime.persistence.epochs.loader import Loaded
-from participant.snapshots.filed import Filed
+from participant.snapshots.filed import SleeperIndex
 from simulations.cluster.loop import Killed
 from simulations.world.violations import Violation
 
@@ -52,21 +52,21 @@ if TYPE_CHECKING:
     from participant.runtime.persistence.disk.folder import LocalFolder
     from participant.runtime.persistence.disk.turn_base import Recovered, TurnBase
     from protocol.control.messages import Restore
-    from simulations.cluster.participant import ParticipantLife
+    from simulations.cluster.participant import ParticipantProcess
 
 
 class ParticipantObserver:
     """The observer of one process."""
 
-    def __init__(self, life: ParticipantLife) -> None:
+    def __init__(self, life: ParticipantProcess) -> None:
         self._life = life
         self._history = life.cluster.oracles.turns
         self.frame = b""
         """The most recently received frame."""
-        self._found: TurnBase | None = None
+        self._base_on_disk: TurnBase | None = None
         """The base record of the turn log that was on disk at startup."""
         self._restoring: Restore | None = None
-        self._goes_on = False
+        self._resumed_from_log = False
         self._events: dict[type[Any], Callable[[Any], None]] = {
             ControlArrived: self._control_arrives,
             FrameArrived: self._frame_arrives,
@@ -75,13 +75,13 @@ class ParticipantObserver:
             LocalNotRestored: lambda event: life.cluster.probes.hit(f"restore.failed_{event.kind}"),
             LocalPersisted: self._part_ended,
             LocalRestored: self._restored,
-            LogSynced: lambda event: self._judged(life.cluster.ghost.turns.synced, life.ghost, event.number),
+            LogSynced: lambda event: self._report(life.cluster.ghost.turns.synced, life.ghost, event.number),
             MessageIngested: self._ingested,
             TurnCommitted: self._turns_committed,
         }
         self._effects: dict[type[Any], Callable[[Any], None]] = {
             AnnounceEpoch: self._epoch_announced,
-            AnnounceRepeated: self._input_passed_over,
+            AnnounceRepeated: self._input_skipped,
             ChannelsRecorded: life.probe_channels,
             DeliverToAgents: self._delivered,
             EnterTopology: self._topology_entered,
@@ -91,12 +91,12 @@ class ParticipantObserver:
             RecordLocal: self._recorded,
             RestoreLocal: self._restore_begins,
             ResumeAgents: self._resumed,
-            ChangeShards: lambda effect: self._judged(life.cluster.handovers.released, life, effect.gone),
-            AnnounceEarly: lambda effect: self._judged(life.ghost.came_early, effect),
-            EndSuspended: lambda _: self._judged(life.cluster.handovers.ended, life),
+            ChangeShards: lambda effect: self._report(life.cluster.handovers.released, life, effect.gone),
+            AnnounceEarly: lambda effect: self._report(life.ghost.came_early, effect),
+            EndSuspended: lambda _: self._report(life.cluster.handovers.ended, life),
         }
 
-    def _judged(self, report: Callable[..., None], *arguments: Any) -> None:  # noqa: ANN401 - the call's own
+    def _report(self, report: Callable[..., None], *arguments: Any) -> None:  # noqa: ANN401 - the call's own
         """Call an oracle. A violation fails the run, even if the product would catch the exception."""
         try:
             report(*arguments)
@@ -105,18 +105,18 @@ class ParticipantObserver:
 
     def begins(self, driver: Driver) -> None:
         life = self._life
-        life.has_begun(driver)
+        life.attach_driver(driver)
         if life.cluster.options.history:
             self._history.watch(life, driver)
         if life.cluster.options.turns:
             try:
-                self._found = read_base(cast("LocalFolder", life.folder))
+                self._base_on_disk = read_base(cast("LocalFolder", life.folder))
             except CorruptLog:
-                self._found = None
+                self._base_on_disk = None
             # Act as an operator who forces the restore after renaming or dropping agents: the old code never returns.
-            before = None if self._found is None else self._found.outline
-            if self._found and driver.turn_log and before and before.declared != driver.program.declared:
-                driver.turn_log.given_up = str(self._found.line)
+            before = None if self._base_on_disk is None else self._base_on_disk.outline
+            if self._base_on_disk and driver.turn_log and before and before.declared != driver.program.declared:
+                driver.turn_log.given_up = str(self._base_on_disk.line)
 
     # --- events -------------------------------------------------------------------------------------------------------
 
@@ -133,30 +133,32 @@ class ParticipantObserver:
         if isinstance(event, ControlArrived):
             subject = detail = event.message
         elif isinstance(event, FrameArrived):
-            detail, mark = self.frame[:64], self.frame[-16:]
+            detail = self.frame[:64]
+            mark = self.frame[-16:]
         elif isinstance(event, TurnCommitted):
-            detail, mark = event.sends, event.sends[-1][0].id
+            detail = event.sends
+            mark = event.sends[-1][0].id
         if life.alive:
             life.cluster.trace.note(life.now, life.name, type(subject).__name__, detail, mark + b"%d" % len(effects))
         if isinstance(event, ControlArrived):
-            self._judged(life.ghost.ordered, event.message, effects)
-            if life.cluster.fleet.beside and life.ghost.session:
+            self._report(life.ghost.command_received, event.message, effects)
+            if life.cluster.fleet.duplicates and life.ghost.session:
                 life.cluster.fleet.registered(life)
 
     def _control_arrives(self, event: ControlArrived) -> None:
-        self._life.cluster.orders_seen(self._life, event.message)
+        self._life.cluster.record_command(self._life, event.message)
 
     def _frame_arrives(self, event: FrameArrived) -> None:
-        self._judged(self._life.parked.arrived, self._life, event.header, event.body)
+        self._report(self._life.parked.arrived, self._life, event.header, event.body)
 
     def _incarnation_persisted(self, event: IncarnationPersisted) -> None:
-        self._judged(self._life.ghost.persisted, event.incarnation)
+        self._report(self._life.ghost.persisted, event.incarnation)
 
     def _ingested(self, event: MessageIngested) -> None:
-        self._judged(self._life.ghost.ingested, event.message)
+        self._report(self._life.ghost.ingested, event.message)
 
     def _turns_committed(self, event: TurnCommitted) -> None:
-        self._judged(self._life.ghost.sent, event.sends)
+        self._report(self._life.ghost.sent, event.sends)
 
     def _part_ended(self, event: LocalPersisted | LocalFailed) -> None:
         if isinstance(event, LocalPersisted):
@@ -167,12 +169,13 @@ class ParticipantObserver:
     def _restored(self, event: LocalRestored) -> None:
         command = self._restoring
         if command is not None and command.incarnation == event.incarnation:
-            driver, sleep = self._life.driver, self._life.ghost.sleep
+            driver = self._life.driver
+            sleep = self._life.ghost.sleep
             assert driver is not None, "it has loaded agents"
             sleep.asleep.clear()
             sleep.adopted(map(driver.sleepers.record, driver.sleepers.asleep))
-            loaded = Loaded(sleep.hosts(), event.state, event.unrouted, None, (), ShardNotes(), {}, Filed())
-            self._judged(self._life.ghost.restored, command, loaded)
+            loaded = Loaded(sleep.hosts(), event.state, event.unrouted, None, (), ShardNotes(), {}, SleeperIndex())
+            self._report(self._life.ghost.restored, command, loaded)
 
     # --- effects ------------------------------------------------------------------------------------------------------
 
@@ -182,48 +185,49 @@ class ParticipantObserver:
             handler(effect)
 
     def effects_done(self) -> None:
-        self._judged(self._life.parked.check, self._life)
+        self._report(self._life.parked.check, self._life)
 
     def _delivered(self, effect: DeliverToAgents) -> None:
-        self._judged(self._life.ghost.delivered, effect)
+        self._report(self._life.ghost.delivered, effect)
 
-    def _input_passed_over(self, effect: AnnounceRepeated) -> None:
-        self._judged(self._life.ghost.passed_over, effect)
+    def _input_skipped(self, effect: AnnounceRepeated) -> None:
+        self._report(self._life.ghost.duplicate_skipped, effect)
 
     def _recorded(self, effect: RecordLocal) -> None:
         life = self._life
-        self._judged(life.ghost.cut, effect)
+        self._report(life.ghost.cut, effect)
         self._history.cut(life, effect.epoch, effect.deadline)
-        self._judged(life.ghost.sleep.cut, life.driver)
+        self._report(life.ghost.sleep.cut, life.driver)
         life.cluster.trace.note(life.now, life.name, "RecordLocal", effect.epoch, b"%d" % effect.epoch)
         life.probe_cut()
 
     def _kept(self, effect: KeepLocal) -> None:
         ghost = self._life.ghost
-        ghost.kept = max(ghost.kept, int(effect.epoch))
+        ghost.base_epoch = max(ghost.base_epoch, int(effect.epoch))
         ghost.logged_commit(int(effect.epoch))
 
     def _epoch_announced(self, effect: AnnounceEpoch) -> None:
-        self._judged(self._life.ghost.announced, effect)
+        self._report(self._life.ghost.announced, effect)
 
     def _topology_entered(self, effect: EnterTopology) -> None:
         life = self._life
-        if effect.first and life.cluster.options.turns and not self._goes_on:
-            self._judged(life.ghost.goes_on if effect.resumed else life.ghost.will_begin)
-        self._judged(life.ghost.entered, effect.topology)
+        if effect.first and life.cluster.options.turns and not self._resumed_from_log:
+            self._report(life.ghost.rejoined if effect.resumed else life.ghost.will_begin)
+        self._report(life.ghost.entered, effect.topology)
         life.parked.enters()
         if effect.first:
-            life.member, self._goes_on = True, False
+            life.member = True
+            self._resumed_from_log = False
             if life.cluster.options.history:
                 self._history.begins(life, resumed=effect.resumed)
-            self._judged(life.restored_begins, effect.restored)
+            self._report(life.restored_begins, effect.restored)
             if life.host is None:
                 life.cluster.workload.begin(life)
 
     def _halted(self, effect: HaltAgents) -> None:
         del effect
         self._life.member = False
-        self._judged(self._life.ghost.halted)
+        self._report(self._life.ghost.halted)
 
     def _resumed(self, effect: ResumeAgents) -> None:
         life = self._life
@@ -232,13 +236,13 @@ class ParticipantObserver:
         if life.cluster.fleet.next_arrival:
             life.cluster.fleet.next_arrival.pop()(life)
         if not life.member:  # the first topology of a process that resumes from its log
-            self._goes_on = True
-            self._judged(life.ghost.goes_on)
+            self._resumed_from_log = True
+            self._report(life.ghost.rejoined)
             life.cluster.probes.hit("turns.arrived_again")
         hosts = [host for host in arrival.loaded if not host.forgotten] + life.ghost.sleep.adopted(
             (*arrival.asleep.values(), *arrival.filed.records())
         )
-        self._judged(life.cluster.handovers.resumed, life, effect, hosts)
+        self._report(life.cluster.handovers.resumed, life, effect, hosts)
 
     def _restore_begins(self, effect: RestoreLocal) -> None:
         self._restoring = effect.order
@@ -246,16 +250,16 @@ class ParticipantObserver:
     # --- turns --------------------------------------------------------------------------------------------------------
 
     def outputs_emitted(self, outputs: Sequence[tuple[bytes, str, bytes]]) -> None:
-        self._judged(self._life.ghost.emitted, outputs)
+        self._report(self._life.ghost.emitted, outputs)
 
     def turn_failed(self, outcome: DeadLettered | Stopped | Parked) -> None:
-        self._judged(self._turn_failed, outcome)
+        self._report(self._turn_failed, outcome)
 
     def fell_asleep(self, host: AgentHost) -> None:
         self._life.ghost.sleep.fell_asleep(host)
 
     def woke(self, host: AgentHost) -> None:
-        self._judged(self._life.ghost.sleep.woke, host)
+        self._report(self._life.ghost.sleep.woke, host)
 
     def forgotten(self, agent: str) -> None:
         self._life.ghost.sleep.forgotten(agent)
@@ -264,7 +268,7 @@ class ParticipantObserver:
     def _turn_failed(self, outcome: DeadLettered | Stopped | Parked) -> None:
         cluster = self._life.cluster
         if not isinstance(outcome, Parked):
-            cluster.workload.put_aside(self._life, outcome)
+            cluster.workload.on_dead_letter(self._life, outcome)
         else:
             cluster.workload.parked(self._life, outcome)
 
@@ -281,21 +285,21 @@ class ParticipantObserver:
                 (*recovered.shards.asleep.values(), *recovered.shards.filed.records(), *waking)
             )
             details = recovered.base, number, recovered.streams, recovered.unrouted, hosts
-        self._judged(self._life.ghost.recovered, self._found, *details)
+        self._report(self._life.ghost.recovered, self._base_on_disk, *details)
 
     def log_claimed(self, number: int) -> None:
         self._history.claimed(self._life)
-        self._judged(self._life.ghost.claimed, number)
+        self._report(self._life.ghost.claimed, number)
 
     def log_begun(self, number: int) -> None:
-        self._judged(self._life.ghost.begins_line, number)
+        self._report(self._life.ghost.starts_lineage, number)
 
     def log_flushed(self, number: int) -> None:
-        self._judged(self._life.ghost.flushed, number)
+        self._report(self._life.ghost.flushed, number)
         self._history.flushed(self._life, number)
 
     def log_cut(self, epoch: int, number: int) -> None:
-        self._judged(self._life.ghost.logged_cut, epoch, number)
+        self._report(self._life.ghost.logged_cut, epoch, number)
 
     # --- the end ------------------------------------------------------------------------------------------------------
 

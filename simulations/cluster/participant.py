@@ -20,7 +20,7 @@ from participant.runtime.participant import Participant
 from protocol.control.messages import Consult, StartEpoch
 from protocol.errors import Overloaded, Refused, SnapshotError
 from protocol.ids import Instant, ParticipantId
-from simulations.cluster.connections import URL
+from simulations.cluster.database import URL
 from simulations.cluster.lines import SimulatedDialer
 from simulations.cluster.loop import DriverLoop, Killed
 from simulations.cluster.observer import ParticipantObserver
@@ -30,7 +30,7 @@ from simulations.cluster.transport import SimulatedTransport, secret_of
 from simulations.oracles.recovery.parked import EarlyFrames
 from simulations.world.event_queue import Process
 from simulations.world.prng import stream
-from simulations.world.storage.local_disk import ROOT, FolderOfLife, SimulatedFolder
+from simulations.world.storage.local_disk import ROOT, ProcessFolder, SimulatedFolder
 
 if TYPE_CHECKING:
     import asyncio
@@ -49,9 +49,9 @@ if TYPE_CHECKING:
     from protocol.control.messages import Consulted, ToParticipant
     from protocol.control.operator_requests import ConsultRequest
     from simulations.cluster.cluster import SimulatedCluster
-    from simulations.cluster.coordinator import CoordinatorLife
-    from simulations.cluster.one_url import RowLog
-    from simulations.oracles.ghost import GhostLife
+    from simulations.cluster.coordinator import CoordinatorProcess
+    from simulations.cluster.database_mode import RowLog
+    from simulations.oracles.ground_truth import ProcessRecord
     from simulations.world.event_queue import Timer
 
 THREADS: Final = 6
@@ -66,7 +66,7 @@ _MANY: Final = 30
 class ProcessClock:
     """A participant's virtual clock. Each stopwatch read advances time by the duration of a turn."""
 
-    def __init__(self, life: ParticipantLife) -> None:
+    def __init__(self, life: ParticipantProcess) -> None:
         self._life = life
         self._turn_ns = life.cluster.options.turn_ns
         if life.cluster.recorded is not None:
@@ -105,16 +105,16 @@ class _AllMarkersClient(ControlClient):
         await super().start(sink)
 
 
-class ParticipantLife(Process):
+class ParticipantProcess(Process):
     """One process of a participant."""
 
     main: asyncio.Task[str] | None = None
     """The task of the user's program; None: it has not started yet."""
     driver: Driver | None = None
     """The participant's driver; None: it has not started yet."""
-    host: ParticipantLife | None = None
+    host: ParticipantProcess | None = None
     """For a recovery worker, the process that it runs in (`simulations.cluster.fleet`); otherwise None."""
-    coordinator: CoordinatorLife | None = None
+    coordinator: CoordinatorProcess | None = None
     """The embedded coordinator, with `Options.one_url`."""
 
     def __init__(self, cluster: SimulatedCluster, name: str, number: int, agents: Sequence[Agent]) -> None:
@@ -135,18 +135,20 @@ class ParticipantLife(Process):
         self.member = False
         self.deploying = False
         """It was told to hand its agents over."""
-        self.visited = False
+        self.users_started = False
         """Whether the workload has started its simulated users on this process."""
         self.ended = ""
         """Why the process exited by itself, or "" if it did not."""
         self._build()
-        self.ghost: GhostLife = cluster.ghost.born(self)
+        self.ghost: ProcessRecord = cluster.ghost.process_started(self)
         self.parked = EarlyFrames()
 
     def _build(self) -> None:
         """Make the participant, and the simulated parts that it is given."""
         cluster = self.cluster
-        name, number, options = self.name, self.number, cluster.options
+        name = self.name
+        number = self.number
+        options = cluster.options
         self.loop = DriverLoop(cluster, self, stream(options.seed, f"loop:{name}:{number}"))
         random = stream(options.seed, f"threads:{name}:{number}")
         self.loop.threads = SimulatedThreads(cluster, self, random, THREADS)
@@ -159,8 +161,8 @@ class ParticipantLife(Process):
         if options.one_url:
             control = cast("RowLog", cluster.log).control(self)
         self.takes = cluster.workload.kinds if options.takeover_ns else ()
-        needed = options.recovery or cluster.workload.outside_world
-        kind = FolderOfLife if options.turns else SimulatedFolder
+        needed = options.recovery or cluster.workload.has_external_effects
+        kind = ProcessFolder if options.turns else SimulatedFolder
         self.folder: SimulatedFolder | None = kind(cluster.disk_of(name)) if needed else None
         if self.folder is not None and cluster.forked is not None and cluster.forked.fork.dry_run:
             self.folder.path = None  # outputs of a dry run are kept in memory
@@ -176,8 +178,8 @@ class ParticipantLife(Process):
             secret=secret_of(cluster, name),
             targets=cluster.targets[name],
             messages=cluster.workload.messages,
-            takes={kind.kind: self._taker(kind.kind) for kind in self.takes},
-            hosts={cls: self._taker(cls.kind) for cls in cluster.workload.hosted_by(self)},
+            takes={kind.kind: self._agent_factory(kind.kind) for kind in self.takes},
+            hosts={cls: self._agent_factory(cls.kind) for cls in cluster.workload.hosted_by(self)},
             idle_after=cluster.workload.idle_after,
             own_checkpoints=options.checkpoint_bytes,
             max_concurrent_epochs=max(2, options.max_concurrent),
@@ -208,7 +210,7 @@ class ParticipantLife(Process):
             return bool(stream(options.seed, f"build:{self.name}:{self.number}").chance(2, 3))
         return options.markers == "in-use"
 
-    def _taker(self, kind: str) -> Callable[[str], Agent]:
+    def _agent_factory(self, kind: str) -> Callable[[str], Agent]:
         def take(name: str) -> Agent:
             agent = self.cluster.workload.take_at(self, f"{kind}/{name}")
             self.cluster.workload.taken(self, agent)
@@ -230,16 +232,16 @@ class ParticipantLife(Process):
         try:
             async with self.participant as participant:
                 async for event in participant.events():
-                    self._heard(event)
+                    self._on_event(event)
         except SnapshotError as error:
             return str(error)
         return "left"
 
-    def _heard(self, event: ParticipantEvent) -> None:
+    def _on_event(self, event: ParticipantEvent) -> None:
         """Read the participant's events, as a user's program may."""
         if isinstance(event, EpochCommitted | EpochAborted):
             outcome = "committed" if isinstance(event, EpochCommitted) else "aborted"
-            self.cluster.oracles.told(self.name, int(event.epoch), outcome)
+            self.cluster.oracles.outcome_reported(self.name, int(event.epoch), outcome)
 
     def _ran(self, main: asyncio.Future[str]) -> None:
         if main.cancelled():
@@ -255,9 +257,11 @@ class ParticipantLife(Process):
         """Record in the ground truth that the agents start running."""
         self.ghost.begun(restored=restored)
 
-    def has_begun(self, driver: Driver) -> None:
+    def attach_driver(self, driver: Driver) -> None:
         """Keep references to the components of the started driver."""
-        self.driver, self.machine, self.hosts = driver, driver.machine, driver.roster.hosts
+        self.driver = driver
+        self.machine = driver.machine
+        self.hosts = driver.roster.hosts
 
     def entered(self) -> None:
         """Pick up the scheduler when the participant starts its transport."""
@@ -280,7 +284,7 @@ class ParticipantLife(Process):
         killed = self.alive and not self.cluster.over
         super().die()
         self.loop.drop()
-        if isinstance(self.folder, FolderOfLife):
+        if isinstance(self.folder, ProcessFolder):
             if killed:
                 self.loop.threads.die(self.folder.disk)
             self.folder.dead = True
@@ -339,16 +343,16 @@ class ParticipantLife(Process):
         if error is not None and not isinstance(error, Killed):
             self.loop.fail(error)
 
-    async def give(self, agent: str, message: object, token: str) -> Taken:
+    async def submit(self, agent: str, message: object, token: str) -> Taken:
         """As `Participant.ingest`."""
         return await self.participant.ingest(agent, message, token=token)
 
-    async def say(self, token: str, value: object) -> str:
+    async def answer(self, token: str, value: object) -> str:
         """As `Participant.answer`."""
         return (await self.participant.answer(token, value)).value
 
     @property
-    def input_comes(self) -> bool:
+    def has_pending_input(self) -> bool:
         """Whether input is on its way from a log to the agents."""
         return self.member and self.driver is not None and self.driver.input.busy
 
@@ -380,7 +384,7 @@ class ParticipantLife(Process):
         """Deliver a frame on the event loop."""
         self.loop.call_soon(self._wire.frame_received, frame)
 
-    def order_comes_late(self, message: ToParticipant) -> None:
+    def deliver_stale_command(self, message: ToParticipant) -> None:
         """Deliver a stale command that was meant for an earlier process of this participant."""
         assert self.driver is not None, "it has had orders before"
         self.loop.call_soon(self.driver.coordinators.control_received, message)

@@ -30,8 +30,8 @@ class _Socket:
         self._loop = loop
         self._up = up
         self._inbox: deque[bytes] = deque()
-        self._news: asyncio.Future[None] | None = None
-        self._room: asyncio.Future[None] | None = None
+        self._readable: asyncio.Future[None] | None = None
+        self._writable: asyncio.Future[None] | None = None
         self._gone: asyncio.Future[None] = loop.create_future()
         self._closing = False
         self.close_code: int | None = None
@@ -52,12 +52,12 @@ class _Socket:
             self.reason = reason
             self._gone.set_result(None)
         self._wake()
-        self.room()
+        self.wake_sender()
 
-    def room(self) -> None:
+    def wake_sender(self) -> None:
         """Wake a sender that is waiting for window capacity."""
-        if self._room is not None and not self._room.done():
-            self._room.set_result(None)
+        if self._writable is not None and not self._writable.done():
+            self._writable.set_result(None)
 
     # --- for the driver -----------------------------------------------------------------------------------------------
 
@@ -71,8 +71,8 @@ class _Socket:
             if self._closing or self._gone.done():
                 kind = WSMsgType.CLOSING if self._closing and not self._gone.done() else WSMsgType.CLOSED
                 return WSMessage(kind, None, self.reason)
-            self._news = self._loop.create_future()
-            await self._news
+            self._readable = self._loop.create_future()
+            await self._readable
 
     async def send_bytes(self, data: bytes) -> None:
         """Send one message, and wait while the window is full."""
@@ -81,8 +81,8 @@ class _Socket:
         self._line.put(data, up=self._up)
         while self._line.is_full(up=self._up) and not self._gone.done():
             self._line.probes.hit("control.window_full")
-            self._room = self._loop.create_future()
-            await self._room
+            self._writable = self._loop.create_future()
+            await self._writable
 
     async def _close(self, code: int, reason: str, seconds: float) -> None:
         if not self._closing:
@@ -94,8 +94,8 @@ class _Socket:
             await asyncio.wait([self._gone], timeout=seconds)
 
     def _wake(self) -> None:
-        if self._news is not None and not self._news.done():
-            self._news.set_result(None)
+        if self._readable is not None and not self._readable.done():
+            self._readable.set_result(None)
 
 
 class ClientSocket(_Socket):

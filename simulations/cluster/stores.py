@@ -6,7 +6,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, TypeVar
 
 from protocol.errors import StoreError
-from protocol.storage.distant import DistantReads
+from protocol.storage.distant import RemoteReads
 from simulations.cluster.loop import Killed
 from simulations.world.event_queue import SECOND
 from simulations.world.prng import stream
@@ -22,10 +22,10 @@ _Item = TypeVar("_Item")
 _Result = TypeVar("_Result")
 
 
-class _InTurn(DistantReads):
+class _SequentialReads(RemoteReads):
     """Runs parallel reads sequentially, because the simulator has one thread."""
 
-    def side_by_side(self, work: Callable[[_Item], _Result], items: Iterable[_Item]) -> list[_Result]:
+    def map_parallel(self, work: Callable[[_Item], _Result], items: Iterable[_Item]) -> list[_Result]:
         return list(map(work, items))
 
 
@@ -35,11 +35,11 @@ class ProcessStore:
     def __init__(self, cluster: SimulatedCluster, name: str, life: int) -> None:
         self._cluster = cluster
         self._name = name
-        self.rotten: list[str] = []
+        self.corrupt_reads: list[str] = []
         """Keys whose reads returned corrupt bytes. The oracles read and clear this."""
-        self.got: set[str] = set()
+        self.keys_read: set[str] = set()
         """Keys that were read in full. The oracles read and clear this."""
-        self.distant = _InTurn() if cluster.options.bucket else None
+        self.distant = _SequentialReads() if cluster.options.bucket else None
         self._random = stream(cluster.options.seed, f"store:{name}:{life}")
 
     @property
@@ -48,7 +48,7 @@ class ProcessStore:
 
     def put(self, key: str, data: bytes) -> PutResult:
         store = self._cluster.store
-        self._trouble("put", key)
+        self._maybe_fail("put", key)
         if store.hang and self._random.chance(store.hang, 1000):
             self._cluster.probes.hit("store.timeout")
             if self._random.chance(1, 2):
@@ -72,19 +72,19 @@ class ProcessStore:
             self._cluster.store.put_plain(self._name, key, data)
 
     def get(self, key: str, *, size_max: int) -> bytes:
-        self._trouble("get", key)
-        self.got.add(key)
+        self._maybe_fail("get", key)
+        self.keys_read.add(key)
         reader = self._cluster.store.reader()
         try:
             return reader.get(key, size_max=size_max)
         finally:
-            self.rotten += reader.rotten
+            self.corrupt_reads += reader.rotten
 
     def get_range(self, key: str, offset: int, length: int) -> bytes:
-        self._trouble("get", key)
+        self._maybe_fail("get", key)
         reader = self._cluster.store.reader()
         data = reader.get_range(key, offset, length)
-        self.rotten += reader.rotten
+        self.corrupt_reads += reader.rotten
         return data
 
     def size(self, key: str) -> int:
@@ -92,18 +92,18 @@ class ProcessStore:
 
     def list(self, prefix: str) -> Iterator[str]:
         if self._name in self._cluster.targets:  # a participant looks for fences
-            self._trouble("list", prefix)
+            self._maybe_fail("list", prefix)
         return self._cluster.store.objects.list(prefix)
 
     def replace(self, key: str, data: bytes) -> None:
-        self._trouble("replace", key)
+        self._maybe_fail("replace", key)
         try:
             self._cluster.store.replace_plain(self._name, key, data)
         except DiedInPut:
             raise Killed from None
 
     def delete(self, key: str) -> None:
-        self._trouble("delete", key)
+        self._maybe_fail("delete", key)
         store = self._cluster.store
         if store.hang and self._random.chance(store.hang, 1000):
             self._cluster.world.after(self._random.below(5 * SECOND), self._random, self._delete_late, key)
@@ -117,7 +117,7 @@ class ProcessStore:
         with suppress(StoreError, DiedInPut):
             self._cluster.store.delete_plain(self._name, key)
 
-    def _trouble(self, operation: str, key: str) -> None:
-        error = self._cluster.store.trouble(self._name, operation, key)
+    def _maybe_fail(self, operation: str, key: str) -> None:
+        error = self._cluster.store.injected_error(self._name, operation, key)
         if error is not None:
             raise error

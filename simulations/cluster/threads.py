@@ -66,7 +66,7 @@ class SimulatedThreads(Executor):
                     self._writing[self._number] = work
                     work = partial(self._written, self._number)
                 elif on_disk:
-                    work = partial(self._unless_too_late, self._cluster.disk_of(self._process.name).stops, work)
+                    work = partial(self._unless_too_late, self._cluster.disk_of(self._process.name).power_losses, work)
                 self._cluster.world.at(at, self._random, self.due, future, work)
         if self._waiting:
             self._cluster.probes.hit("driver.threads_all_busy")
@@ -79,16 +79,18 @@ class SimulatedThreads(Executor):
 
     def _unless_too_late(self, stops: int, work: Callable[[], Any]) -> Any:  # noqa: ANN401 - the work's own
         """Run a write. That of a dead process may still reach the disk, but not after a power loss or a restart."""
-        cluster, process = self._cluster, self._process
+        cluster = self._cluster
+        process = self._process
         if not process.alive and (
-            cluster.disk_of(process.name).stops != stops or cluster.lives.get(process.name) is not process
+            cluster.disk_of(process.name).power_losses != stops or cluster.lives.get(process.name) is not process
         ):
             raise ProcessDied
         return work()
 
     def die(self, disk: LocalDisk) -> None:
         """Apply the pending writes of a killed process completely, partially or not at all."""
-        writing, self._writing = self._writing, {}
+        writing = self._writing
+        self._writing = {}
         for work in writing.values():
             if not self._random.chance(1, 2):
                 continue
@@ -100,7 +102,8 @@ class SimulatedThreads(Executor):
 
     def due(self, future: Future[Any], work: Callable[[], Any]) -> None:
         """Run a job whose latency has elapsed, or suspend it while the store hangs."""
-        cluster, process = self._cluster, self._process
+        cluster = self._cluster
+        process = self._process
         if cluster.hangs(process.name):
             cluster.probes.hit("store.hung")
             cluster.park(process.name, partial(self.due, future, work))
@@ -112,9 +115,10 @@ class SimulatedThreads(Executor):
             self._outcome(work)
 
     def _run(self, future: Future[Any], work: Callable[[], Any]) -> None:
-        cluster, process = self._cluster, self._process
+        cluster = self._cluster
+        process = self._process
         with cluster.acts(process):
-            if cluster.options.database and cluster.fleet.server.lets_wait(process):
+            if cluster.options.database and cluster.fleet.server.needs_thread(process):
                 cluster.fleet.server.run(process, partial(self._outcome, work), partial(self._ran, future))
                 return
             outcome = self._outcome(work)

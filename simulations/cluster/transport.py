@@ -12,7 +12,7 @@ from simulations.world.event_queue import MS
 if TYPE_CHECKING:
     from protocol.ports import FrameSink
     from simulations.cluster.cluster import SimulatedCluster
-    from simulations.cluster.participant import ParticipantLife
+    from simulations.cluster.participant import ParticipantProcess
 
 
 def secret_of(cluster: SimulatedCluster, participant: str) -> bytes:
@@ -27,7 +27,7 @@ def secret_of(cluster: SimulatedCluster, participant: str) -> bytes:
 class SimulatedTransport:
     """The transport of one process."""
 
-    def __init__(self, cluster: SimulatedCluster, life: ParticipantLife) -> None:
+    def __init__(self, cluster: SimulatedCluster, life: ParticipantProcess) -> None:
         self._cluster = cluster
         self._life = life
         self._sink: FrameSink | None = None
@@ -42,7 +42,7 @@ class SimulatedTransport:
         self._sink = sink
         if self._cluster.seals is not None:
             self._cluster.seals.watch(self._life, sink)
-        if self._life not in self._cluster.fleet.beside:
+        if self._life not in self._cluster.fleet.duplicates:
             self._cluster.network.lives[self._life.name] = self._life
         self._life.entered()
 

@@ -44,7 +44,7 @@ def explain_command(
     from simulations.commands.pictures.scene import NothingToShow, scene_of
     from simulations.replay_files import compare, load
     from simulations.run import run
-    from simulations.sweeps.seeds import drawn
+    from simulations.sweeps.seeds import generate_run
 
     if (file is None) == (seed is None):
         raise click.UsageError("specify either a FILE or a --seed, and not both")
@@ -54,7 +54,7 @@ def explain_command(
         target = out or file.with_name(file.name + ".svg")
     else:
         assert seed is not None
-        spec = drawn(seed)
+        spec = generate_run(seed)
         target = out or Path(f"seed-{seed}.svg")
     if file is not None and spec.user is not None:
         _explain_test(file, spec, target, (epoch, *window))

@@ -15,7 +15,7 @@ import click
 
 from coordinator.cli.arguments.by_time import by_time
 from coordinator.cli.arguments.parameter_types import EPOCH, EpochKind
-from coordinator.cli.arguments.settings import looks_at_cluster
+from coordinator.cli.arguments.settings import pass_session
 from coordinator.cli.arguments.user_code import load
 from coordinator.cli.display.output import note, plural, print_json, say
 from coordinator.cli.exits import Exit, Failure
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from simulations.run import Outcome
     from simulations.user_agents.moments import MomentPlan
 
-_BESIDE: Final = {
+_APP_ATTRIBUTES: Final = {
     "rules": "invariant",
     "stand_ins": "stand_ins",
     "answer": "answer",
@@ -100,7 +100,7 @@ class _EpochOrFile(EpochKind):
 @click.option("--force", is_flag=True, help="Overwrite an existing test file.")
 @click.option("--keep-secrets", is_flag=True, help="Do not redact secrets in the generated files.")
 @reads_a_store
-@looks_at_cluster
+@pass_session
 def from_command(
     session: Session,
     *,
@@ -126,9 +126,10 @@ def from_command(
     test. If the --app module defines `answer`, `settle` or `reset`, they are used as in `simulate`.
     """
     from simulations.commands.simulate import fault_kinds
-    from simulations.user_agents.runs import in_words
+    from simulations.user_agents.runs import describe_invariant
 
-    kinds, moment = fault_kinds(faults), _moment(session, number, store, cluster, effects)
+    kinds = fault_kinds(faults)
+    moment = _moment(session, number, store, cluster, effects)
     out = out or Path(f"test_epoch_{moment.epoch}.py")
     if out.suffix != ".py" or not out.stem.isidentifier() or not out.stem.startswith("test") or not out.parent.is_dir():
         raise click.BadParameter("expected a file such as test_incident.py, in an existing folder", param_hint="--out")
@@ -145,12 +146,13 @@ def from_command(
         note(sentence)
     report: dict[str, Any] = {"epoch": moment.epoch, "seeds": seed - seeds[0] + 1, "cuts": cuts, "broken": None}
     lines = [f"no rule is broken in {plural(len(seeds), 'future')} of epoch {moment.epoch}, with {plural(cuts, 'cut')}"]
-    report["never_came"] = never = sorted(plan.awaited - plan.came)
+    report["never_came"] = never = sorted(plan.awaited - plan.occurred)
     lines += [f"but this never occurred: {label}" for label in never]
     if not outcome.ok:
         report |= {"seed": seed, "broken": outcome.invariant, "says": outcome.text}
-        lines = [f"seed {seed} breaks {in_words(outcome)}: {outcome.text}"]
-        report["turns"], more = plan.story.lines(), []
+        lines = [f"seed {seed} breaks {describe_invariant(outcome)}: {outcome.text}"]
+        report["turns"] = plan.story.lines()
+        more = []
         if out.exists() and not force:
             more.append(f"no test is written: {out} already exists; use --force, or choose another file with --out")
         else:
@@ -163,7 +165,7 @@ def from_command(
         for line in "\n".join(lines).splitlines():
             say(line)
         if not outcome.ok:
-            note(f"cleancut: a future of epoch {moment.epoch} breaks {in_words(outcome)}")
+            note(f"cleancut: a future of epoch {moment.epoch} breaks {describe_invariant(outcome)}")
     sys.exit(EXITS[outcome.kind])
 
 
@@ -192,9 +194,10 @@ def _moment(
 
 def _app(app: str, **options: str | None) -> tuple[dict[str, str], dict[str, Any]]:
     """Load the agents, rules and callbacks. Return their ``module:attribute`` references and the objects, by name."""
-    references, objects = {}, {}
+    references = {}
+    objects = {}
     app_module = app.partition(":")[0]
-    for name in ("app", *_BESIDE):
+    for name in ("app", *_APP_ATTRIBUTES):
         reference, default = (app, "agents") if name == "app" else (options.get(name), name)
         if not reference and hasattr(sys.modules[app_module], name):
             reference = app_module
@@ -245,19 +248,22 @@ def _plan(moment: Moment, objects: dict[str, Any], leaps: int) -> MomentPlan:
 def _search(plan: MomentPlan, seeds: range, kinds: list[str] | None, test: str) -> tuple[Run, Outcome, int]:
     """Return the first failing run (or else the last run), its outcome, and the number of cuts checked."""
     from simulations.options import UserTest
-    from simulations.user_agents.runs import draw, run_plan
+    from simulations.user_agents.runs import generate_run, run_plan
     from simulations.user_agents.simulate import STEPS_MAX
 
-    seed, cuts, lacking = seeds[0], 0, ""
+    seed = seeds[0]
+    cuts = 0
+    lacking = ""
     while True:
-        run = draw(seed, plan, kinds=kinds, points=None, steps=STEPS_MAX, user=UserTest(test=test))
+        run = generate_run(seed, plan, kinds=kinds, points=None, steps=STEPS_MAX, user=UserTest(test=test))
         try:
             outcome, checked = run_plan(plan, run)
         except ConfigError as error:
             if not plan.unknown_sinks.issubset(plan.sinks):
                 plan.sinks = tuple(sorted(plan.unknown_sinks.union(plan.sinks)))
             elif plan.leaps.made:
-                plan.leaps_max, lacking = 0, error.problem
+                plan.leaps_max = 0
+                lacking = error.problem
             else:
                 raise
             continue  # the same seed, with these sinks or without leaps
@@ -286,8 +292,8 @@ def _write(
     from participant.testing.redaction import redacted
     from simulations.options import describe_fault
     from simulations.user_agents.location import write
-    from simulations.user_agents.runs import UserShrinker, in_words, run_plan
-    from simulations.user_agents.story import as_picture
+    from simulations.user_agents.runs import UserShrinker, describe_invariant, run_plan
+    from simulations.user_agents.turn_recorder import as_picture
 
     secrets = 0
     if redact:
@@ -310,20 +316,20 @@ def _write(
     last, _ = run_plan(plan, small)
     turns = plan.story.lines()
     report = {"test": str(out), "faults": len(small.faults), "redacted": secrets, "turns": turns}
-    title = f"A future of epoch {plan.moment.epoch} breaks {in_words(last)}"
+    title = f"A future of epoch {plan.moment.epoch} breaks {describe_invariant(last)}"
     svg = as_picture([title, *lines[1:], "", *turns, "", *last.text.splitlines()])
     out.with_suffix(".svg").write_text(svg, encoding="utf-8")
     lines.append(f"drawn: {out.with_suffix('.svg')}")
     plan.moment.save(out.with_suffix(".moment"))
     write(out.with_suffix(".json"), small)
     code = {name: reference.replace(":", ".") for name, reference in references.items()}
-    arguments = [f"{_BESIDE[name]}={code[name]}" for name in _BESIDE if name in code]
+    arguments = [f"{_APP_ATTRIBUTES[name]}={code[name]}" for name in _APP_ATTRIBUTES if name in code]
     arguments += [f"sinks={list(plan.sinks)}"] if plan.sinks else []
     arguments += [f"leaps={plan.leaps_max}"] if plan.leaps_max else []
     modules = sorted({reference.partition(":")[0] for reference in references.values()})
     text = _TEST.format(
         epoch=plan.moment.epoch,
-        broken=in_words(outcome),
+        broken=describe_invariant(outcome),
         seed=run.options.seed,
         imports="\n".join(f"import {module}" for module in modules),
         name=out.stem,

@@ -93,23 +93,23 @@ def run_command(
     as_json: bool,  # noqa: FBT001 - click's shape
 ) -> None:
     """Run one seed."""
-    from simulations.faults.swarm import draw_faults, draw_options
-    from simulations.options import ASKED_FOR, Run, check_run, encode_run
+    from simulations.faults.swarm import generate_faults, generate_options
+    from simulations.options import OPT_IN_WORKLOADS, Run, check_run, encode_run
     from simulations.replay_files import stored
-    from simulations.sweeps.seeds import drawn
+    from simulations.sweeps.seeds import generate_run
 
     swept = None
-    asked_for = workload if workload in ASKED_FOR else ""
+    asked_for = workload if workload in OPT_IN_WORKLOADS else ""
     if asked_for and (nodes, topology, faults, seconds) != (None, None, None, None):
         raise click.UsageError(
             f"--workload {workload} generates its own configuration: "
             "leave out --nodes, --topology, --faults and --seconds"
         )
     if asked_for or (nodes is None and workload is None and topology is None):
-        swept = drawn(seed, mutant, workload=asked_for)  # the run that a sweep has for this seed
+        swept = generate_run(seed, mutant, workload=asked_for)  # the run that a sweep has for this seed
         options = swept.options
     else:
-        options = draw_options(seed, workload)
+        options = generate_options(seed, workload)
     changes: dict[str, Any] = {
         "nodes": nodes,
         "topology": topology,
@@ -123,7 +123,7 @@ def run_command(
     if swept is not None and faults is None and seconds is None:
         spec = swept
     else:
-        spec = Run(options=options, faults=draw_faults(options, fault_kinds(faults)))
+        spec = Run(options=options, faults=generate_faults(options, fault_kinds(faults)))
     try:
         check_run(spec)
     except ValueError as error:
@@ -142,7 +142,7 @@ def run_command(
     if save is not None:
         # Written before the run, too, so that the file is there even if this process dies.
         save.write_bytes(encode_run(spec))
-    outcome = _carry_out(spec, trace=trace, as_json=as_json)
+    outcome = _execute(spec, trace=trace, as_json=as_json)
     if save is not None:
         save.write_bytes(encode_run(stored(spec, outcome)))
     _end(outcome, rerun_command, as_json=as_json)
@@ -160,7 +160,7 @@ def replay_command(file: Path, trace: Path | None, as_json: bool) -> None:  # no
     from simulations.replay_files import compare, load
 
     spec = load(file)
-    outcome = _carry_out(spec, trace=trace, as_json=as_json, file=file)
+    outcome = _execute(spec, trace=trace, as_json=as_json, file=file)
     compare(str(file), spec, outcome)
     _end(outcome, f"cleancut simulate replay {shlex.quote(str(file))}", as_json=as_json)
 
@@ -180,7 +180,7 @@ def fault_kinds(faults: str | None) -> list[str] | None:
     return kinds
 
 
-def _carry_out(spec: Run, *, trace: Path | None, as_json: bool, file: Path | None = None) -> Outcome:
+def _execute(spec: Run, *, trace: Path | None, as_json: bool, file: Path | None = None) -> Outcome:
     """Print options and faults, and run."""
     if not as_json:
         click.echo(describe_options(spec.options))
@@ -230,8 +230,8 @@ def describe_outcome(outcome: Outcome) -> str:
 def _register() -> None:
     """Register the subcommands defined in other modules."""
     from simulations.commands.explain import explain_command
-    from simulations.commands.judge import mutants_command, shrink_command
     from simulations.commands.moment import from_command
+    from simulations.commands.mutants_and_shrink import mutants_command, shrink_command
     from simulations.commands.sweep import sweep_command
     from simulations.components.strategies.command import literature_command, strategies_command
 

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from collections.abc import Generator, Iterator
 
     from simulations.run import Outcome
-    from simulations.sweeps.progress import Shown
+    from simulations.sweeps.progress import ProgressDisplay
     from simulations.sweeps.seeds import Totals
 
 SEED_MAX: Final = 2**63 - 1
@@ -105,9 +105,9 @@ def sweep_command(
     With --dask (`pip install distributed`), seeds run on a cluster whose workers need the identical build of Cleancut.
     The totals are the same either way.
     """
-    from simulations.mutants.catalog import MUTANTS, no_mutant
+    from simulations.mutants.catalog import MUTANTS, unknown_mutant_message
     from simulations.sweeps.coverage import WANTED_PROBES
-    from simulations.sweeps.progress import Shown
+    from simulations.sweeps.progress import ProgressDisplay
     from simulations.sweeps.seeds import Totals, missing_probes
 
     if keep_going and stop_at is not None:
@@ -119,11 +119,11 @@ def sweep_command(
             "--probes checks the rare states of all workloads: use --workload all, or omit --workload"
         )
     if mutant and mutant not in MUTANTS:
-        raise click.BadParameter(no_mutant(mutant), param_hint="--mutant")
+        raise click.BadParameter(unknown_mutant_message(mutant), param_hint="--mutant")
     if save is not None:
         save.mkdir(parents=True, exist_ok=True)
     totals = Totals()
-    progress = Shown(totals, len(seeds), silent=as_json)
+    progress = ProgressDisplay(totals, len(seeds), silent=as_json)
 
     def wanted() -> Iterator[int]:
         for seed in seeds:
@@ -136,7 +136,7 @@ def sweep_command(
     interrupted = False
     failure: Failure | None = None
     try:
-        _carry_out(_outcomes(wanted(), jobs or 1, dask, mutant, workload), totals, progress, save, mutant, workload)
+        _collect(_outcomes(wanted(), jobs or 1, dask, mutant, workload), totals, progress, save, mutant, workload)
     except KeyboardInterrupt:
         interrupted = True
     except Failure as error:
@@ -150,7 +150,7 @@ def sweep_command(
         if failure is None:
             click.echo(json.dumps(_document(totals, progress.seconds, missing, interrupted=interrupted)))
     else:
-        _tell(totals, progress.seconds, missing, save, mutant, workload)
+        _print_summary(totals, progress.seconds, missing, save, mutant, workload)
         if interrupted:
             click.echo(f"interrupted after {totals.seeds} of {len(seeds)} seeds")
     if failure is not None:
@@ -177,10 +177,10 @@ def _outcomes(
     return run_here(seeds, jobs=jobs, mutant=mutant, run_one=run_one)
 
 
-def _carry_out(
+def _collect(
     outcomes: Generator[Outcome | None],
     totals: Totals,
-    progress: Shown,
+    progress: ProgressDisplay,
     save: Path | None,
     mutant: str,
     workload: str | None,
@@ -191,17 +191,17 @@ def _carry_out(
                 totals.add(outcome)
                 if not outcome.ok:
                     progress.failed(outcome, _saved(outcome, save, mutant, workload) if save is not None else "")
-            progress.moved()
+            progress.refresh()
 
 
 def _saved(outcome: Outcome, folder: Path, mutant: str, workload: str | None) -> str:
     """Save a failing seed's replay file, and return its path."""
     from simulations.replay_files import stored
-    from simulations.sweeps.seeds import drawn
+    from simulations.sweeps.seeds import generate_run
     from simulations.user_agents.location import write
 
     file = _file_of(outcome, folder)
-    write(file, stored(drawn(outcome.seed, mutant, workload=_workload_of(outcome, workload)), outcome))
+    write(file, stored(generate_run(outcome.seed, mutant, workload=_workload_of(outcome, workload)), outcome))
     return str(file)
 
 
@@ -211,10 +211,11 @@ def _workload_of(outcome: Outcome, asked: str | None) -> str:
     return workload_among_all(outcome.seed) if asked == ALL else asked or ""
 
 
-def _again(outcome: Outcome, mutant: str, asked: str | None) -> str:
+def _rerun_command(outcome: Outcome, mutant: str, asked: str | None) -> str:
     """The command that runs a seed of this sweep again."""
     workload = _workload_of(outcome, asked)
-    only, planted = f" --workload {workload}" if workload else "", f" --mutant {mutant}" if mutant else ""
+    only = f" --workload {workload}" if workload else ""
+    planted = f" --mutant {mutant}" if mutant else ""
     return f"cleancut simulate run --seed {outcome.seed}{only}{planted}"
 
 
@@ -256,7 +257,7 @@ def _counted(totals: Totals) -> str:
     )
 
 
-def _tell(
+def _print_summary(
     totals: Totals, elapsed: float, missing: list[str], save: Path | None, mutant: str, workload: str | None
 ) -> None:
     click.echo(
@@ -282,4 +283,4 @@ def _tell(
     else:
         # With --workload all, the seed alone does not identify a run, so print a command for every failure.
         for outcome in totals.failures if workload == ALL else totals.failures[:1]:
-            click.echo(_again(outcome, mutant, workload))
+            click.echo(_rerun_command(outcome, mutant, workload))

@@ -30,7 +30,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 from msgspec.structs import astuple, replace
 
-from coordinator.election import Election, begun_anew
+from coordinator.election import Election, reset_to_dump
 from coordinator.ledger import Ledger
 from coordinator.ledger.records import MEMBER, ParticipantRecord
 from coordinator.runtime.database import recovery, rows
@@ -55,9 +55,10 @@ if TYPE_CHECKING:
     from simulations.world.storage.step_tables import Rows, Values
 
 _CLUSTER: Final = Cluster(ClusterName("shop"), bytes(range(32)), "")
-_LIVE, _STAGING = "live", "staging"
+_LIVE = "live"
+_STAGING = "staging"
 _STEPS: Final = 120
-_WAYS_BACK: Final = ("dump", "template", "data only", "point in time", "base backup", "snapshot", "neon")
+_RESTORE_METHODS: Final = ("dump", "template", "data only", "point in time", "base backup", "snapshot", "neon")
 
 
 class Violation(Exception):
@@ -70,7 +71,8 @@ class _Database(LedgerTables):
     def __init__(self) -> None:
         super().__init__(hashlib.sha256(_CLUSTER.secret).digest())
         self.site = Site(0, 0, 0, 0, 0, "first")
-        self.mark, self.xmin = witness.encode(Mark(self.site, (_LIVE,))), 0
+        self.mark = witness.encode(Mark(self.site, (_LIVE,)))
+        self.xmin = 0
         self.synchronous = self.reloaded = self.from_backup = False
         self.commits: frozenset[int] = frozenset()
         self.logs: dict[str, int] = {}
@@ -101,7 +103,9 @@ class _Database(LedgerTables):
             return [(*row[:-1], self.stamp) for row in super().execute(statement, values, now)]
         beat = self.head["beat"]
         if (values["old"], values["stamp"], values.get("old_beat", beat)) == (self.mark, self.stamp, beat):
-            self.mark, self.xmin, self.reloaded = values["mark"], now, False
+            self.mark = values["mark"]
+            self.xmin = now
+            self.reloaded = False
             if statement is recovery.RECOVER:
                 self.head, self.dump = {name: values[name] for name in self.head}, values["dump"]
         return []
@@ -129,7 +133,8 @@ class _Process:
         while not world.healing and world.random.chance(1, 10):
             world.step()
         database = world.databases[self.where]
-        before, number = database.head, next(world.numbers)
+        before = database.head
+        number = next(world.numbers)
         result = database.execute(statement, values, number)
         if database.head is not before:
             database.commits |= {number}
@@ -138,7 +143,7 @@ class _Process:
             world.authors[number] = self.id
             if self.where == _LIVE:
                 world.committed(database, recovers=statement is recovery.RECOVER)
-        self.met = database.commits - world.beside_ledger
+        self.met = database.commits - world.non_ledger_commits
         return result
 
     def work(self) -> None:
@@ -154,11 +159,12 @@ class _Process:
             raise Violation("a process continues without commits that it has seen")
         if self.where == _STAGING and read_fork(self.world.stores[_STAGING], _CLUSTER.keys) is None:
             raise Violation("a copy is used before it is in dry-run")
-        self.seen, self.began = self.met, True
+        self.seen = self.met
+        self.began = True
 
     def look(self) -> None:
-        state = self.rows.look(None)
-        self.election.looked(state, 0, 0)
+        state = self.rows.read(None)
+        self.election.polled(state, 0, 0)
         self._dump = state.dump or ""
 
     def _next_write(self) -> Write:
@@ -172,7 +178,7 @@ class _Process:
         }
         dump = ledger.dump()
         write = self.election.take(0, above=0)
-        after = begun_anew(write.after, dump)._replace(holder=self.election.holder)
+        after = reset_to_dump(write.after, dump)._replace(holder=self.election.holder)
         return write._replace(after=after, dump=dump)
 
 
@@ -196,7 +202,7 @@ class World:
         self._suspect = self._promoted = self._excused = False
         self._standby: _Database | None = None
         """The live database before its last commit, if that was to a log or the store."""
-        self.beside_ledger: set[int] = set()
+        self.non_ledger_commits: set[int] = set()
         """The commits to logs and the store, which no statement on the ledger reads."""
         self.authors: dict[int, str] = {}
         """The process that made each commit."""
@@ -252,8 +258,10 @@ class World:
 
     def step(self) -> None:
         """Perform one random action."""
-        random, idle = self.random, [worker for worker in self._workers if not worker.busy]
-        choice, where = random.below(48), random.pick((_LIVE, *self.databases))
+        random = self.random
+        idle = [worker for worker in self._workers if not worker.busy]
+        choice = random.below(48)
+        where = random.pick((_LIVE, *self.databases))
         if choice < 3:
             self._fault()
         elif choice == 3:
@@ -290,7 +298,7 @@ class World:
             live.objects.add(str(number))
             worker.receipts.object_stored(_CLUSTER.name, str(number), live.head["beat"])
         live.commits |= {number}
-        self.beside_ledger.add(number)
+        self.non_ledger_commits.add(number)
         self._confirmed |= {number}
         self.authors[number] = worker.id
 
@@ -302,7 +310,8 @@ class World:
         self._work(worker)
 
     def _work(self, worker: _Process) -> None:
-        worker.busy, promoted = True, self._promoted
+        worker.busy = True
+        promoted = self._promoted
         try:
             worker.work()
         except (ConfigError, FencedError, StoreError) as error:
@@ -337,7 +346,7 @@ class World:
             if (gap := ledger.state.gaps.open) is None or gap.name in self._gaps:
                 raise Violation("a recovery opens no new gap")
             self._gaps.add(gap.name)
-            self._recovered = database.commits - self.beside_ledger
+            self._recovered = database.commits - self.non_ledger_commits
             self._alarm()
             self._confirmed = frozenset()
             self._suspect = False
@@ -353,9 +362,10 @@ class World:
             worker.alarmed = True
 
     def _fault(self) -> None:
-        random, live = self.random, self.databases[_LIVE]
+        random = self.random
+        live = self.databases[_LIVE]
         kind = random.pick(("restart", "restart", "failover", "failover", "copy", "put back", "put back"))
-        method = random.pick(_WAYS_BACK)
+        method = random.pick(_RESTORE_METHODS)
         if kind == "copy":
             self.databases.setdefault(_STAGING, self._restored(method))
         elif kind == "put back":
@@ -393,14 +403,14 @@ class World:
                 self._alarm()
 
     def _restored(self, method: str) -> _Database:
-        old, live, new = deepcopy(self.random.pick(self._backups[-2:])), self.databases[_LIVE], next(self.numbers)
+        old = deepcopy(self.random.pick(self._backups[-2:]))
+        live = self.databases[_LIVE]
+        new = next(self.numbers)
         old.from_backup = method == "base backup"
         if method in {"dump", "data only"}:
-            old.site, old.xmin, old.reloaded = (
-                replace(live.site, table=new) if method == "dump" else live.site,
-                new,
-                True,
-            )
+            old.site = replace(live.site, table=new) if method == "dump" else live.site
+            old.xmin = new
+            old.reloaded = True
         elif method == "neon":
             old.site = replace(old.site, started=new, branch=str(new))
         elif method == "template":
@@ -410,12 +420,12 @@ class World:
         return old
 
 
-def _judging(change: Callable[[Any, Any], tuple[Any, Any]]) -> tuple[object, str, Any]:
+def _patch_verdict(change: Callable[[Any, Any], tuple[Any, Any]]) -> tuple[object, str, Any]:
     return continuity, "verdict", lambda verdict: lambda now, seen: verdict(*change(now, seen))
 
 
 def _blind_to(name: str) -> tuple[object, str, Any]:
-    return _judging(
+    return _patch_verdict(
         lambda now, seen: (now._replace(site=replace(now.site, **{name: getattr(now.mark.site, name)})), seen)
     )
 
@@ -436,13 +446,13 @@ BUGS: Final[dict[str, tuple[object, str, Any]]] = {
     "roll-call-never-ends": (continuity, "roll_call_waited", lambda _: lambda now: now.mark),
     "silence-confirms": (continuity, "roll_call_waited", lambda _: lambda now: replace(now.mark, awaited=())),
     "start-ignored": _blind_to("started"),
-    "reload-ignored": _judging(lambda now, seen: (now._replace(reloaded=False), seen)),
-    "base-backup-ignored": _judging(lambda now, seen: (now._replace(from_backup=False), seen)),
-    "any-address": _judging(lambda now, seen: (now._replace(address=now.mark.addresses[0]), seen)),
-    "beat-ignored": _judging(lambda now, seen: (now, seen and seen._replace(beat=0))),
-    "always-synchronous": _judging(lambda now, seen: (now, seen and seen._replace(synchronous=True))),
-    "never-synchronous": _judging(lambda now, seen: (now, seen and seen._replace(synchronous=False))),
-    "recovery-ignored": _judging(lambda now, seen: (now, seen and seen._replace(recovered=now.mark.recovered))),
+    "reload-ignored": _patch_verdict(lambda now, seen: (now._replace(reloaded=False), seen)),
+    "base-backup-ignored": _patch_verdict(lambda now, seen: (now._replace(from_backup=False), seen)),
+    "any-address": _patch_verdict(lambda now, seen: (now._replace(address=now.mark.addresses[0]), seen)),
+    "beat-ignored": _patch_verdict(lambda now, seen: (now, seen and seen._replace(beat=0))),
+    "always-synchronous": _patch_verdict(lambda now, seen: (now, seen and seen._replace(synchronous=True))),
+    "never-synchronous": _patch_verdict(lambda now, seen: (now, seen and seen._replace(synchronous=False))),
+    "recovery-ignored": _patch_verdict(lambda now, seen: (now, seen and seen._replace(recovered=now.mark.recovered))),
     "earlier-servers-forgotten": _marking(ends=()),
     "witness-keeps-quiet": _marking(older=False),
     "write-without-stamp": (_Database, "allows", lambda _: LedgerTables.allows),
@@ -454,7 +464,8 @@ BUGS: Final[dict[str, tuple[object, str, Any]]] = {
 
 def sweep(seeds: range, bug: str = "") -> Counter[str]:
     """Run these seeds and return their event counts. Raises `Violation`, naming the seed."""
-    patcher, counts = Patcher(), Counter[str]()
+    patcher = Patcher()
+    counts = Counter[str]()
     if bug:
         patcher.method(*BUGS[bug])
     try:

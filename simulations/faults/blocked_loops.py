@@ -4,32 +4,32 @@ The process (`life`) is suspended, and this module sends the reports that its wa
 must not declare the participant lost while they arrive. `Fault.other` selects a variant:
 
 * ``joining``: the block starts as soon as the process has a session.
-* ``freezes``: the process then freezes completely, so the reports stop. The leader must notice within `FOUND_NS`.
+* ``freezes``: the process then freezes completely, so the reports stop. The leader must notice within `DETECTION_NS`.
 """
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from participant.runtime.network.connection.watchdog import SILENT_SECONDS, TELL_SECONDS
+from participant.runtime.network.connection.watchdog import NOTIFY_SECONDS, SILENT_SECONDS
 from protocol.control.busy import Busy
 from simulations.options import Fault
-from simulations.oracles.busy import FOUND_NS
+from simulations.oracles.busy import DETECTION_NS
 from simulations.world.event_queue import MS, SECOND
 from simulations.world.prng import log_uniform, stream
 from simulations.world.topologies import names_of
 
 if TYPE_CHECKING:
     from simulations.cluster.cluster import SimulatedCluster
-    from simulations.cluster.coordinator import CoordinatorLife
-    from simulations.cluster.participant import ParticipantLife
+    from simulations.cluster.coordinator import CoordinatorProcess
+    from simulations.cluster.participant import ParticipantProcess
     from simulations.options import Run
 
 BLOCKED_ONE_OF: Final = 10
 """One in this many runs has a blocked loop."""
-_TELL_NS: Final = round(TELL_SECONDS * SECOND)
+_REPORT_NS: Final = round(NOTIFY_SECONDS * SECOND)
 _FIRST_NS: Final = round(SILENT_SECONDS * SECOND)
-_LOOK_NS: Final = 20 * MS
+_POLL_NS: Final = 20 * MS
 
 
 def add_blocked_loop(run: Run) -> None:
@@ -62,7 +62,7 @@ def add_blocked_loop(run: Run) -> None:
             faults.append(Fault(kind="crash", at_ns=during, for_ns=200 * MS, who=other))
             if meanwhile == "restore" and options.recovery:
                 block.point = "restore.sent"
-    end = block.at_ns + block.for_ns + (FOUND_NS if block.other == "freezes" else 0)
+    end = block.at_ns + block.for_ns + (DETECTION_NS if block.other == "freezes" else 0)
     options.faults_ns = max(options.faults_ns, end + SECOND)
     run.faults = sorted([*run.faults, *faults], key=lambda fault: (fault.at_ns, fault.kind))
 
@@ -79,7 +79,7 @@ def block_loop(cluster: SimulatedCluster, fault: Fault) -> bool:
 class _BlockedLoop:
     """One active fault, which also plays the part of the process's watchdog."""
 
-    def __init__(self, cluster: SimulatedCluster, life: ParticipantLife, fault: Fault) -> None:
+    def __init__(self, cluster: SimulatedCluster, life: ParticipantProcess, fault: Fault) -> None:
         self._cluster = cluster
         self._life = life
         self._fault = fault
@@ -87,38 +87,42 @@ class _BlockedLoop:
 
     def begin(self) -> None:
         """Block the loop now or, in the ``joining`` variant, once the process has registered."""
-        cluster, life, world = self._cluster, self._life, self._cluster.world
+        cluster = self._cluster
+        life = self._life
+        world = self._cluster.world
         if cluster.healing or not life.alive or life.asleep is not None:
             return
         if self._fault.other == "joining" and not self._session_at(cluster.log.leader):
-            world.after(_LOOK_NS, self._random, self.begin)
+            world.after(_POLL_NS, self._random, self.begin)
             return
         life.suspend()
-        world.after(_FIRST_NS, self._random, self._tell, world.now + self._fault.for_ns)
+        world.after(_FIRST_NS, self._random, self._report, world.now + self._fault.for_ns)
 
-    def _session_at(self, coordinator: CoordinatorLife | None) -> int:
+    def _session_at(self, coordinator: CoordinatorProcess | None) -> int:
         record = None if coordinator is None else coordinator.ledger.state.participants.get(self._life.name)
         return record.session if record is not None and record.live and record.boot_id == self._life.boot_id else 0
 
-    def _tell(self, end: int) -> None:
+    def _report(self, end: int) -> None:
         """Send a watchdog report to every reachable coordinator, and repeat until time `end`."""
-        cluster, life, world = self._cluster, self._life, self._cluster.world
+        cluster = self._cluster
+        life = self._life
+        world = self._cluster.world
         if life.asleep is None:
             return  # the process has died, or the fault phase has ended
         for name, coordinator in cluster.log.lives.items():
             if not cluster.control_blocked(life.name, name):
                 world.after(cluster.options.latency_ns, self._random, coordinator.enter, self._arrives, coordinator)
         if world.now < end:
-            world.after(_TELL_NS, self._random, self._tell, end)
+            world.after(_REPORT_NS, self._random, self._report, end)
         elif self._fault.other == "freezes":
             cluster.oracles.busy.frozen(life, self._session_at(cluster.log.leader))
-            world.after(FOUND_NS + _TELL_NS, self._random, life.resume)
+            world.after(DETECTION_NS + _REPORT_NS, self._random, life.resume)
         else:
             life.resume()
 
-    def _arrives(self, coordinator: CoordinatorLife) -> None:
+    def _arrives(self, coordinator: CoordinatorProcess) -> None:
         session = self._session_at(coordinator)
-        coordinator.driver.hub.said_busy(self._life.name)
+        coordinator.driver.hub.on_busy_report(self._life.name)
         if session and coordinator.machine.leading:
-            self._cluster.oracles.busy.told(coordinator, session)
-            coordinator.told_busy(session, Busy(participant=self._life.name, boot_id=self._life.boot_id))
+            self._cluster.oracles.busy.heartbeat_received(coordinator, session)
+            coordinator.report_busy(session, Busy(participant=self._life.name, boot_id=self._life.boot_id))

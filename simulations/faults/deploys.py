@@ -32,10 +32,8 @@ def with_deploys(options: Options, faults: list[Fault]) -> list[Fault]:
     keep_one_in = random.pick((1, 2, 6))
     schedule = [fault for fault in faults if fault.kind not in NOT_WITH_DEPLOYS and random.chance(1, keep_one_in)]
     for _ in range(random.between(1, 3)):
-        at, spacing_ns = (
-            random.between(SECOND, max(SECOND, options.faults_ns * 2 // 3)),
-            log_uniform(random, 20 * MS, SECOND),
-        )
+        at = random.between(SECOND, max(SECOND, options.faults_ns * 2 // 3))
+        spacing_ns = log_uniform(random, 20 * MS, SECOND)
         for name in names_of(options):
             if at < options.faults_ns and random.chance(3, 4):
                 schedule.append(

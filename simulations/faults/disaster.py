@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING
 from coordinator.ledger import Ledger, recovery
 from coordinator.ledger.records import SEALED
 from coordinator.runtime.disasters.copies import copy_of
-from coordinator.runtime.disasters.recovery import make_anew
+from coordinator.runtime.disasters.recovery import rebuild_ledger
 from simulations.world.event_queue import MS
-from simulations.world.storage.desk import without_files_and_threads
+from simulations.world.storage.offline import without_files_and_threads
 
 if TYPE_CHECKING:
     from simulations.cluster.cluster import SimulatedCluster
@@ -23,7 +23,9 @@ if TYPE_CHECKING:
 
 def recover(cluster: SimulatedCluster, fault: Fault, injector: Injector) -> bool:
     """Schedule the fault. Return False, because it is counted only when it takes effect."""
-    world, random, log = cluster.world, cluster.fleet.random, cluster.log
+    world = cluster.world
+    random = cluster.fleet.random
+    log = cluster.log
 
     def strike(copied: int) -> None:
         if cluster.healing:
@@ -33,27 +35,29 @@ def recover(cluster: SimulatedCluster, fault: Fault, injector: Injector) -> bool
         if history.applied < len(log.entries) or SEALED in history.states.values() or not history.recoverable:
             world.after(20 * MS, random, strike, copied if history.recoverable else len(log.entries))
             return
-        _make_anew(cluster, fault, len(log.entries) if not fault.rate else copied)
+        _rebuild_ledger(cluster, fault, len(log.entries) if not fault.rate else copied)
         injector.count(fault.kind)
 
     world.after(fault.rate * MS, random, strike, len(log.entries))
     return False
 
 
-def _make_anew(cluster: SimulatedCluster, fault: Fault, copied: int) -> None:
-    log, loses_steps = cluster.log, fault.nth == 2
+def _rebuild_ledger(cluster: SimulatedCluster, fault: Fault, copied: int) -> None:
+    log = cluster.log
+    loses_steps = fault.nth == 2
     is_stable = cluster.all_members() and log.leader is not None and not log.leader.ledger.state.topology.leaving
     must_continue = is_stable and copied == len(log.entries) and not loses_steps
     for name in log.names:
         cluster.crash_coordinator(name, fault.for_ns)
-    old, copy = Ledger(cluster.name), Ledger(cluster.name)
+    old = Ledger(cluster.name)
+    copy = Ledger(cluster.name)
     for entry in log.entries[:copied]:
         old.apply(entry)
     copy.load(copy_of(old.state).ledger)
     at = cluster.wall("")
     with without_files_and_threads():
-        rebuilt = make_anew(
-            cluster.store.meant, cluster.keys, cluster.name, [copy], lambda *_: None, at=at, put_back=loses_steps
+        rebuilt = rebuild_ledger(
+            cluster.store.as_written, cluster.keys, cluster.name, [copy], lambda *_: None, at=at, put_back=loses_steps
         )
     state = rebuilt.ledger.state
     recovery.mark_gap(state, recovery.Evidence(horizon=rebuilt.horizon), at=at)

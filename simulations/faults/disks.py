@@ -11,7 +11,7 @@ if TYPE_CHECKING:
     from simulations.cluster.cluster import SimulatedCluster
     from simulations.options import Fault
 
-_LOOK_NS: Final = 150 * MS
+_POLL_NS: Final = 150 * MS
 
 
 def lose_disk(cluster: SimulatedCluster, fault: Fault) -> bool:
@@ -22,19 +22,25 @@ def lose_disk(cluster: SimulatedCluster, fault: Fault) -> bool:
     """
     if not fault.rate:
         return _lose(cluster, fault)
-    disk, history = cluster.disk_of(fault.who), cluster.oracles.history
-    logs, small, owner = {name: files.copy() for name, files in disk.logs.items()}, dict(disk.small), disk.owner
-    newest, random = max(history.states, default=0), stream(cluster.options.seed, "older copy")
+    disk = cluster.disk_of(fault.who)
+    history = cluster.oracles.history
+    logs = {name: files.copy() for name, files in disk.logs.items()}
+    small = dict(disk.metadata)
+    owner = disk.owner
+    newest = max(history.states, default=0)
+    random = stream(cluster.options.seed, "older copy")
 
     def poll() -> None:
         if cluster.healing:
             return
         epoch = history.committed
         if epoch > newest and fault.who in history.started[epoch].agents and _lose(cluster, fault):
-            disk.logs, disk.small, disk.owner = logs, small, owner
+            disk.logs = logs
+            disk.metadata = small
+            disk.owner = owner
             cluster.probes.hit("disk.older_copy")
         else:
-            cluster.world.after(_LOOK_NS, random, poll)
+            cluster.world.after(_POLL_NS, random, poll)
 
     if owner is not None:
         poll()

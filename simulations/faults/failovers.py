@@ -29,7 +29,7 @@ _SCENARIOS: Final = (
 _STAYS_OUT_NS: Final = 3 * SECOND
 
 
-def draw_failover(options: Options, number: int) -> Run:
+def generate_failover(options: Options, number: int) -> Run:
     """Turn the options of a `one-url` run into one of the scenarios. Consecutive numbers cover them all."""
     kind, victims, limit_ns = _SCENARIOS[number % len(_SCENARIOS)]
     at_ns = stream(options.seed, "failover").between(4 * SECOND, 6 * SECOND)

@@ -7,14 +7,14 @@ from __future__ import annotations
 
 from typing import Final
 
-from simulations.faults.swarm import draw_faults, draw_run
+from simulations.faults.swarm import generate_faults, generate_swarm_run
 from simulations.options import Fault, Run
 from simulations.world.event_queue import MS, SECOND
 from simulations.world.prng import log_uniform, stream
 from simulations.world.topologies import names_of
 
 _WORKLOADS: Final = ("orders", "orders", "calls", "customers")
-_BESIDE: Final = (
+_EXTRA_KINDS: Final = (
     "crash",
     "crash-leader",
     "cut",
@@ -34,11 +34,14 @@ _BESIDE: Final = (
 _NOT_IN_A_DATABASE: Final = ("local-lost", "local-rot", "local-fails")
 
 
-def draw_fleet(seed: int) -> Run:
+def generate_fleet(seed: int) -> Run:
     """Generate a run in which at least one host is lost for longer than `takeover_after`."""
     random = stream(seed, "fleet worlds")
-    workload, turns = random.pick(_WORKLOADS), bool(random.chance(3, 4))
-    options = draw_run(seed, recovery=True, workload=workload, turns=turns, elsewhere=True, deploys=True).options
+    workload = random.pick(_WORKLOADS)
+    turns = bool(random.chance(3, 4))
+    options = generate_swarm_run(
+        seed, recovery=True, workload=workload, turns=turns, elsewhere=True, deploys=True
+    ).options
     options.database = options.leases = True
     options.by_hand = options.refuse = options.settled = options.disk = options.deep = False
     options.nodes, options.spares, options.coordinators = (
@@ -48,11 +51,13 @@ def draw_fleet(seed: int) -> Run:
     )
     options.lease_ns, options.takeover_ns = 1500 * MS, log_uniform(random, 10 * MS, SECOND)
     options.faults_ns = log_uniform(random, 5 * SECOND, 8 * SECOND)
-    options.tick_ns, options.burst = max(options.tick_ns, 700 * MS), 1
+    options.tick_ns = max(options.tick_ns, 700 * MS)
+    options.burst = 1
     options.interval_ns, options.store_ns = max(options.interval_ns, 700 * MS), min(options.store_ns, 20 * MS)
     options.collects = bool(random.chance(1, 4))
-    names, at = names_of(options), random.between(SECOND // 2, options.faults_ns // 2)
-    faults = draw_faults(options, [kind for kind in _BESIDE if random.chance(1, 12)])
+    names = names_of(options)
+    at = random.between(SECOND // 2, options.faults_ns // 2)
+    faults = generate_faults(options, [kind for kind in _EXTRA_KINDS if random.chance(1, 12)])
 
     def add(kind: str, at_ns: int, who: str = "", rate: int = 0, least_ns: int = 50 * MS) -> None:
         faults.append(
@@ -60,7 +65,8 @@ def draw_fleet(seed: int) -> Run:
         )
 
     for _ in range(random.pick((1, 1, 2, 3))):
-        who, kind = random.pick(names), random.pick(("vanish", "vanish", "cut-off", "crash"))
+        who = random.pick(names)
+        kind = random.pick(("vanish", "vanish", "cut-off", "crash"))
         add(kind, at, who, least_ns=50 * MS if kind == "vanish" else options.lease_ns)
         if kind == "cut-off" and random.chance(1, 2):
             add("database-down", at + random.below(SECOND), who, least_ns=SECOND)
@@ -70,27 +76,32 @@ def draw_fleet(seed: int) -> Run:
     if random.chance(1, 4):
         add("database-down", random.below(options.faults_ns), random.pick(("", *names)))
     if random.chance(1, 4):
-        start, rate = random.below(options.faults_ns) // 2, log_uniform(random, 30, 400)
+        start = random.below(options.faults_ns) // 2
+        rate = log_uniform(random, 30, 400)
         add("database-unheard", start, rate=rate, least_ns=2 * SECOND)
     if random.chance(1, 4):
         add("vanish-arriving", random.below(at + 1), rate=random.below(2))
     if workload == "customers" and options.spares:
         joiner_random = stream(seed, "fleet joiners")
-        rate, for_ns = log_uniform(joiner_random, 1, 200), log_uniform(joiner_random, SECOND, 4 * SECOND)
+        rate = log_uniform(joiner_random, 1, 200)
+        for_ns = log_uniform(joiner_random, SECOND, 4 * SECOND)
         faults.append(
             Fault(kind="vanish-joining", at_ns=0, for_ns=for_ns, rate=rate, nth=joiner_random.pick((1, 1, 2)))
         )
     restore_random = stream(seed, "fleet restores")
     if workload != "calls" and restore_random.chance(1, 3):
-        at_ns, for_ns = restore_random.below(options.faults_ns // 2), restore_random.between(50 * MS, 700 * MS)
+        at_ns = restore_random.below(options.faults_ns // 2)
+        for_ns = restore_random.between(50 * MS, 700 * MS)
         faults.append(Fault(kind="restore-in-step", at_ns=at_ns, for_ns=for_ns))
     move_random = stream(seed, "fleet moves")
     if workload == "orders" and turns and move_random.chance(1, 2):
         faults.append(Fault(kind="move-in-claim", at_ns=move_random.below(options.faults_ns // 2), for_ns=300 * MS))
     disaster = stream(seed, "fleet disasters")
     if disaster.chance(1, 6):
-        at_ns, for_ns = disaster.below(options.faults_ns - SECOND), log_uniform(disaster, 50 * MS, 2 * SECOND)
-        age, nth = disaster.pick((0, 1)) * disaster.below(1000), disaster.pick((1, 1, 2))
+        at_ns = disaster.below(options.faults_ns - SECOND)
+        for_ns = log_uniform(disaster, 50 * MS, 2 * SECOND)
+        age = disaster.pick((0, 1)) * disaster.below(1000)
+        nth = disaster.pick((1, 1, 2))
         faults.append(Fault(kind="recover", at_ns=at_ns, for_ns=for_ns, rate=age, nth=nth))
     run = Run(options=options, faults=faults)
     kept = (fault for fault in run.faults if fault.kind not in _NOT_IN_A_DATABASE)

@@ -22,9 +22,9 @@ from simulations.world.event_queue import MS
 
 if TYPE_CHECKING:
     from simulations.cluster.cluster import SimulatedCluster
-    from simulations.cluster.coordinator import CoordinatorLife
-    from simulations.cluster.fleet import StandInLife
-    from simulations.cluster.participant import ParticipantLife
+    from simulations.cluster.coordinator import CoordinatorProcess
+    from simulations.cluster.fleet import RecoveryWorkerProcess
+    from simulations.cluster.participant import ParticipantProcess
     from simulations.faults.injection import Injector
     from simulations.options import Fault
 
@@ -33,33 +33,34 @@ def _vanish(cluster: SimulatedCluster, fault: Fault, _injector: object = None) -
     """Remove a host permanently, even the last one. A spare with a different id replaces it after `for_ns`."""
     name = fault.who
     spare = next(
-        (host for host in cluster.spares if host in cluster.lasting and host not in cluster.fleet.vanished), None
+        (host for host in cluster.spares if host in cluster.permanently_absent and host not in cluster.fleet.vanished),
+        None,
     )
-    staying = [host for host in cluster.participants if host not in cluster.lasting and host != name]
+    staying = [host for host in cluster.participants if host not in cluster.permanently_absent and host != name]
     if name in cluster.absent or not (spare or staying):
         return False
-    cluster.absent[name] = cluster.lasting[name] = None
+    cluster.absent[name] = cluster.permanently_absent[name] = None
     cluster.fleet.vanished.append(name)
-    for life in [cluster.participant(name), *cluster.fleet.beside, *cluster.frozen]:
+    for life in [cluster.participant(name), *cluster.fleet.duplicates, *cluster.frozen]:
         if life is not None and life.name == name and life.host is None:
             life.end("vanished")
     if spare is not None:
-        del cluster.lasting[spare]
-        cluster.world.after(fault.for_ns, cluster.fleet.random, cluster.comes_back, spare)
+        del cluster.permanently_absent[spare]
+        cluster.world.after(fault.for_ns, cluster.fleet.random, cluster.bring_back, spare)
     return True
 
 
-def _vanish_standing_in(cluster: SimulatedCluster, fault: Fault, _injector: object) -> bool:
+def _vanish_during_recovery(cluster: SimulatedCluster, fault: Fault, _injector: object) -> bool:
     """Remove the host of the next recovery worker, `rate` milliseconds after the worker starts."""
 
-    def strike(life: StandInLife) -> None:
+    def strike(life: RecoveryWorkerProcess) -> None:
         if not cluster.healing:
             _vanish(cluster, replace(fault, who=life.place))
 
-    def begun(life: StandInLife) -> None:
+    def begun(life: RecoveryWorkerProcess) -> None:
         cluster.world.after(fault.rate * MS, cluster.fleet.random, strike, life)
 
-    cluster.fleet.next_stand_in.append(begun)
+    cluster.fleet.next_recovery_worker.append(begun)
     return True
 
 
@@ -154,13 +155,15 @@ def _move_in_claim(cluster: SimulatedCluster, fault: Fault, injector: Injector) 
     The database responds once the host has its restore command, or after `for_ns`. The step therefore starts during the
     rollback, and may still be running when its agent reaches the same step on the new host.
     """
-    world, random = cluster.world, cluster.fleet.random
+    world = cluster.world
+    random = cluster.fleet.random
 
     def wait() -> None:
         cluster.probes.arm("effect.before_claim", 1, lambda who: world.after(0, random, strike, who))
 
     def strike(who: str) -> None:
-        leader, life = _leader_that_restores(cluster), cluster.participant(who)
+        leader = _leader_that_restores(cluster)
+        life = cluster.participant(who)
         if cluster.healing:
             return
         members = () if leader is None else leader.ledger.state.topology.members
@@ -181,7 +184,7 @@ def _move_in_claim(cluster: SimulatedCluster, fault: Fault, injector: Injector) 
         injector.count(fault.kind)
         poll(life, life.machine.incarnation, world.now + fault.for_ns)
 
-    def poll(life: ParticipantLife, incarnation: int, until: int) -> None:
+    def poll(life: ParticipantProcess, incarnation: int, until: int) -> None:
         if cluster.healing:
             return
         if life.alive and life.machine.incarnation == incarnation and world.now < until:
@@ -194,12 +197,12 @@ def _move_in_claim(cluster: SimulatedCluster, fault: Fault, injector: Injector) 
     return False
 
 
-async def _list_steps(life: ParticipantLife) -> None:
+async def _list_steps(life: ParticipantProcess) -> None:
     with suppress(SnapshotError):  # another fault may end the host meanwhile
         await life.participant.effects()
 
 
-def _leader_that_restores(cluster: SimulatedCluster) -> CoordinatorLife | None:
+def _leader_that_restores(cluster: SimulatedCluster) -> CoordinatorProcess | None:
     leader = cluster.log.leader
     leads = leader is not None and leader.alive and leader.machine.leading
     return leader if leads and cluster.oracles.history.recoverable else None
@@ -207,13 +210,13 @@ def _leader_that_restores(cluster: SimulatedCluster) -> CoordinatorLife | None:
 
 def _cut_off(cluster: SimulatedCluster, fault: Fault, _injector: object) -> bool:
     """Partition a host from its peers and coordinators. It still reaches the database, the store and the bank."""
-    cluster.fleet.cut_off.append(fault.who)
+    cluster.fleet.partitioned.append(fault.who)
     cluster.block_control(fault.who, "")
     return True
 
 
 def _end_cut_off(cluster: SimulatedCluster, fault: Fault) -> None:
-    cluster.fleet.cut_off.remove(fault.who)
+    cluster.fleet.partitioned.remove(fault.who)
     cluster.unblock_control(fault.who, "")
 
 
@@ -234,21 +237,21 @@ def _down(cluster: SimulatedCluster, fault: Fault, _injector: object) -> bool:
 
 def _end_down(cluster: SimulatedCluster, fault: Fault) -> None:
     cluster.fleet.server.down.remove(fault.who)
-    cluster.fleet.server.go_on()
+    cluster.fleet.server.wake_blocked()
 
 
-def _unheard(cluster: SimulatedCluster, fault: Fault, _injector: object) -> bool:
-    cluster.fleet.server.unheard = fault.rate
+def _break_connections(cluster: SimulatedCluster, fault: Fault, _injector: object) -> bool:
+    cluster.fleet.server.break_rate = fault.rate
     return True
 
 
-def _end_unheard(cluster: SimulatedCluster, _fault: Fault) -> None:
-    cluster.fleet.server.unheard = 0
+def _end_break_connections(cluster: SimulatedCluster, _fault: Fault) -> None:
+    cluster.fleet.server.break_rate = 0
 
 
 FLEET_KINDS: Final[dict[str, tuple[Any, Any]]] = {
     "vanish": (_vanish, None),
-    "vanish-standing-in": (_vanish_standing_in, None),
+    "vanish-standing-in": (_vanish_during_recovery, None),
     "vanish-arriving": (_vanish_arriving, None),
     "vanish-joining": (_vanish_joining, None),
     "vanish-beginning": (_vanish_beginning, None),
@@ -259,7 +262,7 @@ FLEET_KINDS: Final[dict[str, tuple[Any, Any]]] = {
     "expect-failover": (expect_failover, None),
     "unreachable": (_unreachable, _end_unreachable),
     "database-down": (_down, _end_down),
-    "database-unheard": (_unheard, _end_unheard),
+    "database-unheard": (_break_connections, _end_break_connections),
     **dict.fromkeys(OPERATIONS, (operate, None)),
 }
 """Fault kind -> (start function, end function or None). Merged into `simulations.faults.injection.KINDS`."""

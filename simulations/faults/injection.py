@@ -25,9 +25,9 @@ from simulations.faults.hosts import FLEET_KINDS
 from simulations.faults.operators.asking import ask
 from simulations.faults.operators.forking import take_fork
 from simulations.faults.operators.operator import REASON
-from simulations.faults.operators.requests import Wish
+from simulations.faults.operators.requests import Goal
 from simulations.options import FOLLOWER, LEADER, PATIENT_NS, Fault
-from simulations.oracles.stored.rot import check_listing
+from simulations.oracles.stored.corruption import check_listing
 from simulations.world.event_queue import SECOND
 from simulations.world.names import first_of
 from simulations.world.prng import sample, shuffled, stream
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from simulations.cluster.cluster import SimulatedCluster
-    from simulations.cluster.coordinator import CoordinatorLife
+    from simulations.cluster.coordinator import CoordinatorProcess
 
 TAKEOVER_NS: Final = 20 * SECOND
 """Time within which a crashed participant rejoins: a lease expiry, a registration and two topology changes."""
@@ -189,7 +189,7 @@ def _pause_coordinator(cluster: SimulatedCluster, fault: Fault, injector: Inject
         if life is None or not life.alive or life.asleep is not None:
             return False
         life.suspend()
-        cluster.log.look()
+        cluster.log.check_leader()
         random = injector._random  # noqa: SLF001 - one module
         cluster.world.after(fault.for_ns, random, _wake_coordinator, cluster, life)
         return True
@@ -197,14 +197,14 @@ def _pause_coordinator(cluster: SimulatedCluster, fault: Fault, injector: Inject
     return _now_or_at(cluster, fault, injector, pause)
 
 
-def _wake_coordinator(cluster: SimulatedCluster, life: CoordinatorLife) -> None:
+def _wake_coordinator(cluster: SimulatedCluster, life: CoordinatorProcess) -> None:
     leader = cluster.log.leader
     life.resume()
     if life.alive:
         life.apply_through(len(cluster.log.entries))
         if leader is not None and leader is not life:
             life.enter(life.lost_leadership, leader.name, cluster.log.term)
-    cluster.log.look()
+    cluster.log.check_leader()
 
 
 def _leave(cluster: SimulatedCluster, fault: Fault, injector: Injector) -> bool:
@@ -280,7 +280,8 @@ def _severed(cluster: SimulatedCluster, fault: Fault) -> list[tuple[str, str]]:
     links = []
     for source in order:
         for target in order:
-            source_index, target_index = position[source], position[target]
+            source_index = position[source]
+            target_index = position[target]
             distance = (source_index - target_index) % count
             across = (source_index < count // 2) != (target_index < count // 2)
             if (
@@ -536,13 +537,14 @@ def _power_cut(cluster: SimulatedCluster, fault: Fault, injector: Injector) -> b
 
 def _spoil_newest(cluster: SimulatedCluster, fault: Fault, injector: Injector) -> bool:
     """Damage the newest epoch and crash a participant at the same time, provided that an older epoch is intact."""
-    history, spoiled = cluster.oracles.history, cluster.store.spoiled.meant
+    history = cluster.oracles.history
+    spoiled = cluster.store.spoiled.originals
     keys = [
         manifest_key(Epoch(number))
         for number, state in history.states.items()
         if state == "committed"
         and number <= history.recoverable
-        and number not in history.given_up
+        and number not in history.rolled_back_epochs
         and number not in cluster.oracles.collection.retired
     ]
     if len([key for key in keys if key not in spoiled]) < 2 or not history.recoverable:
@@ -563,14 +565,14 @@ def _twin(cluster: SimulatedCluster, fault: Fault, injector: Injector) -> bool:
     return True
 
 
-def _queued_orders(cluster: SimulatedCluster, fault: Fault, injector: Injector) -> bool:
+def _stale_commands(cluster: SimulatedCluster, fault: Fault, injector: Injector) -> bool:
     """Deliver commands for ended sessions to the sessions that follow them."""
-    cluster.late_orders = fault.rate
+    cluster.stale_command_rate = fault.rate
     return True
 
 
-def _end_queued_orders(cluster: SimulatedCluster, fault: Fault) -> None:
-    cluster.late_orders = 0
+def _end_stale_commands(cluster: SimulatedCluster, fault: Fault) -> None:
+    cluster.stale_command_rate = 0
 
 
 def _clock(cluster: SimulatedCluster, fault: Fault, injector: Injector) -> bool:
@@ -607,7 +609,7 @@ def _lose_local(cluster: SimulatedCluster, fault: Fault, injector: Injector) -> 
     cluster.stop_machine(fault.who)  # no process may keep files of the old disk open
     # If the disk holds an effect ledger, only turns may be lost: a step without a record would run again.
     how = fault.rate % 4
-    return cluster.disk_of(fault.who).lose(max(how, 2) if cluster.workload.outside_world else how)
+    return cluster.disk_of(fault.who).lose(max(how, 2) if cluster.workload.has_external_effects else how)
 
 
 def _rot_local(cluster: SimulatedCluster, fault: Fault, injector: Injector) -> bool:
@@ -638,7 +640,7 @@ def _restore_all(cluster: SimulatedCluster, fault: Fault, injector: Injector) ->
 # --- operator actions (runs with `Options.elsewhere`, in which agents can move or be renamed) -------------------------
 
 
-def _wish(kind: str) -> _Begin:
+def _operator_goal(kind: str) -> _Begin:
     """Return a start function that gives the operator a goal, now or at the fault's failpoint."""
 
     def begin(cluster: SimulatedCluster, fault: Fault, injector: Injector) -> bool:
@@ -646,7 +648,7 @@ def _wish(kind: str) -> _Begin:
             return False
 
         def want(_: str) -> bool:
-            cluster.operator.wants(Wish(kind=kind, who=fault.who, variant=fault.rate))
+            cluster.operator.add_goal(Goal(kind=kind, who=fault.who, variant=fault.rate))
             return True
 
         return _now_or_at(cluster, fault, injector, want)
@@ -662,7 +664,7 @@ def _gone(cluster: SimulatedCluster, fault: Fault, injector: Injector) -> bool:
     if not fault.who:
         present = [name for name in cluster.participants if name not in cluster.absent]
         names = shuffled(stream(fault.at_ns, "gone"), present)[2:]
-    away = [name for name in names if cluster.workload.may_go(name) and cluster.goes_away(name, for_good=True)]
+    away = [name for name in names if cluster.workload.may_remove(name) and cluster.take_down(name, for_good=True)]
     return bool(away)
 
 
@@ -675,21 +677,21 @@ def _grow(cluster: SimulatedCluster, fault: Fault, injector: Injector) -> bool:
     ):
         return False
     for name in cluster.spares:
-        cluster.comes_back(name)
-    cluster.operator.wants(Wish(kind="spread"))
+        cluster.bring_back(name)
+    cluster.operator.add_goal(Goal(kind="spread"))
     return True
 
 
 def _give_up(cluster: SimulatedCluster, fault: Fault, injector: Injector) -> bool:
     """Keep a participant down while an operator abandons its agents. It restarts when the fault ends."""
-    if not cluster.options.elsewhere or not cluster.goes_away(fault.who, for_good=False):
+    if not cluster.options.elsewhere or not cluster.take_down(fault.who, for_good=False):
         return False
-    cluster.operator.wants(Wish(kind="give-up", who=fault.who))
+    cluster.operator.add_goal(Goal(kind="give-up", who=fault.who))
     return True
 
 
 def _end_give_up(cluster: SimulatedCluster, fault: Fault) -> None:
-    cluster.comes_back(fault.who)
+    cluster.bring_back(fault.who)
 
 
 def _rename(cluster: SimulatedCluster, fault: Fault, injector: Injector) -> bool:
@@ -700,7 +702,7 @@ def _rename(cluster: SimulatedCluster, fault: Fault, injector: Injector) -> bool
         cluster.workload.names.declare(first_of(agent.id))
     if not cluster.crash_participant(fault.who, fault.for_ns):
         cluster.world.after(fault.for_ns, injector._random, cluster.start_participant, fault.who)  # noqa: SLF001 - one module
-    cluster.operator.wants(Wish(kind="rename", who=fault.who))
+    cluster.operator.add_goal(Goal(kind="rename", who=fault.who))
     return True
 
 
@@ -708,7 +710,7 @@ def _rename(cluster: SimulatedCluster, fault: Fault, injector: Injector) -> bool
 
 
 def _stop(cluster: SimulatedCluster, fault: Fault, injector: Injector) -> bool:
-    return cluster.stop_in_order(fault.who)
+    return cluster.stop_gracefully(fault.who)
 
 
 def _bad_client(cluster: SimulatedCluster, fault: Fault, injector: Injector) -> bool:
@@ -802,7 +804,7 @@ KINDS: Final[dict[str, tuple[_Begin, _End | None]]] = {
     "clock": (_clock, None),
     "epoch-spoilt": (_spoil_newest, None),
     "twin": (_twin, None),
-    "queued-orders": (_queued_orders, _end_queued_orders),
+    "queued-orders": (_stale_commands, _end_stale_commands),
     "crash-together": (_crash_together, None),
     "disk-lost": (lambda cluster, fault, _: lose_disk(cluster, fault), None),
     "deploy": (deploy, None),
@@ -813,11 +815,11 @@ KINDS: Final[dict[str, tuple[_Begin, _End | None]]] = {
     "gone": (_gone, None),
     "grow": (_grow, None),
     "give-up": (_give_up, _end_give_up),
-    "move": (_wish("move"), None),
+    "move": (_operator_goal("move"), None),
     "rename": (_rename, None),
-    "swap": (_wish("swap"), None),
-    "go-back": (_wish("back"), None),
-    "wrong-restore": (_wish("wrong"), None),
+    "swap": (_operator_goal("swap"), None),
+    "go-back": (_operator_goal("back"), None),
+    "wrong-restore": (_operator_goal("wrong"), None),
     "fork": (_fork, None),
     "stop": (_stop, None),
     "stop-coordinator": (_stop, None),

@@ -13,7 +13,7 @@ _KINDS: Final = ("crash", "crash", "stop", "restore", "crash-at", "crash-at", "c
 _POINTS: Final = ("restore.halted", "restore.entered", "restore.loaded", "input.durable", "effect.recorded")
 
 
-def draw_left_out(seed: int) -> Run:
+def generate_left_out(seed: int) -> Run:
     """Generate a run of up to three participants that crash around the restores, but keep their agents and logs."""
     random = stream(seed, "left-out worlds")
     options = Options(
@@ -30,7 +30,8 @@ def draw_left_out(seed: int) -> Run:
     )
     faults = []
     for at in sorted(random.between(2 * SECOND, options.faults_ns) for _ in range(random.between(1, 4))):
-        kind, restart_ns = random.pick(_KINDS), log_uniform(random, 20 * MS, 400 * MS)
+        kind = random.pick(_KINDS)
+        restart_ns = log_uniform(random, 20 * MS, 400 * MS)
         who = random.pick(names_of(options)) if kind in {"crash", "stop"} else ""
         point = random.pick(_POINTS) if kind == "crash-at" else ""
         faults.append(Fault(kind=kind, at_ns=at, for_ns=restart_ns, who=who, point=point))

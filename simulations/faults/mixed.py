@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from simulations.faults.fleet import draw_fleet
-from simulations.faults.same_way import draw_same_way
+from simulations.faults.fleet import generate_fleet
+from simulations.faults.replay import generate_replay
 from simulations.options import CHANGES, FEATURES, LIMITS, Fault, Options, Run
 from simulations.world.event_queue import MS, SECOND
 from simulations.world.prng import log_uniform, stream
@@ -16,7 +16,7 @@ from simulations.world.topologies import names_of
 
 _ONE_OF: Final = {"outages": 10, "limits": 10, "task-factory": 10, "reads": 8, "inner": 4}
 """Feature -> it is enabled in one in this many runs. The default is one in two."""
-_OF_THE_FLEET: Final = (
+_FLEET_KINDS: Final = (
     "crash",
     "crash-leader",
     "cut-off",
@@ -31,7 +31,7 @@ _BEGUN_NS: Final = 1500 * MS
 callers would legitimately wait forever."""
 
 
-def draw_mixed(seed: int, *, changes: bool = True) -> Run:
+def generate_mixed(seed: int, *, changes: bool = True) -> Run:
     """Generate a database-backed fleet, or two participants with local disks. `changes=False` disables code changes."""
     random = stream(seed, "mixed worlds")
     change = random.pick(("", "", "", "", "version", "version", *CHANGES[:-1]))
@@ -41,11 +41,13 @@ def draw_mixed(seed: int, *, changes: bool = True) -> Run:
     # The product cannot detect that a step's `name=` was removed, so after a rollback it guarantees only a warning.
     may_roll_back = change != "step"
     if random.chance(3, 5) and may_roll_back:
-        fleet = draw_fleet(seed)
-        options, faults = fleet.options, [fault for fault in fleet.faults if fault.kind in _OF_THE_FLEET]
+        fleet = generate_fleet(seed)
+        options = fleet.options
+        faults = [fault for fault in fleet.faults if fault.kind in _FLEET_KINDS]
         options.spares = min(options.spares, 1)
     else:
-        options, faults = draw_same_way(seed, "cancels").options, []
+        options = generate_replay(seed, "cancels").options
+        faults = []
         options.turns |= not may_roll_back
     _make_small(options)
     options.features = [feature for feature in FEATURES[:-1] if random.chance(1, _ONE_OF.get(feature, 2))]
@@ -58,8 +60,11 @@ def draw_mixed(seed: int, *, changes: bool = True) -> Run:
     kinds = ("crash", "crash", "crash", "stop", "deploy", "crash-at", *(("restore",) if may_roll_back else ()))
     restarts = []
     for _ in range(random.between(2, 3) if options.database else random.between(3, 5)):
-        at, restart_ns = random.between(_BEGUN_NS, options.faults_ns), log_uniform(random, 20 * MS, 600 * MS)
-        kind, who, point = random.pick(kinds), random.pick(names_of(options)), random.pick(_POINTS)
+        at = random.between(_BEGUN_NS, options.faults_ns)
+        restart_ns = log_uniform(random, 20 * MS, 600 * MS)
+        kind = random.pick(kinds)
+        who = random.pick(names_of(options))
+        point = random.pick(_POINTS)
         who, point = ("", point) if kind == "crash-at" else (who, "")
         restarts.append(Fault(kind=kind, at_ns=at, for_ns=restart_ns, who=who, point=point))
     if change:
@@ -74,6 +79,8 @@ def _make_small(options: Options) -> None:
     defaults = Options(seed=0)
     for name in (*LIMITS, "max_concurrent", "policy", "by_hand", "refuse", "disk", "collects"):
         setattr(options, name, getattr(defaults, name))
-    options.workload, options.coordinators, options.faults_ns = "mixed", 1, 5 * SECOND
+    options.workload = "mixed"
+    options.coordinators = 1
+    options.faults_ns = 5 * SECOND
     options.deploys = options.leases = True
     options.interval_ns, options.turn_ns = max(options.interval_ns, 1500 * MS), min(options.turn_ns, 100_000)

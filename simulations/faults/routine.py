@@ -53,10 +53,10 @@ def operate(cluster: SimulatedCluster, fault: Fault, _injector: object) -> bool:
     return True
 
 
-def draw_routine(seed: int) -> Run:
+def generate_routine(seed: int) -> Run:
     """A run with up to three operations, and up to two pauses or database outages."""
     random = stream(seed, "routine worlds")
-    options = _draw_options(seed, random)
+    options = _generate_options(seed, random)
     faults = []
     at_ns = SECOND
     for kind in random.pick(_PLANS):
@@ -78,7 +78,7 @@ def draw_routine(seed: int) -> Run:
     return Run(options=options, faults=sorted(faults, key=lambda fault: fault.at_ns))
 
 
-def _draw_options(seed: int, random: Prng) -> Options:
+def _generate_options(seed: int, random: Prng) -> Options:
     nodes = random.pick((2, 2, 2, 3))
     burst = random.pick((1, 1, 3))
     additions = [name for name in ADDITIONS if name != "state-version" and random.chance(1, 2)]

@@ -4,17 +4,17 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from simulations.faults.swarm import draw_run
+from simulations.faults.swarm import generate_swarm_run
 from simulations.world.prng import stream
 
 if TYPE_CHECKING:
     from simulations.options import Run
 
 
-def draw_ruled(seed: int) -> Run:
+def generate_rules(seed: int) -> Run:
     """Generate a run. Forks are excluded, because they deliver no outputs."""
     random = stream(seed, "rules")
-    run = draw_run(seed, recovery=True, workload="orders", turns=False, deploys=bool(random.chance(1, 3)))
+    run = generate_swarm_run(seed, recovery=True, workload="orders", turns=False, deploys=bool(random.chance(1, 3)))
     run.options.workload, run.options.collects = "rules", bool(random.chance(1, 2))
     run.faults = [fault for fault in run.faults if fault.kind != "fork"]
     return run

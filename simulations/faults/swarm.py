@@ -140,7 +140,7 @@ _ABORT_AT: Final = (
 """Leader failpoints at which an operator aborts an epoch; "" means at a random time."""
 
 
-def draw_options(seed: int, workload: str | None = None) -> Options:
+def generate_options(seed: int, workload: str | None = None) -> Options:
     """Generate the options of a run. `workload` overrides the random choice."""
     random = stream(seed, "options")
     options = Options(
@@ -178,8 +178,8 @@ def draw_options(seed: int, workload: str | None = None) -> Options:
         options.markers = "mixed"
     else:
         options.markers = "all"
-    _draw_limits(options, stream(seed, "knobs"))
-    _draw_size(options, stream(seed, "size"))
+    _choose_limits(options, stream(seed, "knobs"))
+    _choose_size(options, stream(seed, "size"))
     # A slow request takes up to 30 times as long. With a shorter deadline, ten epochs in a row may abort by chance.
     options.deadline_ns = max(options.deadline_ns, 30 * options.store_ns)
     options.workload = workload or options.workload
@@ -206,7 +206,7 @@ def for_recovery(options: Options, *, elsewhere: bool | None = None, outside: bo
     if workload != options.workload:
         options.workload = workload
         fit_workload(options)
-    _draw_elsewhere(options, stream(options.seed, "elsewhere"), elsewhere)
+    _choose_mobility(options, stream(options.seed, "elsewhere"), elsewhere)
     if random.chance(3, 4):
         # This way most faults are preceded by an epoch with many messages in flight.
         options.interval_ns = min(options.interval_ns, SECOND)
@@ -216,13 +216,15 @@ def for_recovery(options: Options, *, elsewhere: bool | None = None, outside: bo
 
 def for_turns(options: Options) -> None:
     """Enable turn logs, from which crashed participants resume."""
-    options.turns, options.by_hand, options.settled = True, False, False
+    options.turns = True
+    options.by_hand = False
+    options.settled = False
     # Every loop iteration writes to disk, so keep the load low.
     options.nodes, options.burst = min(options.nodes, 4), min(options.burst, 3)
     options.tick_ns, options.store_ns = max(options.tick_ns, 200 * MS), min(options.store_ns, 20 * MS)
 
 
-def _draw_elsewhere(options: Options, random: Prng, wanted: bool | None) -> None:  # noqa: FBT001 - private
+def _choose_mobility(options: Options, random: Prng, wanted: bool | None) -> None:  # noqa: FBT001 - private
     """Decide whether agents can move or be renamed, and whether a rollback may fall back to an older epoch."""
     options.refuse = bool(random.chance(1, 8))
     drawn = bool(random.chance(1, ELSEWHERE_ONE_OF))
@@ -252,7 +254,9 @@ def fit_workload(options: Options) -> None:
         options.deadline_ns = max(options.deadline_ns, 4 * SECOND)
         if random.chance(1, 3):
             # Many epochs with few changes, so that overlays are merged before the field is rewritten.
-            options.burst, options.tick_ns, options.interval_ns = 1, 700 * MS, 400 * MS
+            options.burst = 1
+            options.tick_ns = 700 * MS
+            options.interval_ns = 400 * MS
             options.faults_ns = max(options.faults_ns, 14 * SECOND)
     elif options.workload == "orders":
         # Each agent has much to do, so there are few.
@@ -274,7 +278,7 @@ def fit_workload(options: Options) -> None:
         options.pack_bytes = max(options.pack_bytes, 200)
 
 
-def _draw_limits(options: Options, random: Prng) -> None:
+def _choose_limits(options: Options, random: Prng) -> None:
     """Set some sizes and times of the product to extreme values."""
     often = random.pick((0, 0, 1, 3))  # probability in sixths; half of the runs keep the production values
     if random.chance(often, 6):
@@ -302,7 +306,7 @@ def _draw_limits(options: Options, random: Prng) -> None:
         options.window_bytes = random.pick((1, 300, 5000))
 
 
-def _draw_size(options: Options, random: Prng) -> None:
+def _choose_size(options: Options, random: Prng) -> None:
     """Make half of the runs small, with a short, dense fault phase. That is enough to find most bugs."""
     if random.chance(1, 2):
         options.nodes = min(options.nodes, random.pick((2, 3, 3)))
@@ -310,7 +314,7 @@ def _draw_size(options: Options, random: Prng) -> None:
         options.faults_ns = log_uniform(random, 3 * SECOND, SHORT_NS)
 
 
-def draw_faults(options: Options, kinds: Sequence[str] | None = None, *, force: bool = True) -> list[Fault]:
+def generate_faults(options: Options, kinds: Sequence[str] | None = None, *, force: bool = True) -> list[Fault]:
     """Generate the fault schedule of a run.
 
     Args:
@@ -321,7 +325,7 @@ def draw_faults(options: Options, kinds: Sequence[str] | None = None, *, force: 
     chooser = stream(options.seed, "swarm")
     percentile = chooser.below(100)
     special = (*DRIVERS_ONLY, *ELSEWHERE_ONLY, *TURNS_ONLY, *LOSSES_ONLY, "ask", "block-loop", "fork")
-    available = [kind for kind in sorted(KINDS) if kind not in special and _exists(kind, options)]
+    available = [kind for kind in sorted(KINDS) if kind not in special and _applies(kind, options)]
     if kinds is not None:
         enabled = list(kinds)
     elif percentile < 5:
@@ -350,7 +354,8 @@ def draw_faults(options: Options, kinds: Sequence[str] | None = None, *, force: 
         random = stream(options.seed, "turns")
         enabled += [kind for kind in TURNS_ONLY if random.chance(1, 3)]
         for _ in range(random.between(1, 4)):
-            at, restart_ns = random.between(SECOND, options.faults_ns), log_uniform(random, 20 * MS, 2 * SECOND)
+            at = random.between(SECOND, options.faults_ns)
+            restart_ns = log_uniform(random, 20 * MS, 2 * SECOND)
             faults.append(Fault(kind="crash", at_ns=at, for_ns=restart_ns, who=random.pick(names_of(options))))
             point = random.pick((*OUTSIDE_POINTS[:5], *TURN_POINTS))
             nth = 1 if point == "turns.before_replay" else log_uniform(random, 1, 60)
@@ -365,11 +370,11 @@ def draw_faults(options: Options, kinds: Sequence[str] | None = None, *, force: 
     if options.elsewhere and kinds is None and percentile >= 20:
         enabled += _operators_kinds(options)
     for kind in enabled:
-        if not _exists(kind, options):
+        if not _applies(kind, options):
             continue
         random = stream(options.seed, f"faults:{kind}")
         faults += [
-            _draw(kind, options, random)
+            _generate_fault(kind, options, random)
             for _ in range(log_uniform(random, 1, HEAVY_MAX if kind in HEAVY else PER_KIND_MAX))
         ]
     return sorted(faults, key=lambda fault: (fault.at_ns, fault.kind))
@@ -378,7 +383,7 @@ def draw_faults(options: Options, kinds: Sequence[str] | None = None, *, force: 
 def _operators_kinds(options: Options) -> list[str]:
     """Choose at least one kind of operator action."""
     random = stream(options.seed, "operator's kinds")
-    available = [kind for kind in ELSEWHERE_ONLY if _exists(kind, options)]
+    available = [kind for kind in ELSEWHERE_ONLY if _applies(kind, options)]
     if options.takeover_ns:
         available.remove("give-up")  # agents that are taken over are not abandoned
     if options.workload == "orders":
@@ -398,7 +403,7 @@ def points_of(options: Options) -> tuple[str, ...]:
     return (*POINTS, *SEALED_POINTS, *RECOVERY_POINTS, *RECOVERY_POINTS, *outside, *outside)
 
 
-def _exists(kind: str, options: Options) -> bool:
+def _applies(kind: str, options: Options) -> bool:
     """Whether this fault kind applies to a run with these options."""
     return not (
         (options.recovery and kind in SPOILING)
@@ -441,7 +446,7 @@ def forced(options: Options, point: str) -> list[Fault]:
     return [crash]
 
 
-def draw_run(
+def generate_swarm_run(
     seed: int,
     *,
     recovery: bool | None = None,
@@ -473,14 +478,17 @@ def draw_run(
         random = stream(seed, "has failures")
         failing = random.chance(1, FAILING_ONE_OF)
         if failing or stream(seed, "has calls").chance(1, CALLS_ONE_OF):
-            recovery, workload = True, "failing" if failing else "calls"
-            turns, deploys = bool(random.chance(1, 2)), bool(random.chance(1, 5))
+            recovery = True
+            workload = "failing" if failing else "calls"
+            turns = bool(random.chance(1, 2))
+            deploys = bool(random.chance(1, 5))
         elif stream(seed, "has customers").chance(1, CUSTOMERS_ONE_OF):
-            workload, deploys = "guests" if stream(seed, "has guests").chance(1, 2) else "customers", True
+            workload = "guests" if stream(seed, "has guests").chance(1, 2) else "customers"
+            deploys = True
     if deploys or (deploys is None and workload in {"customers", "guests"}):  # their worlds hand shards over
         turns = bool(stream(seed, "deploys with turns").chance(1, 2)) if turns is None else turns
         recovery = deploys = True
-    options = draw_options(seed)
+    options = generate_options(seed)
     options.policy, options.collects, options.bucket = policy, collects, bucket and not options.disk
     recovers = recovery or turns or (recovery is None and stream(seed, "recovers").chance(1, 3))
     if recovers and recovery is None and workload is None and turns is None:
@@ -495,25 +503,28 @@ def draw_run(
         options.workload = workload
         fit_workload(options)
         if workload not in ELSEWHERE_WORKLOADS:
-            options.elsewhere, options.takeover_ns, options.spares = False, 0, 0
+            options.elsewhere = False
+            options.takeover_ns = 0
+            options.spares = 0
         elif recovers and elsewhere and not options.elsewhere:
-            _draw_elsewhere(options, stream(seed, "elsewhere"), elsewhere)
+            _choose_mobility(options, stream(seed, "elsewhere"), elsewhere)
     if turns:
         for_turns(options)
     if options.workload == "orders" and not (options.elsewhere or options.turns):
         options.losses = bool(stream(seed, "losses").chance(1, LOSSES_ONE_OF))
         options.namesake = bool(stream(seed, "namesake").chance(1, NAMESAKE_ONE_OF))
     slow_down(options)  # the options changed above may have reduced the capacity
-    run = Run(options=options, faults=draw_faults(options))
+    run = Run(options=options, faults=generate_faults(options))
     if deploys:
-        options.deploys, options.namesake = True, False
+        options.deploys = True
+        options.namesake = False
         run.faults = with_deploys(options, run.faults)
     if recovery is None and run.faults and stream(seed, "blocked").chance(1, BLOCKED_ONE_OF):
         add_blocked_loop(run)
     return run
 
 
-def _draw_wish(fault: Fault, options: Options, random: Prng, who: str) -> None:
+def _choose_goal(fault: Fault, options: Options, random: Prng, who: str) -> None:
     fault.rate = random.below(1000)
     fault.at_ns = random.between(options.faults_ns // 5, options.faults_ns)
     if fault.kind in {"gone", "rename", "give-up"}:
@@ -529,7 +540,7 @@ def _draw_wish(fault: Fault, options: Options, random: Prng, who: str) -> None:
         fault.nth = log_uniform(random, 1, 8)
 
 
-def _draw(kind: str, options: Options, random: Prng) -> Fault:
+def _generate_fault(kind: str, options: Options, random: Prng) -> Fault:
     names = names_of(options)
     coordinators = [f"c{number + 1}" for number in range(options.coordinators)]
     who = random.pick(names)
@@ -574,11 +585,13 @@ def _draw(kind: str, options: Options, random: Prng) -> Fault:
     elif kind in {"crash", "pause", "block-loop", "leave", "deploy", "cut-control"}:
         fault.who = who
     elif kind in ELSEWHERE_ONLY:
-        _draw_wish(fault, options, random, who)
+        _choose_goal(fault, options, random, who)
     elif kind in {"cut", "half-open", "block", "replay", "forge"}:
-        fault.who, fault.other = who, other
+        fault.who = who
+        fault.other = other
     elif kind == "slow":
-        fault.who, fault.other = who, other
+        fault.who = who
+        fault.other = other
         fault.rate = log_uniform(random, 10, 2000)
     elif kind == "partition":
         fault.who, fault.other = who, random.pick(("", "out"))
@@ -625,8 +638,8 @@ def _draw(kind: str, options: Options, random: Prng) -> Fault:
     return fault
 
 
-def draw_rota(seed: int) -> Run:
+def generate_rota(seed: int) -> Run:
     """Generate a `rota` run with the options of `guests`, in which agents sleep and processes are replaced."""
-    run = draw_run(seed, workload="guests")
+    run = generate_swarm_run(seed, workload="guests")
     run.options.workload = "rota"
     return run

@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-from simulations.faults.same_way import draw_same_way
+from simulations.faults.replay import generate_replay
 from simulations.options import Fault, Options, Run
 from simulations.world.event_queue import MS, SECOND
 from simulations.world.prng import log_uniform, stream
 
 
-def draw_undo(seed: int) -> Run:
+def generate_undo(seed: int) -> Run:
     """Generate a run with two participants. One in sixteen has the full faults of `cancels`, which lose no input."""
     random = stream(seed, "undo")
     if random.chance(1, 16):
-        run = draw_same_way(seed, "cancels")
+        run = generate_replay(seed, "cancels")
         run.options.workload = "undo"
         return run
     options = Options(seed=seed, workload="undo", nodes=2, coordinators=1, recovery=True, deep=False, slice_steps=1000)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from simulations.faults.mixed import draw_mixed
+from simulations.faults.mixed import generate_mixed
 from simulations.world.event_queue import MS, SECOND
 from simulations.world.prng import stream
 
@@ -12,19 +12,22 @@ if TYPE_CHECKING:
     from simulations.options import Run
 
 
-def draw_waiters(seed: int) -> Run:
+def generate_waiters(seed: int) -> Run:
     """Generate a run whose hosts crash, vanish, are replaced and roll back. Logs are in a database or on local disk."""
-    run, random = draw_mixed(seed, changes=False), stream(seed, "waiters")
+    run = generate_mixed(seed, changes=False)
+    random = stream(seed, "waiters")
     if not run.options.database and random.chance(1, 2):
         run.options.nodes = 1
         for fault in run.faults:
             fault.who = fault.who and "p1"
     elif run.options.database and random.chance(1, 2):  # these cost twice as much
-        run = draw_waiters(random.below(1 << 62))
+        run = generate_waiters(random.below(1 << 62))
         run.options.seed = seed
         return run
     options = run.options
-    options.workload, options.features, options.interval_ns = "waiters", [], 1000 * MS
+    options.workload = "waiters"
+    options.features = []
+    options.interval_ns = 1000 * MS
     options.collects = bool(random.chance(1, 2))
     run.faults = [fault for fault in run.faults if random.chance(2, 3)]
     for fault in run.faults:

@@ -99,7 +99,7 @@ class Mutant:
 
 
 @contextmanager
-def planted(name: str) -> Iterator[None]:
+def mutant_enabled(name: str) -> Iterator[None]:
     """Switch a mutant on for one run; "" for none.
 
     Raises:
@@ -110,14 +110,14 @@ def planted(name: str) -> Iterator[None]:
         if name:
             mutant = MUTANTS[name]
             if mutant.blind:
-                _blind(patcher)
+                _disable_cut_validation(patcher)
             mutant.patch(patcher)
         yield
     finally:
         patcher.undo()
 
 
-def _blind(patcher: Patcher) -> None:
+def _disable_cut_validation(patcher: Patcher) -> None:
     """Switch off the checks of the assembler and of channels."""
     import coordinator.leader.assembler as assembler
     import protocol.offline.verify as verify
@@ -125,7 +125,7 @@ def _blind(patcher: Patcher) -> None:
 
     patcher.method(cut, "check_cut", lambda _: lambda *_args, **_more: None)
     patcher.method(verify, "violations", lambda _: lambda *_args, **_more: iter(()))
-    patcher.method(assembler, "_foreign", lambda _: lambda *_args: None)
+    patcher.method(assembler, "_mismatch", lambda _: lambda *_args: None)
 
 
 _ELSEWHERE: Final[dict[str, Any]] = {"blind": False, "recovery": True, "elsewhere": True}
@@ -1763,7 +1763,7 @@ MUTANTS: Final[dict[str, Mutant]] = {
 """All mutants by name, in the order of the table in ``simulations/mutants/README.md``."""
 
 
-def no_mutant(name: str) -> str:
+def unknown_mutant_message(name: str) -> str:
     """Return the error message for an unknown mutant, with suggestions."""
     from difflib import get_close_matches
 

@@ -13,7 +13,7 @@ from simulations.mutants.catalog import MUTANTS
 from simulations.mutants.epochs.history import BUGS as HISTORY_BUGS
 from simulations.mutants.epochs.offline import BUGS as OFFLINE_BUGS
 from simulations.run import run
-from simulations.sweeps.seeds import drawn, run_seed
+from simulations.sweeps.seeds import generate_run, run_seed
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -33,7 +33,7 @@ class Caught(NamedTuple):
 
 def search(name: str, first: int, seeds: int) -> Caught | None:
     """Try `first`, then seeds from 0, until an intended oracle catches the mutant. Return None after `seeds` runs."""
-    wanted = MEANT_FOR.get(name, "").split()
+    wanted = EXPECTED_INVARIANTS.get(name, "").split()
     for seed in [first, *(seed for seed in range(seeds) if seed != first)][:seeds]:
         outcome = run_seed(seed, name)
         if not outcome.ok and (outcome.invariant in wanted or not wanted) and _passes_without(name, seed):
@@ -45,7 +45,7 @@ def _passes_without(name: str, seed: int) -> bool:
     """Whether the run passes without the mutant. No sweep covers a custom configuration, so it might fail by itself."""
     if MUTANTS[name].faults is None and not MUTANTS[name].world and not MUTANTS[name].cut_off:
         return True
-    spec = drawn(seed, name)
+    spec = generate_run(seed, name)
     spec.options.mutant = ""
     return run(spec).ok
 
@@ -69,7 +69,7 @@ def with_table(page: str, results: Mapping[str, Caught | None]) -> str:
     return TABLE.sub(lambda _: f"\n\n{HEAD}\n{rows}\n\n", page)
 
 
-MEANT_FOR: Final = {
+EXPECTED_INVARIANTS: Final = {
     "late-marker": "I1 I2 I3 I4",
     "late-marker-seen": "P1",
     "always-idle": "I1 I60",

@@ -13,10 +13,10 @@ from simulations.world.event_queue import MS, SECOND
 from simulations.world.violations import LivenessViolation, Violation
 
 if TYPE_CHECKING:
-    from simulations.cluster.coordinator import CoordinatorLife
-    from simulations.cluster.one_url import RowLog
+    from simulations.cluster.coordinator import CoordinatorProcess
+    from simulations.cluster.database_mode import RowLog
 
-LONELY_NS: Final = 30 * SECOND
+STEP_DOWN_NS: Final = 30 * SECOND
 """Time within which a leader must step down when it is partitioned from at least two other workers."""
 _WAKING_NS: Final = 10 * MS
 
@@ -31,9 +31,10 @@ class ElectionOracle:
         self.dumps: dict[str, int] = {}
         """Ledger snapshot -> number of entries committed before it."""
 
-    def written(self, writer: CoordinatorLife, before: dict[str, Any], values: dict[str, Any]) -> None:
+    def written(self, writer: CoordinatorProcess, before: dict[str, Any], values: dict[str, Any]) -> None:
         """Check a successful write, before its entries are appended to the log."""
-        log, term = self._log, values["term"]
+        log = self._log
+        term = values["term"]
         if term < before["term"] or (term == before["term"] and writer is not log.leader):
             raise Violation("I80", f"{writer.name} writes in term {term}; {before['holder']} has term {before['term']}")
         for other in log.lives.values():
@@ -41,11 +42,11 @@ class ElectionOracle:
                 # A former leader that has just been unfrozen needs a moment for its timers to fire.
                 other.later(_WAKING_NS, self._has_stopped, other, other.leads_in, term)
         if (
-            writer.place not in writer.cluster.fleet.cut_off
+            writer.place not in writer.cluster.fleet.partitioned
             or len(writer.cluster.participants) - len(writer.cluster.absent) < 3
         ):
             self._reached_at = writer.world.now
-        elif writer.world.now - self._reached_at > LONELY_NS:
+        elif writer.world.now - self._reached_at > STEP_DOWN_NS:
             raise LivenessViolation("I80", f"{writer.name} keeps the lease, and no other worker reaches it")
         if values["old_last"] != len(log.entries):
             raise Violation("I81", f"{writer.name} writes after entry {values['old_last']} of {len(log.entries)}")
@@ -55,11 +56,11 @@ class ElectionOracle:
             raise Violation("I81", f"the database keeps {len(log.tables.commands)} entries of the ledger")
 
     @staticmethod
-    def _has_stopped(process: CoordinatorLife, own_term: int | None, term: int) -> None:
+    def _has_stopped(process: CoordinatorProcess, own_term: int | None, term: int) -> None:
         if process.machine.leading and process.leads_in == own_term:
             raise Violation("I80", f"{process.name} still leads in term {own_term}, and term {term} has begun")
 
-    def applies(self, process: CoordinatorLife, entry: str) -> None:
+    def applies(self, process: CoordinatorProcess, entry: str) -> None:
         """Check that the entry that a replica applied is the next committed one."""
         if self._log.entries[process.applied : process.applied + 1] != [entry]:
             raise Violation("I81", f"{process.name} applied an uncommitted entry at index {process.applied + 1}")

@@ -18,13 +18,13 @@ from protocol.epochs.tombstones import decode_tombstone
 from protocol.errors import StoreError, UnsupportedVersion
 from protocol.snapshot.topology import Topology
 from simulations.oracles.cuts.membership import StartedWith
-from simulations.oracles.stored.rot import was_spoiled
+from simulations.oracles.stored.corruption import was_corrupted
 from simulations.world.violations import Violation
 
 if TYPE_CHECKING:
     from coordinator.ledger import Ledger
     from simulations.cluster.cluster import SimulatedCluster
-    from simulations.cluster.coordinator import CoordinatorLife
+    from simulations.cluster.coordinator import CoordinatorProcess
 
 _MAY_FOLLOW: Final = {
     "": ("started",),
@@ -46,12 +46,12 @@ class EpochHistory:
         self.term = 0
         """Term of the newest leader whose first entry is applied."""
         self.incarnation = 1
-        self.leaps = False
+        self.may_skip_numbers = False
         """The ledger was rebuilt, so the next incarnation may skip numbers."""
         self.states: dict[int, str] = {}
         self.started: dict[int, StartedWith] = {}
         self.started_at: dict[int, int] = {}
-        self.heard: dict[int, set[str]] = {}
+        self.saw_start: dict[int, set[str]] = {}
         """Epoch -> coordinators that were running when it started. Others need a wall clock to know its age."""
         self.ended_at: dict[int, int] = {}
         self.manifests: dict[int, bytes] = {}
@@ -59,9 +59,9 @@ class EpochHistory:
         self.committed = 0
         self.recoverable = 0
         """The newest epoch that the current incarnation has committed or started from."""
-        self.given_up: dict[int, None] = {}
+        self.rolled_back_epochs: dict[int, None] = {}
         """Committed epochs that a rollback has undone."""
-        self.forsaken: dict[int, None] = {}
+        self.abandoned: dict[int, None] = {}
         """Sealed epochs that ended without a manifest."""
         self.commits = 0
         self.aborts = 0
@@ -72,11 +72,11 @@ class EpochHistory:
 
     def notes_lost(self, coordinator: str, notes: set[str]) -> None:
         """Record that a coordinator crashed while saving these event times, so it must fall back on its wall clock."""
-        for epoch, names in self.heard.items():
+        for epoch, names in self.saw_start.items():
             if epoch_started(epoch) in notes:
                 names.discard(coordinator)
 
-    def entry_applied(self, coordinator: CoordinatorLife, command: dict[str, Any], result: dict[str, Any]) -> None:
+    def entry_applied(self, coordinator: CoordinatorProcess, command: dict[str, Any], result: dict[str, Any]) -> None:
         """Check and record the entry at index `coordinator.applied`, which a replica has just applied."""
         index = coordinator.applied
         known = self._results.setdefault(index, result)
@@ -87,8 +87,8 @@ class EpochHistory:
             before = self._digests.setdefault(index, ledger_digest)
             if before != ledger_digest:
                 raise Violation("I21", f"replicas differ after entry {index}")
-        if command["kind"] == "start" and result["ok"] and index > coordinator.found:
-            self.heard.setdefault(int(result["epoch"]), set()).add(coordinator.name)
+        if command["kind"] == "start" and result["ok"] and index > coordinator.entries_at_start:
+            self.saw_start.setdefault(int(result["epoch"]), set()).add(coordinator.name)
         if index <= self.applied:
             return
         self.applied = index
@@ -109,7 +109,7 @@ class EpochHistory:
             self._cluster.placements.entry_applied(coordinator.ledger)
         self._cluster.handovers.entry_applied(coordinator.ledger, command, result)
         if command["kind"] == "forsake":
-            self._forsaken(coordinator, int(command["epoch"]))
+            self._record_abandoned(coordinator, int(command["epoch"]))
         if command["kind"] in {"start", "seal", "commit", "abort"}:
             self._epoch_changed(coordinator, int(command.get("epoch") or result["epoch"]))
         if command["kind"] in {"reports", "seal"}:
@@ -139,12 +139,14 @@ class EpochHistory:
         if must_go_on and cluster.options.turns and ledger.state.incarnation != self.incarnation:
             raise Violation("I31", "`cleancut recover` rolls the cluster back although all logs are intact")
         for number in [number for number, state in self.states.items() if state == "started"]:
-            self.states[number], self.ended_at[number] = "aborted", cluster.world.now
-        self.leaps = True
-        cluster.ghost.turns.may_go_back |= not must_go_on
+            self.states[number] = "aborted"
+            self.ended_at[number] = cluster.world.now
+        self.may_skip_numbers = True
+        cluster.ghost.turns.may_roll_back |= not must_go_on
 
     def _rolled_back(self, incarnation: int, epoch: int, cause: str) -> None:
-        leaps, self.leaps = self.leaps, False
+        leaps = self.may_skip_numbers
+        self.may_skip_numbers = False
         if incarnation <= self.incarnation or (incarnation != self.incarnation + 1 and not leaps):
             raise Violation("I10", f"incarnation {incarnation} begins after {self.incarnation}")
         self.incarnation = incarnation
@@ -152,12 +154,13 @@ class EpochHistory:
             self._cluster.probes.hit("restore.second_failure")
         if self._cluster.options.turns:
             self._cluster.ghost.turns.rolled_back(incarnation, cause)
-        newest, self.recoverable = self.recoverable, epoch
-        if epoch in self.given_up:
+        newest = self.recoverable
+        self.recoverable = epoch
+        if epoch in self.rolled_back_epochs:
             raise Violation("I31", f"incarnation {incarnation} rolls back to epoch {epoch}, which was given up before")
         after = [number for number, state in self.states.items() if number > epoch and state == "committed"]
-        skipped = [number for number in after if number <= newest and number not in self.given_up]
-        self.given_up.update(dict.fromkeys(after))
+        skipped = [number for number in after if number <= newest and number not in self.rolled_back_epochs]
+        self.rolled_back_epochs.update(dict.fromkeys(after))
         if epoch == newest or self._cluster.operator.has_named(epoch, cause):
             return
         if self._cluster.options.refuse:
@@ -165,17 +168,18 @@ class EpochHistory:
                 "I31",
                 f"incarnation {incarnation} rolls back to epoch {epoch}, against the policy; {newest} is committed",
             )
-        if epoch > newest or not all(was_spoiled(self._cluster, number) for number in skipped):
+        if epoch > newest or not all(was_corrupted(self._cluster, number) for number in skipped):
             raise Violation("I31", f"incarnation {incarnation} rolls back to epoch {epoch}; {newest} is committed")
         self._cluster.probes.hit("restore.older_epoch")
 
-    def _forsaken(self, coordinator: CoordinatorLife, number: int) -> None:
+    def _record_abandoned(self, coordinator: CoordinatorProcess, number: int) -> None:
         """Check that an abandoned epoch was sealed and has a durable tombstone in place of its manifest."""
         record = coordinator.ledger.epochs.get(number)
         if self.states.get(number) != "sealed" or record is None or record.state != "aborted":
             raise Violation("I11", f"epoch {number} is {self.states.get(number)} and abandoned")
-        store, key = self._cluster.store, manifest_key(number)
-        if key not in store.spoiled.meant:
+        store = self._cluster.store
+        key = manifest_key(number)
+        if key not in store.spoiled.originals:
             stored = store.durable(key)
             if number in self.manifests:
                 raise Violation("I11", f"epoch {number} is abandoned, and its manifest has been visible")
@@ -188,7 +192,7 @@ class EpochHistory:
         if without_cause and "was abandoned" not in abort.cause and not _is_of_later_format(store.durable(key)):
             raise Violation("P4", f"epoch {number} is abandoned although all that was read is right: {abort.cause}")
         self.states[number] = "aborted"
-        self.forsaken[number] = None
+        self.abandoned[number] = None
         self.aborts += 1
         self.ended_at[number] = self._cluster.world.now
         self._cluster.probes.hit("epoch.forsaken")
@@ -198,13 +202,13 @@ class EpochHistory:
         if self.states.get(number) != "sealed":
             raise Violation("I11", f"the key of epoch {number} is taken; it is {self.states.get(number)}")
 
-    def check_forsaken(self) -> None:
+    def check_abandoned(self) -> None:
         """At the end of a run, check that no abandoned epoch has a manifest.
 
         Raises:
             Violation: I11.
         """
-        for number in self.forsaken:
+        for number in self.abandoned:
             data = self._cluster.store.visible(manifest_key(number))
             if data is not None and digest(data) == self.sealed[number]:
                 raise Violation("I11", f"epoch {number} was abandoned and has a manifest")
@@ -222,7 +226,7 @@ class EpochHistory:
                 if digests.setdefault(coordinator.applied, ledger_digest) != ledger_digest:
                     raise Violation("I21", f"replicas differ after entry {coordinator.applied}")
 
-    def _epoch_changed(self, coordinator: CoordinatorLife, number: int) -> None:
+    def _epoch_changed(self, coordinator: CoordinatorProcess, number: int) -> None:
         ledger = coordinator.ledger
         record = ledger.epochs.get(number)
         if record is None:
@@ -255,7 +259,7 @@ class EpochHistory:
                 # Everything was read as it was written. So if this cut is refused, the product has a bug.
                 raise Violation("P1", f"the assembler refuses epoch {number}: {record.abort.cause}")
 
-    def _note_start(self, coordinator: CoordinatorLife, number: int, now: int) -> None:
+    def _note_start(self, coordinator: CoordinatorProcess, number: int, now: int) -> None:
         topology_record = coordinator.ledger.state.topology
         members = topology_record.members
         topology = Topology(topology_record.version, members)  # type: ignore[arg-type]
@@ -279,7 +283,7 @@ class EpochHistory:
                 "I9", f"epoch {number} was sealed with {self.sealed.get(number)}, committed with {manifest}"
             )
         key = manifest_key(number)
-        if key not in self._cluster.store.spoiled.meant and not self._cluster.store.is_durable(key):
+        if key not in self._cluster.store.spoiled.originals and not self._cluster.store.is_durable(key):
             raise Violation("I12", f"epoch {number} is committed and its manifest would not survive a power cut")
 
     def manifest_visible(self, number: int, data: bytes) -> None:
@@ -289,12 +293,12 @@ class EpochHistory:
         sealed = self.sealed.get(number)
         if sealed is None:
             raise Violation("I9", f"the manifest of epoch {number} is visible and no entry has sealed it")
-        if number in self.forsaken:
+        if number in self.abandoned:
             raise Violation("I11", f"the manifest of epoch {number} is visible, which was abandoned")
         if sealed != digest(data):
             raise Violation("I9", f"epoch {number} is sealed with {sealed}, its manifest is {digest(data)}")
 
-    def told(self, name: str, number: int, outcome: str) -> None:
+    def outcome_reported(self, name: str, number: int, outcome: str) -> None:
         """Check the epoch outcome that was reported to a participant."""
         if self.states.get(number) != outcome:
             raise Violation("I11", f"{name} was told that epoch {number} is {outcome}; it is {self.states.get(number)}")

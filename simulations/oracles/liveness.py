@@ -25,7 +25,7 @@ RECORDING_ENOUGH: Final = 64 * 1024
 """With a recording limit below this, epochs may abort while agents are busy."""
 
 
-def _comes(cluster: SimulatedCluster, bound: int, until: Callable[[], bool]) -> bool:
+def _holds_within(cluster: SimulatedCluster, bound: int, until: Callable[[], bool]) -> bool:
     """Run the simulation until the condition holds or `bound` nanoseconds pass, and return whether it holds.
 
     A log fault fires at the log's next write, which may come after the fault phase and may kill the process. The time
@@ -33,8 +33,8 @@ def _comes(cluster: SimulatedCluster, bound: int, until: Callable[[], bool]) -> 
     """
     world = cluster.world
     end = world.now + bound
-    while pending := cluster.log_faults_to_come():
-        if not world.run(end, until=lambda left=pending: until() or cluster.log_faults_to_come() < left):  # type: ignore[misc]
+    while pending := cluster.pending_log_faults():
+        if not world.run(end, until=lambda left=pending: until() or cluster.pending_log_faults() < left):  # type: ignore[misc]
             return False
         if until():
             return True
@@ -60,7 +60,7 @@ def demand_all_members(cluster: SimulatedCluster) -> None:
     bound = 20 * SECOND + 4 * options.lease_ns + 4 * options.deadline_ns
     if options.recovery:
         bound += 60 * SECOND
-    if not _comes(cluster, bound, cluster.all_members):
+    if not _holds_within(cluster, bound, cluster.all_members):
         corrupted = cluster.probes.hits.get("fault.epoch-spoilt")
         raise LivenessViolation(
             "L8" if corrupted else "L3",
@@ -73,7 +73,8 @@ def demand_all_members(cluster: SimulatedCluster) -> None:
 def _demand_hosted(cluster: SimulatedCluster) -> None:
     """L3: every agent that a member's program declares has a host, whether an epoch has it or not."""
     hosted = {host.id for process in cluster.lives.values() if process.member for host in process.hosts}
-    names, left = cluster.workload.names, cluster.placements.have_left()
+    names = cluster.workload.names
+    left = cluster.placements.have_left()
     for name in sorted(cluster.lives):
         if not cluster.lives[name].member or name in cluster.spares:
             continue
@@ -81,7 +82,7 @@ def _demand_hosted(cluster: SimulatedCluster) -> None:
             # Skip agents that left with their host, were abandoned, or were renamed by an operator.
             if (
                 original in left
-                or cluster.placements.gave_up(original)
+                or cluster.placements.was_abandoned(original)
                 or names.declared(original) != names.now(original)
             ):
                 continue
@@ -104,7 +105,7 @@ def demand_ends(cluster: SimulatedCluster) -> None:
     def ended() -> bool:
         return all(state in ("committed", "aborted") for number, state in history.states.items() if number <= newest)
 
-    if not _comes(cluster, bound, ended):
+    if not _holds_within(cluster, bound, ended):
         open_epochs = [
             f"{number} is {state}" for number, state in history.states.items() if state in ("started", "sealed")
         ]
@@ -134,7 +135,7 @@ def demand_commits(cluster: SimulatedCluster, count: int) -> None:
             return False  # the condition is checked after each event
         return sum(number > newest and state == "committed" for number, state in history.states.items()) >= count
 
-    if not _comes(cluster, bound, committed):
+    if not _holds_within(cluster, bound, committed):
         recent = [f"{number} {state}" for number, state in list(history.states.items())[-4:]]
         raise LivenessViolation(
             "L2", f"no new epoch commits in a healed cluster; newest: {recent}; {_describe(cluster)}"
@@ -153,9 +154,10 @@ def demand_quiet(cluster: SimulatedCluster) -> None:
     """
     bound = 180 * SECOND
     backlog = _backlog(cluster)
-    while not _comes(cluster, bound, cluster.idle):
+    while not _holds_within(cluster, bound, cluster.idle):
         # With a slow disk, a long mailbox takes minutes. It must get shorter.
-        before, backlog = backlog, _backlog(cluster)
+        before = backlog
+        backlog = _backlog(cluster)
         if backlog < before:
             continue
         busy = {
@@ -169,7 +171,7 @@ def demand_quiet(cluster: SimulatedCluster) -> None:
                 raise LivenessViolation("I6", f"{stream}: {stream.delivered} of {len(stream.sent)} messages arrived")
 
 
-def commits_at_work(cluster: SimulatedCluster) -> bool:
+def must_commit_under_load(cluster: SimulatedCluster) -> bool:
     """Whether epochs must commit under load, and not only once the agents are idle.
 
     They need not if agents send more than the channels can carry or an epoch may record (I33), or if the backlog is too

@@ -13,7 +13,8 @@ if TYPE_CHECKING:
 
 def all_is_saved(cluster: SimulatedCluster) -> bool:
     """Whether the newest committed epoch has each agent's state and mailbox as they are now."""
-    epoch, forms = cluster.oracles.history.committed, cluster.workload.forms
+    epoch = cluster.oracles.history.committed
+    forms = cluster.workload.forms
     for process in cluster.lives.values():
         cut = cluster.ghost.cuts.get((process.machine.session, epoch))
         if cut is None or any(
@@ -31,8 +32,10 @@ def demand_saved(cluster: SimulatedCluster, commits: int, bound_ns: int) -> None
     Raises:
         LivenessViolation: They stop earlier.
     """
-    history, world = cluster.oracles.history, cluster.world
-    newest, deadline = max(history.states, default=0), world.now + bound_ns
+    history = cluster.oracles.history
+    world = cluster.world
+    newest = max(history.states, default=0)
+    deadline = world.now + bound_ns
     while sum(state == "committed" for number, state in history.states.items() if number > newest) < commits:
         if all_is_saved(cluster):
             return
@@ -49,12 +52,15 @@ def demand_no_epochs(cluster: SimulatedCluster) -> None:
     Raises:
         LivenessViolation: They go on, or they stop before everything is saved.
     """
-    history, world, options = cluster.oracles.history, cluster.world, cluster.options
+    history = cluster.oracles.history
+    world = cluster.world
+    options = cluster.options
 
     def work() -> list[tuple[int, int]]:
         return [(process.machine.session, process.scheduler.turns) for process in cluster.lives.values()]
 
-    before, commits = work(), history.commits
+    before = work()
+    commits = history.commits
     while history.commits <= commits + 2 + options.max_concurrent:
         states = dict(history.states)
         world.run(world.now + 2 * options.interval_ns + options.pause_ns + SECOND)

@@ -30,7 +30,7 @@ from coordinator.ledger import AbortCommand, RollbackCommand, StartCommand
 from protocol.control.messages import Registered, ResumeReady, TopologyAccepted
 from protocol.limits import SAVEPOINTS_MAX
 from protocol.shards import Shards
-from simulations.oracles.stored.rot import was_spoiled
+from simulations.oracles.stored.corruption import was_corrupted
 from simulations.world.event_queue import SECOND
 from simulations.world.violations import Violation
 
@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from coordinator.leader.events import Effect, Event
     from coordinator.ledger import CommandId, LedgerState, ParticipantRecord
     from simulations.cluster.cluster import SimulatedCluster
-    from simulations.cluster.coordinator import CoordinatorLife
+    from simulations.cluster.coordinator import CoordinatorProcess
 
 Request: TypeAlias = (
     AbortRequested | EpochTriggered | ForgetRequested | PinRequested | RestoreRequested | UnpinRequested
@@ -52,7 +52,7 @@ _LEAVING_PAUSE_NS: Final = 2 * SECOND
 """The longest pause after epochs that fail while a member leaves."""
 
 
-class _Asked(NamedTuple):
+class _PendingRequest(NamedTuple):
     request: Request
     at: int
     term: int
@@ -61,9 +61,9 @@ class _Asked(NamedTuple):
 class Refusals:
     """Follows the requests to one process of a coordinator."""
 
-    def __init__(self, process: CoordinatorLife) -> None:
-        self._life = process
-        self.open: dict[str, _Asked] = {}
+    def __init__(self, process: CoordinatorProcess) -> None:
+        self._process = process
+        self.open: dict[str, _PendingRequest] = {}
         self.proposals: dict[CommandId, object] = {}
         """Commands without a result."""
         self.connections: dict[int, int] = {}
@@ -81,7 +81,7 @@ class Refusals:
         Raises:
             Violation: I56.
         """
-        process = self._life
+        process = self._process
         self._note(event)
         for effect in effects:
             if type(effect) is Propose:
@@ -102,15 +102,17 @@ class Refusals:
                 process.cluster.probes.hit(f"refused.{code}")
 
     def _note(self, event: Event) -> None:
-        process = self._life
+        process = self._process
         if type(event) is MessageArrived:
             if type(event.message) is TopologyAccepted:
                 self.accepted[event.connection] = event.message.version
             self.resuming |= type(event.message) is ResumeReady
         elif type(event) is CommandApplied:
-            command, state = self.proposals.pop(event.id, None), process.ledger.state
+            command = self.proposals.pop(event.id, None)
+            state = process.ledger.state
             if self._ended != (ended := state.committed_count + state.aborted_count):
-                self._ended, self.ended_at = ended, process.now
+                self._ended = ended
+                self.ended_at = process.now
             if isinstance(command, StartCommand) and event.result["ok"]:
                 self.resuming = False
             if isinstance(command, RollbackCommand) and not (command.automatic or event.result["ok"]):
@@ -120,24 +122,27 @@ class Refusals:
         elif type(event) is BecameLeader:
             self.proposals.clear()
         elif isinstance(event, Request):
-            self.open[event.request] = _Asked(event, process.now, process.ledger.state.term)
+            self.open[event.request] = _PendingRequest(event, process.now, process.ledger.state.term)
 
 
 class Case:
     """The context of one rejection. Its methods evaluate the conditions in `LISTED`."""
 
-    def __init__(self, process: CoordinatorLife, asked: _Asked, event: Event) -> None:
-        self._life, self._seen, self._asked = process, process.refusals, asked
+    def __init__(self, process: CoordinatorProcess, asked: _PendingRequest, event: Event) -> None:
+        self._process = process
+        self._seen = process.refusals
+        self._asked = asked
         self.event: Event = event
         self.request: Any = asked.request
-        self._cluster, self.ledger = process.cluster, process.ledger
+        self._cluster = process.cluster
+        self.ledger = process.ledger
         self.state: LedgerState = process.ledger.state
         self.live: list[ParticipantRecord] = [record for record in self.state.participants.values() if record.live]
 
     def does_not_lead(self) -> bool:
         """Whether another coordinator is elected, or this one's first entry is not yet applied."""
         log = self._cluster.log
-        return log.leader is not self._life or self.state.term != log.term
+        return log.leader is not self._process or self.state.term != log.term
 
     def election_since(self) -> bool:
         """There was an election after the request."""
@@ -158,7 +163,7 @@ class Case:
             for command in self._seen.proposals.values()
         )
 
-    def fate(self) -> str:
+    def epoch_state(self) -> str:
         """Return the state of the request's epoch, or "" if it is unknown."""
         record = self.state.epochs.get(self.request.epoch)
         return "" if record is None else "retired" if record.retired else record.state
@@ -167,7 +172,7 @@ class Case:
 
     def has_waited(self) -> bool:
         """Whether the trigger's wait has timed out."""
-        return bool(self._life.now >= self._asked.at + self.request.patience_ns)
+        return bool(self._process.now >= self._asked.at + self.request.patience_ns)
 
     def is_epoch_open(self) -> bool:
         """Whether the limit on open epochs is reached or a start is proposed."""
@@ -177,11 +182,12 @@ class Case:
     def is_pause(self) -> bool:
         """Whether the minimum delay after the last epoch is still running."""
         pause_ns = _LEAVING_PAUSE_NS if self.state.topology.leaving else self._cluster.options.pause_ns
-        return self._life.now < self._seen.ended_at + pause_ns
+        return self._process.now < self._seen.ended_at + pause_ns
 
     def needs_help(self) -> bool:
         """A participant is lost or not connected, or a rollback has failed."""
-        connected, rollback = set(self._seen.connections.values()), self.state.rollback
+        connected = set(self._seen.connections.values())
+        rollback = self.state.rollback
         return (
             bool(self.ledger.participants.lost_members())
             or any(record.session not in connected for record in self.live)
@@ -190,7 +196,8 @@ class Case:
 
     def is_changing(self) -> bool:
         """A join, a leave, a handover or a rollback is under way."""
-        seen, topology = self._seen, self.state.topology
+        seen = self._seen
+        topology = self.state.topology
         ready = {
             session
             for connection, session in seen.connections.items()
@@ -211,15 +218,17 @@ class Case:
 
     def is_damaged(self) -> bool:
         """Whether the target epoch was corrupted and falling back to an older one is forbidden or impossible."""
-        cluster, wanted = self._cluster, self._wanted()
-        no_other = self.request.epoch is not None or cluster.options.refuse or not cluster.operator.there()
-        return bool(wanted) and was_spoiled(cluster, wanted) and no_other
+        cluster = self._cluster
+        wanted = self._wanted()
+        no_other = self.request.epoch is not None or cluster.options.refuse or not cluster.operator.restorable_epochs()
+        return bool(wanted) and was_corrupted(cluster, wanted) and no_other
 
     def _held(self) -> tuple[int, set[str]]:
         """Return the request's target epoch and its agents."""
-        cluster, epoch = self._cluster, self._wanted()
-        if self.request.epoch is None and epoch and was_spoiled(cluster, epoch):
-            epoch = max((number for number in cluster.operator.there() if number < epoch), default=epoch)
+        cluster = self._cluster
+        epoch = self._wanted()
+        if self.request.epoch is None and epoch and was_corrupted(cluster, epoch):
+            epoch = max((number for number in cluster.operator.restorable_epochs() if number < epoch), default=epoch)
         if not epoch:
             return 0, {agent for member in self.state.topology.members for agent in member.agents}
         running = cluster.oracles.history.started[epoch].agents.values()
@@ -227,7 +236,8 @@ class Case:
 
     def is_map_wrong(self) -> bool:
         """An old name is not in the epoch or still hosted, or a new one is taken."""
-        renames, held = dict(self.request.renames), self._held()[1]
+        renames = dict(self.request.renames)
+        held = self._held()[1]
         hosted = {agent for record in self.live for agent in record.agents}
         after = [renames.get(agent, agent) for agent in held]
         return len(set(after)) < len(after) or any(
@@ -298,18 +308,18 @@ LISTED: Final[dict[type, dict[str, Callable[[Case], bool]]]] = {
         "not-ready": lambda case: case.needs_help() or (case.has_waited() and case.is_changing()),
     },
     AbortRequested: {
-        "unknown": lambda case: not case.fate(),
-        "sealed": lambda case: case.fate() in {"sealed", "committed", "retired"},
-        "ended": lambda case: case.fate() == "aborted",
-        "store": lambda case: isinstance(case.event, ManifestFailed) and case.fate() == "sealed",
+        "unknown": lambda case: not case.epoch_state(),
+        "sealed": lambda case: case.epoch_state() in {"sealed", "committed", "retired"},
+        "ended": lambda case: case.epoch_state() == "aborted",
+        "store": lambda case: isinstance(case.event, ManifestFailed) and case.epoch_state() == "sealed",
         "busy": lambda case: (
             case.proposed(AbortCommand, epoch=case.request.epoch)
             or case.another(AbortRequested, epoch=case.request.epoch)
         ),
     },
     RestoreRequested: {
-        "unknown": lambda case: bool(case.request.epoch) and not case.fate(),
-        "not-committed": lambda case: bool(case.request.epoch) and case.fate() != "committed",
+        "unknown": lambda case: bool(case.request.epoch) and not case.epoch_state(),
+        "not-committed": lambda case: bool(case.request.epoch) and case.epoch_state() != "committed",
         "corrupt": Case.is_damaged,
         "bad-map": Case.is_map_wrong,
         # The HTTP route returns this code without asking the leader.
@@ -320,8 +330,8 @@ LISTED: Final[dict[type, dict[str, Callable[[Case], bool]]]] = {
         "busy": lambda case: case.another(RestoreRequested),
     },
     PinRequested: {
-        "unknown": lambda case: not case.fate(),
-        "not-committed": lambda case: case.fate() != "committed",
+        "unknown": lambda case: not case.epoch_state(),
+        "not-committed": lambda case: case.epoch_state() != "committed",
         "name-taken": lambda case: case.named() not in (0, case.request.epoch),
         "full": lambda case: len(case.state.savepoints) >= SAVEPOINTS_MAX,
         "busy": lambda case: case.another(PinRequested, UnpinRequested, name=case.request.name),

@@ -54,7 +54,7 @@ class RoutineOracle:
         Raises:
             Violation: P16 if a state field was lost or a message was half read, P7 if something happened twice.
         """
-        reader = EpochReader.open(self._cluster.store.meant, epoch)
+        reader = EpochReader.open(self._cluster.store.as_written, epoch)
         self._finished = {}
         self._handled = Counter()
         for agent in reader.agents():

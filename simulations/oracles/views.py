@@ -13,12 +13,12 @@ from simulations.world.violations import Violation
 
 if TYPE_CHECKING:
     from simulations.cluster.cluster import SimulatedCluster
-    from simulations.oracles.ghost import GhostCut
+    from simulations.oracles.ground_truth import RecordedCut
 
 Document = dict[str, Any]
 
 
-class ViewJudge:
+class ViewOracle:
     """Checks the response to one request. Create it before sending the request, to capture the state at that time."""
 
     def __init__(self, cluster: SimulatedCluster, request: str) -> None:
@@ -53,7 +53,8 @@ class ViewJudge:
 
     def status(self, response: Document) -> None:
         """Check the newest epoch and the incarnation, and that unknown alerts are reported as a problem."""
-        history, newest = self._history, response["epochs"]["newest_committed"]
+        history = self._history
+        newest = response["epochs"]["newest_committed"]
         self._expect(not newest or history.states.get(newest) == "committed", f"epoch {newest} is not committed")
         self._expect(newest >= self._committed, f"it has epoch {newest}, and {self._committed} was committed before")
         self._expect(
@@ -75,7 +76,9 @@ class ViewJudge:
 
     def epoch(self, response: Document) -> None:
         """Check an epoch's outcome, manifest and members against the ledger's history."""
-        history, number, state = self._history, response["epoch"], response["state"]
+        history = self._history
+        number = response["epoch"]
+        state = response["state"]
         self._expect(number in history.started, f"epoch {number} has never started")
         if state in {"committed", "aborted"}:
             self._expect(history.states[number] == state, f"epoch {number} is {history.states[number]}, not {state}")
@@ -90,7 +93,7 @@ class ViewJudge:
     def members(self, response: Document) -> None:
         """Each session was given to the participant that is named with it."""
         for row in response.get("members") or response.get("participants") or ():
-            process = self._cluster.ghost.lives.get(row["session"])  # None: it has not heard of its session
+            process = self._cluster.ghost.processes.get(row["session"])  # None: it has not heard of its session
             self._expect(process is None or process.name == row["id"], f"session {row['session']} is not {row['id']}'s")
 
     def events(self, events: list[Document]) -> None:
@@ -103,7 +106,7 @@ class ViewJudge:
 
     # --- of the store -------------------------------------------------------------------------------------------------
 
-    def _cut_with(self, epoch: int, agent: str) -> GhostCut | None:
+    def _cut_with(self, epoch: int, agent: str) -> RecordedCut | None:
         """Return the cut that holds the agent, or None if it was suspended in that epoch."""
         sessions = self._history.started[epoch].sessions.values()
         cuts = (self._cluster.ghost.cuts[session, epoch] for session in sessions)
@@ -111,7 +114,8 @@ class ViewJudge:
 
     def stored_agents(self, response: Document) -> None:
         """Each member's agents are listed with it, and with the messages that waited for them at its cut."""
-        epoch, rows = response["epoch"], {row["agent"]: row for row in response["agents"]}
+        epoch = response["epoch"]
+        rows = {row["agent"]: row for row in response["agents"]}
         for host, agents in self._history.started[epoch].agents.items():
             for agent in agents:
                 self._expect(rows.get(agent, {}).get("participant") == host, f"{host} had {agent} in epoch {epoch}")
@@ -123,7 +127,11 @@ class ViewJudge:
     def stored_state(self, response: Document) -> None:
         """The numbers in an agent's state are those of its cut."""
         cut = self._cut_with(response["epoch"], response["agent"])
-        if cut is None or not (state := cut.states[response["agent"]]) or not self._cluster.workload.outside_world:
+        if (
+            cut is None
+            or not (state := cut.states[response["agent"]])
+            or not self._cluster.workload.has_external_effects
+        ):
             return  # the other workloads record digests of states
         for name, value in msgspec.msgpack.decode(state).items():
             if type(value) is int:
@@ -134,7 +142,7 @@ class ViewJudge:
 
     def verified(self, response: Document) -> None:
         """Once the faults have ended, an epoch verifies unless something in the store was damaged."""
-        if self._cluster.healing and not self._cluster.store.spoiled.meant and self._committed:
+        if self._cluster.healing and not self._cluster.store.spoiled.originals and self._committed:
             self._expect(response["ok"], f"nothing is damaged, and it finds {response['findings']}")
 
     # --- of the participants ------------------------------------------------------------------------------------------
@@ -143,7 +151,8 @@ class ViewJudge:
         """Check that all live participants were queried, and that any that has not run since is listed as silent."""
         missed = {name for name, _ in self._sessions & self._known_to_all()}.difference(response["asked"])
         self._expect(not missed, f"{sorted(missed)} were not asked")
-        silent, steps = {entry["participant"] for entry in response["unanswered"]}, self._steps_now()
+        silent = {entry["participant"] for entry in response["unanswered"]}
+        steps = self._steps_now()
         for name in response["asked"]:
             if steps[name] == self._steps[name]:
                 self._cluster.probes.hit("view.names_the_silent")

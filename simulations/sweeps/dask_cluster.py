@@ -34,7 +34,7 @@ WORKERS_SECONDS: Final = 30
 TICK_SECONDS: Final = 0.5
 ALONE_TICKS: Final = 120
 """How long the sweep waits without any worker before it gives up."""
-LOOK_TICKS: Final = 20
+POLL_TICKS: Final = 20
 RESULT_SECONDS: Final = 60
 AHEAD: Final = 2
 """Seeds per thread that the scheduler gets at a time: one runs, one waits."""
@@ -146,7 +146,7 @@ class _Sweep(Generic[_Result]):
                     future = self._ended.get(timeout=TICK_SECONDS)
                 except Empty:
                     ticks += 1
-                    self._look(ticks)
+                    self._poll_workers(ticks)
                     yield None
                     continue
                 self._alone = 0
@@ -185,7 +185,7 @@ class _Sweep(Generic[_Result]):
                 raise Failure(Exit.REFUSED, f"Dask failed with seed {seed}: {type(error).__name__}: {error}") from error
             return lost(seed, "died, on each Dask worker that tried it (out of memory?)")
         if isinstance(result, str):
-            raise self._stranger("a Dask worker that joined later", result, "")
+            raise self._build_mismatch("a Dask worker that joined later", result, "")
         return result  # type: ignore[no-any-return]  # what `run_there` gives
 
     def _check_workers(self) -> None:
@@ -204,7 +204,7 @@ class _Sweep(Generic[_Result]):
                 raise Failure(Exit.REFUSED, f"the Dask worker {address} does not answer: {answer}")
             build, version_or_error = answer
             if build != self._build:
-                raise self._stranger(f"the Dask worker {address}", build, version_or_error)
+                raise self._build_mismatch(f"the Dask worker {address}", build, version_or_error)
             if version_or_error != python_version():
                 raise Failure(
                     Exit.REFUSED,
@@ -214,18 +214,18 @@ class _Sweep(Generic[_Result]):
                 )
         self._window = AHEAD * max(1, sum(self._client.nthreads().values()))
 
-    def _look(self, ticks: int) -> None:
+    def _poll_workers(self, ticks: int) -> None:
         """Check that there are workers, after a moment without an outcome."""
         if self._client.status != "running":
             raise self._gone()
-        if ticks % LOOK_TICKS:
+        if ticks % POLL_TICKS:
             return
         try:
             threads = sum(self._client.nthreads().values())
         except OSError:
             raise self._gone() from None
         self._window = max(self._window, AHEAD * threads)
-        self._alone = 0 if threads else self._alone + LOOK_TICKS
+        self._alone = 0 if threads else self._alone + POLL_TICKS
         if self._alone >= ALONE_TICKS:
             raise Failure(Exit.UNREACHABLE, f"the Dask scheduler at {self._url} has no workers any more")
 
@@ -237,7 +237,7 @@ class _Sweep(Generic[_Result]):
             "run the rest again with --seeds",
         )
 
-    def _stranger(self, worker: str, build: str, reason: str) -> Failure:
+    def _build_mismatch(self, worker: str, build: str, reason: str) -> Failure:
         problem = f"runs another build of Cleancut ({build})" if build else f"has no Cleancut ({reason})"
         return Failure(
             Exit.REFUSED,

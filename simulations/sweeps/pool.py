@@ -92,7 +92,8 @@ def run_here(
                     if worker.seed is not None:
                         yield lost(worker.seed, cause)
                     continue
-                worker.ready, worker.seed = True, None
+                worker.ready = True
+                worker.seed = None
                 if answer != _READY:
                     yield answer
                 seed = next(seeds, None) if more else None

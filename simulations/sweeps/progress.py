@@ -21,7 +21,7 @@ LINE_SECONDS: Final = 10
 _TEXT_MAX: Final = 300
 
 
-class Shown:
+class ProgressDisplay:
     """Writes the progress of a sweep to stderr."""
 
     def __init__(self, totals: Totals, planned: int, *, silent: bool) -> None:
@@ -47,7 +47,7 @@ class Shown:
         """Seconds since the sweep began."""
         return max(time.monotonic() - self._began, 1e-9)
 
-    def moved(self) -> None:
+    def refresh(self) -> None:
         """Refresh the bar, or print the totals if a line is due."""
         if self._bar is not None and self._task is not None:
             self._bar.update(self._task, completed=self._totals.seeds, numbers=self.numbers())
@@ -69,7 +69,8 @@ class Shown:
 
     def numbers(self) -> str:
         """Format the current speed, coverage and failure count."""
-        totals, elapsed = self._totals, self.seconds
+        totals = self._totals
+        elapsed = self.seconds
         reached = sum(1 for name in WANTED_PROBES if totals.probes.get(name))
         return (
             f"{totals.seeds / elapsed:.1f} seeds/s, {totals.events / elapsed:,.0f} events/s, "
@@ -79,7 +80,7 @@ class Shown:
     def close(self) -> None:
         """Remove the bar."""
         if self._bar is not None:
-            self.moved()
+            self.refresh()
             self._bar.stop()
             self._bar = None
 

@@ -15,20 +15,20 @@ from typing import TYPE_CHECKING, Final
 from msgspec.structs import replace
 
 from simulations.faults.blocked_loops import add_blocked_loop
-from simulations.faults.cut_off import CUT_OFF_ONE_OF, draw_cut_off
-from simulations.faults.fleet import draw_fleet
-from simulations.faults.left_out import draw_left_out
-from simulations.faults.mixed import draw_mixed
-from simulations.faults.one_url import draw_one_url
+from simulations.faults.database_mode import generate_database_mode
+from simulations.faults.fleet import generate_fleet
+from simulations.faults.left_out import generate_left_out
+from simulations.faults.mixed import generate_mixed
 from simulations.faults.operators.asking import ASKS_ONE_OF, add_asks
-from simulations.faults.routine import draw_routine
-from simulations.faults.ruled import draw_ruled
-from simulations.faults.same_way import draw_same_way
-from simulations.faults.swarm import draw_faults, draw_rota, draw_run
-from simulations.faults.undo import draw_undo
-from simulations.faults.waiters import draw_waiters
+from simulations.faults.partitioned_host import CUT_OFF_ONE_OF, generate_partitioned_host
+from simulations.faults.replay import generate_replay
+from simulations.faults.routine import generate_routine
+from simulations.faults.ruled import generate_rules
+from simulations.faults.swarm import generate_faults, generate_rota, generate_swarm_run
+from simulations.faults.undo import generate_undo
+from simulations.faults.waiters import generate_waiters
 from simulations.mutants.catalog import MUTANTS
-from simulations.options import ASKED_FOR
+from simulations.options import OPT_IN_WORKLOADS
 from simulations.run import CRASH, Outcome, run
 from simulations.workloads.catalog import kind_of
 from simulations.world.prng import stream
@@ -45,16 +45,16 @@ LOST: Final = "ProcessLost"
 WITHOUT_RECOVERY_ONE_OF: Final = 6
 """With `--workload all`, one in this many default runs without recovery is kept."""
 _DRAWS: Final[dict[str, Callable[[int], Run]]] = {
-    "mixed": draw_mixed,
-    "mixed-unchanged": partial(draw_mixed, changes=False),
-    "fleet": draw_fleet,
-    "one-url": draw_one_url,
-    "rules": draw_ruled,
-    "rota": draw_rota,
-    "waiters": draw_waiters,
-    "undo": draw_undo,
-    "left-out": draw_left_out,
-    "routine": draw_routine,
+    "mixed": generate_mixed,
+    "mixed-unchanged": partial(generate_mixed, changes=False),
+    "fleet": generate_fleet,
+    "one-url": generate_database_mode,
+    "rules": generate_rules,
+    "rota": generate_rota,
+    "waiters": generate_waiters,
+    "undo": generate_undo,
+    "left-out": generate_left_out,
+    "routine": generate_routine,
 }
 
 
@@ -109,17 +109,17 @@ class Totals:
         return f"{self._sum:032x}"
 
 
-def drawn(seed: int, mutant: str = "", *, workload: str = "") -> Run:
+def generate_run(seed: int, mutant: str = "", *, workload: str = "") -> Run:
     """Generate a seed's options and faults. With a mutant, choose ones under which its bug can have an effect.
 
-    `workload` selects one of `ASKED_FOR` instead of the seed's default workload.
+    `workload` selects one of `OPT_IN_WORKLOADS` instead of the seed's default workload.
     """
     bug = MUTANTS.get(mutant)
-    if not workload and bug is not None and bug.workload in ASKED_FOR:
+    if not workload and bug is not None and bug.workload in OPT_IN_WORKLOADS:
         workload = bug.workload
     if workload:
         generate = _DRAWS.get(workload)
-        spec = draw_same_way(seed, workload) if generate is None else generate(seed)
+        spec = generate_replay(seed, workload) if generate is None else generate(seed)
         spec.options.mutant = mutant
         if workload == "fleet" and bug is not None and bug.faults is not None:
             spec.faults = [fault for fault in bug.faults if not isinstance(fault, str)]
@@ -128,9 +128,9 @@ def drawn(seed: int, mutant: str = "", *, workload: str = "") -> Run:
             draw_api(spec.options)
         return spec
     if bug is None:
-        spec = draw_run(seed)
+        spec = generate_swarm_run(seed)
         if spec.options.workload == "orders" and stream(seed, "is cut off").chance(1, CUT_OFF_ONE_OF):
-            spec = draw_cut_off(seed)
+            spec = generate_partitioned_host(seed)
         spec.options.leases = spec.options.recovery
         draw_api(spec.options)
         spec.options.sealed = bool(stream(seed, "sealed").chance(1, 6))
@@ -146,10 +146,10 @@ def drawn(seed: int, mutant: str = "", *, workload: str = "") -> Run:
         spec.options.mutant = mutant
         return spec
     if bug.cut_off:
-        spec = draw_cut_off(seed)
+        spec = generate_partitioned_host(seed)
         spec.options = replace(spec.options, mutant=mutant, **bug.world)
         return spec
-    spec = draw_run(
+    spec = generate_swarm_run(
         seed,
         recovery=bug.recovery,
         workload=bug.workload,
@@ -162,7 +162,7 @@ def drawn(seed: int, mutant: str = "", *, workload: str = "") -> Run:
     if bug.adaptive:
         options.policy = "adaptive"
     if bug.faults is not None:
-        spec.faults = draw_faults(options, [kind for kind in bug.faults if isinstance(kind, str)])
+        spec.faults = generate_faults(options, [kind for kind in bug.faults if isinstance(kind, str)])
         spec.faults += [fault for fault in bug.faults if not isinstance(fault, str)]
     if bug.blocked:
         add_blocked_loop(spec)
@@ -177,9 +177,9 @@ def workload_among_all(seed: int) -> str:
     More than half of the default runs have no recovery, which is rare in practice. Most of those are replaced.
     """
     random = stream(seed, "all workloads")
-    if draw_run(seed).options.recovery or random.chance(1, WITHOUT_RECOVERY_ONE_OF):
+    if generate_swarm_run(seed).options.recovery or random.chance(1, WITHOUT_RECOVERY_ONE_OF):
         return ""
-    return random.pick(ASKED_FOR)
+    return random.pick(OPT_IN_WORKLOADS)
 
 
 def run_among_all(seed: int, mutant: str = "") -> Outcome:
@@ -189,13 +189,13 @@ def run_among_all(seed: int, mutant: str = "") -> Outcome:
 
 def draw_api(options: Options) -> None:
     """Enable the HTTP API in half of the runs with external input, and in a few others."""
-    if stream(options.seed, "api").chance(1, 2 if kind_of(options).outside_world else 32):
+    if stream(options.seed, "api").chance(1, 2 if kind_of(options).has_external_effects else 32):
         options.api, options.listens = True, options.recovery and not options.broker
 
 
 def run_seed(seed: int, mutant: str = "", *, workload: str = "") -> Outcome:
     """Generate and execute the run of one seed."""
-    return run(drawn(seed, mutant, workload=workload))
+    return run(generate_run(seed, mutant, workload=workload))
 
 
 def lost(seed: int, how: str) -> Outcome:

@@ -90,7 +90,8 @@ class Shrinker:
         if trial.options.workload == "mixed" and sort_of(outcome.text) != sort_of(self.outcome.text):
             # In this workload, different bugs can break the same invariant.
             return False
-        self.what, self.outcome = trial, outcome
+        self.what = trial
+        self.outcome = outcome
         self._smaller(self.result())
         return True
 

@@ -14,16 +14,16 @@ from typing import TYPE_CHECKING, Final
 
 from protocol.offline.reader import EpochReader
 from simulations.oracles.liveness import demand_all_members, demand_commits
-from simulations.user_agents.outside import LOOK_NS, THINK_NS_MAX
+from simulations.user_agents.environment import POLL_NS, THINK_NS_MAX
 from simulations.world.event_queue import SECOND
 from simulations.world.prng import stream
 
 if TYPE_CHECKING:
     from protocol.envelope import Envelope
     from simulations.cluster.cluster import SimulatedCluster
-    from simulations.cluster.participant import ParticipantLife
+    from simulations.cluster.participant import ParticipantProcess
 
-REST_NS_MAX: Final = 10 * SECOND
+IDLE_WAIT_NS_MAX: Final = 10 * SECOND
 """How long to wait for agents to become idle. Busy agents get no leap, since it would time out their steps."""
 
 
@@ -69,10 +69,10 @@ class Leaps:
     """
 
     def __init__(self, seed: int, leaps_max: int) -> None:
-        self._most = leaps_max
+        self._leaps_max = leaps_max
         self._random = stream(seed, "leaps")
         self._slow = bool(leaps_max and seed % 2)
-        self._put_off: dict[str, bool] = {}
+        self._postponed: dict[str, bool] = {}
         self.cut: tuple[int, int] | None = None
         self.sleeps: defaultdict[str, list[int]] = defaultdict(list)
         self.awaited: set[str] = set()
@@ -80,19 +80,19 @@ class Leaps:
 
     def may_decide(self, token: str) -> bool:
         """Return False while the simulated user is postponing the question or step with this id."""
-        if self._slow and token not in self._put_off:
-            self._put_off[token] = bool(self._random.chance(3, 4))
-        return not self._put_off.get(token)
+        if self._slow and token not in self._postponed:
+            self._postponed[token] = bool(self._random.chance(3, 4))
+        return not self._postponed.get(token)
 
-    def go_on(self, cluster: SimulatedCluster) -> None:
+    def perform(self, cluster: SimulatedCluster) -> None:
         """Perform the leaps after all faults have ended, then release all postponed decisions."""
-        for left in range(self._most, 0, -1):
+        for left in range(self._leaps_max, 0, -1):
             dues = sorted(
                 (min(times), category, times)
-                for category, times in self._dues(cluster).items()
+                for category, times in self._due_times(cluster).items()
                 if category not in self.made
             )
-            if dues and _rest(cluster):
+            if dues and _wait_until_idle(cluster):
                 # With more categories than leaps, one leap may pass several of them.
                 _, category, times = dues[self._random.below(max(1, len(dues) - left + 1))]
                 self.made.add(category)
@@ -106,10 +106,10 @@ class Leaps:
         self._slow = False
         self._decide(cluster, everybody=True)
 
-    def _dues(self, cluster: SimulatedCluster) -> dict[str, list[int]]:
+    def _due_times(self, cluster: SimulatedCluster) -> dict[str, list[int]]:
         due_times = dict(self.sleeps)
         if self.cut is not None:
-            reader = EpochReader.open(cluster.store.meant, self.cut[0])
+            reader = EpochReader.open(cluster.store.as_written, self.cut[0])
             due_times |= {
                 category: [self.cut[1] + delay for delay in delays] for category, delays in awaited_in(reader).items()
             }
@@ -124,16 +124,16 @@ class Leaps:
         """Release some or all postponed decisions. Return whether any were released."""
         tokens = [
             token
-            for token, postponed in self._put_off.items()
+            for token, postponed in self._postponed.items()
             if postponed and (everybody or self._random.chance(1, 2))
         ]
-        self._put_off |= dict.fromkeys(tokens, False)
+        self._postponed |= dict.fromkeys(tokens, False)
         if tokens:
             _work(cluster)
         return bool(tokens)
 
 
-def _rest(cluster: SimulatedCluster) -> bool:
+def _wait_until_idle(cluster: SimulatedCluster) -> bool:
     """Wait until no step is running, no message or agent is in transit, and no epoch is open."""
 
     def rests() -> bool:
@@ -146,17 +146,17 @@ def _rest(cluster: SimulatedCluster) -> bool:
             and all(_is_quiet(process) for process in cluster.lives.values())
         )
 
-    return cluster.world.run(cluster.world.now + REST_NS_MAX, until=rests)
+    return cluster.world.run(cluster.world.now + IDLE_WAIT_NS_MAX, until=rests)
 
 
-def _is_quiet(process: ParticipantLife) -> bool:
+def _is_quiet(process: ParticipantProcess) -> bool:
     steps = process.driver and process.driver.steps
     return process.member and not process.machine.outgoing_bytes and not (steps and steps.running)
 
 
 def _work(cluster: SimulatedCluster) -> None:
     """Let users and agents do the work that is due, then commit an epoch so that the invariants see it."""
-    cluster.world.run(cluster.world.now + LOOK_NS + THINK_NS_MAX)
+    cluster.world.run(cluster.world.now + POLL_NS + THINK_NS_MAX)
     demand_all_members(cluster)
-    _rest(cluster)
+    _wait_until_idle(cluster)
     demand_commits(cluster, 1)

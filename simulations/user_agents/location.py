@@ -56,7 +56,8 @@ class Calls:
     def next(self, test: str) -> int:
         """The number of this call in the test, from 1."""
         if test != self._test:
-            self._test, self._count = test, 0
+            self._test = test
+            self._count = 0
         self._count += 1
         return self._count
 
@@ -108,12 +109,12 @@ def short(path: Path) -> str:
         return str(path)
 
 
-def shown(path: Path) -> str:
+def shell_path(path: Path) -> str:
     """A path that is quoted for a shell."""
     return shlex.quote(short(path))
 
 
-def again_command(test: str, settings: dict[str, str]) -> str:
+def rerun_command(test: str, settings: dict[str, str]) -> str:
     """The shell command that runs the test again with these variables."""
     prefix = "".join(f"{name}={shlex.quote(value)} " for name, value in settings.items())
     if not test:

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 from participant.agents.context import Context
 from participant.agents.hosting.host import AgentHost
 from participant.agents.scheduling.schedules import duration_ns
-from participant.testing.moment import anew
+from participant.testing.moment import create_agent
 from participant.testing.stand_ins import StandIns
 from protocol.errors import ConfigError
 from protocol.keys import ClusterKeys
@@ -20,10 +20,10 @@ from simulations.faults.operators.forking import FORK_NAME, FORK_SECRET, Forked
 from simulations.oracles.cuts.membership import StartedWith
 from simulations.user_agents.leaps import ANSWER, SLEEP, Leaps, awaited_in, of_kind
 from simulations.user_agents.on_demand import HostingPlan, HostingWorkload
-from simulations.user_agents.story import Story
+from simulations.user_agents.turn_recorder import TurnRecorder
 from simulations.world.patcher import Patcher
 from simulations.world.prng import stream
-from simulations.world.storage.object_store import minted
+from simulations.world.storage.object_store import seeded_identity
 from simulations.world.storage.store_view import OpenMemory
 from simulations.world.violations import LivenessViolation
 
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from participant.testing.moment import Moment
     from protocol.offline.reader import EpochReader
     from simulations.cluster.cluster import SimulatedCluster
-    from simulations.cluster.participant import ParticipantLife
+    from simulations.cluster.participant import ParticipantProcess
     from simulations.options import Options, Run
     from simulations.user_agents.workload import UserWorkload
     from simulations.world.prng import Prng
@@ -59,7 +59,9 @@ class MomentPlan(HostingPlan):
 
         def make_agents() -> list[list[Agent]]:
             groups = moment.placed(agents() if is_factory else agents)[0]
-            return groups if is_factory else [[anew(type(agent), agent.id) for agent in group] for group in groups]
+            return (
+                groups if is_factory else [[create_agent(type(agent), agent.id) for agent in group] for group in groups]
+            )
 
         groups, hosted = moment.placed(agents() if is_factory else agents, hosts)
         moment.demand_fit(groups, hosted)
@@ -75,14 +77,14 @@ class MomentPlan(HostingPlan):
         """Labels of the timers, answers and timeouts that agents waited for in any run."""
         self.asks = any(label.startswith(ANSWER) for label in self.awaited)
         """Whether the recorded epoch has an open question."""
-        self.came: set[str] = set()
+        self.occurred: set[str] = set()
         """Labels of the timers, answers and timeouts that occurred in any run."""
         self.begin_at(moment)
 
     def begin_at(self, moment: Moment) -> None:
         """Start all subsequent runs from this moment."""
         self.moment, target = moment, OpenMemory(FORK_NAME)
-        identity = moment.identity or minted(0, FORK_NAME)
+        identity = moment.identity or seeded_identity(0, FORK_NAME)
         fork = moment.fork(target, FORK_NAME, ClusterKeys.from_secret(FORK_SECRET), identity)
         objects = {key: target.find(key) or b"" for key in target.keys()}  # noqa: SIM118 - no dict
         started = StartedWith(topology=0, incarnation=fork.incarnation, sessions={}, agents={}, channels=())
@@ -91,7 +93,7 @@ class MomentPlan(HostingPlan):
     def begin_run(self, run: Run) -> None:
         self.stand_ins = StandIns(self._stand_ins, self.moment)
         super().begin_run(run)
-        self.story, self.leaps = Story(), Leaps(run.options.seed, self.leaps_max)
+        self.story, self.leaps = TurnRecorder(), Leaps(run.options.seed, self.leaps_max)
         self.outside.may_decide = self.leaps.may_decide
         self.unanswered: list[str] = []
         """Questions that this run waited for and that were never answered."""
@@ -126,7 +128,7 @@ class MomentPlan(HostingPlan):
 
         patcher = Patcher()
         self._watching.callback(patcher.undo)
-        patcher.method(AgentHost, "come_back", in_drawn_order)
+        patcher.method(AgentHost, "finish_restore", in_drawn_order)
         patcher.method(Context, "emit", noted)
         patcher.method(Context, "sleep", timed)
         self.story.watch(patcher)
@@ -134,11 +136,14 @@ class MomentPlan(HostingPlan):
     def demand_complete(self) -> None:
         if names := sorted(self.unknown_sinks.difference(self.sinks)):
             raise ConfigError("sinks", f"agents emit to undeclared sinks: pass sinks={[*self.sinks, *names]}")
-        self.stand_ins.demand_all()
-        story, sleeps = self.story, self.leaps.sleeps
+        self.stand_ins.raise_if_incomplete()
+        story = self.story
+        sleeps = self.leaps.sleeps
         self.awaited |= {*story.set, *self.leaps.awaited, *sleeps}
-        self.came |= {label for label in self.leaps.made if label.startswith(SLEEP)}
-        self.came |= story.came | {label for label, ends in sleeps.items() if min(ends) <= story.cluster.world.now}
+        self.occurred |= {label for label in self.leaps.made if label.startswith(SLEEP)}
+        self.occurred |= story.occurred | {
+            label for label, ends in sleeps.items() if min(ends) <= story.cluster.world.now
+        }
 
     def workload(self, options: Options, targets: dict[str, tuple[str, ...]]) -> UserWorkload:
         workload = MomentWorkload(self, options, targets)
@@ -152,19 +157,19 @@ class MomentWorkload(HostingWorkload):
 
     _plan: MomentPlan  # type: ignore[mutable-override]  # only that plan makes this
 
-    def connect(self, life: ParticipantLife, sinks: list[Sink]) -> None:
+    def connect(self, life: ParticipantProcess, sinks: list[Sink]) -> None:
         self._plan.story.cluster = life.cluster
         super().connect(life, sinks)
 
-    def judge(self, cluster: SimulatedCluster, reader: EpochReader) -> None:
-        self._plan.story.judged = reader.manifest.epoch
+    def check_epoch(self, cluster: SimulatedCluster, reader: EpochReader) -> None:
+        self._plan.story.checked_epoch = reader.manifest.epoch
         self._plan.leaps.cut = reader.manifest.epoch, cluster.world.now
-        super().judge(cluster, reader)
+        super().check_epoch(cluster, reader)
 
-    def demand(self, cluster: SimulatedCluster) -> None:
-        self._plan.leaps.go_on(cluster)
+    def check_liveness(self, cluster: SimulatedCluster) -> None:
+        self._plan.leaps.perform(cluster)
         try:
-            super().demand(cluster)
+            super().check_liveness(cluster)
         except LivenessViolation:
             self._note_unanswered(cluster)
             raise

@@ -28,13 +28,13 @@ from simulations.user_agents.location import (
     SHRINK,
     TRACE,
     WINDOW,
-    again_command,
+    rerun_command,
+    shell_path,
     short,
-    shown,
     store,
     write,
 )
-from simulations.user_agents.runs import UserShrinker, in_words, picture, run_plan
+from simulations.user_agents.runs import UserShrinker, describe_invariant, picture, run_plan
 from simulations.world.event_queue import SECOND
 
 if TYPE_CHECKING:
@@ -43,20 +43,20 @@ if TYPE_CHECKING:
     from simulations.user_agents.workload import UserPlan
 
 
-class Reported:
+class ReportedRun:
     """One run and its report. ``alone`` means that SIM_SEED or SIM_REPLAY selected this run, so it is traced."""
 
     def __init__(self, plan: UserPlan, run: Run, *, test: str, alone: bool) -> None:
         self._plan = plan
-        self._what = run
+        self._run = run
         self._test = test
         self._alone = alone
-        self._said: list[str] = []
+        self._status_lines: list[str] = []
         self._smaller: Run | None = None
         self.outcome: Outcome
         self.cuts = 0
 
-    def carry_out(self) -> None:
+    def execute(self) -> None:
         """Execute the run.
 
         Raises:
@@ -66,39 +66,39 @@ class Reported:
         if self._alone:
             self._traced()
         else:
-            self.outcome, self.cuts = run_plan(self._plan, self._what)
+            self.outcome, self.cuts = run_plan(self._plan, self._run)
         if self.outcome.ok:
             if self._alone:
                 self._draw()
-                self._tell_command("")
+                self._write_result("")
             return
         message = self._failure()
-        self._tell_command(message)
+        self._write_result(message)
         raise AssertionError(message)
 
     def _traced(self) -> None:
         path = os.environ.get(TRACE, "")
-        print(_described(self._what))  # noqa: T201 - what SIM_SEED is for
+        print(_described(self._run))  # noqa: T201 - what SIM_SEED is for
         with open(path, "w", encoding="utf-8") if path else nullcontext(sys.stdout) as file:
             if path:
-                begin_trace(file, self._what)
-            self.outcome, self.cuts = run_plan(self._plan, self._what, trace_file=file)
+                begin_trace(file, self._run)
+            self.outcome, self.cuts = run_plan(self._plan, self._run, trace_file=file)
             if path:
                 end_trace(file, self.outcome)
-        if self._what.digest and self._what.digest != self.outcome.digest:
+        if self._run.digest and self._run.digest != self.outcome.digest:
             print("the events differ from those in the replay file: the test, or Cleancut, has changed")  # noqa: T201
 
     def _failure(self) -> str:
         outcome = self.outcome
-        repeated, _ = run_plan(self._plan, self._what)
+        repeated, _ = run_plan(self._plan, self._run)
         lines = [
-            f"seed {self._what.options.seed}: {in_words(outcome)} is broken ({outcome.kind}): {outcome.text}",
+            f"seed {self._run.options.seed}: {describe_invariant(outcome)} is broken ({outcome.kind}): {outcome.text}",
             f"faults that fired: {', '.join(f'{kind} {count}' for kind, count in outcome.fired.items()) or 'none'}",
         ]
         if repeated.digest != outcome.digest:
             # Protocol events would bury the test's own failure, so they are shown only if a rerun cannot print them.
             lines += [
-                _described(self._what).partition("\n")[0],
+                _described(self._run).partition("\n")[0],
                 "last events (virtual ms, who, what, details):",
                 *(line[:200] for line in outcome.last),
             ]
@@ -107,14 +107,14 @@ class Reported:
                 "that the seed does not control: the time of day, uuid4, os.urandom, the order of a set, "
                 "a global that an earlier run changed."
             )
-        file = self._keep()
+        file = self._save()
         if _trials():
             if repeated.digest == outcome.digest:
                 file = self._shrink(file) or file
             else:
-                self._said.append("cannot shrink the failure: it is not reproducible")
+                self._status_lines.append("cannot shrink the failure: it is not reproducible")
         self._draw()
-        lines += self._said
+        lines += self._status_lines
         lines += self._commands(file, os.environ.get(REPLAY, ""))
         return "\n".join(lines)
 
@@ -123,31 +123,31 @@ class Reported:
         lines = []
         verbs = ("replay", "explain") if self._smaller is not None else ("replay", "shrink", "explain")
         if file is not None and self._test:
-            lines = [f"{verb + ':':8} cleancut simulate {verb} {shown(file)}" for verb in verbs]
+            lines = [f"{verb + ':':8} cleancut simulate {verb} {shell_path(file)}" for verb in verbs]
         elif file is not None:
             # Only pytest's tests can be found again by name.
             settings: dict[str, dict[str, str]] = {"shrink": {SHRINK: "1"}, "explain": {EXPLAIN: f"{short(file)}.svg"}}
             lines = [
-                f"{verb + ':':8} {again_command('', {**settings.get(verb, {}), REPLAY: short(file)})}"
+                f"{verb + ':':8} {rerun_command('', {**settings.get(verb, {}), REPLAY: short(file)})}"
                 for verb in verbs[1:]
             ]
         if self._smaller is None and not replay_file:
-            seed = {SEED: str(self._what.options.seed)}
-            lines.append(f"again, with its trace: {again_command(self._test, seed)}")
+            seed = {SEED: str(self._run.options.seed)}
+            lines.append(f"again, with its trace: {rerun_command(self._test, seed)}")
         elif file is not None:
-            lines.append(f"again, with its trace: {again_command(self._test, {REPLAY: short(file)})}")
+            lines.append(f"again, with its trace: {rerun_command(self._test, {REPLAY: short(file)})}")
         return lines
 
-    def _keep(self) -> Path | None:
+    def _save(self) -> Path | None:
         """Store the failure and return its file. If the run came from a file, return that."""
         if os.environ.get(REPLAY):
             return Path(os.environ[REPLAY]).absolute()
         try:
-            file = store(stored(self._what, self.outcome), test=self._test)
+            file = store(stored(self._run, self.outcome), test=self._test)
         except OSError as error:
-            self._said.append(f"cannot save the replay file: {error}")
+            self._status_lines.append(f"cannot save the replay file: {error}")
             return None
-        self._said.append(f"kept: {shown(file)}")
+        self._status_lines.append(f"kept: {shell_path(file)}")
         return file
 
     def _shrink(self, file: Path | None) -> Path | None:
@@ -161,22 +161,25 @@ class Reported:
         def tell(line: str) -> None:
             print(f"{PROGRESS}{line}", file=sys.stderr, flush=True)  # noqa: T201 - it takes minutes
 
-        shrinker = UserShrinker(self._plan, self._what, self.outcome, tell=tell, trials_max=_trials(), smaller=smaller)
+        shrinker = UserShrinker(self._plan, self._run, self.outcome, tell=tell, trials_max=_trials(), smaller=smaller)
         small = shrinker.shrink()
         self._smaller = small
         smaller(small)
-        before, after = self._what, small
+        before = self._run
+        after = small
         faults = "".join(f"\n  {line}" for line in _faults(after))
         dropped = len(after.user.left_out) if after.user is not None else 0
-        self._said.append(
+        self._status_lines.append(
             f"smaller, after {shrinker.trials} runs: {len(before.faults)} faults became {len(after.faults)}, "
             f"{before.options.nodes} participants {after.options.nodes}, "
             f"{before.options.faults_ns / SECOND:.1f} s {after.options.faults_ns / SECOND:.1f} s"
             f"{f', without {dropped} of the start messages' if dropped else ''}{faults}"
         )
-        self._said.append(f"in the smaller run: {in_words(shrinker.outcome)} is broken: {shrinker.outcome.text}")
+        self._status_lines.append(
+            f"in the smaller run: {describe_invariant(shrinker.outcome)} is broken: {shrinker.outcome.text}"
+        )
         if target is not None:
-            self._said.append(f"kept: {shown(target.absolute())}")
+            self._status_lines.append(f"kept: {shell_path(target.absolute())}")
         return target and target.absolute()
 
     def _draw(self) -> None:
@@ -189,22 +192,22 @@ class Reported:
         window = json.loads(os.environ.get(WINDOW, "") or "[null, null, null]")
         try:
             svg, description = picture(
-                self._plan, self._smaller or self._what, epoch=window[0], begin=window[1], end=window[2]
+                self._plan, self._smaller or self._run, epoch=window[0], begin=window[1], end=window[2]
             )
             Path(path).write_text(svg, encoding="utf-8")
         except (NothingToShow, OSError) as error:
-            self._said.append(f"not drawn: {error}")
+            self._status_lines.append(f"not drawn: {error}")
             return
-        self._said += [f"drawn: {shown(Path(path).absolute())}", *description]
+        self._status_lines += [f"drawn: {shell_path(Path(path).absolute())}", *description]
 
-    def _tell_command(self, message: str) -> None:
+    def _write_result(self, message: str) -> None:
         """Write the outcome for the command that has started this test, if there is one."""
         path = os.environ.get(RESULT, "")
         if not path:
             return
         document = {
             "outcome": msgspec.to_builtins(self.outcome),
-            "said": self._said,
+            "said": self._status_lines,
             "message": message,
             "smaller": None if self._smaller is None else msgspec.to_builtins(self._smaller),
         }

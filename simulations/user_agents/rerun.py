@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 _TAIL: Final = 30
 
 
-class Told(msgspec.Struct):
+class RerunResult(msgspec.Struct):
     """The result file that `simulate` writes (`simulations.user_agents.report`).
 
     Attributes:
@@ -46,7 +46,7 @@ class Told(msgspec.Struct):
         return msgspec.convert(self.outcome, Outcome)
 
 
-def run_test(file: Path, run: Run, settings: dict[str, str]) -> Told:
+def run_test(file: Path, run: Run, settings: dict[str, str]) -> RerunResult:
     """Execute a replay file of users' agents by running the test that it names.
 
     Args:
@@ -89,8 +89,8 @@ def run_test(file: Path, run: Run, settings: dict[str, str]) -> Told:
             code = _run(command, root, environment, output)
             if not result.exists():
                 output.seek(0)
-                raise _nothing(user, root, code, output.read())
-        return msgspec.json.decode(result.read_bytes(), type=Told)
+                raise _no_result_error(user, root, code, output.read())
+        return msgspec.json.decode(result.read_bytes(), type=RerunResult)
 
 
 def _run(command: list[str], root: Path, environment: dict[str, str], output: TextIO) -> int:
@@ -114,7 +114,7 @@ def _run(command: list[str], root: Path, environment: dict[str, str], output: Te
         return process.wait()
 
 
-def _nothing(user: UserTest, root: Path, code: int, output: str) -> Failure:
+def _no_result_error(user: UserTest, root: Path, code: int, output: str) -> Failure:
     tail = "\n".join(output.strip().splitlines()[-_TAIL:])
     if code == 0:
         problem = f"{user.test} passed without making simulate() call number {user.call}"

@@ -19,7 +19,7 @@ from simulations.faults.deploys import NOT_WITH_DEPLOYS, with_deploys
 from simulations.faults.injection import LOSSES_ONLY, TURNS_ONLY
 from simulations.faults.operators.requests import ELSEWHERE_ONLY
 from simulations.faults.points import POINTS
-from simulations.faults.swarm import SPOILING, draw_faults, draw_options, for_turns
+from simulations.faults.swarm import SPOILING, for_turns, generate_faults, generate_options
 from simulations.options import LIMITS, TOPOLOGIES, Fault, Options, Run
 from simulations.oracles.liveness import RECORDING_ENOUGH
 from simulations.run import Outcome, run
@@ -40,11 +40,11 @@ if TYPE_CHECKING:
 _KILLED: Final = (CoroutineType, GeneratorType, AsyncGeneratorType)
 LOSING: Final = ("crash", "takeover", "leave", "power-cut", "disk-died")
 """Fault kinds that terminate a participant process. So does ``crash-at``, at a participant's crash points."""
-_BACK_NS: Final = 4 * SECOND
+_REJOIN_NS: Final = 4 * SECOND
 _PARTICIPANTS_POINTS: Final = ("local.", "pack.", "snapshot.", "report.")
 
 
-def draw(
+def generate_run(
     seed: int, plan: UserPlan, *, kinds: list[str] | None, points: Sequence[str] | None, steps: int, user: UserTest
 ) -> Run:
     """Generate a seed's run. It is shorter than a built-in workload's, and the agents determine some options.
@@ -57,9 +57,10 @@ def draw(
         steps: Maximum number of events.
         user: Identifies the test, so that it can be rerun.
     """
-    options = draw_options(seed)
+    options = generate_options(seed)
     random = stream(seed, "user")
-    options.workload, options.topology = "user", plan.topology
+    options.workload = "user"
+    options.topology = plan.topology
     if plan.topology == ANY:
         options.topology = stream(seed, "user topology").pick(TOPOLOGIES)
     # Users' message and state sizes are unknown and might never fit tiny windows or packs, so use production limits.
@@ -74,12 +75,12 @@ def draw(
     options.disk = options.disk and bool(random.chance(1, 4)) and not isinstance(plan, MomentPlan)
     if plan.eventually or plan.sinks:  # both wait for epochs
         options.recording_bytes_max = max(options.recording_bytes_max, 16 * RECORDING_ENOUGH)
-    faults = _draw_recovery(options, plan, kinds)
+    faults = _choose_recovery(options, plan, kinds)
     if points is None and kinds is None and faults:
         # Round-robin, so that consecutive seeds cover every point.
         points = (POINTS[seed % len(POINTS)],)
     # Leave time between crashes for the participant to rejoin; otherwise it would not reach the next point.
-    spacing_ns = options.lease_ns + _BACK_NS
+    spacing_ns = options.lease_ns + _REJOIN_NS
     options.faults_ns = max(options.faults_ns, spacing_ns * len(points or ()))
     for index, name in enumerate(points or ()):
         point = Fault(kind="crash-at", point=name)
@@ -97,7 +98,7 @@ def draw(
     return Run(options=options, faults=sorted(faults, key=lambda fault: (fault.at_ns, fault.kind)), user=user)
 
 
-def _draw_recovery(options: Options, plan: UserPlan, kinds: list[str] | None) -> list[Fault]:
+def _choose_recovery(options: Options, plan: UserPlan, kinds: list[str] | None) -> list[Fault]:
     """Choose how agents recover from a crash, and generate faults that are compatible with that choice."""
     requested = {*(kinds or ())}
     # These faults may leave no state to recover from.
@@ -108,7 +109,7 @@ def _draw_recovery(options: Options, plan: UserPlan, kinds: list[str] | None) ->
         if plan.durability != ANY:
             why = "after_loss=True" if plan.after_loss else f"the fault {min(destructive)}"
             raise ConfigError("durability", f"with {why}, agents lose their state in a crash; remove one of the two")
-        return draw_faults(options, kinds, force=False)
+        return generate_faults(options, kinds, force=False)
     options.recovery = options.deploys = True
     turn_faults = sorted(requested.intersection(TURNS_ONLY))
     if plan.durability == "epoch" and turn_faults:
@@ -116,7 +117,7 @@ def _draw_recovery(options: Options, plan: UserPlan, kinds: list[str] | None) ->
     seed_chose_turns = plan.durability == ANY and stream(options.seed, "user durability").chance(1, 3)
     if plan.durability == "turn" or turn_faults or seed_chose_turns:
         for_turns(options)
-    faults = draw_faults(options, kinds, force=False)
+    faults = generate_faults(options, kinds, force=False)
     return with_deploys(options, faults) if kinds is None else faults
 
 
@@ -149,7 +150,7 @@ def run_plan(
     return outcome, plan.cuts
 
 
-def in_words(outcome: Outcome) -> str:
+def describe_invariant(outcome: Outcome) -> str:
     """Describe the violated invariant. Users know their own by name, but not the simulator's ids such as L9."""
     if outcome.invariant == "L9":
         return "the rule that every turn ends"

@@ -59,8 +59,8 @@ from simulations.run import Outcome
 from simulations.user_agents.location import CALLS, REPLAY, SEED, current_test, user_test
 from simulations.user_agents.moments import MomentPlan
 from simulations.user_agents.on_demand import HostingPlan
-from simulations.user_agents.report import Reported
-from simulations.user_agents.runs import draw
+from simulations.user_agents.report import ReportedRun
+from simulations.user_agents.runs import generate_run
 from simulations.user_agents.workload import Cut, UserPlan
 from simulations.world.event_queue import SECOND
 
@@ -227,7 +227,7 @@ def simulate(
 
     def drawn(seed: int) -> Run:
         share = None if points is None else _share(points, all_seeds, seed)
-        return draw(seed, plan, kinds=kinds, points=share, steps=steps, user=test_info)
+        return generate_run(seed, plan, kinds=kinds, points=share, steps=steps, user=test_info)
 
     runs = map(drawn, chosen) if stored is None else iter([stored])
     if replay is not None and stored is None:
@@ -237,8 +237,8 @@ def simulate(
             runs = iter([replace(saved, user=replace(test_info, left_out=saved.user.left_out))])
     result = Simulated(crash_points=dict.fromkeys(points or (), 0))
     for run in runs:
-        reported = Reported(plan, run, test=test, alone=stored is not None or only is not None)
-        reported.carry_out()
+        reported = ReportedRun(plan, run, test=test, alone=stored is not None or only is not None)
+        reported.execute()
         result.add(run, reported.outcome, reported.cuts)
         result.outputs[run.options.seed] = plan.outside.delivered()
     result.only_failed = plan.handlers.only_failed()

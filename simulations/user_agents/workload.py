@@ -1,6 +1,6 @@
 """Adapts users' agents to the simulator's workload interface, and defines the `Cut` that their invariants check.
 
-A `ParticipantLife` is one process instance of a participant. The `GhostLog` is the simulator's ground truth: an
+A `ParticipantProcess` is one process instance of a participant. The `GroundTruth` is the simulator's ground truth: an
 independent record of every message sent and delivered.
 """
 
@@ -21,12 +21,12 @@ from protocol.epochs.manifest import Manifest
 from protocol.errors import ConfigError, SnapshotError
 from protocol.offline.reader import EpochReader
 from protocol.ports import ObjectStore
-from simulations.cluster.hanging import demand_turns_end, running_turns
+from simulations.cluster.hanging import check_turns_finish, running_turns
 from simulations.options import TOPOLOGIES
 from simulations.oracles.cuts.channel_states import cuts_of
-from simulations.oracles.ghost import GhostLog
-from simulations.oracles.liveness import commits_at_work, demand_commits
-from simulations.user_agents.outside import Outside
+from simulations.oracles.ground_truth import GroundTruth
+from simulations.oracles.liveness import demand_commits, must_commit_under_load
+from simulations.user_agents.environment import Outside
 from simulations.user_agents.turns import Handlers, watched_turns
 from simulations.workloads.base import Workload
 from simulations.world.event_queue import SECOND
@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from participant.machine.events import DeadLetter
     from participant.sinks.base import Sink
     from simulations.cluster.cluster import SimulatedCluster
-    from simulations.cluster.participant import ParticipantLife
+    from simulations.cluster.participant import ParticipantProcess
     from simulations.options import Options, Run
 
 ANY: Final = "any"
@@ -65,7 +65,7 @@ class Cut(EpochView):
         manifest: Manifest,
         registry: MessageRegistry,
         *,
-        ghost: GhostLog,
+        ghost: GroundTruth,
         losses: int,
         put_aside: Sequence[str],
         seconds: float,
@@ -95,12 +95,12 @@ class Cut(EpochView):
         """Like `EpochView.total`, but also accounts for messages to and from terminated processes."""
         total = super().total(state, message)
         if message is not None and self.losses:
-            for sent, data in self._strangers():
+            for sent, data in self._non_member_messages():
                 for decoded in self._decoded([decode_envelope(data)]):
                     total = total + message(decoded) if sent else total - message(decoded)
         return total
 
-    def _strangers(self) -> Iterator[tuple[bool, bytes]]:
+    def _non_member_messages(self) -> Iterator[tuple[bool, bytes]]:
         """Yield (sent by a member, encoded envelope) for messages exchanged with processes outside this epoch."""
         sessions = {member.session for member in self.manifest.members}
         for cut in cuts_of(self._ghost, self.manifest).values():
@@ -144,7 +144,10 @@ class UserPlan:
         self.make_agents = make_agents
         self.invariants = invariants
         self.eventually = eventually
-        self.sinks, self.answer, self.settle, self._reset = sinks, answer, settle, reset
+        self.sinks = sinks
+        self.answer = answer
+        self.settle = settle
+        self._reset = reset
         self.after_loss = after_loss
         if durability not in (ANY, "epoch", "turn"):
             raise ConfigError("durability", f"unknown value {durability!r}; choose from any, epoch, turn")
@@ -249,8 +252,8 @@ class UserPlan:
 class UserWorkload(Workload):
     """Users' agents in one run."""
 
-    comes_to_rest: ClassVar[bool] = False
-    outside_world: ClassVar[bool] = True
+    becomes_idle: ClassVar[bool] = False
+    has_external_effects: ClassVar[bool] = True
     cut: ClassVar[type[Cut]] = Cut
 
     def __init__(self, plan: UserPlan, options: Options, targets: dict[str, tuple[str, ...]]) -> None:
@@ -265,15 +268,15 @@ class UserWorkload(Workload):
         """Create fresh agents for a new process of this participant."""
         return self._plan.agents(int(participant.removeprefix("p")) - 1)
 
-    def brings(self, agent: str) -> int:
+    def initial_amount(self, agent: str) -> int:
         """Return 0: the built-in conservation check does not apply to users' agents."""
         return 0
 
-    def sinks(self, life: ParticipantLife) -> list[Sink]:
+    def sinks(self, life: ParticipantProcess) -> list[Sink]:
         """All processes write to the same sinks."""
         return [*self._plan.outside.sinks.values()]
 
-    def connect(self, life: ParticipantLife, sinks: list[Sink]) -> None:
+    def connect(self, life: ParticipantProcess, sinks: list[Sink]) -> None:
         """Users' tasks run in asyncio's own order."""
         life.loop.in_order = True
 
@@ -281,16 +284,16 @@ class UserWorkload(Workload):
         for sink in self._plan.outside.sinks.values():
             sink.fence.raise_fence(incarnation)
 
-    def begin(self, life: ParticipantLife) -> None:
+    def begin(self, life: ParticipantProcess) -> None:
         """Start polling a new member for questions, and let cuts decode types that are sent but never handled."""
         assert life.driver is not None, "it is a member"
         life.driver.program.registry.sent = self._plan.registry.sent
-        if not life.visited:
-            life.visited = True
+        if not life.users_started:
+            life.users_started = True
             self._plan.outside.watch(life)
             life.run(self._listen(life), name="listener")
 
-    async def _listen(self, life: ParticipantLife) -> None:
+    async def _listen(self, life: ParticipantProcess) -> None:
         """Record dead letters, including those that no turn caused, such as a message without a channel."""
         with suppress(SnapshotError):
             async for event in life.participant.events():
@@ -298,12 +301,12 @@ class UserWorkload(Workload):
                     self._plan.put_aside.append(event.reason)
                     life.note("DeadLetter", event.reason)
 
-    def parked(self, life: ParticipantLife, turn: Parked) -> None:
+    def parked(self, life: ParticipantProcess, turn: Parked) -> None:
         """Pass a parked turn to the simulated operator. A crash can legitimately leave a user's step in doubt."""
         life.note("Parked", turn.reason)
         self._plan.outside.parked(life, turn)
 
-    def put_aside(self, life: ParticipantLife, letter: DeadLettered | Stopped | DeadLetter) -> None:
+    def on_dead_letter(self, life: ParticipantProcess, letter: DeadLettered | Stopped | DeadLetter) -> None:
         """Record a stopped agent. Users' handlers may raise; their invariant checks the consequences."""
         if isinstance(letter, Stopped):
             self._plan.put_aside.append(letter.reason)
@@ -316,9 +319,9 @@ class UserWorkload(Workload):
         members = reader.manifest.members
         if len(members) != len(cluster.participants):
             return None
-        return sum(1 for member in members if cluster.ghost.lives[member.session].number > 1)
+        return sum(1 for member in members if cluster.ghost.processes[member.session].number > 1)
 
-    def judge(self, cluster: SimulatedCluster, reader: EpochReader) -> None:
+    def check_epoch(self, cluster: SimulatedCluster, reader: EpochReader) -> None:
         """Check the invariants, and the `eventually` conditions if the run is waiting for them.
 
         Raises:
@@ -329,12 +332,12 @@ class UserWorkload(Workload):
             return
         if self.options.deploys:
             # The oracles' reader lacks the agents that are between two hosts.
-            reader = EpochReader.open(cluster.store.meant, reader.manifest.epoch)
+            reader = EpochReader.open(cluster.store.as_written, reader.manifest.epoch)
         losses = self.losses(cluster, reader)
         if losses is None:
             return
         cut = self.cut(
-            cluster.store.meant,
+            cluster.store.as_written,
             reader.manifest,
             plan.registry,
             ghost=cluster.ghost,
@@ -351,15 +354,16 @@ class UserWorkload(Workload):
         if self._awaited is not None:
             self._awaited = first_broken(plan.eventually, cut, unnamed="eventually") if checkable else None
 
-    def demand(self, cluster: SimulatedCluster) -> None:
+    def check_liveness(self, cluster: SimulatedCluster) -> None:
         """Check liveness: no handler hangs, and the test's `eventually` conditions become true.
 
         Raises:
             LivenessViolation: Either check fails.
         """
-        plan, world = self._plan, cluster.world
+        plan = self._plan
+        world = cluster.world
         self._demand_turns_end(cluster)
-        if self.begins_with is not None and plan.invariants and commits_at_work(cluster):
+        if self.begins_with is not None and plan.invariants and must_commit_under_load(cluster):
             # The recorded epoch's open turns are what is being tested, and the last to finish are in no cut yet.
             demand_commits(cluster, 1)
         if plan.eventually:
@@ -368,12 +372,12 @@ class UserWorkload(Workload):
                 raise LivenessViolation(
                     self._awaited.invariant,
                     f"still false {plan.patience_ns / SECOND:.0f} s after the last fault: {self._awaited.text}"
-                    + "".join(f"\n  {line}" for line in self._hindrances(cluster)),
+                    + "".join(f"\n  {line}" for line in self._likely_blockers(cluster)),
                 )
         if plan.sinks:
             # Let outputs drain. Agents may never go idle, so this is best effort, with half of the remaining events.
             enough = (world.steps + self.options.steps_max) // 2
-            world.run(world.now + plan.patience_ns, until=lambda: world.steps >= enough or _at_rest(cluster))
+            world.run(world.now + plan.patience_ns, until=lambda: world.steps >= enough or _is_quiescent(cluster))
 
     def _demand_turns_end(self, cluster: SimulatedCluster) -> None:
         running = [
@@ -383,12 +387,12 @@ class UserWorkload(Workload):
             for turn in running_turns(life, life.loop, life.driver.scheduler)
         ]
         try:
-            demand_turns_end(cluster, running, self._plan.patience_ns)
+            check_turns_finish(cluster, running, self._plan.patience_ns)
         except LivenessViolation as stuck:
-            text = "\n  ".join([stuck.text, *self._hindrances(cluster)])
+            text = "\n  ".join([stuck.text, *self._likely_blockers(cluster)])
             raise LivenessViolation(stuck.invariant, text) from None
 
-    def _hindrances(self, cluster: SimulatedCluster) -> list[str]:
+    def _likely_blockers(self, cluster: SimulatedCluster) -> list[str]:
         """List the likely reasons why agents make no progress."""
         lines = [*self._plan.handlers.only_failed().values()]
         lines += [f"put aside: {reason}" for reason in dict.fromkeys(self._plan.put_aside)]
@@ -423,21 +427,21 @@ def first_broken(conditions: Sequence[Callable[[Any], Any]], cut: EpochView, *, 
         try:
             answer = condition(cut)
         except Exception as error:  # noqa: BLE001 - the user's code
-            return Violation(name, f"{where}: {str(error) or type(error).__name__}{_shown(cut)}")
+            return Violation(name, f"{where}: {str(error) or type(error).__name__}{_format_cut(cut)}")
         if isinstance(answer, Verdict) and not answer:
-            return Violation(name, f"{where}: {answer.says or 'the rule is broken'}{_shown(cut)}")
+            return Violation(name, f"{where}: {answer.says or 'the rule is broken'}{_format_cut(cut)}")
         if answer is not None and not answer:
-            return Violation(name, f"{answer!r} of {where}{_shown(cut)}")
+            return Violation(name, f"{answer!r} of {where}{_format_cut(cut)}")
     return None
 
 
-def _at_rest(cluster: SimulatedCluster) -> bool:
+def _is_quiescent(cluster: SimulatedCluster) -> bool:
     """Whether only timers are left: no message waits for a turn or for its retry, and no output for its sink."""
     hosts = (host for life in cluster.lives.values() for host in life.hosts)
     return cluster.idle() and not any(host.outputs or host.next_retry() is not None for host in hosts)
 
 
-def _shown(cut: EpochView) -> str:
+def _format_cut(cut: EpochView) -> str:
     """Format the agents' states and the messages of a cut, truncated, for a failure message."""
     lines = [f"\n  {agent}: {str(cut.state(agent))[:_SHOWN]}" for agent in cut.agents()[:_AGENTS_SHOWN]]
     return "".join(lines) + f"\n  messages: {str(cut.messages())[:_SHOWN]}"

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from participant import Context
     from participant.effects.parked import Parked
     from simulations.cluster.cluster import SimulatedCluster
-    from simulations.cluster.participant import ParticipantLife
+    from simulations.cluster.participant import ParticipantProcess
     from simulations.oracles.delivery.cancels import JobRun
     from simulations.workloads.cancels import Work
 
@@ -74,7 +74,7 @@ class AnyOrder(Cancels):
         self._paying: set[bytes] = set()
         """Ids of the messages whose node has started a payment."""
 
-    def parked(self, life: ParticipantLife, turn: Parked) -> None:
+    def parked(self, life: ParticipantProcess, turn: Parked) -> None:
         """A request may need an operator only if the requests have changed and a payment was started."""
         is_justified = turn.message.id in self._changed and turn.message.id in self._paying
         if turn.cause != "diverged" or not turn.step.startswith("model") or not is_justified:
@@ -82,7 +82,7 @@ class AnyOrder(Cancels):
             return
         life.run(self._decide(life, turn), name="operator")
 
-    async def _decide(self, life: ParticipantLife, turn: Parked) -> None:
+    async def _decide(self, life: ParticipantProcess, turn: Parked) -> None:
         """Answer truthfully, using only what the parked turn shows."""
         recorded, wanted = re.findall(r"<(\w+)>", turn.reason)
         if recorded == wanted:
@@ -95,7 +95,9 @@ class AnyOrder(Cancels):
                 await life.settle(turn.token, TakeRecorded() if recorded == wanted else DidNotHappen())
 
     async def book_and_wait(self, ctx: Context, work: Work, run: JobRun) -> None:
-        variant, job, expect = _WAYS[ctx.message_id[2] % len(_WAYS)], work.name, self.judged.expect
+        variant = _WAYS[ctx.message_id[2] % len(_WAYS)]
+        job = work.name
+        expect = self.judged.expect
         # A power cut may lose a step's outcome until the next step starts. With a new random id in its prompt, the
         # repeated request then has a different step id.
         unsynced: dict[tuple[str, str], str] = {}
@@ -137,7 +139,8 @@ class AnyOrder(Cancels):
                 raise ConnectionError("the node fails halfway")
 
         async def node() -> None:
-            people, together = [*_PEOPLE], variant in {"together", "objects", "tokens"}
+            people = [*_PEOPLE]
+            together = variant in {"together", "objects", "tokens"}
             if together and (job, "ann") in self._answers:
                 people.append("eve")  # she has no record, and may come first
             if together or variant == "shuffled":

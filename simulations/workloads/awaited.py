@@ -39,7 +39,7 @@ class AwaitedWorkload(Workload):
 class WorkloadWithoutTotal(AwaitedWorkload):
     """A workload with no conserved total, e.g. because it drops dead letters. Its oracle tracks each message."""
 
-    def brings(self, agent: str) -> int:
+    def initial_amount(self, agent: str) -> int:
         return 0
 
     def share(self, participant: str) -> int:

@@ -21,7 +21,7 @@ ACCOUNTS: int = 2
 PASSED_ON: int = 4
 """One in this many received transfers immediately triggers another."""
 _ROUNDS: int = 12
-"""Iterations of the traffic estimate in `Bank.says`; enough for it to converge."""
+"""Iterations of the traffic estimate in `Bank.messages_per_tick`; enough for it to converge."""
 _MASK = (1 << 64) - 1
 
 
@@ -94,7 +94,7 @@ class Bank(Workload):
     item_bytes: ClassVar[int] = 100
 
     @classmethod
-    def says(cls, options: Options, targets: Mapping[str, tuple[str, ...]]) -> float:
+    def messages_per_tick(cls, options: Options, targets: Mapping[str, tuple[str, ...]]) -> float:
         """Estimate the peak traffic: accounts spread their own and their forwarded transfers evenly over partners."""
         partners = {name: ACCOUNTS * (1 + len(others)) - 1 for name, others in targets.items()}
         spent = dict.fromkeys(targets, float(ACCOUNTS * options.burst))
@@ -128,7 +128,7 @@ class Bank(Workload):
             names=self.names,
         )
 
-    def brings(self, agent: str) -> int:
+    def initial_amount(self, agent: str) -> int:
         """Return the starting balance of an account."""
         return START
 

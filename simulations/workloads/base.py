@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from protocol.offline.reader import EpochReader
     from simulations.cluster.api.world import ApiWorld
     from simulations.cluster.cluster import SimulatedCluster
-    from simulations.cluster.participant import ParticipantLife
+    from simulations.cluster.participant import ParticipantProcess
     from simulations.faults.operators.forking import Forked
     from simulations.options import Options
 
@@ -54,7 +54,7 @@ class Workload(ABC):
     """Encodes agent state, so that oracles can compare the ground truth with stored epochs."""
     in_flight_bytes_max: int = IN_FLIGHT_BYTES_MAX
     """Number of in-flight bytes at which a participant refuses external input."""
-    outside_world: ClassVar[bool] = False
+    has_external_effects: ClassVar[bool] = False
     """Whether agents have steps, questions, outputs and logged input. Then participants have disks of their own."""
     kinds: ClassVar[tuple[type[Agent], ...]] = ()
     """Agent classes that other participants may take over (`Options.elsewhere`)."""
@@ -62,10 +62,10 @@ class Workload(ABC):
     """Kinds that all participants host on demand. `take` makes their agents."""
     idle_after: float | None = None
     """Idle time in seconds after which on-demand agents go to sleep."""
-    comes_to_rest: ClassVar[bool] = True
+    becomes_idle: ClassVar[bool] = True
     """Whether agents begin no new work once the switch is off."""
     brief = False
-    """Whether to end the run after `demand`, skipping the general liveness checks, which would double its cost."""
+    """Whether to end the run after `check_liveness`, skipping the general liveness checks, which double its cost."""
     real_threads: ClassVar[bool] = False
     """Whether handlers start threads that use ``ctx.blocking`` (`simulations.cluster.lockstep`)."""
     item_bytes: ClassVar[int] = 1000
@@ -82,7 +82,7 @@ class Workload(ABC):
         """Further arguments of each `Participant`."""
 
     @classmethod
-    def says(cls, options: Options, targets: Mapping[str, tuple[str, ...]]) -> float:
+    def messages_per_tick(cls, options: Options, targets: Mapping[str, tuple[str, ...]]) -> float:
         """Estimate the average number of messages per tick sent into the busiest channel, regardless of its backlog.
 
         Return 0 if agents wait for replies before sending more, or send very little.
@@ -97,32 +97,32 @@ class Workload(ABC):
         """Create an agent that is taken over (`kinds`) or hosted on demand (`hosted`)."""
         raise NotImplementedError
 
-    def take_at(self, life: ParticipantLife, agent: str) -> Agent:
+    def take_at(self, life: ParticipantProcess, agent: str) -> Agent:
         """Like `take`, but with the code version that this process runs."""
         return self.take(agent)
 
-    def hosted_by(self, life: ParticipantLife) -> tuple[type[Agent], ...]:
+    def hosted_by(self, life: ParticipantProcess) -> tuple[type[Agent], ...]:
         """Like `hosted`, but for the code version that this process runs."""
         return self.hosted
 
-    def brings(self, agent: str) -> int:
+    def initial_amount(self, agent: str) -> int:
         """Amount that a fresh agent adds to the total; only for `kinds`."""
         raise NotImplementedError
 
     def connected(self, cluster: SimulatedCluster) -> None:  # noqa: B027 - most have nothing to do here
         """Called when the cluster has been created, before anything runs."""
 
-    def sinks(self, life: ParticipantLife) -> list[Sink]:
+    def sinks(self, life: ParticipantProcess) -> list[Sink]:
         """Create the output sinks of a process."""
         return []
 
-    def connect(self, life: ParticipantLife, sinks: list[Sink]) -> None:  # noqa: B027 - as above
+    def connect(self, life: ParticipantProcess, sinks: list[Sink]) -> None:  # noqa: B027 - as above
         """Called when a process has been created, before it runs."""
 
-    def taken(self, life: ParticipantLife, agent: Agent) -> None:  # noqa: B027 - as above
+    def taken(self, life: ParticipantProcess, agent: Agent) -> None:  # noqa: B027 - as above
         """Called when a process has created an agent with `take_at`."""
 
-    def effect_ledger(self, life: ParticipantLife) -> EffectBackend | None:
+    def effect_ledger(self, life: ParticipantProcess) -> EffectBackend | None:
         """Return a process's effect ledger, or None to keep it on the participant's local disk."""
         return None
 
@@ -132,7 +132,7 @@ class Workload(ABC):
     def disk_lost(self, participant: str) -> None:  # noqa: B027 - as above
         """Called when a participant has lost its disk."""
 
-    def beside(self, other: Workload) -> None:
+    def share_services_with(self, other: Workload) -> None:
         """Share external services with the workload of another cluster."""
         raise NotImplementedError
 
@@ -143,17 +143,17 @@ class Workload(ABC):
             Violation: I23, a sink is not fenced.
         """
 
-    def may_go(self, participant: str) -> bool:
+    def may_remove(self, participant: str) -> bool:
         """Whether a fault may remove this participant permanently now."""
         return True
 
-    def begin(self, life: ParticipantLife) -> None:  # noqa: B027 - most have nothing to do here
+    def begin(self, life: ParticipantProcess) -> None:  # noqa: B027 - most have nothing to do here
         """Called when a process becomes a member. The start messages are already in its agents' mailboxes."""
 
     def use_api(self, api: ApiWorld) -> None:  # noqa: B027 - as above
         """Start users who call the HTTP API, in runs that have it."""
 
-    def put_aside(self, life: ParticipantLife, letter: DeadLettered | Stopped | DeadLetter) -> None:
+    def on_dead_letter(self, life: ParticipantProcess, letter: DeadLettered | Stopped | DeadLetter) -> None:
         """Handle a dead letter or a stopped agent. By default handlers never raise, so this is a violation.
 
         Raises:
@@ -161,7 +161,7 @@ class Workload(ABC):
         """
         raise Violation("I6", f"{life.name}: unexpected dead letter or stopped agent: {letter.reason}")
 
-    def parked(self, life: ParticipantLife, turn: Parked) -> None:
+    def parked(self, life: ParticipantProcess, turn: Parked) -> None:
         """Handle a turn that is parked until an operator settles one of its steps.
 
         Raises:
@@ -171,13 +171,13 @@ class Workload(ABC):
             raise Violation("I29", f"{turn.agent} is parked: {turn.reason}")
         life.cluster.probes.hit("turn.parked")
 
-    def judge(self, cluster: SimulatedCluster, reader: EpochReader) -> None:  # noqa: B027 - as above
+    def check_epoch(self, cluster: SimulatedCluster, reader: EpochReader) -> None:  # noqa: B027 - as above
         """Check an epoch whose manifest has become visible. This runs after the general oracles."""
 
-    def judge_end(self, cluster: SimulatedCluster) -> None:  # noqa: B027 - as above
+    def check_final_state(self, cluster: SimulatedCluster) -> None:  # noqa: B027 - as above
         """Check the final state of the idle cluster."""
 
-    def touched(self) -> list[str]:
+    def external_requests(self) -> list[str]:
         """Describe the external requests that agents have made. A dry-run fork must make none."""
         return []
 
@@ -187,7 +187,7 @@ class Workload(ABC):
     def healed(self, cluster: SimulatedCluster) -> None:  # noqa: B027 - as above
         """Called when the faults have ended, before any liveness check. May advance the simulation."""
 
-    def demand(self, cluster: SimulatedCluster) -> None:  # noqa: B027 - as above
+    def check_liveness(self, cluster: SimulatedCluster) -> None:  # noqa: B027 - as above
         """Check the workload's own liveness conditions, after the general ones. May advance the simulation.
 
         Raises:

@@ -15,8 +15,8 @@ import msgspec
 from participant import Agent, Backoff, CallDeadlock, CallFailed, CallTimeout, Context, Retry, handler, keyed
 from participant.agents.failures.policies import DeadLettered
 from protocol.errors import SnapshotError
-from simulations.oracles.delivery.calls import CallJudge
-from simulations.oracles.delivery.streams import Heard
+from simulations.oracles.delivery.calls import CallOracle
+from simulations.oracles.delivery.streams import StreamOracle
 from simulations.workloads.awaited import WorkloadWithoutTotal
 from simulations.world.event_queue import MS, SECOND
 from simulations.world.names import first_of
@@ -33,11 +33,11 @@ if TYPE_CHECKING:
     from protocol.offline.reader import EpochReader
     from simulations.cluster.api.world import ApiWorld
     from simulations.cluster.cluster import SimulatedCluster
-    from simulations.cluster.participant import ParticipantLife
+    from simulations.cluster.participant import ParticipantProcess
     from simulations.options import Options
 
 _REFUSED: Final = "this draw is refused"
-_ALOUD: Final = "aloud"
+_STREAMED: Final = "aloud"
 """Suffix of request names for which the handler also streams `_PIECES` items."""
 _PIECES: Final = 6
 
@@ -68,7 +68,7 @@ class Counter(Agent, kind="counter"):
     def __init__(self, name: str, workload: Calls) -> None:
         super().__init__(name)
         self._workload = workload
-        self.life: ParticipantLife
+        self.life: ParticipantProcess
 
     @handler
     async def on_draw(self, ctx: Context, draw: Draw) -> int:
@@ -77,7 +77,7 @@ class Counter(Agent, kind="counter"):
         if draw.refused:
             raise ValueError(_REFUSED)
         run = self.life.now
-        for number in range(_PIECES if draw.name.endswith(_ALOUD) else 0):
+        for number in range(_PIECES if draw.name.endswith(_STREAMED) else 0):
             ctx.stream([run, number])
             await asyncio.sleep(0.05)
         self.given[draw.name] = [*self.given.get(draw.name, ()), self.life.now]
@@ -115,10 +115,12 @@ class Client(Counter, kind="client"):
     async def _draw(
         self, ctx: Context, n: int, kind: str, *, refused: bool = False, seconds: float | None = None
     ) -> None:
-        workload, hit = self._workload, self.life.cluster.probes.hit
-        name, participants = f"{ctx.message_id.hex()[:12]}.{n}", names_of(workload.options)
+        workload = self._workload
+        hit = self.life.cluster.probes.hit
+        name = f"{ctx.message_id.hex()[:12]}.{n}"
+        participants = names_of(workload.options)
         first_name = f"{kind}/{participants[ctx.message_id[n] % len(participants)]}"
-        target = workload.names.called_in(int(self.life.machine.incarnation), first_name)
+        target = workload.names.name_in(int(self.life.machine.incarnation), first_name)
         if target == self.id:
             return
         call = asyncio.ensure_future(ctx.call(target, Draw(name, refused), timeout=seconds))
@@ -149,13 +151,13 @@ class Calls(WorkloadWithoutTotal):
     """The workload: a client and a counter on each participant, and the callers outside."""
 
     messages: ClassVar[tuple[type, ...]] = (Draw, Round)
-    outside_world: ClassVar[bool] = True
+    has_external_effects: ClassVar[bool] = True
     kinds: ClassVar[tuple[type[Agent], ...]] = (Client, Counter)
 
     def __init__(self, options: Options, targets: dict[str, tuple[str, ...]]) -> None:
         super().__init__(options, targets)
         self.tick = max(options.tick_ns, 400 * MS) / SECOND
-        self.judged = CallJudge(agents=2 * options.nodes, logged=options.turns)
+        self.judged = CallOracle(agents=2 * options.nodes, logged=options.turns)
         self._random = stream(options.seed, "calls")
 
     def agents(self, participant: str) -> list[Agent]:
@@ -165,21 +167,21 @@ class Calls(WorkloadWithoutTotal):
         kind, _, name = agent.partition("/")
         return (Client if kind == Client.kind else Counter)(name, self)
 
-    def connect(self, life: ParticipantLife, sinks: list[Sink]) -> None:
+    def connect(self, life: ParticipantProcess, sinks: list[Sink]) -> None:
         for agent in life.agents:
             self.taken(life, agent)
 
-    def taken(self, life: ParticipantLife, agent: Agent) -> None:
+    def taken(self, life: ParticipantProcess, agent: Agent) -> None:
         cast("Counter", agent).life = life
 
     # --- external callers ---------------------------------------------------------------------------------------------
 
-    def begin(self, life: ParticipantLife) -> None:
-        if not life.visited:
-            life.visited = True
+    def begin(self, life: ParticipantProcess) -> None:
+        if not life.users_started:
+            life.users_started = True
             life.later(self._random.below(SECOND // 2), self._visit, life)
 
-    def _visit(self, life: ParticipantLife) -> None:
+    def _visit(self, life: ParticipantProcess) -> None:
         if life.now >= self.options.faults_ns:
             return
         if life.member and life.hosts and life.driver is not None:
@@ -192,7 +194,7 @@ class Calls(WorkloadWithoutTotal):
             life.run(self._call(life, life.driver, agent, token), name="caller")
         life.later(1 + self._random.below(2 * SECOND), self._visit, life)
 
-    async def _call(self, life: ParticipantLife, driver: Driver, agent: str, token: str) -> None:
+    async def _call(self, life: ParticipantProcess, driver: Driver, agent: str, token: str) -> None:
         """Submit a call and wait for its reply, as the HTTP API does."""
         try:
             taken = await driver.input.take(agent, Draw(token), token, call=True)
@@ -220,16 +222,18 @@ class Calls(WorkloadWithoutTotal):
             else:
                 await self._call_anywhere(api, api.clients.any())
 
-        api.clients.again_and_again(call_once, 400 * MS)
+        api.clients.repeat(call_once, 400 * MS)
 
     async def _call_anywhere(self, api: ApiWorld, caller: participant.Client | participant.Participant) -> None:
-        clients, random = api.clients, api.clients.random
+        clients = api.clients
+        random = api.clients.random
         first_name = f"counter/{random.pick(names_of(self.options))}"
-        agent, incarnation = self.names.now(first_name), clients.incarnation()
-        mode = random.pick(("again", "once", _ALOUD, _ALOUD))
+        agent = self.names.now(first_name)
+        incarnation = clients.incarnation()
+        mode = random.pick(("again", "once", _STREAMED, _STREAMED))
         name = f"{first_name} {random.below(2) if mode == 'again' else clients.cluster.world.now} {mode}"
         try:
-            if mode == _ALOUD:
+            if mode == _STREAMED:
                 number = await self._listen(api, caller, agent, name)
             else:
                 number = await caller.call(agent, Draw(name), token=name if mode == "again" else "", timeout=4)
@@ -251,7 +255,9 @@ class Calls(WorkloadWithoutTotal):
         self, api: ApiWorld, caller: participant.Client | participant.Participant, agent: str, name: str
     ) -> int:
         """Read a call's stream and return its reply. Sometimes disconnect and resume from the last item."""
-        received, after, hit = Heard(name), "", api.clients.cluster.probes.hit
+        received = StreamOracle(name)
+        after = ""
+        hit = api.clients.cluster.probes.hit
         for disconnects in (api.clients.random.chance(1, 2), False):
             listening = caller.stream(agent, Draw(name), token=name, after=after, timeout=4)
             async with aclosing(aiter(listening)) as items:
@@ -267,7 +273,7 @@ class Calls(WorkloadWithoutTotal):
 
     # --- checks -------------------------------------------------------------------------------------------------------
 
-    def put_aside(self, life: ParticipantLife, letter: DeadLettered | Stopped | DeadLetter) -> None:
+    def on_dead_letter(self, life: ParticipantProcess, letter: DeadLettered | Stopped | DeadLetter) -> None:
         """Check that only deliberately refused requests become dead letters.
 
         Raises:
@@ -276,12 +282,12 @@ class Calls(WorkloadWithoutTotal):
         if not isinstance(letter, DeadLettered) or _REFUSED not in letter.reason:
             raise Violation("I44", f"unexpected dead letter or stopped agent on {life.name}: {letter.reason}")
 
-    def judge(self, cluster: SimulatedCluster, reader: EpochReader) -> None:
+    def check_epoch(self, cluster: SimulatedCluster, reader: EpochReader) -> None:
         self.judged.check_epoch(cluster, reader)
 
-    def demand(self, cluster: SimulatedCluster) -> None:
+    def check_liveness(self, cluster: SimulatedCluster) -> None:
         self.switch.on = False
         self.judged.demand_answered(cluster)
 
-    def judge_end(self, cluster: SimulatedCluster) -> None:
-        self.judged.raise_noted()
+    def check_final_state(self, cluster: SimulatedCluster) -> None:
+        self.judged.raise_deferred()

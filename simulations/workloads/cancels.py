@@ -17,7 +17,7 @@ import msgspec
 from participant import Agent, Backoff, Context, Retry, handler, keyed
 from participant.logs.inputs import token_hash, token_message_id
 from protocol.errors import SnapshotError
-from simulations.oracles.delivery.cancels import BEGUN, DONE, TIDIED, Booking, CancelJudge, Job, JobRun
+from simulations.oracles.delivery.cancels import BEGUN, CLEANED_UP, DONE, Booking, CancelOracle, Job, JobRun
 from simulations.workloads.awaited import WorkloadWithoutTotal
 from simulations.world.event_queue import SECOND
 from simulations.world.prng import log_uniform, stream
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from participant.runtime.api.ingress.input_gate import InputGate
     from participant.sinks.base import Sink
     from simulations.cluster.cluster import SimulatedCluster
-    from simulations.cluster.participant import ParticipantLife
+    from simulations.cluster.participant import ParticipantProcess
 
 WAITS: Final = ("model", "both", "sleep", "retry", "question", "call")
 _ENDLESS: Final = frozenset({"both", "question", "call"})
@@ -70,7 +70,7 @@ class Chat(Agent, kind="chat"):
     def __init__(self, name: str, workload: Cancels) -> None:
         super().__init__(name)
         self._workload = workload
-        self.life: ParticipantLife
+        self.life: ParticipantProcess
 
     @handler
     def on_line(self, ctx: Context, line: Line) -> None:
@@ -79,7 +79,8 @@ class Chat(Agent, kind="chat"):
 
     @handler
     async def on_work(self, ctx: Context, work: Work) -> None:
-        workload, judged = self._workload, self._workload.judged
+        workload = self._workload
+        judged = self._workload.judged
         run = judged.begins(work.name)
         _RUN.set(run)
         if work.commits and not ctx.committed:
@@ -97,30 +98,30 @@ class Chat(Agent, kind="chat"):
             if not (ctx.cancelled and work.tidies):
                 raise
             await ctx.step(workload.tool, "refund", work.name, idempotent=True)
-            self.ends[work.name] = TIDIED
+            self.ends[work.name] = CLEANED_UP
 
 
 class Cancels(WorkloadWithoutTotal):
     """The workload: a chat, its user and an aide at each participant."""
 
     messages: ClassVar[tuple[type, ...]] = (Work, Line)
-    outside_world: ClassVar[bool] = True
+    has_external_effects: ClassVar[bool] = True
     kinds: ClassVar[tuple[type[Agent], ...]] = (Chat, Aide)
 
     def connected(self, cluster: SimulatedCluster) -> None:
-        self.judged = CancelJudge(cluster)
+        self.judged = CancelOracle(cluster)
         self._random = stream(self.options.seed, "cancels")
         self._names: dict[bytes, str] = {}
         """Jobs by the ids of their messages."""
         self._endless: set[bytes] = set()
-        self._asking: set[ParticipantLife] = set()
+        self._asking: set[ParticipantProcess] = set()
         """Processes on which a user awaits an acknowledgement, so that another job may still arrive."""
         self._checked = 0
 
     def agents(self, participant: str) -> list[Agent]:
         return [Chat(participant, self), Aide(participant)]
 
-    def connect(self, life: ParticipantLife, sinks: list[Sink]) -> None:
+    def connect(self, life: ParticipantProcess, sinks: list[Sink]) -> None:
         life.loop.in_order = True
         cast("Chat", life.agents[0]).life = life
 
@@ -159,15 +160,17 @@ class Cancels(WorkloadWithoutTotal):
 
     # --- users --------------------------------------------------------------------------------------------------------
 
-    def begin(self, life: ParticipantLife) -> None:
-        if not life.visited:
-            life.visited = True
+    def begin(self, life: ParticipantProcess) -> None:
+        if not life.users_started:
+            life.users_started = True
             life.run(self._use(life), name="user")
 
-    async def _use(self, life: ParticipantLife) -> None:
+    async def _use(self, life: ParticipantProcess) -> None:
         """Submit and cancel jobs sequentially, so that a cancellation can never refer to a later job."""
         assert life.driver is not None, "it is a member"
-        agent, gate, random = f"chat/{life.name}", life.driver.input, self._random
+        agent = f"chat/{life.name}"
+        gate = life.driver.input
+        random = self._random
         while not life.driver.lifetime.ended.is_set():
             await asyncio.sleep(self._seconds(600))
             with suppress(SnapshotError):
@@ -179,13 +182,14 @@ class Cancels(WorkloadWithoutTotal):
                         await self._cancel(gate, agent, self._names[message])
             self._asking.discard(life)
 
-    async def _give(self, life: ParticipantLife, gate: InputGate, agent: str) -> None:
-        random, judged = self._random, self.judged
+    async def _give(self, life: ParticipantProcess, gate: InputGate, agent: str) -> None:
+        random = self._random
+        judged = self.judged
         name = f"job {len(judged.jobs)}"
         work = Work(name, random.pick(WAITS), bool(random.chance(1, 2)), bool(random.chance(1, 3)))
         when_busy = cast("WhenBusy", random.pick(("wait", "wait", "wait", "cancel", "refuse")))
         if when_busy == "cancel":
-            judged.may_mean(agent)
+            judged.target_all(agent)
         assert life.driver is not None, "it is a member"
         message = token_message_id(token_hash(life.driver.core.cluster_identity(), name))
         job = judged.jobs.setdefault(name, Job(agent, work.tidies, work.commits))
@@ -194,7 +198,7 @@ class Cancels(WorkloadWithoutTotal):
         if payload is work and work.waits in _ENDLESS:
             self._endless.add(message)
         if when_busy == "wait" and random.chance(1, 5):
-            job.meant = True
+            job.targeted = True
             await gate.cancel(agent, name)  # the cancellation arrives before its input
             judged.hit(name)
             await asyncio.sleep(self._seconds(2000))
@@ -208,17 +212,17 @@ class Cancels(WorkloadWithoutTotal):
         if not token and recent_jobs and self._random.chance(1, 2):
             token = self._random.pick(recent_jobs)
         if token:
-            judged.jobs[token].meant = True
-        others = [] if token else judged.may_mean(agent)
+            judged.jobs[token].targeted = True
+        others = [] if token else judged.target_all(agent)
         judged.note("Cancels", token or agent)
         if cancelled_id := await gate.cancel(agent, token):
             for job in others:
-                job.meant = False
+                job.targeted = False
             judged.hit(self._names[cancelled_id])
 
     # --- checks -------------------------------------------------------------------------------------------------------
 
-    def demand(self, cluster: SimulatedCluster) -> None:
+    def check_liveness(self, cluster: SimulatedCluster) -> None:
         """Let users cancel the jobs that would wait forever, then check that all turns end, including the aides'.
 
         Raises:
@@ -238,7 +242,7 @@ class Cancels(WorkloadWithoutTotal):
             life.run(self._check_withdrawn(life), name="operator")
         cluster.world.run(cluster.world.now + _DONE_NS, until=lambda: self._checked == len(lives))
 
-    async def _check_withdrawn(self, life: ParticipantLife) -> None:
+    async def _check_withdrawn(self, life: ParticipantProcess) -> None:
         while life.participant.busy:  # noqa: ASYNC110 - nothing tells when the effect ledger has been written
             await asyncio.sleep(0.05)
         with suppress(SnapshotError):
@@ -247,5 +251,5 @@ class Cancels(WorkloadWithoutTotal):
         self._checked += 1
 
 
-def _waiting(life: ParticipantLife) -> set[bytes]:
+def _waiting(life: ParticipantProcess) -> set[bytes]:
     return {message.id for host in life.hosts for message, _ in host.unhandled()}

@@ -20,17 +20,17 @@ from simulations.world.topologies import targets_of
 if TYPE_CHECKING:
     from simulations.options import Options
 
-DRAWN_LOAD_MAX: Final = 0.5
+GENERATED_LOAD_MAX: Final = 0.5
 """Maximum load in generated runs. At this load, a backlog drains in the same time as it took to build up."""
 LOAD_MAX: Final = 0.75
 """Above this load, long queues arise by chance alone, so commits are required only while agents are idle."""
-_LOOKS: Final = 6
+_CLOCK_READS: Final = 6
 """Clock reads between receiving a frame and sending the next (a turn or two). Each costs `Options.turn_ns`."""
 
 
 def round_trip_ns(options: Options) -> int:
     """Time from a frame to the next one, which must wait for its acknowledgement."""
-    return 2 * (options.latency_ns + options.jitter_ns + _LOOKS * options.turn_ns)
+    return 2 * (options.latency_ns + options.jitter_ns + _CLOCK_READS * options.turn_ns)
 
 
 def frame_trip_ns(options: Options) -> float:
@@ -42,12 +42,12 @@ def frame_trip_ns(options: Options) -> float:
 
 def load(options: Options) -> float:
     """Return the utilization of the busiest channel while agents work. At 1 or more its queue grows without bound."""
-    return kind_of(options).says(options, targets_of(options)) * frame_trip_ns(options) / options.tick_ns
+    return kind_of(options).messages_per_tick(options, targets_of(options)) * frame_trip_ns(options) / options.tick_ns
 
 
 def slow_down(options: Options) -> None:
-    """Lengthen the agents' tick until the load is at most `DRAWN_LOAD_MAX`. Channel windows are unchanged."""
-    options.tick_ns = max(options.tick_ns, int(options.tick_ns * load(options) / DRAWN_LOAD_MAX))
+    """Lengthen the agents' tick until the load is at most `GENERATED_LOAD_MAX`. Channel windows are unchanged."""
+    options.tick_ns = max(options.tick_ns, int(options.tick_ns * load(options) / GENERATED_LOAD_MAX))
 
 
 def drained_ns(options: Options, queued: int) -> int:
@@ -73,5 +73,6 @@ def captured_ns(options: Options, messages: int) -> int:
     packs = min(pieces, size // options.pack_bytes)
     # A put takes twice `store_ns` on average, and a slow one holds up those behind it.
     return (
-        pieces * options.turn_ns * (options.slice_steps + _LOOKS) // options.slice_steps + packs * 2 * options.store_ns
+        pieces * options.turn_ns * (options.slice_steps + _CLOCK_READS) // options.slice_steps
+        + packs * 2 * options.store_ns
     )

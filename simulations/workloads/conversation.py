@@ -18,7 +18,7 @@ import msgspec
 from blake3 import blake3
 
 from participant import Agent, Context, handler, keyed, value
-from simulations.oracles.cuts.transcripts import OnItsWay, Side, check_talk
+from simulations.oracles.cuts.transcripts import Side, Utterance, check_conversation
 from simulations.oracles.delivery.effects import check_effects
 from simulations.workloads.awaited import AwaitedWorkload
 from simulations.workloads.external.tools import Effects, Tools
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from protocol.envelope import Envelope
     from protocol.offline.reader import EpochReader
     from simulations.cluster.cluster import SimulatedCluster
-    from simulations.cluster.participant import ParticipantLife
+    from simulations.cluster.participant import ParticipantProcess
     from simulations.options import Options
     from simulations.workloads.base import Switch
 
@@ -43,7 +43,7 @@ RECEIPTS: Final = 8
 """Number of receipts of tool calls that an agent keeps."""
 APPROVAL: Final = 6
 """One in this many answers needs approval."""
-LOOK_NS: Final = 400 * MS
+POLL_NS: Final = 400 * MS
 """Polling interval of the human approver."""
 
 
@@ -266,7 +266,7 @@ class Conversation(AwaitedWorkload):
     item_bytes: ClassVar[int] = 200
 
     @classmethod
-    def says(cls, options: Options, targets: Mapping[str, tuple[str, ...]]) -> float:
+    def messages_per_tick(cls, options: Options, targets: Mapping[str, tuple[str, ...]]) -> float:
         """A lecturer sends one sentence per tick; an alternating talk has one utterance in flight."""
         return 1
 
@@ -275,7 +275,7 @@ class Conversation(AwaitedWorkload):
         random = stream(options.seed, "conversation")
         self.effects = Effects()
         self._think_ns = log_uniform(random, 20 * MS, SECOND)
-        self._there_ns = log_uniform(random, 10 * MS, 800 * MS)
+        self._latency_ns = log_uniform(random, 10 * MS, 800 * MS)
         self._patience_ns = log_uniform(random, SECOND, 8 * SECOND)
         self._human = stream(options.seed, "human")
         self._lives: dict[str, int] = {}
@@ -302,15 +302,15 @@ class Conversation(AwaitedWorkload):
             for name in names
         ]
 
-    def begin(self, life: ParticipantLife) -> None:
+    def begin(self, life: ParticipantProcess) -> None:
         """Give the new member's agents their tools, and a human who approves utterances."""
-        tools = Tools(self.effects, life, there_ns=self._there_ns)
+        tools = Tools(self.effects, life, there_ns=self._latency_ns)
         for agent in life.agents:
             assert isinstance(agent, Talker)
             agent.tools = tools
-        life.later(self._human.below(LOOK_NS), self._look, life, {})
+        life.later(self._human.below(POLL_NS), self._poll, life, {})
 
-    def _look(self, life: ParticipantLife, seen: dict[tuple[str, str, int], int]) -> None:
+    def _poll(self, life: ParticipantProcess, seen: dict[tuple[str, str, int], int]) -> None:
         """Approve waiting utterances after a while, now and then twice."""
         if not self.switch.on:
             return
@@ -331,11 +331,11 @@ class Conversation(AwaitedWorkload):
                     # Usually mark it as approved. Otherwise the next poll may send a duplicate approval.
                     seen[key] = 1 << 62 if self._human.chance(7, 8) else asked_at
                     life.cluster.probes.hit("input.approved")
-        life.later(LOOK_NS, self._look, life, seen)
+        life.later(POLL_NS, self._poll, life, seen)
 
     # --- checks -------------------------------------------------------------------------------------------------------
 
-    def judge(self, cluster: SimulatedCluster, reader: EpochReader) -> None:
+    def check_epoch(self, cluster: SimulatedCluster, reader: EpochReader) -> None:
         """Check that an epoch's transcripts are consistent, and that its receipts match the tools' effects.
 
         Raises:
@@ -363,7 +363,7 @@ class Conversation(AwaitedWorkload):
                 pending = [utterance for talk_name, utterance in in_flight if talk_name == name]
                 if turns and not (sides[0].known or sides[0].floor or sides[1].known or pending):
                     continue  # the talk has not begun yet
-                check_talk(epoch, name, sides[0], sides[1], pending, turns=turns)
+                check_conversation(epoch, name, sides[0], sides[1], pending, turns=turns)
 
     def share(self, participant: str) -> int:
         """A fresh life adds nothing: a new floor counts as a debt of the agent that created it."""
@@ -390,15 +390,15 @@ def _ends(name: str) -> list[tuple[str, int]]:
     return [(who, int(life)) for who, _, life in sides]
 
 
-def _utterances(reader: EpochReader) -> list[tuple[str, OnItsWay]]:
+def _utterances(reader: EpochReader) -> list[tuple[str, Utterance]]:
     """(talk, utterance) for all utterances in flight, in the order of their arrival."""
-    utterances: list[tuple[str, OnItsWay]] = []
+    utterances: list[tuple[str, Utterance]] = []
 
     def take(envelopes: Iterable[Envelope]) -> None:
         for envelope in envelopes:
             if envelope.type == "Said":
                 said = msgspec.msgpack.decode(envelope.body, type=Said)
-                utterances.append((said.talk, OnItsWay(envelope.target, said.number, said.text)))
+                utterances.append((said.talk, Utterance(envelope.target, said.number, said.text)))
 
     for agent in reader.agents():
         take(reader.mailbox(agent))

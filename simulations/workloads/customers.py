@@ -17,7 +17,7 @@ import msgspec
 from participant import Agent, Backoff, Context, DidNotHappen, Retry, handler, keyed, value
 from participant.effects.ledger import EffectLedger
 from protocol.errors import SnapshotError
-from simulations.oracles.recovery.shards import ShardJudge
+from simulations.oracles.recovery.shards import ShardOracle
 from simulations.workloads.awaited import WorkloadWithoutTotal
 from simulations.workloads.external.bank import ArchiveSink, Outside, Ways
 from simulations.workloads.external.shared_ledger import SharedEffects
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from protocol.offline.reader import EpochReader
     from simulations.cluster.api.world import ApiWorld
     from simulations.cluster.cluster import SimulatedCluster
-    from simulations.cluster.participant import ParticipantLife
+    from simulations.cluster.participant import ParticipantProcess
     from simulations.options import Options
 
 CUSTOMERS: Final = tuple(f"customer/{number}@example.com" for number in range(16))
@@ -53,7 +53,7 @@ class Once(msgspec.Struct, frozen=True):
 
 
 class _Simulated(Agent, kind="simulated"):
-    life: ParticipantLife
+    life: ParticipantProcess
 
     def __init__(self, name: str, workload: Customers) -> None:
         super().__init__(name)
@@ -109,7 +109,8 @@ class Customer(Teller, kind="customer"):
     @handler
     async def on_visit(self, ctx: Context, visit: Visit) -> None:
         """Handle a visit. Choices derive from the message id, so that a rerun makes the same ones."""
-        entropy, expect = ctx.message_id, self._workload.judged.expect
+        entropy = ctx.message_id
+        expect = self._workload.judged.expect
         expect(self.starts == 1, f"{self.id} handles a message after {self.starts} starts")
         if visit.number:
             expected = self.got[ctx.source] = self.got.get(ctx.source, 0) + 1
@@ -158,14 +159,14 @@ class Customers(WorkloadWithoutTotal):
     """The workload: a door on each participant, plus the on-demand agents."""
 
     messages: ClassVar[tuple[type, ...]] = (Visit, Once)
-    outside_world: ClassVar[bool] = True
+    has_external_effects: ClassVar[bool] = True
     kinds: ClassVar[tuple[type[Agent], ...]] = (Door,)
     hosted: ClassVar[tuple[type[Agent], ...]] = (Customer, Teller)
 
     def __init__(self, options: Options, targets: dict[str, tuple[str, ...]]) -> None:
         super().__init__(options, targets)
         self.tick = min(max(options.tick_ns, 250 * MS), 500 * MS) / SECOND
-        self.judged = ShardJudge()
+        self.judged = ShardOracle()
         self._random = stream(options.seed, "customers")
         self.shared = bool(self._random.chance(1, 2)) or options.database
         """Whether all participants have one effect ledger."""
@@ -181,7 +182,7 @@ class Customers(WorkloadWithoutTotal):
         kind, _, name = agent.partition("/")
         return next(cls for cls in (Door, Customer, Teller) if cls.kind == kind)(name, self)
 
-    def sinks(self, life: ParticipantLife) -> list[Sink]:
+    def sinks(self, life: ParticipantProcess) -> list[Sink]:
         sink = ArchiveSink()
         sink.ways = Ways(self._outside, life)
         return [sink]
@@ -189,31 +190,31 @@ class Customers(WorkloadWithoutTotal):
     def raise_fence(self, incarnation: int) -> None:
         self._outside.archive.raise_fence(incarnation)
 
-    def effect_ledger(self, life: ParticipantLife) -> SharedEffects | None:
+    def effect_ledger(self, life: ParticipantProcess) -> SharedEffects | None:
         return SharedEffects(self._ledger, Ways(self._outside, life)) if self.shared else None
 
-    def connect(self, life: ParticipantLife, sinks: list[Sink]) -> None:
+    def connect(self, life: ParticipantProcess, sinks: list[Sink]) -> None:
         for agent in life.agents:
             self.taken(life, agent)
 
-    def taken(self, life: ParticipantLife, agent: Agent) -> None:
+    def taken(self, life: ParticipantProcess, agent: Agent) -> None:
         cast("_Simulated", agent).life = life
 
-    def begin(self, life: ParticipantLife) -> None:
-        if not life.visited:
-            life.visited = True
+    def begin(self, life: ParticipantProcess) -> None:
+        if not life.users_started:
+            life.users_started = True
             life.later(self._random.below(SECOND), self._post, life)
 
-    def _post(self, life: ParticipantLife) -> None:
+    def _post(self, life: ParticipantProcess) -> None:
         """Periodically submit duplicates of the same few inputs, on every participant."""
         if life.now < self.options.faults_ns:
             if life.member:
                 life.run(self._give(life, self._random.pick(CUSTOMERS[::3])), name="input")
             life.later(1 + self._random.below(2 * SECOND), self._post, life)
 
-    async def _give(self, life: ParticipantLife, agent: str) -> None:
+    async def _give(self, life: ParticipantProcess, agent: str) -> None:
         with suppress(SnapshotError):  # the participant leaves or ends
-            await life.give(agent, Once("input"), agent)
+            await life.submit(agent, Once("input"), agent)
 
     def use_api(self, api: ApiWorld) -> None:
         """The same inputs come from clients, too, which have to find the host of a shard."""
@@ -223,14 +224,14 @@ class Customers(WorkloadWithoutTotal):
             with suppress(SnapshotError):
                 await api.clients.any().ingest(agent, Once("input"), token=agent, timeout=3)
 
-        api.clients.again_and_again(give)
+        api.clients.repeat(give)
 
-    def judge(self, cluster: SimulatedCluster, reader: EpochReader) -> None:
+    def check_epoch(self, cluster: SimulatedCluster, reader: EpochReader) -> None:
         self.judged.check_epoch(cluster, reader.manifest.epoch)
 
-    def demand(self, cluster: SimulatedCluster) -> None:
+    def check_liveness(self, cluster: SimulatedCluster) -> None:
         self.switch.on = False
         self.judged.demand_settled(cluster)
 
-    def judge_end(self, cluster: SimulatedCluster) -> None:
-        self.judged.raise_noted()
+    def check_final_state(self, cluster: SimulatedCluster) -> None:
+        self.judged.raise_deferred()

@@ -14,7 +14,7 @@ import msgspec
 from participant import Agent, Backoff, Context, Retry, StepFailed, Stop, Stopped, handler, keyed, value
 from participant.machine.events import DeadLetter
 from protocol.control.operator_requests import DecideLetters, ResumeAgent
-from simulations.oracles.delivery.dead_letters import FailureJudge
+from simulations.oracles.delivery.dead_letters import FailureOracle
 from simulations.workloads.awaited import WorkloadWithoutTotal
 from simulations.world.event_queue import MS, SECOND
 from simulations.world.names import first_of
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from participant.sinks.base import Sink
     from protocol.offline.reader import EpochReader
     from simulations.cluster.cluster import SimulatedCluster
-    from simulations.cluster.participant import ParticipantLife
+    from simulations.cluster.participant import ParticipantProcess
     from simulations.options import Options
 
 ATTEMPTS: Final = 2
@@ -59,7 +59,7 @@ class Worker(Agent, kind="patient"):
     def __init__(self, name: str, workload: Failing) -> None:
         super().__init__(name)
         self._workload = workload
-        self.life: ParticipantLife
+        self.life: ParticipantProcess
 
     async def on_start(self, ctx: Context) -> None:
         """Start the timer."""
@@ -75,7 +75,7 @@ class Worker(Agent, kind="patient"):
         participants = workload.reach(first_of(self.id.partition("/")[2]))
         other = f"{self.kind}/{participants[ctx.message_id[0] % len(participants)]}"
         ctx.send(self.id, Job(self.origin, self.made))
-        ctx.send(workload.names.called_in(int(self.life.machine.incarnation), other), Job(self.origin, self.made + 1))
+        ctx.send(workload.names.name_in(int(self.life.machine.incarnation), other), Job(self.origin, self.made + 1))
         self.made += 2
         ctx.after(workload.tick, Due())
 
@@ -111,13 +111,13 @@ class Failing(WorkloadWithoutTotal):
     """The workload: three workers on each participant, the service, and the operator."""
 
     messages: ClassVar[tuple[type, ...]] = (Job, Due)
-    outside_world: ClassVar[bool] = True
+    has_external_effects: ClassVar[bool] = True
     kinds: ClassVar[tuple[type[Agent], ...]] = tuple(_KINDS.values())
 
     def __init__(self, options: Options, targets: dict[str, tuple[str, ...]]) -> None:
         super().__init__(options, targets)
         self.tick = max(options.tick_ns, 600 * MS) / SECOND
-        self.judged = FailureJudge(Job, unordered=Hasty.kind)
+        self.judged = FailureOracle(Job, unordered=Hasty.kind)
         self._random = stream(options.seed, "failing")
         self._outage_ns = log_uniform(self._random, 400 * MS, 3 * SECOND)
         self._look_ns = log_uniform(self._random, 300 * MS, 2 * SECOND)
@@ -136,11 +136,11 @@ class Failing(WorkloadWithoutTotal):
         kind, _, name = agent.partition("/")
         return _KINDS[kind](name, self)
 
-    def connect(self, life: ParticipantLife, sinks: list[Sink]) -> None:
+    def connect(self, life: ParticipantProcess, sinks: list[Sink]) -> None:
         for agent in life.agents:
             self.taken(life, agent)
 
-    def taken(self, life: ParticipantLife, agent: Agent) -> None:
+    def taken(self, life: ParticipantProcess, agent: Agent) -> None:
         cast("Worker", agent).life = life
 
     def reach(self, home: str) -> list[str]:
@@ -163,19 +163,19 @@ class Failing(WorkloadWithoutTotal):
 
     # --- the operator -------------------------------------------------------------------------------------------------
 
-    def begin(self, life: ParticipantLife) -> None:
+    def begin(self, life: ParticipantProcess) -> None:
         self.judged.begins(life)
-        if not life.visited:
-            life.visited = True
-            life.later(self._random.below(self._look_ns), self._look, life)
+        if not life.users_started:
+            life.users_started = True
+            life.later(self._random.below(self._look_ns), self._poll, life)
 
-    def _look(self, life: ParticipantLife) -> None:
+    def _poll(self, life: ParticipantProcess) -> None:
         for host in life.hosts if life.member else ():
             if host.dead or host.letters:
                 life.run(self._decide(life, host), name="operator")
-        life.later(1 + self._random.below(2 * self._look_ns), self._look, life)
+        life.later(1 + self._random.below(2 * self._look_ns), self._poll, life)
 
-    async def _decide(self, life: ParticipantLife, host: AgentHost) -> None:
+    async def _decide(self, life: ParticipantProcess, host: AgentHost) -> None:
         if host.dead:
             await self.judged.decided(life, ResumeAgent(agent=host.id), ())
             return
@@ -186,7 +186,7 @@ class Failing(WorkloadWithoutTotal):
 
     # --- checks -------------------------------------------------------------------------------------------------------
 
-    def put_aside(self, life: ParticipantLife, letter: DeadLettered | Stopped | DeadLetter) -> None:
+    def on_dead_letter(self, life: ParticipantProcess, letter: DeadLettered | Stopped | DeadLetter) -> None:
         """Check that only `Hasty` and `Strict` workers give up, and only after all their attempts.
 
         Raises:
@@ -196,12 +196,12 @@ class Failing(WorkloadWithoutTotal):
             raise Violation("I41", f"{life.name} gives a message up too early: {letter}")
         life.cluster.probes.hit("agent.stopped" if isinstance(letter, Stopped) else "letter.made")
 
-    def judge(self, cluster: SimulatedCluster, reader: EpochReader) -> None:
+    def check_epoch(self, cluster: SimulatedCluster, reader: EpochReader) -> None:
         self.judged.check_epoch(reader)
 
-    def demand(self, cluster: SimulatedCluster) -> None:
+    def check_liveness(self, cluster: SimulatedCluster) -> None:
         self.switch.on = False
-        self.judged.demand_mended(cluster)
+        self.judged.demand_recovered(cluster)
 
-    def judge_end(self, cluster: SimulatedCluster) -> None:
-        self.judged.raise_noted()
+    def check_final_state(self, cluster: SimulatedCluster) -> None:
+        self.judged.raise_deferred()

@@ -158,7 +158,7 @@ class Growth(Workload):
     item_bytes: ClassVar[int] = 3200
 
     @classmethod
-    def says(cls, options: Options, targets: Mapping[str, tuple[str, ...]]) -> float:
+    def messages_per_tick(cls, options: Options, targets: Mapping[str, tuple[str, ...]]) -> float:
         """An archive sends one in `SHARED` of its new entries, to one target after the other."""
         return max((options.burst / SHARED / len(others) for others in targets.values() if others), default=0)
 
@@ -186,7 +186,7 @@ class Growth(Workload):
             )
         ]
 
-    def judge(self, cluster: SimulatedCluster, reader: EpochReader) -> None:
+    def check_epoch(self, cluster: SimulatedCluster, reader: EpochReader) -> None:
         """Check the objects that an epoch names, and its new bytes.
 
         Raises:
@@ -195,15 +195,15 @@ class Growth(Workload):
         self.chunks.named(cluster, reader)
         for member in reader.manifest.members:
             for agent in member.agents:
-                self.growth.judge(cluster, reader, agent)
+                self.growth.check(cluster, reader, agent)
 
-    def judge_end(self, cluster: SimulatedCluster) -> None:
+    def check_final_state(self, cluster: SimulatedCluster) -> None:
         """Check that all objects which any epoch names are there, bit for bit.
 
         Raises:
             Violation: I12.
         """
-        self.chunks.demand_whole(cluster.store.meant)
+        self.chunks.demand_intact(cluster.store.as_written)
 
     def share(self, participant: str) -> int:
         """Return 0: a sent entry counts negatively for its sender, so the total starts and stays at zero."""

@@ -23,7 +23,7 @@ from simulations.world.prng import log_uniform
 
 if TYPE_CHECKING:
     from simulations.cluster.cluster import SimulatedCluster
-    from simulations.cluster.participant import ParticipantLife
+    from simulations.cluster.participant import ParticipantProcess
     from simulations.options import Options
 
 GUESTS: Final = tuple(f"guest/{number}" for number in range(4))
@@ -65,7 +65,8 @@ class Guest(Teller, kind="guest"):
 
     async def on_start(self, ctx: Context) -> None:
         """Register this instance's id with a teller, which detects duplicates."""
-        self.start, self._ready = ctx.message_id.hex(), True
+        self.start = ctx.message_id.hex()
+        self._ready = True
         ctx.send(TELLERS[0], Once(f"start {self.start}"))
 
     async def on_restored(self, ctx: Context, what: Restoration) -> None:
@@ -75,7 +76,8 @@ class Guest(Teller, kind="guest"):
     @handler
     def on_visit(self, ctx: Context, visit: Visit) -> None:
         """As the porter, send a guest one or two stays. The second may arrive just after the guest deletes itself."""
-        entropy, guests = ctx.message_id, (*GUESTS, *STRANGERS)
+        entropy = ctx.message_id
+        guests = (*GUESTS, *STRANGERS)
         target = guests[entropy[0] % len(guests)]
         for number in range(1 + entropy[1] % 2):
             name = f"{'stay' if target in GUESTS else 'pass'} {entropy.hex()[:12]}.{number}"
@@ -126,18 +128,18 @@ class Guests(Customers):
         agent_class = next((cls for cls in (Bell, Guest) if cls.kind == kind), None)
         return super().take(agent) if agent_class is None else agent_class(name, self)
 
-    def _post(self, life: ParticipantLife) -> None:
+    def _post(self, life: ParticipantProcess) -> None:
         super()._post(life)
         if life.member and life.now < self.options.faults_ns:
             life.run(self._forget(life, self._random.pick(STRANGERS)), name="operator")
 
-    async def _forget(self, life: ParticipantLife, agent: str) -> None:
+    async def _forget(self, life: ParticipantProcess, agent: str) -> None:
         await life.consult(ForgetAgent(agent=agent))
 
-    def judge(self, cluster: SimulatedCluster, reader: EpochReader) -> None:
+    def check_epoch(self, cluster: SimulatedCluster, reader: EpochReader) -> None:
         """Check that the epoch has no deleted guest, and has lost no message that was queued for one."""
         epoch = reader.manifest.epoch
-        intact = EpochReader.open(cluster.store.meant, epoch)
+        intact = EpochReader.open(cluster.store.as_written, epoch)
         for name, cut in cuts_of(cluster.ghost, reader.manifest).items():
             unexpected = [
                 stored.id
@@ -157,4 +159,4 @@ class Guests(Customers):
         open_stays.subtract(msgspec.msgpack.decode(message.body)["name"] for message in waiting)
         wrong = {name: count for name, count in open_stays.items() if count and name.startswith("stay")}
         self.judged.expect(not wrong, f"epoch {epoch} lacks {wrong}", "I51")
-        super().judge(cluster, reader)
+        super().check_epoch(cluster, reader)

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from protocol.envelope import Envelope
     from protocol.offline.reader import EpochReader
     from simulations.cluster.cluster import SimulatedCluster
-    from simulations.cluster.participant import ParticipantLife
+    from simulations.cluster.participant import ParticipantProcess
     from simulations.options import Options
 
 JOBS_MAX: Final = 240
@@ -131,12 +131,12 @@ class HotSpot(AwaitedWorkload):
             agents.append(Hot(self.home, work_ns=self._work_ns))
         return agents
 
-    def begin(self, life: ParticipantLife) -> None:
+    def begin(self, life: ParticipantProcess) -> None:
         """Let clients use the new member, if it can reach the hot agent."""
         if life.name == self.home or self.home in self.targets[life.name]:
             life.later(self._clients.below(self.options.tick_ns), self._give, life)
 
-    def _give(self, life: ParticipantLife) -> None:
+    def _give(self, life: ParticipantProcess) -> None:
         """Give some jobs, or many if the client is greedy."""
         random = self._clients
         if not self.switch.on or self._left <= 0:
@@ -157,7 +157,7 @@ class HotSpot(AwaitedWorkload):
                     life.cluster.probes.hit("input.overloaded")
         life.later(self.options.tick_ns // 2 + random.below(self.options.tick_ns), self._give, life)
 
-    def judge(self, cluster: SimulatedCluster, reader: EpochReader) -> None:
+    def check_epoch(self, cluster: SimulatedCluster, reader: EpochReader) -> None:
         """Check the order of jobs, which the hot agent has recorded.
 
         Raises:
@@ -167,7 +167,7 @@ class HotSpot(AwaitedWorkload):
             if agent.startswith("hot/"):
                 check_arrival(f"epoch {reader.manifest.epoch}, {agent}", reader.state(agent).fields)
 
-    def judge_end(self, cluster: SimulatedCluster) -> None:
+    def check_final_state(self, cluster: SimulatedCluster) -> None:
         """Check that all jobs are done, and that no memory is still held for them.
 
         Raises:

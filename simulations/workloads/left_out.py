@@ -16,9 +16,9 @@ from coordinator.leader.events import RestoreRequested
 from participant import Agent, Context, QuestionExpired, handler, keyed
 from participant.logs.inputs import token_hash, token_message_id
 from protocol.errors import SnapshotError
-from protocol.restore.leaving_out import Choice
+from protocol.restore.leaving_out import InputExclusion
 from simulations.faults.operators.operator import REASON
-from simulations.oracles.recovery.left_out import Given, Order, check_left_out
+from simulations.oracles.recovery.left_out import SkippingRestore, SubmittedInput, check_left_out
 from simulations.workloads.awaited import WorkloadWithoutTotal
 from simulations.world.event_queue import MS, SECOND
 from simulations.world.prng import log_uniform, stream
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from participant.sinks.base import Sink
     from protocol.offline.reader import EpochReader
     from simulations.cluster.cluster import SimulatedCluster
-    from simulations.cluster.participant import ParticipantLife
+    from simulations.cluster.participant import ParticipantProcess
 
 _DONE_NS: Final = 60 * SECOND
 
@@ -52,7 +52,7 @@ class Scribe(Agent, kind="scribe"):
     def __init__(self, name: str, workload: LeavingOut) -> None:
         super().__init__(name)
         self._workload = workload
-        self.life: ParticipantLife
+        self.life: ParticipantProcess
 
     @handler
     async def on_entry(self, ctx: Context, entry: Entry) -> None:
@@ -70,39 +70,39 @@ class LeavingOut(WorkloadWithoutTotal):
     """The workload: a scribe and a user at each participant."""
 
     messages: ClassVar[tuple[type, ...]] = (Entry,)
-    outside_world: ClassVar[bool] = True
+    has_external_effects: ClassVar[bool] = True
     kinds: ClassVar[tuple[type[Agent], ...]] = (Scribe,)
 
     def connected(self, cluster: SimulatedCluster) -> None:
         self._cluster, self._random = cluster, stream(self.options.seed, "leaving out")
-        self.given: dict[str, Given] = {}
+        self.given: dict[str, SubmittedInput] = {}
         self._held: dict[int, set[str]] = {}
-        self._orders: dict[str, Order] = {}
-        self._asking: set[ParticipantLife] = set()
+        self._restores: dict[str, SkippingRestore] = {}
+        self._asking: set[ParticipantProcess] = set()
         self._last = ""
         self._open: list[str] = []
-        cluster.world.after(2 * SECOND, self._random, self._go_back)
+        cluster.world.after(2 * SECOND, self._random, self._restore)
 
     def agents(self, participant: str) -> list[Agent]:
         return [Scribe(participant, self)]
 
-    def connect(self, life: ParticipantLife, sinks: list[Sink]) -> None:
+    def connect(self, life: ParticipantProcess, sinks: list[Sink]) -> None:
         life.loop.in_order = True
         cast("Scribe", life.agents[0]).life = life
 
-    def begin(self, life: ParticipantLife) -> None:
-        if not life.visited:
-            life.visited = True
+    def begin(self, life: ParticipantProcess) -> None:
+        if not life.users_started:
+            life.users_started = True
             life.run(self._use(life), name="user")
 
-    async def _use(self, life: ParticipantLife) -> None:
+    async def _use(self, life: ParticipantProcess) -> None:
         assert life.driver is not None, "it is a member"
         random = self._random
         while life.now < self.options.faults_ns and not life.driver.lifetime.ended.is_set():
-            sent_here = [name for name, earlier in self.given.items() if earlier.taker == life.name]
+            sent_here = [name for name, earlier in self.given.items() if earlier.receiver == life.name]
             name = random.pick(sent_here) if sent_here and random.chance(1, 3) else f"entry {len(self.given)}"
             agent = f"scribe/{random.pick(names_of(self.options))}"
-            submission = self.given.setdefault(name, Given(life.name, agent, life.machine.incarnation))
+            submission = self.given.setdefault(name, SubmittedInput(life.name, agent, life.machine.incarnation))
             self._asking.add(life)
             with suppress(SnapshotError):
                 await life.driver.input.take(submission.agent, Entry(name), name, call=True)
@@ -112,33 +112,35 @@ class LeavingOut(WorkloadWithoutTotal):
 
     # --- the operator -------------------------------------------------------------------------------------------------
 
-    def _go_back(self) -> None:
-        cluster, random = self._cluster, self._random
+    def _restore(self) -> None:
+        cluster = self._cluster
+        random = self._random
         if cluster.world.now >= self.options.faults_ns:
             return
-        cluster.world.after(random.between(200 * MS, 1500 * MS), random, self._go_back)
-        epochs = [number for number in cluster.operator.there() if number in self._held][-3:]
+        cluster.world.after(random.between(200 * MS, 1500 * MS), random, self._restore)
+        epochs = [number for number in cluster.operator.restorable_epochs() if number in self._held][-3:]
         if not epochs or (self._last and self._last not in cluster.answers):
             return
         epoch = random.pick(epochs)
         later = [name for name in self.given if name not in self._held[epoch] and random.chance(1, 3)]
-        choice = random.pick((Choice(), Choice(tuple(later)), Choice(everything=True)))
+        choice = random.pick((InputExclusion(), InputExclusion(tuple(later)), InputExclusion(everything=True)))
         if choice and random.chance(1, 3):  # race with another operator who restores the same epoch
-            self._ask(epoch, Choice())
+            self._ask(epoch, InputExclusion())
         cluster.world.after(log_uniform(random, MS, 50 * MS), random, self._ask, epoch, choice)
 
-    def _ask(self, epoch: int, choice: Choice) -> None:
-        cluster, leader = self._cluster, self._cluster.log.leader
+    def _ask(self, epoch: int, choice: InputExclusion) -> None:
+        cluster = self._cluster
+        leader = self._cluster.log.leader
         if leader is not None and leader.alive and leader.machine.leading:
             self._last = name = f"{REASON} at {cluster.world.now}"
             cluster.operator.asked_for[epoch] = None
             if choice:
-                self._orders[name] = Order(self._held[epoch], choice.tokens)
+                self._restores[name] = SkippingRestore(self._held[epoch], choice.tokens)
             leader.enter(leader.feed, RestoreRequested(request=name, epoch=epoch, reason=name, leave_out=choice.named))
 
     # --- checks -------------------------------------------------------------------------------------------------------
 
-    def judge(self, cluster: SimulatedCluster, reader: EpochReader) -> None:
+    def check_epoch(self, cluster: SimulatedCluster, reader: EpochReader) -> None:
         """Record which inputs an epoch contains."""
         held = self._held[reader.manifest.epoch] = set()
         for agent in reader.agents():
@@ -148,32 +150,32 @@ class LeavingOut(WorkloadWithoutTotal):
             for channel in reader.snapshot(name).incoming:
                 held.update(message.token for message in reader.channel(channel.source, name))
 
-    def demand(self, cluster: SimulatedCluster) -> None:
+    def check_liveness(self, cluster: SimulatedCluster) -> None:
         """Wait until all input is processed, fetch each call's outcome, and check it.
 
         Raises:
             Violation: I70.
         """
-        self._wait_for_rest()
+        self._wait_until_idle()
         lives = list(cluster.lives.values())
         for life in lives:
             self._asking.add(life)
             life.run(self._fetch(life), name="callers")
-        self._wait_for_rest()
+        self._wait_until_idle()
         assert cluster.log.leader is not None, "the world is healed"
         incarnations = {
             rollback.cause: rollback.incarnation for rollback in cluster.log.leader.ledger.state.rollbacks.values()
         }
-        for name, restore in self._orders.items():
+        for name, restore in self._restores.items():
             restore.incarnation = incarnations.get(name) or cluster.answers.get(name, {}).get("incarnation", 0)
-            if any(restore.hits(token, submission.acknowledged_in) for token, submission in self.given.items()):
+            if any(restore.skips(token, submission.acknowledged_in) for token, submission in self.given.items()):
                 cluster.probes.hit("left_out.by_token" if restore.tokens else "left_out.all")
         handled = {name: count for life in lives for name, count in cast("Scribe", life.agents[0]).counts.items()}
-        check_left_out(self.given, self._orders.values(), handled)
+        check_left_out(self.given, self._restores.values(), handled)
         if self._open:
             raise Violation("I70", f"all turns have ended, and the questions of {self._open} are open")
 
-    def _wait_for_rest(self) -> None:
+    def _wait_until_idle(self) -> None:
         cluster = self._cluster
 
         def busy() -> list[str]:
@@ -183,12 +185,12 @@ class LeavingOut(WorkloadWithoutTotal):
         if not cluster.world.run(cluster.world.now + _DONE_NS, until=lambda: not busy() and cluster.idle()):
             raise LivenessViolation("I70", f"{busy()} did not finish processing their input")
 
-    async def _fetch(self, life: ParticipantLife) -> None:
+    async def _fetch(self, life: ParticipantProcess) -> None:
         assert life.driver is not None, "it is a member"
         for name, submission in self.given.items():
             if submission.acknowledged_in and submission.agent == life.agents[0].id:
                 message = token_message_id(token_hash(life.driver.core.cluster_identity(), name))
                 outcome = await life.driver.replies.wait(submission.agent, message, 20)
-                submission.told = outcome.reason or outcome.state
+                submission.response = outcome.reason or outcome.state
         self._open += [entry.origin for entry in await life.participant.effects() if entry.payload]
         self._asking.discard(life)

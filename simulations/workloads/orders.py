@@ -37,13 +37,13 @@ if TYPE_CHECKING:
     from protocol.offline.reader import EpochReader
     from simulations.cluster.api.world import ApiWorld
     from simulations.cluster.cluster import SimulatedCluster
-    from simulations.cluster.participant import ParticipantLife
+    from simulations.cluster.participant import ParticipantProcess
     from simulations.options import Options
     from simulations.workloads.base import Switch, Workload
 
 ASKS: Final = 6
 """One in this many orders needs a human's approval."""
-LOOK_NS: Final = 300 * MS
+POLL_NS: Final = 300 * MS
 """Polling interval of the human approver."""
 _AGAIN: Final = Retry(attempts=60, backoff=Backoff(first=0.02, maximum=1.0))
 
@@ -99,7 +99,7 @@ class Till(Agent, kind="till"):
         for number in range(self._burst):
             desk = self._desks[(ctx.message_id[0] + number) % len(self._desks)]
             assert self.ways is not None, "a life is connected before its turns begin"
-            ctx.send(self._names.called_in(self.ways.incarnation, desk), Order(1 + ctx.message_id[1]))
+            ctx.send(self._names.name_in(self.ways.incarnation, desk), Order(1 + ctx.message_id[1]))
             self.made -= 1
         self._begin_pair(ctx)
         ctx.after(self._tick, Next())
@@ -115,7 +115,7 @@ class Till(Agent, kind="till"):
     def on_half(self, ctx: Context, half: Half) -> None:
         """Forward a delayed half to its desk."""
         assert self.ways is not None, "a life is connected before its turns begin"
-        ctx.send(self._names.called_in(self.ways.incarnation, half.desk), half)
+        ctx.send(self._names.name_in(self.ways.incarnation, half.desk), half)
 
 
 class Desk(Agent, kind="desk"):
@@ -191,7 +191,7 @@ class Orders(AwaitedWorkload):
     """
 
     messages: ClassVar[tuple[type, ...]] = (Order, Half, Next)
-    outside_world: ClassVar[bool] = True
+    has_external_effects: ClassVar[bool] = True
     kinds: ClassVar[tuple[type[Agent], ...]] = (Till, Desk)
 
     def __init__(self, options: Options, targets: dict[str, tuple[str, ...]]) -> None:
@@ -199,7 +199,7 @@ class Orders(AwaitedWorkload):
         random = stream(options.seed, "orders")
         self.outside: Outside
         """Bank and archive, made with the cluster."""
-        self._there_ns = log_uniform(random, 2 * MS, 200 * MS)
+        self._latency_ns = log_uniform(random, 2 * MS, 200 * MS)
         self._patience = log_uniform(random, 500 * MS, 6 * SECOND) / SECOND
         self._human = stream(options.seed, "human")
         self._customers = stream(options.seed, "customers")
@@ -216,13 +216,13 @@ class Orders(AwaitedWorkload):
         self._numbers: dict[str, int] = {}
         self._strangers = stream(options.seed, "customers without a token")
         self._homes = names_of(options)
-        self._ways: dict[ParticipantLife, Ways] = {}
+        self._ways: dict[ParticipantProcess, Ways] = {}
         self._settler = Settler(self, options) if options.settled else None
         self._ledger = EffectLedger()
         """The shared effect ledger of worlds in which agents move."""
 
     def connected(self, cluster: SimulatedCluster) -> None:
-        self.outside = Outside(cluster, there_ns=self._there_ns)
+        self.outside = Outside(cluster, there_ns=self._latency_ns)
 
     def agents(self, participant: str) -> list[Agent]:
         """A till, and a desk."""
@@ -244,18 +244,18 @@ class Orders(AwaitedWorkload):
             return [f"desk/{name}" for name in self._homes]
         return [f"desk/{name}" for name in (participant, *self.targets[participant])]
 
-    def brings(self, agent: str) -> int:
+    def initial_amount(self, agent: str) -> int:
         """Return 0: a fresh agent adds nothing to the total."""
         return 0
 
-    def effect_ledger(self, life: ParticipantLife) -> SharedEffects | None:
+    def effect_ledger(self, life: ParticipantProcess) -> SharedEffects | None:
         shared = self.options.elsewhere and not self.options.own_ledgers
         return SharedEffects(self._ledger, Ways(self.outside, life)) if shared else None
 
-    def sinks(self, life: ParticipantLife) -> list[Sink]:
+    def sinks(self, life: ParticipantProcess) -> list[Sink]:
         return [ArchiveSink()]
 
-    def connect(self, life: ParticipantLife, sinks: list[Sink]) -> None:
+    def connect(self, life: ParticipantProcess, sinks: list[Sink]) -> None:
         """Give a new process's agents and sinks their client for external services."""
         ways = Ways(self.outside, life)
         for sink in sinks:
@@ -265,7 +265,7 @@ class Orders(AwaitedWorkload):
             self._connect(agent, ways)
         self._ways[life] = ways
 
-    def taken(self, life: ParticipantLife, agent: Agent) -> None:
+    def taken(self, life: ParticipantProcess, agent: Agent) -> None:
         self._connect(agent, self._ways[life])
 
     def _connect(self, agent: Agent, ways: Ways) -> None:
@@ -285,7 +285,7 @@ class Orders(AwaitedWorkload):
         # Answers stored on that disk are gone, so their questions may be asked again.
         self.told.clear()
 
-    def beside(self, other: Workload) -> None:
+    def share_services_with(self, other: Workload) -> None:
         assert isinstance(other, Orders)
         self.outside.bank.tokens.update(other.outside.bank.tokens)
 
@@ -303,12 +303,12 @@ class Orders(AwaitedWorkload):
                 "I23", f"restore commands of incarnation {incarnation} were sent, but {archive.name} is not fenced"
             )
 
-    def begin(self, life: ParticipantLife) -> None:
+    def begin(self, life: ParticipantProcess) -> None:
         """Give the new member customers, and a human who answers its questions."""
-        if life.visited:
+        if life.users_started:
             return  # the process has rejoined after a rollback, and its users are still running
-        life.visited = True
-        life.later(self._human.below(LOOK_NS), self._look, life, {})
+        life.users_started = True
+        life.later(self._human.below(POLL_NS), self._poll, life, {})
         life.later(self._customers.below(self._pause_ns), self._customer, life)
         if self.options.losses:
             life.later(self._strangers.below(self._pause_ns), self._stranger, life)
@@ -317,7 +317,7 @@ class Orders(AwaitedWorkload):
 
     # --- external input -----------------------------------------------------------------------------------------------
 
-    def _customer(self, life: ParticipantLife) -> None:
+    def _customer(self, life: ParticipantProcess) -> None:
         """Submit a new order, retry an unacknowledged one, or occasionally repeat an acknowledged one."""
         waiting = self.waiting.setdefault(life.name, [])
         if self.switch.on and not waiting:
@@ -329,36 +329,36 @@ class Orders(AwaitedWorkload):
             homes = [name for name, orders in self.waiting.items() if orders]
             home = self._customers.pick(homes) if homes and self._customers.chance(1, 2) else home
         if self.waiting[home] and life.member:
-            life.run(self._give(life, home, *self.waiting[home][0]), name="customer")
+            life.run(self._submit(life, home, *self.waiting[home][0]), name="customer")
         else:
             life.later(self._pause_ns, self._customer, life)
 
-    def _stranger(self, life: ParticipantLife) -> None:
+    def _stranger(self, life: ParticipantProcess) -> None:
         """Submit an order without an idempotency key, and never retry it."""
         if self.switch.on and life.member:
             name = f"{life.name}-stranger-{life.now}"
-            life.run(self._give_once(life, name, self._strangers.pick(self._desks(life.name))), name="stranger")
+            life.run(self._submit_once(life, name, self._strangers.pick(self._desks(life.name))), name="stranger")
         life.later(1 + self._strangers.below(2 * self._pause_ns), self._stranger, life)
 
-    async def _give_once(self, life: ParticipantLife, name: str, desk: str) -> None:
+    async def _submit_once(self, life: ParticipantProcess, name: str, desk: str) -> None:
         try:
             async with asyncio.timeout(3):
-                await life.give(desk, Order(1 + len(self.acknowledged), name), "")
+                await life.submit(desk, Order(1 + len(self.acknowledged), name), "")
         except (SnapshotError, TimeoutError):
             return  # the outcome is unknown
         self.acknowledged[name] = (desk, [life.name])
 
-    async def _give(self, life: ParticipantLife, home: str, token: str, desk: str, cents: int) -> None:
-        name = self.names.called_in(int(life.machine.incarnation), desk)
+    async def _submit(self, life: ParticipantProcess, home: str, token: str, desk: str, cents: int) -> None:
+        name = self.names.name_in(int(life.machine.incarnation), desk)
         taken: Taken | None
         try:
             async with asyncio.timeout(3):
-                taken = await life.give(name, Order(cents, token), token)
+                taken = await life.submit(name, Order(cents, token), token)
         except (SnapshotError, TimeoutError) as error:
             # The desk has been renamed, so another agent has the order.
             is_conflict = isinstance(error, Refused) and error.code == "token-conflict"
             taken = Taken(MessageId(b""), 0, duplicate=True) if is_conflict and name != desk else None
-        if name != self.names.called_in(int(life.machine.incarnation), desk):
+        if name != self.names.name_in(int(life.machine.incarnation), desk):
             # A rollback renamed the desk meanwhile. If the order was accepted afterwards, its target does not exist.
             self.waiting[home] = [order for order in self.waiting[home] if order[0] != token]
         elif taken is not None:
@@ -381,15 +381,19 @@ class Orders(AwaitedWorkload):
 
     def use_api(self, api: ApiWorld) -> None:
         """Start more customers and another approver, who use a `Client`."""
-        api.clients.again_and_again(lambda: self._order_by_client(api), 300 * MS)
-        api.clients.again_and_again(lambda: self._answer_by_client(api), 2 * SECOND)
+        api.clients.repeat(lambda: self._order_by_client(api), 300 * MS)
+        api.clients.repeat(lambda: self._answer_by_client(api), 2 * SECOND)
 
     async def _order_by_client(self, api: ApiWorld) -> None:
         """Submit an order with an explicit idempotency key, possibly twice, or once with a client-generated key."""
-        clients, random, losses = api.clients, api.clients.random, self._disks_lost
+        clients = api.clients
+        random = api.clients.random
+        losses = self._disks_lost
         home = random.pick(self._homes)
-        desk, order = f"desk/{home}", Order(1, f"{home}-client-{clients.now}")
-        name, token = self.names.now(desk), random.pick((order.name, ""))
+        desk = f"desk/{home}"
+        order = Order(1, f"{home}-client-{clients.now}")
+        name = self.names.now(desk)
+        token = random.pick((order.name, ""))
         for _ in range(random.between(1, 2) if token else 1):
             try:
                 taken = await clients.any().ingest(name, order, token=token, timeout=random.pick((0.5, 5)))
@@ -397,10 +401,11 @@ class Orders(AwaitedWorkload):
                 continue  # the outcome is unknown
             # Ignore the acknowledgement if a disk was lost or the desk was renamed while it was in flight.
             if losses == self._disks_lost and name == self.names.now(desk):
-                self.acknowledged[order.name] = (desk, list(api.connections.judge.logs.get(taken.id.hex(), ())))
+                self.acknowledged[order.name] = (desk, list(api.connections.oracle.logs.get(taken.id.hex(), ())))
 
     async def _answer_by_client(self, api: ApiWorld) -> None:
-        client, losses = api.clients.any(), self._disks_lost
+        client = api.clients.any()
+        losses = self._disks_lost
         with suppress(SnapshotError):
             for question in (await client.questions(partial=api.clients.random.chance(1, 2), timeout=2))[:2]:
                 status = (await client.answer(question.token, "by client", timeout=2)).value
@@ -409,7 +414,7 @@ class Orders(AwaitedWorkload):
 
     # --- the human ----------------------------------------------------------------------------------------------------
 
-    def _look(self, life: ParticipantLife, seen: dict[str, int]) -> None:
+    def _poll(self, life: ParticipantProcess, seen: dict[str, int]) -> None:
         """Answer open questions after a random, sometimes long delay, and occasionally twice."""
         for token, order in life.open_questions():
             asked_at = seen.setdefault(token, life.now)
@@ -417,17 +422,17 @@ class Orders(AwaitedWorkload):
             if life.now - asked_at >= patience or not self.switch.on:
                 seen[token] = life.now + SECOND
                 answer = self._human.pick(("yes", "no"))
-                life.run(self._say(life, token, order, answer), name="human")
+                life.run(self._answer(life, token, order, answer), name="human")
                 if self._human.chance(1, 6):
-                    life.run(self._say(life, token, order, "twice"), name="human again")
-        life.later(LOOK_NS, self._look, life, seen)
+                    life.run(self._answer(life, token, order, "twice"), name="human again")
+        life.later(POLL_NS, self._poll, life, seen)
 
-    async def _say(self, life: ParticipantLife, token: str, order: str, answer: str) -> None:
+    async def _answer(self, life: ParticipantProcess, token: str, order: str, answer: str) -> None:
         try:
             if self._settler is not None and self._human.chance(1, 2):
                 status = await answered_by_consulting(life, token, answer)
             else:
-                status = await life.say(token, answer)
+                status = await life.answer(token, answer)
         except (Refused, SnapshotError):
             return
         life.cluster.probes.hit(f"question.{status}")
@@ -436,7 +441,7 @@ class Orders(AwaitedWorkload):
 
     # --- checks -------------------------------------------------------------------------------------------------------
 
-    def judge(self, cluster: SimulatedCluster, reader: EpochReader) -> None:
+    def check_epoch(self, cluster: SimulatedCluster, reader: EpochReader) -> None:
         """Check the orders in a cut.
 
         Raises:
@@ -449,7 +454,7 @@ class Orders(AwaitedWorkload):
             if agent.startswith("desk/"):
                 check_orders(f"{where}, {agent}", reader.state(agent).fields, self)
 
-    def judge_end(self, cluster: SimulatedCluster) -> None:
+    def check_final_state(self, cluster: SimulatedCluster) -> None:
         """Check that all orders are charged, answered and have receipts.
 
         Raises:
@@ -458,7 +463,7 @@ class Orders(AwaitedWorkload):
         """
         demand_orders(cluster, self)
 
-    def touched(self) -> list[str]:
+    def external_requests(self) -> list[str]:
         return self.outside.requests
 
     def share(self, participant: str) -> int:

@@ -114,7 +114,7 @@ class Pipeline(Workload):
     item_bytes: ClassVar[int] = 450
 
     @classmethod
-    def says(cls, options: Options, targets: Mapping[str, tuple[str, ...]]) -> float:
+    def messages_per_tick(cls, options: Options, targets: Mapping[str, tuple[str, ...]]) -> float:
         """Each source sends `Options.burst` parcels per tick to each of its sinks."""
         return options.burst
 
@@ -140,11 +140,11 @@ class Pipeline(Workload):
             names=self.names,
         )
 
-    def brings(self, agent: str) -> int:
+    def initial_amount(self, agent: str) -> int:
         """A fresh agent adds nothing, as in `share`."""
         return 0
 
-    def judge(self, cluster: SimulatedCluster, reader: EpochReader) -> None:
+    def check_epoch(self, cluster: SimulatedCluster, reader: EpochReader) -> None:
         """Check the errors that sinks have counted.
 
         Raises:

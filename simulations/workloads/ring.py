@@ -90,7 +90,7 @@ class Ring(Workload):
         tick = self.options.tick_ns / 1e9
         return Counter(agent.partition("/")[2], after=after, tick=tick, switch=self.switch, names=self.names)
 
-    def brings(self, agent: str) -> int:
+    def initial_amount(self, agent: str) -> int:
         """One baton."""
         return 1
 

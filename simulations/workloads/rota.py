@@ -16,7 +16,7 @@ from simulations.world.violations import LivenessViolation
 if TYPE_CHECKING:
     from participant.agents.hosting.host import AgentHost
     from simulations.cluster.cluster import SimulatedCluster
-    from simulations.cluster.participant import ParticipantLife
+    from simulations.cluster.participant import ParticipantProcess
     from simulations.options import Options
 
 WATCHMEN: Final = tuple(f"watch/{number}" for number in range(8))
@@ -64,27 +64,27 @@ class Rota(Customers):
         super().__init__(options, targets)
         self.idle_after = log_uniform(self._random, 100 * MS, SECOND) / SECOND
 
-    def _release(self, life: ParticipantLife) -> type[Watch]:
+    def _release(self, life: ParticipantProcess) -> type[Watch]:
         life = life.host or life
         return stream(self.options.seed, f"rota:{life.name}:{life.number}").pick((Watch, _Daily, _Weekly))
 
-    def hosted_by(self, life: ParticipantLife) -> tuple[type[Agent], ...]:
+    def hosted_by(self, life: ParticipantProcess) -> tuple[type[Agent], ...]:
         return *Customers.hosted, self._release(life)
 
     def take(self, agent: str) -> Agent:
         return Watch(agent.partition("/")[2], self) if agent in WATCHMEN else super().take(agent)
 
-    def take_at(self, life: ParticipantLife, agent: str) -> Agent:
+    def take_at(self, life: ParticipantProcess, agent: str) -> Agent:
         return self._release(life)(agent.partition("/")[2], self) if agent in WATCHMEN else self.take(agent)
 
-    def _post(self, life: ParticipantLife) -> None:
+    def _post(self, life: ParticipantProcess) -> None:
         super()._post(life)
         if life.member and life.now < self.options.faults_ns:
             life.run(self._give(life, self._random.pick(WATCHMEN)), name="input")
 
-    def demand(self, cluster: SimulatedCluster) -> None:
+    def check_liveness(self, cluster: SimulatedCluster) -> None:
         """Check that every `Watch` agent eventually has its host's schedules, even if no message has woken it."""
-        super().demand(cluster)
+        super().check_liveness(cluster)
         world = cluster.world
         world.run(world.now + _CAUGHT_UP_NS, until=lambda: not self._behind(cluster))
         if behind := self._behind(cluster):

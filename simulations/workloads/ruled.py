@@ -60,7 +60,7 @@ class Ruled(Orders):
 
     def _gate(self, cut: EpochView) -> bool:
         cluster = self.outside.cluster
-        reader = EpochReader.open(cluster.store.meant, cut.number)
+        reader = EpochReader.open(cluster.store.as_written, cut.number)
         incremental = cut.total(_orders)
         recomputed = sum(_orders(agent, reader.state(agent).fields) for agent in reader.agents())
         if incremental != recomputed:
@@ -76,13 +76,13 @@ class Ruled(Orders):
             self._archive.cleared.update(output_token(cluster.identity, output.sink, output.id) for output in outputs)
         return verdict == "held"
 
-    def judge_end(self, cluster: SimulatedCluster) -> None:
+    def check_final_state(self, cluster: SimulatedCluster) -> None:
         """Check that all receipts were delivered, as for `orders`, and check the rule's sums and savepoint.
 
         Raises:
             Violation: I53.
         """
-        super().judge_end(cluster)
+        super().check_final_state(cluster)
         if self._wrong_sum:
             raise Violation("I53", self._wrong_sum)
         for ledger in (life.ledger for life in cluster.coordinators()):

@@ -26,12 +26,12 @@ from simulations.world.violations import Violation
 
 if TYPE_CHECKING:
     from protocol.control.messages import Consulted
-    from simulations.cluster.participant import ParticipantLife
+    from simulations.cluster.participant import ParticipantProcess
     from simulations.options import Options
     from simulations.workloads.orders import Orders
 
-LOOK_NS: Final = 200 * MS
-LIES: Final = 3
+POLL_NS: Final = 200 * MS
+CONTRADICTED_ONE_OF: Final = 3
 """One in this many decisions is contradicted by a second operator."""
 
 
@@ -42,36 +42,36 @@ class Settler:
         self._orders = orders
         self._random = stream(options.seed, "settler")
         self._patience = log_uniform(self._random, 50 * MS, 3 * SECOND)
-        self._said: dict[str, int] = {}
+        self._settled: dict[str, int] = {}
         """Token -> result, for steps whose decision "it happened" was acknowledged."""
 
-    def begin(self, life: ParticipantLife) -> None:
+    def begin(self, life: ParticipantProcess) -> None:
         """Start polling a process for parked steps."""
-        life.later(self._random.below(LOOK_NS), self._look, life, {})
+        life.later(self._random.below(POLL_NS), self._poll, life, {})
 
-    def _look(self, life: ParticipantLife, seen: dict[str, int]) -> None:
+    def _poll(self, life: ParticipantProcess, seen: dict[str, int]) -> None:
         for token in life.parked_steps():
             since = seen.setdefault(token, life.now)
             if life.now - since >= self._random.below(2 * self._patience):
                 seen[token] = life.now + SECOND
                 life.run(self._settle(life, token), name="operator")
-        life.later(LOOK_NS, self._look, life, seen)
+        life.later(POLL_NS, self._poll, life, seen)
 
-    async def _settle(self, life: ParticipantLife, token: str) -> None:
+    async def _settle(self, life: ParticipantProcess, token: str) -> None:
         receipt = self._orders.outside.bank.find(token, at=life.cluster.world.now)
         if receipt is not None and self._random.chance(1, 2):
             await asyncio.sleep(self._random.below(500 * MS) / SECOND)
-        if not await self._say(life, token, receipt) or receipt is None:
+        if not await self._submit(life, token, receipt) or receipt is None:
             return
-        before = self._said.setdefault(token, receipt)
+        before = self._settled.setdefault(token, receipt)
         if before != receipt:
             raise Violation("I19", f"step {token} was settled with {before}, and then with {receipt}")
-        if self._random.chance(1, LIES):
-            if await self._say(life, token, receipt + 1):
+        if self._random.chance(1, CONTRADICTED_ONE_OF):
+            if await self._submit(life, token, receipt + 1):
                 raise Violation("I29", f"step {token} was settled with {receipt}, and then with {receipt + 1}")
             life.cluster.probes.hit("operator.too_late")
 
-    async def _say(self, life: ParticipantLife, token: str, result: int | None) -> bool:
+    async def _submit(self, life: ParticipantProcess, token: str, result: int | None) -> bool:
         """Settle a step with `result`, or as not having happened if that is None. Return whether it was accepted."""
         probe = life.cluster.probes.hit
         try:
@@ -93,8 +93,8 @@ class Settler:
         return accepted
 
 
-async def answered_by_consulting(life: ParticipantLife, token: str, answer: str) -> str:
-    """Answer a question through the coordinators, and return the status as `ParticipantLife.say` does."""
+async def answered_by_consulting(life: ParticipantProcess, token: str, answer: str) -> str:
+    """Answer a question through the coordinators, and return the status as `ParticipantProcess.answer` does."""
     response: Consulted = await life.consult(AnswerQuestion(token=token, answer=msgspec.json.encode(answer)))
     if response.code:
         return response.code

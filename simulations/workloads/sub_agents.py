@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from participant.agents.hosting.host import AgentHost
     from participant.effects.parked import Parked
     from simulations.cluster.cluster import SimulatedCluster
-    from simulations.cluster.participant import ParticipantLife
+    from simulations.cluster.participant import ParticipantProcess
     from simulations.oracles.delivery.cancels import JobRun
     from simulations.workloads.cancels import Work
 
@@ -69,7 +69,7 @@ class SubAgents(Cancels):
         self._acting: dict[str, str] = {}
         """Agent -> the job whose latest execution has an unfinished ``insure`` step inside an ``act``."""
 
-    def parked(self, life: ParticipantLife, turn: Parked) -> None:
+    def parked(self, life: ParticipantProcess, turn: Parked) -> None:
         if turn.cause != "in-doubt":
             super().parked(life, turn)
         life.cluster.probes.hit("turn.parked")
@@ -77,7 +77,7 @@ class SubAgents(Cancels):
         self.judged.expect(job is None, f"{job} is parked in the middle of another tool, which is now in doubt, too")
         life.run(self._settle(life, turn.token), name="operator")
 
-    async def _settle(self, life: ParticipantLife, token: str) -> None:
+    async def _settle(self, life: ParticipantProcess, token: str) -> None:
         await asyncio.sleep(self._seconds(300))
         while token in life.parked_steps():
             with suppress(SnapshotError):
@@ -91,7 +91,9 @@ class SubAgents(Cancels):
                 await innermost()
                 return
             # If records may have been lost, a tool is not rerun either. The model is told that its outcome is unknown.
-            run.in_doubt |= names[0] == "act" or (names[0] == "tool" and bool(cast("AgentHost", ctx.host).unheard))
+            run.in_doubt |= names[0] == "act" or (
+                names[0] == "tool" and bool(cast("AgentHost", ctx.host).unreachable_ledgers)
+            )
             part = Part(lambda: inside(names[1:], lane, innermost))
             try:
                 with current().lane(lane):

@@ -19,7 +19,7 @@ from simulations.workloads.cancels import Cancels
 
 if TYPE_CHECKING:
     from simulations.cluster.cluster import SimulatedCluster
-    from simulations.cluster.participant import ParticipantLife
+    from simulations.cluster.participant import ParticipantProcess
 
 _REJECTIONS_MAX: Final = 2
 """Per incarnation: the original rejection, and that of a retry which started before the item was in stock."""
@@ -75,8 +75,8 @@ class TokenRetries(Cancels):
     def agents(self, participant: str) -> list[Agent]:
         return [*super().agents(participant), Cashier(participant, self)]
 
-    def begin(self, life: ParticipantLife) -> None:
-        if not life.visited:
+    def begin(self, life: ParticipantProcess) -> None:
+        if not life.users_started:
             life.run(self._shop(life), name="customer")
         super().begin(life)
 
@@ -85,7 +85,7 @@ class TokenRetries(Cancels):
         self.judged.expect(self._payments.setdefault(item, token) == token, f"{item} is paid twice")
         await asyncio.sleep(self._seconds(100))
 
-    async def _shop(self, life: ParticipantLife) -> None:
+    async def _shop(self, life: ParticipantProcess) -> None:
         rejections: Counter[tuple[str, int]] = Counter()
         while life.now < self.options.faults_ns:
             await asyncio.sleep(self._seconds(600))

@@ -15,7 +15,7 @@ import msgspec
 from participant import Agent, CallFailed, Context, Restoration, handler, keyed, value
 from protocol.errors import SnapshotError
 from protocol.undo.orders import Copy, Redo, Undo
-from simulations.oracles.recovery.undo import ALARM, PASSED, RANG, UndoJudge
+from simulations.oracles.recovery.undo import ALARM, PASSED, RANG, UndoOracle
 from simulations.workloads.awaited import WorkloadWithoutTotal
 from simulations.workloads.undo_payments import Bill, Payer, Payments
 from simulations.world.event_queue import SECOND
@@ -25,7 +25,7 @@ from simulations.world.violations import LivenessViolation
 
 if TYPE_CHECKING:
     from simulations.cluster.cluster import SimulatedCluster
-    from simulations.cluster.participant import ParticipantLife
+    from simulations.cluster.participant import ParticipantProcess
     from simulations.options import Options
 
 _DONE_NS: Final = 120 * SECOND
@@ -49,9 +49,10 @@ class Desk(Agent, kind="desk", undo=4):
     restores = value(list[str], default=[])
     """Large enough to be stored as deltas, each of which depends on all earlier changes."""
 
-    def __init__(self, name: str, judge: UndoJudge) -> None:
+    def __init__(self, name: str, judge: UndoOracle) -> None:
         super().__init__(name)
-        self._judge, self.restores = judge, ["-" * 600]
+        self._judge = judge
+        self.restores = ["-" * 600]
 
     async def on_restored(self, ctx: Context, what: Restoration) -> None:
         """Change the state between two inputs."""
@@ -64,7 +65,8 @@ class Desk(Agent, kind="desk", undo=4):
     async def on_job(self, ctx: Context, job: Job) -> None:
         """Record the job, and forward it to the next desk."""
         if not ctx.committed:
-            self.places[job.name], self.last = len(self.seen), job.name
+            self.places[job.name] = len(self.seen)
+            self.last = job.name
             self.seen.append(job.name)
             self.restores.append(job.name)
             if job.name.endswith(ALARM):
@@ -83,20 +85,20 @@ class Undoing(WorkloadWithoutTotal):
     """The workload: each participant has a user, two desks, and a third desk that receives copies."""
 
     messages: ClassVar[tuple[type, ...]] = (Job, Bill)
-    outside_world: ClassVar[bool] = True
+    has_external_effects: ClassVar[bool] = True
     kinds: ClassVar[tuple[type[Agent], ...]] = (Desk, Payer)
 
     def __init__(self, options: Options, targets: dict[str, tuple[str, ...]]) -> None:
         super().__init__(options, targets)
         self._random = stream(options.seed, "undo users")
-        self.forms = self._judge = UndoJudge(cancels=bool(self._random.chance(1, 4)))
+        self.forms = self._judge = UndoOracle(cancels=bool(self._random.chance(1, 4)))
         self._given: dict[str, list[str]] = {}
         self._payments = Payments(options.seed) if options.seed % 4 == 3 else None
         """Every fourth seed uses `Payer` agents instead of desks."""
         self._count = 0
         self.brief = not options.history
         self._undid: dict[str, bool] = {}
-        self._asking: set[ParticipantLife] = set()
+        self._asking: set[ParticipantProcess] = set()
 
     def connected(self, cluster: SimulatedCluster) -> None:
         self._judge.probes = cluster.probes
@@ -106,12 +108,12 @@ class Undoing(WorkloadWithoutTotal):
             return [Payer(participant, self._payments)]
         return [Desk(participant + suffix, self._judge) for suffix in ("", "-aide", "-copy")]
 
-    def begin(self, life: ParticipantLife) -> None:
-        if not life.visited:
-            life.visited = True
+    def begin(self, life: ParticipantProcess) -> None:
+        if not life.users_started:
+            life.users_started = True
             life.run(self._use(life), name="user")
 
-    async def _use(self, life: ParticipantLife) -> None:
+    async def _use(self, life: ParticipantProcess) -> None:
         assert life.driver is not None, "it is a member"
         self._asking.add(life)
         while life.now < self.options.faults_ns and not life.driver.lifetime.ended.is_set():
@@ -130,7 +132,8 @@ class Undoing(WorkloadWithoutTotal):
         self._asking.discard(life)
 
     def _draw(self, agent: str, token: str) -> tuple[str, object, str]:
-        random, submitted = self._random, self._given.setdefault(agent, [])
+        random = self._random
+        submitted = self._given.setdefault(agent, [])
         roll = random.below(12) if submitted else 11
         if roll < 3:
             self._undid[agent] = True
@@ -150,7 +153,7 @@ class Undoing(WorkloadWithoutTotal):
             token,
         )
 
-    def demand(self, cluster: SimulatedCluster) -> None:
+    def check_liveness(self, cluster: SimulatedCluster) -> None:
         """Wait for all turns and timers to finish, then check the final state. Raises `Violation`."""
 
         def busy() -> list[str]:

@@ -15,7 +15,7 @@ from simulations.world.prng import log_uniform, stream
 from simulations.world.violations import Violation
 
 if TYPE_CHECKING:
-    from simulations.cluster.participant import ParticipantLife
+    from simulations.cluster.participant import ParticipantProcess
 
 
 class Bill(msgspec.Struct, frozen=True):
@@ -57,7 +57,7 @@ class Payments:
         self._wanted: dict[str, int] = {}
         self._acknowledged: set[str] = set()
 
-    async def converse(self, life: ParticipantLife) -> None:
+    async def converse(self, life: ParticipantProcess) -> None:
         """Send the messages about one new bill. A user who gets an error gives up."""
         assert life.driver is not None, "it is a member"
         name = f"bill-{len(self._wanted)}"

@@ -30,7 +30,7 @@ from participant import (
 )
 from participant.agents.steps.rules import WithSteps
 from protocol.errors import SnapshotError
-from simulations.oracles.recovery.waiting import WaitingJudge
+from simulations.oracles.recovery.waiting import WaitingOracle
 from simulations.workloads.customers import Customers
 from simulations.world.event_queue import MS, SECOND
 from simulations.world.prng import log_uniform
@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from participant.sinks.base import Sink
     from protocol.offline.reader import EpochReader
     from simulations.cluster.cluster import SimulatedCluster
-    from simulations.cluster.participant import ParticipantLife
+    from simulations.cluster.participant import ParticipantProcess
     from simulations.options import Options
 
 CASES: Final = ("case/0", "case/1", "case/2", "case/3", "folder/0")
@@ -61,7 +61,7 @@ WAYS: Final = (
     "awake in step",
 )
 _AGAIN: Final = Retry(attempts=1000, backoff=Backoff(first=0.5, factor=1))
-_LOOK_NS: Final = 300 * MS
+_POLL_NS: Final = 300 * MS
 _JOBS_MAX: Final = 5
 
 
@@ -76,7 +76,7 @@ class Case(Agent, kind="case", sleeps_while_waiting=True):
     """Runs jobs, and may go to sleep while one of them waits."""
 
     ends = keyed(str, str)
-    life: ParticipantLife
+    life: ParticipantProcess
 
     def __init__(self, name: str, workload: Waiters) -> None:
         super().__init__(name)
@@ -184,11 +184,11 @@ class Waiters(Customers):
     messages: ClassVar[tuple[type, ...]] = (Job,)
     kinds: ClassVar[tuple[type[Agent], ...]] = ()
     hosted: ClassVar[tuple[type[Agent], ...]] = (Case, Folder)
-    judged: WaitingJudge  # type: ignore[mutable-override]  # it is set once
+    judged: WaitingOracle  # type: ignore[mutable-override]  # it is set once
 
     def __init__(self, options: Options, targets: dict[str, tuple[str, ...]]) -> None:
         super().__init__(options, targets)
-        self.judged = WaitingJudge(shared=self.shared)
+        self.judged = WaitingOracle(shared=self.shared)
         self.idle_after = log_uniform(self._random, 250 * MS, 600 * MS) / SECOND
         self._due: dict[str, int] = {}
         """Question text -> when a user will answer it."""
@@ -202,21 +202,22 @@ class Waiters(Customers):
         kind, _, name = agent.partition("/")
         return (Case if kind == Case.kind else Folder)(name, self)
 
-    def sinks(self, life: ParticipantLife) -> list[Sink]:
+    def sinks(self, life: ParticipantProcess) -> list[Sink]:
         """Return no sinks: the agents emit nothing."""
         return []
 
-    def begin(self, life: ParticipantLife) -> None:
+    def begin(self, life: ParticipantProcess) -> None:
         """Start the users when a process first becomes a member."""
-        if not life.visited and life.host is None:
-            life.visited = True
-            life.later(self._random.below(_LOOK_NS), self._visit, life, set())
+        if not life.users_started and life.host is None:
+            life.users_started = True
+            life.later(self._random.below(_POLL_NS), self._visit, life, set())
 
-    def _visit(self, life: ParticipantLife, answering: set[str]) -> None:
-        life.later(_LOOK_NS, self._visit, life, answering)
+    def _visit(self, life: ParticipantProcess, answering: set[str]) -> None:
+        life.later(_POLL_NS, self._visit, life, answering)
         if not life.member:
             return
-        random, now = self._random, life.cluster.world.now
+        random = self._random
+        now = life.cluster.world.now
         if now < self.options.faults_ns and life.machine.router.is_here(case := random.pick(CASES)):
             life.run(self._use(life, case), name="user")
         for asked in life.participant.questions():
@@ -229,7 +230,7 @@ class Waiters(Customers):
                     answering.add(asked.token)
                 target.run(self._answer(target, asked, answering), name="person")
 
-    async def _use(self, life: ParticipantLife, case: str) -> None:
+    async def _use(self, life: ParticipantProcess, case: str) -> None:
         assert life.driver is not None, "it is a member"
         asleep = [message.token for message in life.driver.sleepers.messages_of(case) if message.token]
         with suppress(SnapshotError):  # the participant leaves or ends
@@ -244,7 +245,7 @@ class Waiters(Customers):
                 await life.driver.input.take(case, job, job.name)
                 self.judged.given.add(job.name)
 
-    async def _answer(self, life: ParticipantLife, asked: Question, answering: set[str]) -> None:
+    async def _answer(self, life: ParticipantProcess, asked: Question, answering: set[str]) -> None:
         self._answers += 1
         value = self._answers
         with suppress(SnapshotError):  # if the question is still open, the next poll retries
@@ -252,8 +253,8 @@ class Waiters(Customers):
             self.judged.answered(life, asked, value if result is AnswerResult.TAKEN else None)
         answering.discard(asked.token)
 
-    def judge(self, cluster: SimulatedCluster, reader: EpochReader) -> None:
-        self.judged.raise_noted()
+    def check_epoch(self, cluster: SimulatedCluster, reader: EpochReader) -> None:
+        self.judged.raise_deferred()
 
-    def demand(self, cluster: SimulatedCluster) -> None:
+    def check_liveness(self, cluster: SimulatedCluster) -> None:
         self.judged.demand_done(cluster)

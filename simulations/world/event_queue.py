@@ -173,7 +173,8 @@ class Process:
 
     def resume(self) -> None:
         """Wake, as after SIGCONT."""
-        waiting, self.asleep = self.asleep, None
+        waiting = self.asleep
+        self.asleep = None
         for action, arguments in waiting or ():
             self.enter(action, *arguments)
 

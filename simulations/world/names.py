@@ -25,24 +25,26 @@ class Names:
         self._called: dict[str, str] = {}
         self._declared: dict[str, str] = {}
         self._numbers: dict[str, int] = {}
-        self._books: dict[int, dict[str, str]] = {}
+        self._by_incarnation: dict[int, dict[str, str]] = {}
         """Incarnation -> first name -> name, for agents whose name differs."""
 
     def now(self, first: str) -> str:
         """The name that other agents must use now."""
         return self._called.get(first, first)
 
-    def called_in(self, incarnation: int, first: str) -> str:
+    def name_in(self, incarnation: int, first: str) -> str:
         """The name of an agent in an incarnation, which need not be the newest."""
-        return self._books.get(incarnation, {}).get(first, first)
+        return self._by_incarnation.get(incarnation, {}).get(first, first)
 
     def first_in(self, incarnation: int, name: str) -> str:
         """The first name of the agent that has this name in an incarnation."""
-        return next((first for first, current in self._books.get(incarnation, {}).items() if current == name), name)
+        return next(
+            (first for first, current in self._by_incarnation.get(incarnation, {}).items() if current == name), name
+        )
 
     def was_renamed(self, name: str) -> bool:
         """Whether any incarnation has renamed an agent from or to this name."""
-        return any(name in mapping or name in mapping.values() for mapping in self._books.values())
+        return any(name in mapping or name in mapping.values() for mapping in self._by_incarnation.values())
 
     def declared(self, first: str) -> str:
         """The name that a program declares if it is started now."""
@@ -62,9 +64,9 @@ class Names:
             base: Incarnation of the epoch from which it begins.
             renames: Name in that epoch -> new name.
         """
-        inherited = self._books.get(base, {})
+        inherited = self._by_incarnation.get(base, {})
         firsts = {name: first for first, name in inherited.items()}
         mapping = dict(inherited)
         for old, new in renames.items():
             mapping[firsts.get(old, old)] = new
-        self._books[incarnation] = self._called = mapping
+        self._by_incarnation[incarnation] = self._called = mapping

@@ -20,13 +20,13 @@ from simulations.world.prng import Prng, stream
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from simulations.cluster.participant import ParticipantLife
+    from simulations.cluster.participant import ParticipantProcess
     from simulations.options import Options
     from simulations.world.event_queue import World
     from simulations.world.probes import Probes
 
 REDIAL_NS: Final = 50 * MS
-CONNECTION_PATIENCE_NS: Final = 6 * SECOND
+CONNECTION_TIMEOUT_NS: Final = 6 * SECOND
 """A connection breaks if it can carry nothing for this long."""
 REMEMBERED: Final = 32
 
@@ -60,7 +60,7 @@ class Pipe:
         self.source = source
         self.target = target
         self.random = random
-        self.connected: ParticipantLife | None = None
+        self.connected: ParticipantProcess | None = None
         """The source process that holds the connection, or None while disconnected."""
         self.dialing = False
         self.generation = 0
@@ -94,7 +94,7 @@ class Network:
         self._options = options
         self._probes = probes
         self._pipes: dict[tuple[str, str], Pipe] = {}
-        self.lives: dict[str, ParticipantLife] = {}
+        self.lives: dict[str, ParticipantProcess] = {}
         """Address -> the process currently listening there."""
         self.frames = 0
         self.zombies = 0
@@ -116,7 +116,7 @@ class Network:
 
     # --- what a transport does ----------------------------------------------------------------------------------------
 
-    def set_peers(self, life: ParticipantLife, peers: Mapping[str, str]) -> None:
+    def set_peers(self, life: ParticipantProcess, peers: Mapping[str, str]) -> None:
         """Connect a process to its peers, and disconnect it from former ones."""
         if self.zombies or self._world.now < self.takeover_until:
             self._late_frames(life.name)
@@ -128,7 +128,7 @@ class Network:
             if pipe.connected is life and pipe.target not in peers:
                 self._break(pipe, "no peer any more")
 
-    def send(self, life: ParticipantLife, target: str, frame: bytes) -> None:
+    def send(self, life: ParticipantProcess, target: str, frame: bytes) -> None:
         """Send a frame."""
         pipe = self.pipe(life.name, target)
         if pipe.connected is not life:
@@ -140,8 +140,10 @@ class Network:
             pipe.cut_next = False
             self._probes.hit("network.cut_mid_frame")
             beginning = frame[: pipe.random.below(len(frame))]
-            self._world.after(self._options.latency_ns, pipe.random, self._intrude, target, beginning)
-            self._world.at(life.now, pipe.random, self._break_of, pipe, pipe.generation, "cut in the middle of a frame")
+            self._world.after(self._options.latency_ns, pipe.random, self._inject, target, beginning)
+            self._world.at(
+                life.now, pipe.random, self._break_if_current, pipe, pipe.generation, "cut in the middle of a frame"
+            )
             return
         if pipe.first_wanted:
             pipe.first_wanted -= 1
@@ -192,24 +194,25 @@ class Network:
             if name in (pipe.source, pipe.target) and pipe.random.chance(rate, 1000):
                 self._probes.hit("network.zombie_frames")
                 for frame in pipe.first:
-                    self._world.after(pipe.random.below(60 * MS), pipe.random, self._intrude, pipe.target, frame)
+                    self._world.after(pipe.random.below(60 * MS), pipe.random, self._inject, pipe.target, frame)
 
     # --- connections --------------------------------------------------------------------------------------------------
 
-    def _dial(self, pipe: Pipe, life: ParticipantLife, attempt: int) -> None:
+    def _dial(self, pipe: Pipe, life: ParticipantProcess, attempt: int) -> None:
         if pipe.dialing:
             return
         pipe.dialing = True
         delay = self._options.latency_ns * 2 + pipe.random.below(REDIAL_NS << min(attempt, 4))
         self._world.after(delay, pipe.random, self._dialed, pipe, life, attempt)
 
-    def _dialed(self, pipe: Pipe, life: ParticipantLife, attempt: int) -> None:
+    def _dialed(self, pipe: Pipe, life: ParticipantProcess, attempt: int) -> None:
         pipe.dialing = False
         current = self.lives.get(pipe.source)
         if current is None or not current.alive:
             return
         if current is not life:
-            life, attempt = current, 0
+            life = current
+            attempt = 0
         if pipe.connected is life or pipe.target not in life.peers:
             return
         target = self.lives.get(pipe.target)
@@ -237,7 +240,7 @@ class Network:
             life.enter(life.peer_disconnected, pipe.target, reason)
             self._dial(pipe, life, 0)
 
-    def died(self, life: ParticipantLife) -> None:
+    def died(self, life: ParticipantProcess) -> None:
         """Break a dead process's outgoing connections now, and its incoming ones after the network latency."""
         for pipe in self.pipes():
             if pipe.connected is life:
@@ -247,10 +250,15 @@ class Network:
                 pipe.held.clear()
             elif pipe.target == life.name and pipe.connected is not None and not self._options.broker:
                 self._world.after(
-                    self._options.latency_ns, pipe.random, self._break_of, pipe, pipe.generation, "reset by peer"
+                    self._options.latency_ns,
+                    pipe.random,
+                    self._break_if_current,
+                    pipe,
+                    pipe.generation,
+                    "reset by peer",
                 )
 
-    def _break_of(self, pipe: Pipe, generation: int, reason: str) -> None:
+    def _break_if_current(self, pipe: Pipe, generation: int, reason: str) -> None:
         if pipe.generation == generation:
             self._break(pipe, reason)
 
@@ -274,20 +282,21 @@ class Network:
         pipe = self.pipe(source, target)
         pipe.blocked += 1
         if not self._options.broker:
-            self._world.after(CONNECTION_PATIENCE_NS, pipe.random, self._out_of_patience, pipe, pipe.generation)
+            self._world.after(CONNECTION_TIMEOUT_NS, pipe.random, self._time_out, pipe, pipe.generation)
 
     def unblock(self, source: str, target: str) -> None:
         """End a partition: frames that were held back arrive."""
         pipe = self.pipe(source, target)
         pipe.blocked -= 1
         if not pipe.blocked and pipe.held:
-            held, pipe.held = pipe.held, []
+            held = pipe.held
+            pipe.held = []
             self._probes.hit("network.held")
             for generation, frame in held:
                 pipe.last_at = max(self._world.now + self._options.latency_ns, pipe.last_at) + 1
                 self._world.at(pipe.last_at, pipe.random, self._arrive, pipe, generation, frame)
 
-    def _out_of_patience(self, pipe: Pipe, generation: int) -> None:
+    def _time_out(self, pipe: Pipe, generation: int) -> None:
         if pipe.blocked and pipe.generation == generation:
             self._probes.hit("network.patience_over")
             self._break(pipe, "timed out")
@@ -298,7 +307,7 @@ class Network:
         if pipe.connected is None or self._options.broker:
             return False
         pipe.half_open = 1
-        self._world.after(for_ns, pipe.random, self._break_of, pipe, pipe.generation, "no answer")
+        self._world.after(for_ns, pipe.random, self._break_if_current, pipe, pipe.generation, "no answer")
         return True
 
     def replay(self, source: str, target: str, count: int) -> bool:
@@ -307,7 +316,7 @@ class Network:
         old = [*pipe.first, *list(pipe.old)[-8:]]
         for _ in range(min(count, len(old))):
             frame = old[pipe.random.below(len(old))]
-            self._world.after(pipe.random.below(20 * MS), pipe.random, self._intrude, target, frame)
+            self._world.after(pipe.random.below(20 * MS), pipe.random, self._inject, target, frame)
         return bool(old)
 
     def forge(self, source: str, target: str, count: int) -> bool:
@@ -325,10 +334,10 @@ class Network:
             else:
                 position = random.below(len(frame))
                 frame[position] ^= 1 << random.below(8)
-            self._world.after(random.below(20 * MS), random, self._intrude, target, bytes(frame))
+            self._world.after(random.below(20 * MS), random, self._inject, target, bytes(frame))
         return bool(old)
 
-    def _intrude(self, target: str, frame: bytes) -> None:
+    def _inject(self, target: str, frame: bytes) -> None:
         life = self.lives.get(target)
         if life is not None and life.alive:
             life.enter(life.frame_received, frame)

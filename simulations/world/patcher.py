@@ -23,7 +23,7 @@ class Patcher:
         """
         original = owner.__dict__[name]
         patched = make(original)
-        _check_takes(original, patched, f"{owner.__name__}.{name}")
+        _check_signature(original, patched, f"{owner.__name__}.{name}")
         self._before.append((owner, name, original))
         setattr(owner, name, patched)
 
@@ -34,7 +34,7 @@ class Patcher:
         self._before.clear()
 
 
-def _check_takes(original: Any, patched: Any, qualified_name: str) -> None:  # noqa: ANN401 - whatever a class holds
+def _check_signature(original: Any, patched: Any, qualified_name: str) -> None:  # noqa: ANN401 - whatever a class holds
     """Check that the replacement accepts the original's calls, with and without optional arguments."""
     if not isfunction(original) or not isfunction(patched):
         return

@@ -21,7 +21,7 @@ from simulations.world.prng import stream
 
 if TYPE_CHECKING:
     from coordinator.ledger import Result
-    from simulations.cluster.coordinator import CoordinatorLife
+    from simulations.cluster.coordinator import CoordinatorProcess
     from simulations.options import Options
     from simulations.world.event_queue import World
     from simulations.world.probes import Probes
@@ -40,13 +40,13 @@ class ReplicatedLog:
         self._probes = probes
         self._random = stream(options.seed, "log")
         self.names = [f"c{number + 1}" for number in range(options.coordinators)]
-        self.lives: dict[str, CoordinatorLife] = {}
+        self.lives: dict[str, CoordinatorProcess] = {}
         self.entries: list[str] = []
         self.commands: list[dict[str, Any]] = []
         """The same entries, decoded, for readers that do not change them."""
         self._results: dict[str, Result] = {}
         self.term = 0
-        self.leader: CoordinatorLife | None = None
+        self.leader: CoordinatorProcess | None = None
         self.isolated: dict[str, int] = {}
         """Coordinator -> number of partitions that cut it off from the others."""
         self.refuse = self.lose = self.silent = self.late = self.twice = 0
@@ -61,15 +61,15 @@ class ReplicatedLog:
 
     # --- elections ----------------------------------------------------------------------------------------------------
 
-    def healthy(self, life: CoordinatorLife) -> bool:
+    def healthy(self, life: CoordinatorProcess) -> bool:
         """Whether this coordinator could lead or vote now."""
         return life.alive and life.asleep is None and not self.isolated.get(life.name)
 
-    def _majority(self) -> list[CoordinatorLife]:
+    def _majority(self) -> list[CoordinatorProcess]:
         up = [self.lives[name] for name in self.names if name in self.lives and self.healthy(self.lives[name])]
         return up if 2 * len(up) > len(self.names) else []
 
-    def look(self) -> None:
+    def check_leader(self) -> None:
         """Schedule an election if there is no healthy leader."""
         leader = self.leader
         if (leader is None or not self.healthy(leader)) and not self._election_due:
@@ -92,7 +92,7 @@ class ReplicatedLog:
             life.point("journal.before_vote_sync")
         voters = self._majority()
         if not voters:
-            return  # `look` is called again when a coordinator comes back
+            return  # `check_leader` is called again when a coordinator comes back
         chosen = next((life for life in voters if life.name == wanted), None) or voters[self._random.below(len(voters))]
         old = self.leader
         self.term += 1
@@ -109,10 +109,11 @@ class ReplicatedLog:
 
     # --- proposals ----------------------------------------------------------------------------------------------------
 
-    def submit(self, life: CoordinatorLife, text: str, identity: tuple[str, int]) -> None:
+    def submit(self, life: CoordinatorProcess, text: str, identity: tuple[str, int]) -> None:
         """Propose a command with this id. The coordinator gets the answer as an event, or none."""
         life.cluster.oracles.busy.proposed(life, text)
-        world, random = self._world, self._random
+        world = self._world
+        random = self._random
         if self.isolated.get(life.name):
             self._give_up_later(life, identity)
             if random.chance(1, 2):
@@ -129,11 +130,11 @@ class ReplicatedLog:
         for name in ("refuse", "lose", "silent", "late", "twice"):
             chances: int = getattr(self, name)
             if draw < chances:
-                self._fated(name, life, text, identity)
+                self._inject_failure(name, life, text, identity)
                 return
             draw -= chances
         self._give_up_later(life, identity)
-        world.after(self._travel(), random, self._append, text)
+        world.after(self._latency_ns(), random, self._append, text)
 
     def result_of(self, answer: str) -> Result:
         """Decode a replica's response. The result is cached and shared, so callers must not modify it."""
@@ -142,15 +143,16 @@ class ReplicatedLog:
             result = self._results[answer] = parse_result(answer)
         return result
 
-    def _give_up_later(self, life: CoordinatorLife, identity: tuple[str, int]) -> None:
+    def _give_up_later(self, life: CoordinatorProcess, identity: tuple[str, int]) -> None:
         """Tell the proposer that the outcome is unknown if it has had no answer by now, as the real `submit` does."""
         self._world.after(SUBMIT_NS, self._random, life.enter, life.command_overdue, identity)
 
-    def _travel(self) -> int:
+    def _latency_ns(self) -> int:
         return self._options.latency_ns + self._random.below(2 * MS)
 
-    def _fated(self, fate: str, life: CoordinatorLife, text: str, identity: tuple[str, int]) -> None:
-        world, random = self._world, self._random
+    def _inject_failure(self, fate: str, life: CoordinatorProcess, text: str, identity: tuple[str, int]) -> None:
+        world = self._world
+        random = self._random
         self._probes.hit(f"log.{fate}")
         if fate == "refuse":
             world.after(2 * MS, random, life.enter, life.command_refused, identity)
@@ -158,10 +160,10 @@ class ReplicatedLog:
         if fate == "lose":
             self._give_up_later(life, identity)
             return
-        world.after(random.below(6 * SECOND) if fate == "late" else self._travel(), random, self._append, text)
+        world.after(random.below(6 * SECOND) if fate == "late" else self._latency_ns(), random, self._append, text)
         if fate == "twice":
             self._give_up_later(life, identity)
-            world.after(self._travel() + random.below(SECOND), random, self._append, text)
+            world.after(self._latency_ns() + random.below(SECOND), random, self._append, text)
         elif fate in {"silent", "late"}:
             world.after(random.below(SECOND), random, life.enter, life.command_ambiguous, identity)
 
@@ -181,7 +183,7 @@ class ReplicatedLog:
                 lag += self._random.below(self.lag)
             self._world.after(lag, self._random, life.enter, life.entries_arrived, index)
 
-    def hint(self, life: CoordinatorLife) -> str:
+    def hint(self, life: CoordinatorProcess) -> str:
         """Return the coordinator that this one believes to be the leader, or "" if it knows of none."""
         if self.isolated.get(life.name):
             return ""
@@ -195,30 +197,30 @@ class ReplicatedLog:
     def isolate(self, name: str) -> None:
         """Cut a coordinator off from the others."""
         self.isolated[name] = self.isolated.get(name, 0) + 1
-        self.look()
+        self.check_leader()
 
     def rejoin(self, name: str) -> None:
         """End a partition: the coordinator catches up and learns who leads."""
         self.isolated[name] -= 1
         life = self.lives.get(name)
         if self.isolated[name] or life is None or not life.alive:
-            self.look()
+            self.check_leader()
             return
         if name in self.wants_snapshot and self.leader is not None and self.leader is not life:
             self.wants_snapshot.discard(name)
-            self._world.after(self._travel(), self._random, life.enter, life.install, self.leader)
-        self._world.after(self._travel(), self._random, life.enter, life.apply_through, len(self.entries))
+            self._world.after(self._latency_ns(), self._random, life.enter, life.install, self.leader)
+        self._world.after(self._latency_ns(), self._random, life.enter, life.apply_through, len(self.entries))
         if self.leader is not None and self.leader is not life:
             self._world.after(20 * MS, self._random, life.enter, life.lost_leadership, self.leader.name, self.term)
-        self.look()
+        self.check_leader()
 
-    def started(self, life: CoordinatorLife) -> None:
+    def started(self, life: CoordinatorProcess) -> None:
         """Register a started or restarted coordinator, and let it catch up."""
         self.lives[life.name] = life
-        self._world.after(self._travel(), self._random, life.enter, life.apply_through, len(self.entries))
+        self._world.after(self._latency_ns(), self._random, life.enter, life.apply_through, len(self.entries))
         if self.leader is not None and self.leader.alive and self.leader is not life:
             self._world.after(20 * MS, self._random, life.enter, life.leader_known, self.leader.name)
-        self.look()
+        self.check_leader()
 
     def heal(self) -> None:
         """End all faults."""
@@ -227,4 +229,4 @@ class ReplicatedLog:
         for name, count in list(self.isolated.items()):
             for _ in range(count):
                 self.rejoin(name)
-        self.look()
+        self.check_leader()

@@ -78,7 +78,7 @@ class AwaitingForms(StateForms):
 
     def turn_begins(self, host: AgentHost) -> None:
         """Keep the state of an agent whose turn may still be running when a cut comes."""
-        if _may_hold(type(host.agent)):  # type: ignore[arg-type]  # a class can be hashed
+        if _may_await(type(host.agent)):  # type: ignore[arg-type]  # a class can be hashed
             self.before[host] = self.of(host.agent)
 
     @contextmanager
@@ -125,7 +125,7 @@ class AwaitingForms(StateForms):
 
 
 @cache
-def _may_hold(agent: type[Agent]) -> bool:
+def _may_await(agent: type[Agent]) -> bool:
     """Whether a turn of this agent class can span more than one simulator event."""
     handlers = [*agent.__cleancut_handlers__.values()]
     functions = [handler.function for handler in handlers if not handler.never_awaits]

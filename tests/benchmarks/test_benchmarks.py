@@ -14,8 +14,8 @@ from click.testing import CliRunner
 
 from simulations.processes.bench.catalog import GROUPS, NAMES, RETIRED, module_of, run_benchmark, title_of
 from simulations.processes.bench.command import bench
-from simulations.processes.bench.measure import Row, Settings, in_turns, row_of
-from simulations.processes.bench.slow_bucket import in_a_row
+from simulations.processes.bench.measure import Row, Settings, round_robin, row_of
+from simulations.processes.bench.slow_bucket import count_sequential
 from tests.prerequisites import program
 
 
@@ -99,14 +99,14 @@ async def test_systems_alternate_and_the_first_one_rotates_each_cycle():
         ran.append(name)
         return len(ran)
 
-    found = await in_turns({name: partial(measure, name) for name in "abc"}, 3)
+    found = await round_robin({name: partial(measure, name) for name in "abc"}, 3)
     assert "".join(ran) == "abcbcacab"
     assert found["a"] == [1, 6, 8]
 
 
 def test_requests_that_overlap_count_as_one_in_a_row():
-    assert in_a_row([]) == 0
-    assert in_a_row([(1, 9), (1, 3), (2, 4), (3, 5), (6, 7)]) == 3
+    assert count_sequential([]) == 0
+    assert count_sequential([(1, 9), (1, 3), (2, 4), (3, 5), (6, 7)]) == 3
 
 
 def test_a_benchmark_that_fails_is_named_and_the_command_ends_with_1(monkeypatch):

@@ -17,7 +17,7 @@ from simulations.processes.bench import table
 from simulations.processes.bench.catalog import NAMES, PEERS_OF
 from simulations.processes.bench.command import bench
 from simulations.processes.bench.installed import PEERS, find
-from simulations.processes.bench.measure import Peer, row_alone, row_of, rows_beside_peers
+from simulations.processes.bench.measure import Peer, peer_comparison_rows, row_alone, row_of
 from simulations.processes.bench.measurements.load import Load, p99_of
 from simulations.processes.bench.running import environment
 from simulations.processes.bench.systems import systems
@@ -71,8 +71,8 @@ def test_writing_changes_one_table_and_the_readme_names_who_is_ahead():
     old = table.written_in(table.PERFORMANCE, "call-http")
     peers = {name: Peer(f"{name} 2", "", "") for name in ("Fast", "Slow")}
     figures = {"Cleancut": [2, 3, 4], "Fast": [1, 1, 1], "Slow": [8, 8, 8]}
-    rows = rows_beside_peers("call-http", "wait", "ms", figures, peers, bars={"Fast": 2})
-    rows += rows_beside_peers("call-http", "rate", "a second", figures, peers, bars={"Fast": 2}, at_least=True)
+    rows = peer_comparison_rows("call-http", "wait", "ms", figures, peers, bars={"Fast": 2})
+    rows += peer_comparison_rows("call-http", "rate", "a second", figures, peers, bars={"Fast": 2}, at_least=True)
     table.write("call-http", table.table(rows, MACHINE))
     readme, page = table.README.read_text(), table.PERFORMANCE.read_text()
     assert "| wait | 3 ms (2 to 4) | Fast 2: 1 ms<br>Slow 2: 8 ms | Fast |\n" in readme

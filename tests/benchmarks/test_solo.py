@@ -12,7 +12,7 @@ async def test_epochs_that_overlap_each_get_their_own_report():
     async with SoloParticipant([Notebook("n", make_pages(1))], MemoryStore(CLUSTER)) as solo:
 
         async def epoch():
-            report = await solo.control.order()
+            report = await solo.control.start_epoch()
             solo.control.commit()
             return report
 

@@ -337,7 +337,7 @@ async def test_step_positions_survive_later_updates(reopen: Reopen):
     await effects.claim(first, FENCE)
     place = Place("f" * 32, "buyer/other", b"n" * 16, after=4, participant="p2", incarnation=2, session=5)
     placed = await effects.place(first.token, first.placed(place), NEWER)
-    assert placed.entry.places == (*first.had_by, place)
+    assert placed.entry.places == (*first.assignments, place)
     with pytest.raises(FencedError):
         await effects.place(first.token, (), FENCE)
     with pytest.raises(Refused):
@@ -348,7 +348,7 @@ async def test_step_positions_survive_later_updates(reopen: Reopen):
     await effects.open(NEWER)
     found = await effects.entry(first.token)
     assert found is not None
-    assert (found.places, found.accepted, found.result) == ((*first.had_by, place), b"other", b"receipt")
+    assert (found.places, found.accepted, found.result) == ((*first.assignments, place), b"other", b"receipt")
 
 
 async def test_a_claim_that_is_taken_over_keeps_its_place(effects: EffectBackend):
@@ -358,7 +358,7 @@ async def test_a_claim_that_is_taken_over_keeps_its_place(effects: EffectBackend
     same = await effects.take(first.token, FENCE, b"second", before=first.claim_id)
     assert same.entry.places == ()
     later = await effects.take(first.token, NEWER, b"third", before=b"second")
-    assert (later.entry.claimed_by, later.entry.had_by) == (NEWER, first.had_by)
+    assert (later.entry.claimed_by, later.entry.assignments) == (NEWER, first.assignments)
 
 
 async def test_what_may_have_another_place_is_found(effects: EffectBackend):

@@ -19,8 +19,8 @@ from msgspec.structs import replace
 import participant
 from participant.effects.entries import Kind, Place, State
 from participant.effects.ledger import EffectLedger
-from participant.logs.parts import Life, PartName, Stretch
-from participant.runtime.persistence.disk.belonging import Belonging
+from participant.logs.parts import PartName, RecordRun, WriterId
+from participant.runtime.persistence.disk.cluster_ownership import ClusterOwnership
 from participant.runtime.persistence.disk.log import Log
 from participant.runtime.persistence.ledgers import postgres_ledger
 from participant.runtime.persistence.postgres import database, log_rows, step_rows
@@ -28,7 +28,7 @@ from participant.runtime.persistence.postgres.folder import DatabaseFolder
 from protocol.errors import FencedError, Refused, StoreError
 from protocol.outputs.output import FencingToken
 from protocol.restore.ancestry import Ancestry
-from simulations.cluster import connections
+from simulations.cluster import database as connections
 from simulations.world.storage import step_tables, tables
 from tests.conformance.test_effect_backends import entry
 
@@ -72,7 +72,7 @@ class Rig:
 
     def folder(self, name):
         made = DatabaseFolder(
-            "", None, cluster="shop", participant=name, belonging=Belonging("shop", "one", told=lambda: "one")
+            "", None, cluster="shop", participant=name, belonging=ClusterOwnership("shop", "one", told=lambda: "one")
         )
         made.space.may_wait = True
         return self.stack.enter_context(closing(made))
@@ -134,7 +134,7 @@ def change_records(random, home, records):
     runs = {}
     for part in random.sample(list(PartName), random.randint(1, 3)):
         first, values = home.extent(part).next, [random.randrange(100) for _ in range(random.randint(1, 4))]
-        runs[part] = Stretch(first, len(values), bytes(values), anew=random.random() < 0.15)
+        runs[part] = RecordRun(first, len(values), bytes(values), anew=random.random() < 0.15)
         records[part] = ({} if runs[part].anew else records[part]) | dict(enumerate(values, first))
     home.write(runs, sync=True)
     if random.random() < 0.3:
@@ -145,7 +145,7 @@ def change_records(random, home, records):
 
 
 def draw_logs(rig):
-    random, life, files, records = rig.random, Life(1, 1), {}, {part: {} for part in PartName}
+    random, life, files, records = rig.random, WriterId(1, 1), {}, {part: {} for part in PartName}
     writer = rig.folder("log")
     writer.home.begin(life)
     for _ in range(12):
@@ -156,11 +156,11 @@ def draw_logs(rig):
         change_a_file(random, writer, files)
         assert writer.highest() == life
         with pytest.raises(FencedError):
-            writer.take_over(Life(life.incarnation, life.session - 1))
-        life = Life(life.incarnation + random.randrange(2), life.session + random.randrange(2))
+            writer.take_over(WriterId(life.incarnation, life.session - 1))
+        life = WriterId(life.incarnation + random.randrange(2), life.session + random.randrange(2))
         writer.home.begin(life)
         with pytest.raises(FencedError):
-            old.home.write({PartName.TURNS: Stretch(1, 1, b"\x01", anew=True)}, sync=True)
+            old.home.write({PartName.TURNS: RecordRun(1, 1, b"\x01", anew=True)}, sync=True)
         for part, wanted in records.items():
             batches = writer.home.read(part, min(wanted, default=1) - 1)
             found = [pair for each in batches for pair in enumerate(msgspec.msgpack.decode(each.body), each.first)]
@@ -295,7 +295,7 @@ async def move_and_gap(rig):
         ]
         assert rows.add(moved, lambda _: random.random() < 0.3) == len(moved)
         rig.beside.compare(rig.tables)
-    server.stand_for("older")
+    server.record_import("older")
     assert server.ledger_names()[-1] == "older"
     assert rows.was_opened()
     assert not step_rows.StepRows(server, "another").was_opened()
@@ -317,12 +317,12 @@ def gone_hosts(rig):
     folders = {name: rig.folder(name) for name in ("gone", "back", "taken")}
     waiting = rig.folder("taken")
     for each in folders.values():
-        each.home.begin(Life(1, 1))
-        each.home.write({PartName.INPUTS: Stretch(1, 1, b"\xc0")}, sync=True)
+        each.home.begin(WriterId(1, 1))
+        each.home.write({PartName.INPUTS: RecordRun(1, 1, b"\xc0")}, sync=True)
         each.replace("base", b"1")
-        each.note_left(Life(1, 1), 5)
+        each.note_left(WriterId(1, 1), 5)
     rig.folder("back")
-    waiting.take_over(Life(1, 2))
+    waiting.take_over(WriterId(1, 2))
     for horizon, kept in ((5, {"gone", "back", "taken"}), (6, {"back", "taken"})):
         waiting.delete_gone_logs(horizon, Ancestry(incarnation=1))
         logs = {name: rig.tables.logs[f"shop/{name}"] for name in folders}
@@ -359,7 +359,7 @@ async def test_each_statement_of_the_product_does_what_the_product_relies_on(rig
         (path, lines) for path, lines in places_that_send() if all((path, each) not in rig.lines for each in lines)
     ]
     assert not left_out, "these send statements that this test does not run"
-    known = (*tables._OF_CLUSTERS, *tables._READS, *tables._WRITES, *tables._CHANGES, *step_tables.STATEMENTS)
+    known = (*tables._CLUSTER_STATEMENTS, *tables._READS, *tables._WRITES, *tables._CHANGES, *step_tables.STATEMENTS)
     assert not [text for text in known if not any(text in sent for sent in rig.statements)]
 
 

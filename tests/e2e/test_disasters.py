@@ -9,7 +9,7 @@ import pytest
 from coordinator.cli.root import run
 from coordinator.runtime.disasters.backup_files import FileBackup
 from simulations.processes.demo.ports import free_ports
-from tests.e2e.test_one_folder import cleancut, lines, start  # noqa: F401
+from tests.e2e.test_folder_mode import cleancut, lines, start  # noqa: F401
 from tests.waiting import block_until
 
 pytestmark = pytest.mark.timeout(240)

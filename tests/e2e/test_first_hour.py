@@ -114,6 +114,6 @@ async def test_a_folder_that_was_left_out_is_offered(cleancut, monkeypatch):
     async with program():
         with socket.socket() as nobody:
             nobody.bind(("127.0.0.1", 0))
-            monkeypatch.setattr(settings, "PLACE_DEFAULT", f"127.0.0.1:{nobody.getsockname()[1]}")
+            monkeypatch.setattr(settings, "ADDRESS_DEFAULT", f"127.0.0.1:{nobody.getsockname()[1]}")
             said = await cleancut("agent list", place=(), codes=(5,))
             assert "desk/main" in await follow(said, cleancut)

@@ -7,7 +7,7 @@ import pytest
 from coordinator.cli.root import run
 from simulations.processes.demo.ports import free_ports
 from tests.databases import postgresql_server
-from tests.e2e.test_one_folder import cleancut, lines, start  # noqa: F401 - fixtures
+from tests.e2e.test_folder_mode import cleancut, lines, start  # noqa: F401 - fixtures
 from tests.waiting import block_until
 
 # ruff: noqa: F811 - the tests take the imported fixtures

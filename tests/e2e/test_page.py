@@ -16,7 +16,7 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from coordinator.cli.arguments.settings import Given, Session
+from coordinator.cli.arguments.settings import ConnectionFlags, Session
 from protocol.keys import ClusterKeys, read_secret
 from tests.cli_cluster import COMMAND, ENVIRONMENT, ROOT, CliCluster
 from tests.e2e.test_chat_example import PATIENCE_MS, browser  # noqa: F401 - a fixture
@@ -629,7 +629,7 @@ def test_over_https_the_page_outlasts_the_one_coordinator_that_was_named_and_its
             made.start(name)
         (token := tmp_path / "token").touch(0o600)
         token.write_text(ClusterKeys.from_secret(read_secret(made.folder / "cluster.secret")).token("operator"))
-        client = Session(given=Given(folder=made.folder)).client
+        client = Session(given=ConnectionFlags(folder=made.folder)).client
         (leader,) = block_until(lambda: [each for each in client.get("status")["coordinators"] if each["leader"]])
         through = f"https://{leader['address']}"
         ui = Ui(cleanup, None, f"--coordinators={through}", f"--token={token}", f"--ca={made.folder}/tls/ca.pem")

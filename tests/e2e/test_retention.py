@@ -9,7 +9,7 @@ from participant.runtime.offline.folder_reader import read_effects
 from protocol.epochs.walk import walk_epoch
 from protocol.restore.forks import make_fork
 from tests.e2e import real_cluster as real
-from tests.e2e.test_one_folder import cleancut, lines, start  # noqa: F401 - fixtures
+from tests.e2e.test_folder_mode import cleancut, lines, start  # noqa: F401 - fixtures
 from tests.prerequisites import small_disk
 from tests.waiting import block_until, until
 

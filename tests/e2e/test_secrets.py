@@ -9,7 +9,7 @@ import pytest
 
 from coordinator.cli.root import run
 from simulations.processes.demo.ports import free_ports
-from tests.e2e.test_one_folder import cleancut, lines, start
+from tests.e2e.test_folder_mode import cleancut, lines, start
 from tests.live_files import contents
 from tests.waiting import block_until
 

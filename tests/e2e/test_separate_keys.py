@@ -27,7 +27,7 @@ from protocol.keys import ClusterKeys, read_secret, trust
 from protocol.storage import connect
 from simulations.processes.demo.ports import free_ports
 from tests.e2e.keyed_program import Diary, Tell
-from tests.e2e.test_one_folder import cleancut, start
+from tests.e2e.test_folder_mode import cleancut, start
 from tests.e2e.test_secrets import holding
 from tests.waiting import block_until, until
 

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from protocol.limits import SLEEPERS_FILED_AT
-from tests.e2e.test_one_folder import cleancut, lines, start  # noqa: F401 - fixtures
+from tests.e2e.test_folder_mode import cleancut, lines, start  # noqa: F401 - fixtures
 from tests.waiting import block_until
 
 pytestmark = pytest.mark.timeout(300)

@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from tests.e2e.test_one_folder import cleancut, start  # noqa: F401
+from tests.e2e.test_folder_mode import cleancut, start  # noqa: F401
 from tests.waiting import block_until
 
 

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from participant.logs.recovery import LogIdentity
 from participant.runtime.execution.turn_log.file import TurnLogFile
-from participant.runtime.persistence.disk.folder import Life, LocalFolder
+from participant.runtime.persistence.disk.folder import LocalFolder, WriterId
 from participant.runtime.persistence.disk.log import Log
 from participant.runtime.persistence.disk.log_files import LogFiles
 from protocol.errors import FencedError, StoreError
@@ -22,7 +22,7 @@ from tests.turnlog_world import World
 async def main(folder: Path, session: int) -> None:
     arm_failpoints(os.environ, ())
     local = LocalFolder(folder, "p1")
-    life = Life(1, session)
+    life = WriterId(1, session)
     world = World()
     ended = asyncio.Event()
 
@@ -39,7 +39,7 @@ async def main(folder: Path, session: int) -> None:
     logger = TurnLogFile(log.turns)
     replayed = logger.recover(world.hosts, now=0)
     world.arrived = replayed.received.get("q", 0)
-    logger.note_life(life, world.hosts.values())
+    logger.record_writer(life, world.hosts.values())
     world.writer = logger.writer
     while not ended.is_set():
         for _ in range(3):

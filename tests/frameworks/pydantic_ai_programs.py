@@ -461,7 +461,7 @@ def memory_after_changes(_):
         return pydantic_ai.ModelResponse([pydantic_ai.TextPart(text)])
 
     def become(*messages):
-        return memory.become([*messages]), "".join(each.text for each in Memory(memory.texts).messages)
+        return memory.update([*messages]), "".join(each.text for each in Memory(memory.texts).messages)
 
     memory = Memory([])
     seen = [become(message("a"), message("b")), become(*memory.messages, message("c"))]

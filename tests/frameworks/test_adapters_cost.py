@@ -175,9 +175,9 @@ def texts_after_changes_in_place(folder):
     found = []
     for change in changes:
         memory = Memory([])
-        memory.become([ai.ModelResponse([ai.TextPart("so"), ai.ToolCallPart("buy", {"what": ["tea"]})])])
+        memory.update([ai.ModelResponse([ai.TextPart("so"), ai.ToolCallPart("buy", {"what": ["tea"]})])])
         change(answer := memory.messages[0])
-        found.append([memory.become([answer]), Memory(memory.texts).messages == [answer]])
+        found.append([memory.update([answer]), Memory(memory.texts).messages == [answer]])
     return found
 
 

@@ -9,7 +9,7 @@ import pytest
 
 from cleancut.adapters.keys import without_keys
 from cleancut.adapters.recording.answers import read
-from cleancut.adapters.recording.requests import looks_like_a_models
+from cleancut.adapters.recording.requests import looks_like_model_request
 from participant.testing.model_formats import FORMATS, Answer
 
 
@@ -133,7 +133,7 @@ def test_each_token_counts_once(events):
     ],
 )
 def test_model_requests_are_recognized(path, body, looks):
-    assert looks_like_a_models(path, json.dumps(body).encode()) is looks
+    assert looks_like_model_request(path, json.dumps(body).encode()) is looks
 
 
 @pytest.mark.parametrize(

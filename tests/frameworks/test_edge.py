@@ -16,7 +16,7 @@ from aiohttp import web
 from cleancut import Agent, Backoff, Context, Participant, Rejected, Restarted, Retry, Say, current, handler
 from cleancut.adapters import model_step, model_step_blocking, refusal, verdict
 from cleancut.adapters.failures import failure_of
-from participant.agents.failures.pauses import asked_pause_ns
+from participant.agents.failures.retry_after import retry_after_ns
 
 KEY = "dummy" + secrets.token_hex(12)
 HELLO = [{"role": "user", "content": "Hi"}]
@@ -130,7 +130,7 @@ async def test_an_error_reports_whether_it_is_transient_and_when_to_retry(server
     server.answers = [answer]
     with pytest.raises(Exception) as caught:  # noqa: PT011 - each client has its own
         await getattr(server, client)()
-    assert (failure_of(caught.value).sort, asked_pause_ns(caught.value)) == (sort, seconds * 1e9)
+    assert (failure_of(caught.value).sort, retry_after_ns(caught.value)) == (sort, seconds * 1e9)
 
 
 def test_a_key_is_found_behind_the_response_or_in_the_environment(monkeypatch):
@@ -143,7 +143,7 @@ def test_a_key_is_found_behind_the_response_or_in_the_environment(monkeypatch):
 def test_botocore_has_its_status_and_headers_in_a_dict():
     raised = Exception("An error occurred (ValidationException)")
     raised.response = {"ResponseMetadata": {"HTTPStatusCode": 400, "HTTPHeaders": {"retry-after": "2"}}}
-    assert (failure_of(raised), asked_pause_ns(raised)) == (("refusal", 400), 2e9)
+    assert (failure_of(raised), retry_after_ns(raised)) == (("refusal", 400), 2e9)
 
 
 async def test_a_run_gets_the_clients_own_error_at_once_and_again_when_it_is_replayed(tmp_path, server):

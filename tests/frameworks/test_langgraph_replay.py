@@ -270,7 +270,7 @@ async def test_a_failed_tool_s_writes_survive_a_crash_while_its_neighbor_runs(lg
     from langgraph.config import get_config
 
     # The neighbor's step must make the error durable, without the help of the delayed background write.
-    monkeypatch.setattr("participant.runtime.execution.steps.trails._SOON_SECONDS", 3600)
+    monkeypatch.setattr("participant.runtime.execution.steps.history_pages._SOON_SECONDS", 3600)
     gate = Gate()
     failed = asyncio.Event()
 

@@ -16,7 +16,7 @@ from blake3 import blake3
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from coordinator.cli.root import run
-from participant.agents.persistence.loading import load_fields, stand_in
+from participant.agents.persistence.loading import load_fields, scratch_agent
 from participant.snapshots.loading import read_fields
 from protocol.epochs import manifest
 from protocol.epochs.packs import zstd
@@ -40,7 +40,7 @@ def opened(name, **more):
 
 
 def restored(store, cls):
-    reader, agent = EpochReader.open(store, 2), stand_in(cls, f"{cls.kind}/a")
+    reader, agent = EpochReader.open(store, 2), scratch_agent(cls, f"{cls.kind}/a")
     load_fields(agent, read_fields(reader.agent_snapshot(agent.id), reader.read), 1, None)
     assert dict(agent.orders) == {n: Order(n, Decimal("2.50" if n == 1 else "1.10")) for n in range(1, 9)}
     assert (agent.log, agent.blob) == ([f"line {n} é" for n in range(70)], b"\x00\xff")

@@ -35,7 +35,7 @@ from protocol.channels.frames import HEADER_BYTES
 from protocol.errors import ConfigError, IllegalName, RecoveryError, StoreError, WireError
 from protocol.ids import ChannelId, agent_id
 from protocol.separate_keys import keys_in, secret_file
-from protocol.streams import whole_events
+from protocol.streams import take_complete_events
 from protocol.values import arrays, exact_json
 from tests.property.stored_parsers import STORED
 from tests.property.test_decoders import DECODERS, KEYS, SAMPLES, TEXT_DECODERS
@@ -89,7 +89,7 @@ def some_frames(mask):
 
 def events(data):
     buffer = bytearray()
-    whole = b"".join(whole_events(buffer, data[at : at + 3]) for at in range(0, len(data), 3))
+    whole = b"".join(take_complete_events(buffer, data[at : at + 3]) for at in range(0, len(data), 3))
     assert whole + buffer == data
     list(parsed_events(whole.splitlines()))
 
@@ -208,7 +208,7 @@ def sealed_frames():
 
 
 def joined(data):
-    joiner = large_frames.Joiner()
+    joiner = large_frames.Reassembler()
     for piece in data.split(b"|"):
         frame = joiner.add(piece)
         assert frame is None or len(frame) == int.from_bytes(piece[4:8])
@@ -267,7 +267,7 @@ FURTHER = {
     "settings.duration": setting(settings.read_duration_ms, "1m30.5s", "2 hours"),
     "settings.size": setting(settings.read_size, "1.5 GiB", "4_096"),
     "settings.number": setting(settings.read_number, "1.5e3"),
-    "settings.whole": setting(settings.read_whole, "1_000"),
+    "settings.whole": setting(settings.read_integer, "1_000"),
     "settings.list": setting(settings.read_list, "a, b", '["a", "b"]'),
     "settings.address": setting(settings.read_api_address, "https://[::1]:7400/", "host.example:1"),
     "settings.coordinators": of_text(parse_coordinators, (ConfigError, IllegalName), "c1=127.0.0.1:1:2,c2=[::1]:3:4"),

@@ -16,7 +16,7 @@ from coordinator.runtime.raft import journal, snapshot_file
 from coordinator.runtime.raft.seats import Members, Seat
 from participant.effects import ledger
 from participant.logs import input_summary, inputs, recovery, segment
-from participant.logs.parts import Extent, PartName, Stretch
+from participant.logs.parts import Extent, PartName, RecordRun
 from participant.logs.turns import records
 from protocol.errors import StoreError
 
@@ -119,7 +119,7 @@ def batches(union):
     return [msgspec.msgpack.encode([examples[0], each]) for each in examples]
 
 
-RUNS = b"".join(recovery.encode_runs({part: Stretch(1, 2, b"\x01\x02") for part in PartName}))
+RUNS = b"".join(recovery.encode_runs({part: RecordRun(1, 2, b"\x01\x02") for part in PartName}))
 INPUTS = batches(inputs.LogRecord)
 STORED = {
     "journal.file": (journal_file, (StoreError,), [FIRST + SECOND, FIRST + SECOND[:-9]]),

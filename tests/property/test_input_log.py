@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 from participant.logs.inputs import process_message_ids
 from participant.logs.recovery import LogIdentity
 from participant.runtime.api.ingress.input_log import InputLog
-from participant.runtime.persistence.disk.folder import Life
+from participant.runtime.persistence.disk.folder import WriterId
 from participant.runtime.persistence.disk.log import Log
 from participant.runtime.persistence.disk.log_files import LogFiles
 from protocol.errors import FencedError, RecoveryError, Refused, StoreError
@@ -31,16 +31,16 @@ class Folder:
     """A participant's folder on the simulated disk, as one of its lives sees it."""
 
     path = "/simulated"
-    owners: dict[int, Life]
+    owners: dict[int, WriterId]
 
-    def __init__(self, owner: list[Life]) -> None:
+    def __init__(self, owner: list[WriterId]) -> None:
         self._owner = owner
-        self._life: Life | None = None
+        self._life: WriterId | None = None
 
     def get(self, _name: str) -> None:
         """A log as short as these has no summary."""
 
-    def take_over(self, life: Life) -> None:
+    def take_over(self, life: WriterId) -> None:
         if life < self._owner[0]:
             raise FencedError("a later life owns the folder")
         self._owner[0] = self._life = life
@@ -55,7 +55,7 @@ class World:
 
     def __init__(self, seed: int) -> None:
         self.disk = SimulatedFiles(Prng(seed))
-        self.owner = [Life(0, 0)]
+        self.owner = [WriterId(0, 0)]
         self.incarnation = 0
         self.state: list[int] = []
         """Inputs that have entered, as the agents know it."""
@@ -109,7 +109,7 @@ class World:
     async def _restore(self, input_log: InputLog) -> None:
         state, position, epoch = self.saved
         self.state = list(state)
-        life = Life(self.incarnation, self.incarnation)
+        life = WriterId(self.incarnation, self.incarnation)
         if self.incarnation == 1:
             await input_log.restore(life, input_log.hold(epoch=None), newest_epoch=0)
         else:

@@ -7,7 +7,7 @@ import pytest
 
 from participant import Agent, handler, keyed
 from participant.agents.hosting.host import AgentHost
-from participant.snapshots.capture import at_once
+from participant.snapshots.capture import run_to_completion
 from participant.snapshots.loading import load_agent
 from participant.snapshots.packing import EncodingLimits
 from protocol.epochs import layers
@@ -55,7 +55,7 @@ class World(AgentWorld):
         self.drive(frozen.slices())
         self.drive(frozen.channel_slices([]))
         head = frozen.head(cluster="c", participant="p", incarnation=1, session=1, topology=1, outgoing=(), channels=())
-        objects = at_once(frozen.objects(head))
+        objects = run_to_completion(frozen.objects(head))
         for name, data in objects.new.items():
             self.store.put(snapshot_key(name), data)
         return objects
@@ -85,7 +85,7 @@ def disturb(world, resting, chance):
         del world.hosts[name]
         if name not in world.capturer._hosts:  # no cut has seen it awake, so the runtime says that it is gone
             world.capturer.remove(name)
-    elif draw < 0.3 and world.capturer.rest(world.hosts[name]):
+    elif draw < 0.3 and world.capturer.try_evict(world.hosts[name]):
         resting[name] = seen(world.hosts.pop(name))
     elif world.hosts[name].mailbox:
         world.run_next(world.hosts[name])

@@ -14,10 +14,10 @@ from participant.machine.outbox import (
     BatchFailed,
     CutTaken,
     DeliverBatch,
+    DiscardOutputs,
     EpochCommitted,
     EpochDropped,
     HoldOutputs,
-    LetGoOutputs,
     Outbox,
     OutboxReset,
     OutboxTimerFired,
@@ -50,7 +50,7 @@ class World:
                 case HoldOutputs():
                     for number, output in enumerate(effect.outputs, effect.first):
                         self.held[effect.agent][number] = output
-                case LetGoOutputs():
+                case DiscardOutputs():
                     for agent, number in effect.outputs:
                         del self.held[agent][number]
                 case DeliverBatch():

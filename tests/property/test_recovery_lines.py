@@ -15,10 +15,10 @@ from simulations.components.strategies.machines.base import (
     Due,
     Handled,
     Message,
-    Remains,
     Send,
     State,
     Store,
+    SurvivingState,
 )
 from simulations.components.strategies.machines.induced import Bcs, Hmnr
 from simulations.components.strategies.machines.uncoordinated import Uncoordinated
@@ -104,7 +104,7 @@ class History:
         memory = [
             None if who == failed else Checkpoint(-1, self.states[who], self.machines[who].unsaved()) for who in ALL
         ]
-        plan = self.machines[0].recover([Remains(self.checkpoints[who], (), memory[who]) for who in ALL])
+        plan = self.machines[0].recover([SurvivingState(self.checkpoints[who], (), memory[who]) for who in ALL])
         return plan, [(plan.line[who].state if who in plan.line else self.states[who]).turns for who in ALL]
 
 

@@ -15,8 +15,8 @@ from coordinator.runtime.collector.work import StoreWork
 from participant.runtime.base.scratch import ScratchFile
 from participant.snapshots.agents import state_bytes_of
 from participant.snapshots.capture import Capturer
-from participant.snapshots.filed import Filed
-from participant.snapshots.packing import ChunkWriter, EncodingLimits, at_once
+from participant.snapshots.filed import SleeperIndex
+from participant.snapshots.packing import ChunkWriter, EncodingLimits, run_to_completion
 from participant.snapshots.sleepers import first_timer
 from participant.state.fields import CutClock
 from protocol.epochs.digests import pack_key, snapshot_key
@@ -84,7 +84,7 @@ class Host:
         self.keep(frozen.slices())
         self.keep(frozen.channel_slices([]))
         head = frozen.head(cluster="c", participant="p", incarnation=1, session=1, topology=1, outgoing=(), channels=())
-        objects = at_once(frozen.objects(msgspec.structs.replace(head, shards=ALL)))
+        objects = run_to_completion(frozen.objects(msgspec.structs.replace(head, shards=ALL)))
         for name, data in objects.new.items():
             self.store.put(snapshot_key(name), data)
         self.capturer.committed(self.epoch)
@@ -93,7 +93,7 @@ class Host:
     def collect(self, *snapshots, thorough=False):
         work = StoreWork(self.store)
         job = Mark(
-            listed=at_once(work.steps(ListStore())).sizes,
+            listed=run_to_completion(work.steps(ListStore())).sizes,
             through=0,
             kept={},
             started_at={},
@@ -104,9 +104,9 @@ class Host:
             thorough=thorough,
             rules=Retention(),
         )
-        garbage = at_once(work.steps(job))
+        garbage = run_to_completion(work.steps(job))
         for each in (Delete(tuple(garbage.sizes)), *garbage.repacks):
-            at_once(work.steps(each))
+            run_to_completion(work.steps(each))
         return garbage
 
     def read_all(self, name):
@@ -171,7 +171,7 @@ def test_a_restore_changes_clock_ledgers_and_shards_without_writing_a_record():
     stored = read_snapshot(host.store, host.commit(), sleepers=False).sleepers
     taker = Host()
     taker.store, taker.epoch = host.store, 5
-    taker.capturer.filed = Filed.copy_of(stored, half, host.store, ScratchFile)
+    taker.capturer.filed = SleeperIndex.copy_of(stored, half, host.store, ScratchFile)
     taker.filed.restored(-300, lambda _: False)
     taker.filed.add_ledger("lost", ALL)
     expected = {
@@ -182,7 +182,7 @@ def test_a_restore_changes_clock_ledgers_and_shards_without_writing_a_record():
     packs = {*host.store.list("packs/")}
     assert (taker.read_all(taker.commit()), {*host.store.list("packs/")}) == (expected, packs)
     assert (len(taker.filed), taker.filed.next_due()) == (len(expected), 700)
-    assert taker.filed.has_strangers
+    assert taker.filed.needs_purge
     list(taker.merge(purge=True))
     assert taker.read_all(taker.commit()) == expected
     taker.filed.restored(0, "lost".__eq__)

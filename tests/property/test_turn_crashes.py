@@ -118,7 +118,7 @@ class Part:
                     for number, (envelope, data) in zip(effect.numbers, effect.deliveries, strict=True):
                         self.writer.received(effect.source, number, envelope, data)
                 case LogSent():
-                    self.writer.passed_on(effect.message)
+                    self.writer.forwarded(effect.message)
                     self.writer.sent(effect.target, effect.number, effect.item)
                 case EnterTopology():
                     self.topology = effect.topology.version

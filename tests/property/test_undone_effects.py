@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from participant.effects.entries import Entry, Kind, Place, State, effect_token, intent_digest
 from participant.effects.ledger import Claimed, EffectLedger
-from participant.effects.undone import Descent, UndoneEffects, Wanted
+from participant.effects.undone import RecoveryHistory, StepRequest, UndoneEffects
 from protocol.outputs.output import FencingToken
 from protocol.restore.ancestry import Ancestry
 
@@ -95,7 +95,7 @@ class Agent:
 
     def learn(self, *resumed: Any) -> None:
         ancestry = Ancestry(incarnation=self.incarnation, through=self.through[self.incarnation])
-        history = Descent(ancestry, *resumed)
+        history = RecoveryHistory(ancestry, *resumed)
         entries = list(self.ledger.entries.values() if resumed else self.ledger.loose())
         for entry in entries:
             if lost := history.lost(entry):
@@ -122,7 +122,7 @@ class Agent:
         at = Place(place, AGENT, part.message_id, self.epoch, "p1", self.incarnation, self.session)
         if self.undone is not None:
             again = self.taken_in[part] < self.incarnation
-            wanted = Wanted(place, part.message_id, Kind.STEP, "act", b"", intent, b"", True, again, False)
+            wanted = StepRequest(place, part.message_id, Kind.STEP, "act", b"", intent, b"", True, again, False)
             found = self.undone.find(wanted, known=place in self.ledger.entries)
             token, unclear = found.token, found.unclear
             if found.entry is not None:

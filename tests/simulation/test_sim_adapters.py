@@ -12,11 +12,11 @@ from collections import Counter
 import pytest
 
 from cleancut import Agent, Backoff, Context, DidNotHappen, Happened, Retry, Say, handler, value
-from cleancut.adapters import ToolRules, calling, edge, known_calls, model_step, second_call, tool_step
+from cleancut.adapters import ToolRules, calling, edge, known_calls, model_step, resumable_tools, tool_step
 from cleancut.adapters.conversation import Conversation
-from cleancut.adapters.tool_code import Reading
+from cleancut.adapters.tool_code import Analysis
 from cleancut.adapters.transcript import Transcript
-from participant.agents.failures import pauses
+from participant.agents.failures import retry_after
 from simulations import simulate
 
 pytestmark = [pytest.mark.simulation, pytest.mark.timeout(600)]
@@ -85,7 +85,7 @@ world = World()
 
 async def run_agent(order):
     await model_step(lambda: world.research(order), retry=None)
-    await second_call.run_has_ended()
+    await resumable_tools.run_has_ended()
 
 
 async def only_asks(order: str):
@@ -163,14 +163,19 @@ async def nothing(*_):
 
 
 PLANTED = {
-    "the end of a run is not recorded": (second_call, "run_has_ended", nothing, True, "paid twice"),
-    "an act is overlooked": ("cleancut.adapters.tools.read", lambda _: Reading(runs_an_agent=True), True, "paid twice"),
-    "no tool goes on": (second_call, "is_resumable", lambda _: False, True, "asked for nothing"),
-    "a message overtakes a failed one": (Conversation, "_hold_on", nothing, False, "is forgotten"),
+    "the end of a run is not recorded": (resumable_tools, "run_has_ended", nothing, True, "paid twice"),
+    "an act is overlooked": (
+        "cleancut.adapters.tools.read",
+        lambda _: Analysis(runs_an_agent=True),
+        True,
+        "paid twice",
+    ),
+    "no tool goes on": (resumable_tools, "is_resumable", lambda _: False, True, "asked for nothing"),
+    "a message overtakes a failed one": (Conversation, "_protect_uncommitted_calls", nothing, False, "is forgotten"),
     "a refused message is left out": (Transcript, "led_to_something", False, False, "is forgotten"),
     "a refusal counts as an outage": (edge, "rejection_for", lambda *_: None, False, "made again"),
     "a wrong key counts as a refusal": (Context, "is_call", True, False, "used up"),
-    "Retry-After is not read": (pauses, "_seconds", lambda _: 0, False, "pause is not kept"),
+    "Retry-After is not read": (retry_after, "_seconds", lambda _: 0, False, "pause is not kept"),
 }
 
 

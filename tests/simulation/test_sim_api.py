@@ -5,16 +5,16 @@ import pytest
 
 from coordinator.runtime.http import leader_client
 from participant.agents.streaming import Missed, Restarted
-from simulations.oracles.delivery.streams import Heard
+from simulations.oracles.delivery.streams import StreamOracle
 from simulations.run import run
-from simulations.sweeps.seeds import drawn
+from simulations.sweeps.seeds import generate_run
 from simulations.world.violations import Violation
 
 pytestmark = pytest.mark.simulation
 
 
 def test_calls_and_streams_use_both_routes_deterministically_over_failing_connections():
-    connector, world = aiohttp.TCPConnector, drawn(840)
+    connector, world = aiohttp.TCPConnector, generate_run(840)
     world.options.api = world.options.listens = True
     outcome = run(world)
     assert outcome.ok, outcome.text
@@ -26,7 +26,7 @@ def test_calls_and_streams_use_both_routes_deterministically_over_failing_connec
 
 @pytest.mark.parametrize("last", [[7, 0], [7, 2], [8, 1]], ids=["again", "after a gap", "of another run"])
 def test_the_stream_oracle_accepts_an_irregular_item_only_if_the_listener_was_notified(last):
-    told, untold = Heard("told"), Heard("untold")
+    told, untold = StreamOracle("told"), StreamOracle("untold")
     for item in ([7, 0], Restarted(), Missed(2), last):
         told.got(item)
     untold.got([7, 0])

@@ -4,7 +4,7 @@ import pytest
 
 from participant import Agent, Context, handler, value
 from simulations import simulate
-from simulations.faults.swarm import draw_run
+from simulations.faults.swarm import generate_swarm_run
 from simulations.run import run
 from tests.simulation.async_agents import Pay, Tick
 
@@ -13,7 +13,7 @@ pytestmark = pytest.mark.simulation
 
 @pytest.mark.parametrize("turns", [False, True])
 def test_each_call_has_one_answer_and_a_seed_gives_one_run(turns):
-    first, second = (run(draw_run(4, workload="calls", turns=turns, deploys=True)) for _ in range(2))
+    first, second = (run(generate_swarm_run(4, workload="calls", turns=turns, deploys=True)) for _ in range(2))
     assert first.ok, first.text
     assert first.probes["call.in_cut"]
     assert first.digest == second.digest

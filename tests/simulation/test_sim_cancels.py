@@ -5,7 +5,7 @@ from collections import Counter
 import pytest
 
 from simulations.run import run
-from simulations.sweeps.seeds import drawn
+from simulations.sweeps.seeds import generate_run
 from simulations.workloads.cancels import WAITS
 
 pytestmark = [pytest.mark.simulation, pytest.mark.timeout(300)]
@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.simulation, pytest.mark.timeout(300)]
 def test_turns_are_cancelled_in_every_kind_of_wait_with_both_durabilities(workload):
     reached, worlds = Counter(), set()
     for seed in range(15):
-        what = drawn(seed, workload=workload)
+        what = generate_run(seed, workload=workload)
         outcome = run(what)
         assert outcome.ok, f"seed {seed}: {outcome.text}"
         reached.update(outcome.probes)

@@ -13,7 +13,7 @@ from simulations.commands.exits import EPILOG, EPILOG_MUTANTS, EPILOG_WORK, exit
 from simulations.commands.simulate import simulate
 from simulations.options import Fault, Options, Run, UserTest, decode_run, encode_run
 from simulations.run import Outcome
-from simulations.sweeps.seeds import drawn
+from simulations.sweeps.seeds import generate_run
 from simulations.world.event_queue import SECOND
 
 REGRESS = Path(__file__).parent / "regress"
@@ -109,7 +109,7 @@ def test_a_bug_of_the_simulator_itself_is_not_a_finding(cli, monkeypatch):
     def broken(options, kinds):
         raise ZeroDivisionError("a bug")
 
-    monkeypatch.setattr("simulations.faults.swarm.draw_faults", broken)
+    monkeypatch.setattr("simulations.faults.swarm.generate_faults", broken)
     code, _, err = cli("run", *QUICK)
     assert code == 70
     assert "a bug in the simulator: ZeroDivisionError: a bug" in err
@@ -327,13 +327,13 @@ def test_a_seed_is_the_world_that_a_sweep_has_for_it(cli, ends_with, tmp_path, a
     for seed in range(20):
         path = tmp_path / f"{seed}.json"
         cli("run", "--seed", seed, *arguments, "--save", path)
-        found, wanted = decode_run(path.read_bytes()), drawn(seed, mutant)
+        found, wanted = decode_run(path.read_bytes()), generate_run(seed, mutant)
         assert (found.options, found.faults) == (wanted.options, wanted.faults)
 
 
 @pytest.mark.parametrize("kind", ["deploy", "block-loop"])
 def test_one_seed_has_the_faults_that_a_sweep_has_for_it(cli, ends_with, tmp_path, kind):
     ends_with("")
-    seed = next(seed for seed in range(500) if any(fault.kind == kind for fault in drawn(seed).faults))
+    seed = next(seed for seed in range(500) if any(fault.kind == kind for fault in generate_run(seed).faults))
     cli("run", "--seed", seed, "--save", tmp_path / "run.json")
-    assert decode_run((tmp_path / "run.json").read_bytes()).faults == drawn(seed).faults
+    assert decode_run((tmp_path / "run.json").read_bytes()).faults == generate_run(seed).faults

@@ -4,7 +4,7 @@ import pytest
 
 from simulations.components.edges.transports import carry_frames
 from simulations.run import run
-from simulations.sweeps.seeds import drawn
+from simulations.sweeps.seeds import generate_run
 from simulations.world.probes import Probes
 from simulations.world.trace import Trace
 
@@ -12,7 +12,7 @@ pytestmark = pytest.mark.simulation
 
 
 def test_ordinary_seeds_generate_each_edge():
-    worlds = [drawn(seed).options for seed in range(60)]
+    worlds = [generate_run(seed).options for seed in range(60)]
     assert any(each.sealed for each in worlds)
     assert any(each.reader for each in worlds)
     assert {each.broker for each in worlds if each.transports} == {False, True}
@@ -20,7 +20,7 @@ def test_ordinary_seeds_generate_each_edge():
 
 @pytest.mark.parametrize("broker", [False, True])
 def test_a_sealed_world_with_both_acts_passes_and_can_be_played_again(broker):
-    what = drawn(0, "any-key-opens")
+    what = generate_run(0, "any-key-opens")
     what.options.mutant, what.options.broker = "", broker
     what.options.reader = what.options.transports = True
     first, second = run(what), run(what)

@@ -11,15 +11,15 @@ import pytest
 from coordinator.leader import rollbacks
 from participant.machine.events import LogSynced
 from participant.runtime.execution import history as recording
-from participant.runtime.persistence.disk.folder import Life
+from participant.runtime.persistence.disk.folder import WriterId
 from protocol.system.folder import LOG_NAME
 from simulations.options import PATIENT_NS, decode_run
 from simulations.oracles.delivery import calls
 from simulations.oracles.delivery.cancels import Job
-from simulations.oracles.delivery.mixed import MixedJudge
-from simulations.oracles.delivery.same_way import SameWayJudge
-from simulations.oracles.liveness import _comes, demand_all_members, demand_commits
-from simulations.oracles.recovery.placement import Beginning
+from simulations.oracles.delivery.mixed import MixedOracle
+from simulations.oracles.delivery.replay import ReplayOracle
+from simulations.oracles.liveness import _holds_within, demand_all_members, demand_commits
+from simulations.oracles.recovery.placement import IncarnationStart
 from simulations.oracles.recovery.turns import Turns
 from simulations.run import run
 from simulations.world.event_queue import MS, SECOND, World
@@ -46,7 +46,7 @@ def test_a_disk_that_fails_early_in_a_wait_does_not_give_the_whole_time_again():
     with running(recovery=True, turns=True) as cluster:
         disk, start = cluster.disk_of("p1").files(LOG_NAME), cluster.world.now
         disk.fail_next_sync = 5
-        assert not _comes(cluster, 2 * SECOND, lambda: cluster.world.now > start + 3 * SECOND)
+        assert not _holds_within(cluster, 2 * SECOND, lambda: cluster.world.now > start + 3 * SECOND)
         assert not disk.fail_next_sync, "the fault has fired"
 
 
@@ -100,9 +100,9 @@ def test_a_result_may_change_only_if_it_never_became_durable_and_nothing_outside
     world, folder, log = World(trace, steps_max=100), SimulatedFolder(disk), disk.files(LOG_NAME)
     cluster = SimpleNamespace(world=world, trace=trace, probes=Probes(), options=options, disk_of=lambda _: disk)
     life = SimpleNamespace(cluster=cluster, name="p1", now=0, alive=True, folder=folder)
-    folder.take_over(Life(1, 1))
+    folder.take_over(WriterId(1, 1))
     log.create("segment", b"header")
-    judge = SameWayJudge(cluster)
+    judge = ReplayOracle(cluster)
     first, second = (judge.begins(life, SimpleNamespace(closed=False), "job", "a step") for _ in range(2))
     happen = {
         "write": lambda: log.append("segment", b"result", 6),
@@ -110,7 +110,7 @@ def test_a_result_may_change_only_if_it_never_became_durable_and_nothing_outside
         "see": lambda: first.saw("a", "a", "a #1"),
         "call": lambda: judge.reached_outside(first.so_far()),
         "power": disk.machine_stopped,
-        "replace": lambda: SimulatedFolder(disk).take_over(Life(1, 2)),
+        "replace": lambda: SimulatedFolder(disk).take_over(WriterId(1, 2)),
         "share": lambda: setattr(options, "elsewhere", True),
     }
     for event in events.split():
@@ -132,8 +132,8 @@ def test_the_log_of_a_process_that_was_overtaken_must_take_nothing(monkeypatch):
     def and_is_not_fenced(turns, ghost):
         goes_on(turns, ghost)
         if ghost.superseded:
-            ghost._life.observer.log_flushed(1_000)
-            ghost._life.observer.event_arrives(LogSynced(1_000))
+            ghost._process.observer.log_flushed(1_000)
+            ghost._process.observer.event_arrives(LogSynced(1_000))
 
     monkeypatch.setattr(Turns, "goes_on", and_is_not_fenced)
     # Whether a run with these faults comes to that depends on its timing.
@@ -147,7 +147,7 @@ def test_the_log_of_a_process_that_was_overtaken_must_take_nothing(monkeypatch):
 
 @pytest.mark.parametrize("damaged", ["disk", "segment"])
 def test_a_damaged_disk_or_segment_excuses_only_the_records_that_were_in_it(monkeypatch, damaged):
-    keep = recording.Recorder._keep
+    keep = recording.Recorder._buffer
     with running(recovery=True, turns=True, history=True) as cluster:
         demand_commits(cluster, 1)
         if damaged == "disk":
@@ -158,7 +158,9 @@ def test_a_damaged_disk_or_segment_excuses_only_the_records_that_were_in_it(monk
             assert cluster.store.spoil(next(cluster.store.now.list("history/")))
         demand_commits(cluster, 1)
         cluster.oracles.turns.judge_end()
-        monkeypatch.setattr(recording.Recorder, "_keep", lambda self, *turn: self._core.id == "p1" or keep(self, *turn))
+        monkeypatch.setattr(
+            recording.Recorder, "_buffer", lambda self, *turn: self._core.id == "p1" or keep(self, *turn)
+        )
         demand_commits(cluster, 2)
         with pytest.raises(Violation, match="the history of account/p1-0 lacks the standing turn"):
             cluster.oracles.turns.judge_end()
@@ -185,7 +187,7 @@ def test_a_crash_may_take_records_only_if_their_epoch_has_waited_for_the_store(m
 @pytest.mark.parametrize(
     ("saved_run", "owner", "exemption", "violation"),
     [
-        ("order-in-the-log-of-the-former-host", MixedJudge, "_reply_may_be_undone", "an answer is undone"),
+        ("order-in-the-log-of-the-former-host", MixedOracle, "_reply_may_be_undone", "an answer is undone"),
         ("same-token-to-swapped-names", calls, "_shared_a_name", "were handled twice"),
     ],
 )
@@ -205,13 +207,13 @@ def test_a_saved_run_fails_without_its_exemption(monkeypatch, saved_run, owner, 
 def test_a_rollback_excuses_only_logged_replies_after_its_cut(turns, epoch_has_reply, excused):
     with running(recovery=True, turns=turns) as cluster:
         demand_commits(cluster, 1)
-        oracle = MixedJudge(cluster)
+        oracle = MixedOracle(cluster)
         oracle.cancels.jobs["job"] = Job("account/p1-0", tidies=False, commits=False)
         oracle.replied(cluster.lives["p1"], "job", msgspec.msgpack.encode("done"))
         if epoch_has_reply:
             demand_commits(cluster, 1)
         history = cluster.oracles.history
-        cluster.placements.begun[history.incarnation + 1] = Beginning(history.committed, {}, ())
+        cluster.placements.begun[history.incarnation + 1] = IncarnationStart(history.committed, {}, ())
         with nullcontext() if excused else pytest.raises(Violation, match="an answer is undone"):
             oracle.check_end({}, {})
 
@@ -222,6 +224,6 @@ def test_a_rollback_excuses_only_logged_replies_after_its_cut(turns, epoch_has_r
 )
 def test_swapped_names_excuse_only_the_agents_that_shared_them(agents, excused):
     with running() as cluster:
-        cluster.placements.begun[2] = Beginning(1, {"a": "b", "b": "a", "c": "d", "d": "c"}, ())
-        cluster.placements.begun[3] = Beginning(2, {"b": "e"}, ())
+        cluster.placements.begun[2] = IncarnationStart(1, {"a": "b", "b": "a", "c": "d", "d": "c"}, ())
+        cluster.placements.begun[3] = IncarnationStart(2, {"b": "e"}, ())
         assert calls._shared_a_name(cluster, agents.split()) == excused

@@ -9,7 +9,7 @@ from xml.etree import ElementTree
 import pytest
 from click.testing import CliRunner
 
-from coordinator.cli.arguments.flag_values import reading_as_settings
+from coordinator.cli.arguments.flag_values import use_setting_parsers
 from protocol.epochs.digests import manifest_key
 from protocol.epochs.documents import decode_manifest
 from protocol.ids import Epoch
@@ -255,7 +255,7 @@ def test_a_file_that_is_no_run_is_refused_by_name(tmp_path, content):
 )
 def test_what_cannot_be_shown_is_reported(tmp_path, arguments, words):
     file = saved(tmp_path, small_run(faults_ns=SECOND))
-    result = CliRunner().invoke(reading_as_settings(simulate), ["explain", str(file), *arguments])
+    result = CliRunner().invoke(use_setting_parsers(simulate), ["explain", str(file), *arguments])
     assert result.exit_code == 2
     assert words in result.output
 

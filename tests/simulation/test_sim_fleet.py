@@ -6,13 +6,13 @@ from pathlib import Path
 import pytest
 
 from participant.runtime.persistence.ledgers import postgres_ledger
-from participant.runtime.persistence.postgres import gone_logs
+from participant.runtime.persistence.postgres import obsolete_logs
 from participant.runtime.persistence.postgres.folder import DatabaseFolder
 from simulations.faults.hosts import FLEET_KINDS
 from simulations.faults.routine import OPERATIONS
 from simulations.options import decode_run
 from simulations.run import run
-from simulations.sweeps.seeds import drawn
+from simulations.sweeps.seeds import generate_run
 from simulations.world.storage import tables
 
 pytestmark = [pytest.mark.simulation, pytest.mark.timeout(300)]
@@ -22,7 +22,7 @@ pytestmark = [pytest.mark.simulation, pytest.mark.timeout(300)]
 def test_nothing_is_lost_or_undone_in_any_kind_of_world():
     reached, worlds = Counter(), set()
     for seed in range(25, 37):
-        what = drawn(seed, workload="fleet")
+        what = generate_run(seed, workload="fleet")
         outcome = run(what)
         assert outcome.ok, f"seed {seed}: {outcome.text}"
         reached.update(outcome.probes)
@@ -57,18 +57,20 @@ def test_a_run_fails_if_the_end_of_a_step_that_nobody_has_settled_ends_a_host(mo
 
 
 def test_only_logs_of_departed_hosts_are_deleted(monkeypatch):
-    deleted, delete = [], tables._OF_CLUSTERS[gone_logs._DELETE]
+    deleted, delete = [], tables._CLUSTER_STATEMENTS[obsolete_logs._DELETE]
 
     def noting_too_early(self, life, take_over=DatabaseFolder.take_over):
         take_over(self, life)
         self.note_left(life, 0)
 
     def collecting(seed):
-        what = drawn(seed, workload="fleet")
+        what = generate_run(seed, workload="fleet")
         what.options.collects = True
         return run(what)
 
-    monkeypatch.setitem(tables._OF_CLUSTERS, gone_logs._DELETE, lambda *given: deleted.append(1) or delete(*given))
+    monkeypatch.setitem(
+        tables._CLUSTER_STATEMENTS, obsolete_logs._DELETE, lambda *given: deleted.append(1) or delete(*given)
+    )
     for seed in range(12):
         outcome = collecting(seed)
         assert outcome.ok, f"seed {seed}: {outcome.text}"

@@ -9,7 +9,7 @@ import pytest
 from cleancut import Agent, Context, current, handler, value
 from simulations import simulate
 from simulations.run import run
-from simulations.sweeps.seeds import drawn
+from simulations.sweeps.seeds import generate_run
 
 pytestmark = [pytest.mark.simulation, pytest.mark.timeout(300)]
 
@@ -18,7 +18,7 @@ pytestmark = [pytest.mark.simulation, pytest.mark.timeout(300)]
 def test_handlers_continue_from_their_last_commit_in_every_kind_of_world():
     reached, worlds = Counter(), set()
     for seed in range(14):
-        what = drawn(seed, workload="long-turns")
+        what = generate_run(seed, workload="long-turns")
         outcome = run(what)
         assert outcome.ok, f"seed {seed}: {outcome.text}"
         reached.update(outcome.probes)

@@ -5,7 +5,7 @@ from collections import Counter
 import pytest
 
 from simulations.options import CHANGES, FEATURES
-from simulations.sweeps.seeds import drawn, run_seed
+from simulations.sweeps.seeds import generate_run, run_seed
 from tests.simulation.hash_seeds import run_under_two_hash_seeds
 
 pytestmark = [pytest.mark.simulation, pytest.mark.timeout(300)]
@@ -33,8 +33,8 @@ def test_a_seed_with_real_threads_gives_the_same_run_under_other_hash_seeds():
 
 
 def test_seeds_draw_each_feature_and_change_and_the_code_can_be_left_as_it_is():
-    worlds = [drawn(seed, workload="mixed").options for seed in range(60)]
+    worlds = [generate_run(seed, workload="mixed").options for seed in range(60)]
     assert {feature for world in worlds for feature in world.features} == set(FEATURES)
     assert {world.change for world in worlds} == {"", *CHANGES}
     assert len({(world.database, world.turns) for world in worlds}) == 4
-    assert {drawn(seed, workload="mixed-unchanged").options.change for seed in range(60)} == {""}
+    assert {generate_run(seed, workload="mixed-unchanged").options.change for seed in range(60)} == {""}

@@ -10,8 +10,8 @@ import pytest
 
 from coordinator.cli.root import run as cleancut
 from simulations.mutants import search as searching
-from simulations.mutants.catalog import MUTANTS, planted
-from simulations.mutants.search import MEANT_FOR, Caught, read_table, search
+from simulations.mutants.catalog import MUTANTS, mutant_enabled
+from simulations.mutants.search import EXPECTED_INVARIANTS, Caught, read_table, search
 from simulations.run import Outcome
 from simulations.world.patcher import Patcher
 
@@ -36,7 +36,7 @@ mixed world.
 @pytest.mark.parametrize("name", MUTANTS)
 def test_a_mutant_is_caught_by_the_oracle_that_is_there_for_it(name):
     caught = search(name, KNOWN[name].seed if name in KNOWN else 0, SEEDS)
-    assert caught, f"{name}: {MUTANTS[name].what}: not caught as {MEANT_FOR.get(name)} within {SEEDS} seeds"
+    assert caught, f"{name}: {MUTANTS[name].what}: not caught as {EXPECTED_INVARIANTS.get(name)} within {SEEDS} seeds"
 
 
 def test_ci_runs_a_mutant_for_each_oracle():
@@ -47,7 +47,7 @@ def test_a_patch_is_undone_when_the_run_is_over():
     from protocol.channels.fifo import SendingEnd
 
     before = SendingEnd.put
-    with planted("late-marker"):
+    with mutant_enabled("late-marker"):
         assert SendingEnd.put is not before
     assert SendingEnd.put is before
 
@@ -67,7 +67,7 @@ def test_a_patcher_puts_back_what_it_replaced_twice():
 @pytest.mark.parametrize("name", sorted(MUTANTS))
 def test_a_mutant_takes_the_calls_of_what_it_replaces(name):
     """Else it is caught by its own TypeError, and says nothing of the oracles."""
-    with planted(name):
+    with mutant_enabled(name):
         pass  # The patcher raises TypeError if a replacement's signature is incompatible.
 
 
@@ -83,8 +83,8 @@ def test_a_mutant_that_does_not_take_the_calls_is_reported():
 
 
 def test_the_table_has_each_mutant_with_an_oracle_that_is_there_for_it():
-    assert KNOWN.keys() == MUTANTS.keys() == MEANT_FOR.keys()
-    assert [name for name, caught in KNOWN.items() if caught.by not in MEANT_FOR[name].split()] == []
+    assert KNOWN.keys() == MUTANTS.keys() == EXPECTED_INVARIANTS.keys()
+    assert [name for name, caught in KNOWN.items() if caught.by not in EXPECTED_INVARIANTS[name].split()] == []
 
 
 def test_a_search_begins_at_the_known_seed_and_skips_failures_of_other_oracles(monkeypatch):

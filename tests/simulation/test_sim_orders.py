@@ -6,11 +6,11 @@ from __future__ import annotations
 
 import pytest
 
-from participant.runtime.persistence.disk.folder import Life
+from participant.runtime.persistence.disk.folder import WriterId
 from protocol.errors import FencedError
 from simulations.cluster.cluster import SimulatedCluster
 from simulations.faults.points import OUTSIDE_POINTS
-from simulations.faults.swarm import draw_run
+from simulations.faults.swarm import generate_swarm_run
 from simulations.options import Fault, Options, Run
 from simulations.run import run
 from simulations.workloads.external.bank import Bank, BankFailed
@@ -25,7 +25,7 @@ pytestmark = [pytest.mark.simulation, pytest.mark.timeout(300)]
 
 def world(seed: int, *faults: Fault, **changes) -> Run:
     """The seed's world with orders, with these faults alone."""
-    what = draw_run(seed, recovery=True, workload="orders")
+    what = generate_swarm_run(seed, recovery=True, workload="orders")
     settings = {"faults_ns": 6 * SECOND, "deep": False, "disk": False, "by_hand": False, "interval_ns": 500 * MS}
     for name, value in {**settings, **changes}.items():
         setattr(what.options, name, value)
@@ -40,7 +40,7 @@ def crash(at_s: float, who: str = "p1") -> Fault:
 @pytest.mark.thorough(but=["0"])
 @pytest.mark.parametrize("seed", range(4))
 def test_orders_are_charged_once_under_the_faults_of_a_seed(seed):
-    outcome = run(draw_run(seed, recovery=True, workload="orders"))
+    outcome = run(generate_swarm_run(seed, recovery=True, workload="orders"))
     assert outcome.ok, f"{outcome.kind} {outcome.invariant}: {outcome.text}"
 
 
@@ -74,7 +74,7 @@ def test_a_participant_that_is_away_while_all_go_back_to_an_epoch_without_it_los
     away = [Fault(kind="crash", at_ns=350 * MS, for_ns=4200 * MS, who="p3")]
     away.append(Fault(kind="crash", at_ns=7 * SECOND, for_ns=2500 * MS, who="p3"))
     for seed in (1, 8):
-        what = draw_run(seed, turns=True, workload="orders") if turns else world(seed)
+        what = generate_swarm_run(seed, turns=True, workload="orders") if turns else world(seed)
         settings = {
             "nodes": 3,
             "coordinators": 1,
@@ -124,15 +124,15 @@ def test_a_simulated_folder_belongs_to_the_later_process_only():
     taken: list[tuple[str, int]] = []
     disk = LocalDisk("p1", stream(1, "disk"), lambda name, incarnation: taken.append((name, incarnation)))
     first, second = SimulatedFolder(disk), SimulatedFolder(disk)
-    first.take_over(Life(1, 1))
+    first.take_over(WriterId(1, 1))
     first.check()
-    second.take_over(Life(1, 2))
+    second.take_over(WriterId(1, 2))
     with pytest.raises(FencedError):
         first.check()
     with pytest.raises(FencedError):
-        first.take_over(Life(1, 1))
-    second.take_over(Life(1, 2))
-    assert second.highest() == Life(1, 2)
+        first.take_over(WriterId(1, 1))
+    second.take_over(WriterId(1, 2))
+    assert second.highest() == WriterId(1, 2)
     assert taken == [("p1", 1), ("p1", 1)]
 
 

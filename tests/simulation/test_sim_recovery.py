@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from simulations.faults.points import RECOVERY_POINTS
-from simulations.faults.swarm import RECOVERABLE, draw_run
+from simulations.faults.swarm import RECOVERABLE, generate_swarm_run
 from simulations.options import Fault, Run
 from simulations.run import run
 from simulations.world.event_queue import MS, SECOND
@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.simulation, pytest.mark.timeout(300)]
 
 def world(seed: int, *faults: Fault, **changes) -> Run:
     """The seed's world, recovering, with these faults alone."""
-    what = draw_run(seed, recovery=True)
+    what = generate_swarm_run(seed, recovery=True)
     for name, value in {"faults_ns": 8 * SECOND, "deep": False, "disk": False, "by_hand": False, **changes}.items():
         setattr(what.options, name, value)
     what.faults = sorted(faults, key=lambda fault: (fault.at_ns, fault.kind))
@@ -29,7 +29,7 @@ def crash(at_s: float, who: str = "p1", *, back_s: float = 0.3) -> Fault:
 @pytest.mark.thorough(but=["0", "1"])
 @pytest.mark.parametrize("seed", range(6))
 def test_a_seed_of_the_swarm_that_recovers_finds_nothing(seed):
-    outcome = run(draw_run(seed, recovery=True))
+    outcome = run(generate_swarm_run(seed, recovery=True))
     assert outcome.ok, f"{outcome.kind} {outcome.invariant}: {outcome.text}"
 
 

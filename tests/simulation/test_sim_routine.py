@@ -5,18 +5,18 @@ import pytest
 from simulations.faults.routine import OPERATIONS
 from simulations.options import ADDITIONS, LEADER, Fault
 from simulations.run import run
-from simulations.sweeps.seeds import drawn
+from simulations.sweeps.seeds import generate_run
 from simulations.world.event_queue import SECOND
 
 pytestmark = [pytest.mark.simulation, pytest.mark.timeout(300)]
 
 
 def test_a_seed_gives_the_same_run_again():
-    assert len({run(drawn(0, workload="routine")).digest for _ in range(2)}) == 1
+    assert len({run(generate_run(0, workload="routine")).digest for _ in range(2)}) == 1
 
 
 def run_with(*faults):
-    what = drawn(0, workload="routine")
+    what = generate_run(0, workload="routine")
     what.options.additions = list(ADDITIONS)
     what.options.faults_ns = max(fault.at_ns + fault.for_ns for fault in faults) + SECOND
     what.faults = list(faults)
@@ -52,5 +52,5 @@ def test_the_oracle_rejects_what_is_not_routine(fault, finding):
 @pytest.mark.thorough
 @pytest.mark.parametrize("seed", range(60))
 def test_generated_operations_need_no_operator(seed):
-    outcome = run(drawn(seed, workload="routine"))
+    outcome = run(generate_run(seed, workload="routine"))
     assert outcome.ok, outcome.text

@@ -7,10 +7,10 @@ from collections import Counter
 import pytest
 
 from simulations.faults.points import OUTSIDE_POINTS, POINTS, RECOVERY_POINTS, SEALED_POINTS, TURN_POINTS
-from simulations.faults.swarm import draw_faults, draw_run
+from simulations.faults.swarm import generate_faults, generate_swarm_run
 from simulations.options import decode_run, encode_run
 from simulations.run import run
-from simulations.sweeps.seeds import drawn
+from simulations.sweeps.seeds import generate_run
 from tests.simulation.hash_seeds import run_under_two_hash_seeds
 
 pytestmark = [pytest.mark.simulation, pytest.mark.timeout(300)]
@@ -20,15 +20,15 @@ pytestmark = [pytest.mark.simulation, pytest.mark.timeout(300)]
 @pytest.mark.parametrize("seed", range(10))
 def test_nothing_breaks_under_the_faults_of_a_seed(seed):
     """A failure prints the command that runs it again."""
-    outcome = run(draw_run(seed))
+    outcome = run(generate_swarm_run(seed))
     assert outcome.ok, f"{outcome.kind} {outcome.text}: cleancut simulate run --seed {seed}"
 
 
 def test_the_same_seed_is_the_same_run_in_two_processes_with_other_hash_seeds():
     """Digest over every event, message and frame."""
     code = (
-        "from simulations.run import run; from simulations.faults.swarm import draw_run; "
-        "print(*(run(draw_run(s)).digest for s in (2, 3, 9, 13)))"
+        "from simulations.run import run; from simulations.faults.swarm import generate_swarm_run; "
+        "print(*(run(generate_swarm_run(s)).digest for s in (2, 3, 9, 13)))"
     )
     found = run_under_two_hash_seeds(code)
     assert found[0].stdout == found[1].stdout
@@ -39,19 +39,19 @@ def test_the_same_seed_is_the_same_run_in_two_processes_with_other_hash_seeds():
 @pytest.mark.parametrize("workload", ["mixed", "waiters", "undo"])
 def test_a_run_does_not_read_the_machines_clocks(monkeypatch, workload):
     monkeypatch.setattr("protocol.system.uptime.Clocks", lambda *_: pytest.fail("the real clocks were read"))
-    assert run(drawn(0, workload=workload)).ok
+    assert run(generate_run(0, workload=workload)).ok
 
 
 def test_a_run_does_not_draw_from_the_generator_that_other_threads_use(monkeypatch):
     monkeypatch.delattr("random.uniform")
-    assert run(draw_run(3)).ok
+    assert run(generate_swarm_run(3)).ok
 
 
 @pytest.mark.thorough
 def test_a_run_writes_the_same_snapshots_each_time():
     def snapshots():
         trace = io.StringIO()
-        run(draw_run(3, turns=True), trace_file=trace)
+        run(generate_swarm_run(3, turns=True), trace_file=trace)
         return re.findall(r"snapshot='b3:\w+", trace.getvalue())
 
     first = snapshots()
@@ -60,17 +60,17 @@ def test_a_run_writes_the_same_snapshots_each_time():
 
 
 def test_leaving_out_one_kind_of_fault_leaves_the_others_as_they_were():
-    what = draw_run(2)
+    what = generate_swarm_run(2)
     kinds = sorted({fault.kind for fault in what.faults})
-    every = draw_faults(what.options, kinds)
-    fewer = draw_faults(what.options, kinds[1:])
+    every = generate_faults(what.options, kinds)
+    fewer = generate_faults(what.options, kinds[1:])
     assert fewer == [fault for fault in every if fault.kind != kinds[0]]
     assert 0 < len(fewer) < len(every)
 
 
 @pytest.mark.thorough
 def test_one_seed_in_twenty_has_no_fault_and_three_have_exactly_one_kind():
-    found = Counter(min(2, len({fault.kind for fault in draw_run(seed).faults})) for seed in range(2000))
+    found = Counter(min(2, len({fault.kind for fault in generate_swarm_run(seed).faults})) for seed in range(2000))
     assert 70 <= found[0] <= 130
     assert 240 <= found[1] <= 360
 
@@ -84,13 +84,13 @@ def test_as_many_seeds_in_a_row_as_there_are_points_force_a_crash_at_nearly_each
 
 
 def forced_of(seed):
-    what = draw_run(seed)
-    without = draw_faults(what.options, force=False)
+    what = generate_swarm_run(seed)
+    without = generate_faults(what.options, force=False)
     return [fault for fault in what.faults if fault.kind == "crash-at" and fault not in without]
 
 
 @pytest.mark.thorough
 def test_a_replay_file_is_the_same_run_whatever_it_says_of_runtimes():
-    what = draw_run(13)
+    what = generate_swarm_run(13)
     what.options.runtimes = True
-    assert run(decode_run(encode_run(what))).digest == run(draw_run(13)).digest
+    assert run(decode_run(encode_run(what))).digest == run(generate_swarm_run(13)).digest

@@ -13,11 +13,11 @@ import pytest
 
 from coordinator.cli.exits import Failure
 from coordinator.cli.root import run as cleancut
-from simulations.options import ASKED_FOR, decode_run
+from simulations.options import OPT_IN_WORKLOADS, decode_run
 from simulations.run import Outcome
 from simulations.sweeps import pool, progress
 from simulations.sweeps.pool import run_here
-from simulations.sweeps.seeds import LOST, Totals, drawn, run_seed, workload_among_all
+from simulations.sweeps.seeds import LOST, Totals, generate_run, run_seed, workload_among_all
 from simulations.workloads import catalog
 
 pytestmark = [pytest.mark.simulation, pytest.mark.timeout(300)]
@@ -194,9 +194,9 @@ def test_the_worst_finding_is_the_exit_code(sweep, kinds, code):
 def test_among_all_workloads_half_of_the_seeds_have_those_that_no_seed_draws_and_few_have_no_recovery():
     seeds = range(600)
     chosen = Counter(workload_among_all(seed) for seed in seeds)
-    assert chosen.keys() == {"", *ASKED_FOR}
+    assert chosen.keys() == {"", *OPT_IN_WORKLOADS}
     assert 0.42 < 1 - chosen[""] / len(seeds) < 0.55
-    worlds = [drawn(seed, workload=workload_among_all(seed)).options for seed in seeds]
+    worlds = [generate_run(seed, workload=workload_among_all(seed)).options for seed in seeds]
     assert 0.05 < sum(not each.recovery for each in worlds) / len(seeds) < 0.13
     assert sum(each.turns for each in worlds) / len(seeds) > 0.28
 
@@ -204,7 +204,7 @@ def test_among_all_workloads_half_of_the_seeds_have_those_that_no_seed_draws_and
 def test_a_sweep_of_all_workloads_reaches_every_registered_one():
     missing = set(catalog._KINDS)
     for seed in range(1000):
-        missing.discard(drawn(seed, workload=workload_among_all(seed)).options.workload)
+        missing.discard(generate_run(seed, workload=workload_among_all(seed)).options.workload)
         if not missing:
             break
     assert not missing
@@ -227,7 +227,7 @@ def test_a_failure_among_all_workloads_is_printed_and_saved_with_its_own_workloa
     assert f"cleancut simulate run --seed {plain}\n" in out
     sweep("--workload", "all", "--save", str(tmp_path), outcomes=failing)
     saved = decode_run((tmp_path / f"seed-{seed}.json").read_bytes())
-    assert saved.options == drawn(seed, workload=workload_among_all(seed)).options
+    assert saved.options == generate_run(seed, workload=workload_among_all(seed)).options
 
 
 def test_no_seed_starts_after_the_failure_limit(sweep):

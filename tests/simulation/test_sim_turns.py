@@ -11,12 +11,12 @@ import pytest
 from simulations.cluster.cluster import SimulatedCluster
 from simulations.faults.operators.operator import REASON
 from simulations.faults.points import OUTSIDE_POINTS, TURN_POINTS
-from simulations.faults.swarm import draw_run
+from simulations.faults.swarm import generate_swarm_run
 from simulations.options import PATIENT_NS, Fault, Options, Run
 from simulations.run import run
 from simulations.world.event_queue import MS, SECOND
 from simulations.world.prng import stream
-from simulations.world.storage.local_disk import FolderOfLife, LocalDisk
+from simulations.world.storage.local_disk import LocalDisk, ProcessFolder
 from simulations.world.storage.log_disk import ProcessDied
 from simulations.world.trace import Trace
 from simulations.world.violations import Violation
@@ -28,7 +28,7 @@ LOG_POINTS = OUTSIDE_POINTS[:5]
 
 def world(seed: int, *faults: Fault, **changes) -> Run:
     """The seed's world with logs of turns, with these faults alone."""
-    what = draw_run(seed, turns=True)
+    what = generate_swarm_run(seed, turns=True)
     settings = {
         "workload": "bank",
         "topology": "mesh",
@@ -56,14 +56,14 @@ def crash(at_s: float, who: str = "p1", *, back_s: float = 0.2, kind: str = "cra
 @pytest.mark.thorough(but=["0"])
 @pytest.mark.parametrize("seed", range(5))
 def test_a_seed_of_the_swarm_that_logs_turns_finds_nothing(seed):
-    outcome = run(draw_run(seed, turns=True))
+    outcome = run(generate_swarm_run(seed, turns=True))
     assert outcome.ok, f"{outcome.kind} {outcome.invariant}: {outcome.text}"
 
 
 @pytest.mark.thorough(but=["102", "103"])
 @pytest.mark.parametrize("seed", range(101, 104))
 def test_a_seed_of_the_swarm_whose_agents_go_elsewhere_finds_nothing(seed):
-    outcome = run(draw_run(seed, turns=True, elsewhere=True))
+    outcome = run(generate_swarm_run(seed, turns=True, elsewhere=True))
     assert outcome.ok, f"{outcome.kind} {outcome.invariant}: {outcome.text}"
 
 
@@ -149,7 +149,7 @@ def test_a_run_with_turn_logs_is_the_same_each_time():
 
 
 def test_a_killed_process_writes_nothing_any_more():
-    folder = FolderOfLife(LocalDisk("p1", stream(1, "disk"), lambda name, incarnation: None))
+    folder = ProcessFolder(LocalDisk("p1", stream(1, "disk"), lambda name, incarnation: None))
     files = folder.files("turns")
     files.create("a", b"1")
     folder.dead = True

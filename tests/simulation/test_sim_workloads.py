@@ -13,7 +13,7 @@ from participant.snapshots.capture import Capturer
 from participant.snapshots.packing import ChunkWriter
 from protocol.errors import ConfigError
 from simulations import simulate
-from simulations.faults.swarm import draw_faults, draw_options
+from simulations.faults.swarm import generate_faults, generate_options
 from simulations.options import Options, Run
 from simulations.run import run
 from simulations.world.event_queue import MS, SECOND
@@ -50,8 +50,8 @@ def test_nothing_breaks_under_the_faults_of_some_seeds_and_rare_states_are_reach
     for seed in range(40):
         if seed >= 3 and REACHED[workload] <= reached:
             break
-        options = draw_options(seed, workload)
-        outcome = run(Run(options=options, faults=draw_faults(options)))
+        options = generate_options(seed, workload)
+        outcome = run(Run(options=options, faults=generate_faults(options)))
         assert outcome.ok, f"{outcome.text}: cleancut simulate run --seed {seed} --workload {workload}"
         reached.update(outcome.probes)
     assert REACHED[workload] <= reached
@@ -68,8 +68,8 @@ def test_a_workload_lives_on_any_topology(workload, topology):
 
 
 def test_the_same_seed_of_a_conversation_is_the_same_run():
-    options = draw_options(5, "conversation")
-    what = Run(options=options, faults=draw_faults(options))
+    options = generate_options(5, "conversation")
+    what = Run(options=options, faults=generate_faults(options))
     assert run(what).digest == run(what).digest
 
 
@@ -140,7 +140,7 @@ def caught(options, *, kinds=(), seeds=range(8)):
     """What the first seed that fails is caught as."""
     for seed in seeds:
         options.seed = seed
-        outcome = run(Run(options=options, faults=draw_faults(options, kinds)))
+        outcome = run(Run(options=options, faults=generate_faults(options, kinds)))
         if not outcome.ok:
             return outcome
     raise AssertionError("not caught")
@@ -158,7 +158,7 @@ def forget_mailboxes(freeze):
 
 def test_mailboxes_that_are_not_part_of_a_cut_break_transcripts(patcher):
     """The oracles that compare list by list look away."""
-    import simulations.oracles.judges as oracles
+    import simulations.oracles.suite as oracles
     import simulations.workloads.conversation as conversation
 
     patcher.method(Capturer, "freeze", forget_mailboxes)

@@ -8,8 +8,8 @@ import pytest
 from cleancut import Agent, Context, handler, simulate, value, workspace
 from participant.runtime.workspaces.tracker import ChangeTracker
 from participant.runtime.workspaces.working_copy import WorkingCopy
-from tests.drawn_files import append
 from tests.folders import read, write
+from tests.generated_files import append
 
 
 @dataclass

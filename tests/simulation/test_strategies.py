@@ -14,7 +14,7 @@ from simulations.components.strategies.machines.catalog import STRATEGIES
 from simulations.components.strategies.pictures import pictures
 from simulations.components.strategies.report import summary
 from simulations.components.strategies.runs import Comparison, Finding, run_seed
-from simulations.components.strategies.script import Costs, Hop, Job, Script, Setup, draw_script
+from simulations.components.strategies.script import Costs, Hop, Job, Script, Setup, generate_script
 from simulations.components.strategies.traffic import WORKLOADS, Flow, Member, Traffic, workload
 from simulations.components.strategies.world import World
 from simulations.world.prng import stream
@@ -58,7 +58,7 @@ def test_every_strategy_recovers_on_any_graph_whenever_the_failure_comes():
 def test_a_workload_runs_and_has_the_rates_that_it_states(name):
     traffic = workload(name, 5)
     compared(Setup(traffic, mtbf=5))
-    jobs = draw_script(Setup(traffic, mtbf=2000), 0).jobs
+    jobs = generate_script(Setup(traffic, mtbf=2000), 0).jobs
     counts = Counter((a.who, b.who) for job in jobs for a, b in pairwise(job.hops))
     assert counts == pytest.approx({(a, b): rate * jobs[-1].at for a, b, rate in traffic.flows}, rel=0.3)
 

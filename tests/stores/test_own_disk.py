@@ -21,7 +21,7 @@ from participant.effects.entries import State
 from protocol.errors import ConfigError
 from protocol.system.disk_space import DiskSpace
 from tests.e2e import real_cluster as real
-from tests.e2e.test_one_folder import cleancut, start  # noqa: F401 - fixtures
+from tests.e2e.test_folder_mode import cleancut, start  # noqa: F401 - fixtures
 from tests.e2e.test_retention import FEW, work
 from tests.e2e.test_store_trouble import fill
 from tests.prerequisites import program as program_path
@@ -235,11 +235,11 @@ def test_a_quota_is_waited_for_and_another_error_is_not(tmp_path):
     def fail():
         raise OSError(codes[-1], os.strerror(codes.pop()))
 
-    space = DiskSpace(lambda: seen.append(space.lacking.partition(":")[0]))
+    space = DiskSpace(lambda: seen.append(space.wait_reason.partition(":")[0]))
     space.may_wait = True
     with pytest.raises(OSError, match="Input/output"):
         space.call(tmp_path, fail)
-    assert (seen, space.lacking) == (["EDQUOT"], "")
+    assert (seen, space.wait_reason) == (["EDQUOT"], "")
 
 
 BUSY = {"kind": "periodic", "interval_ms": 100, "deadline_ms": 1_000, "keep_last": 1_000}

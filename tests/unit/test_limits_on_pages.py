@@ -86,7 +86,7 @@ NAMED = [
     ),
     ("reference/input.md", f"When {(limits.UNROUTED_BYTES_MAX + 2 * limits.IN_FLIGHT_BYTES_MAX) // MIB} MiB are held"),
     ("reference/steps.md", f"More than {limits.PAUSES_RECORDED_MAX} timers"),
-    ("reference/steps.md", f"has {limits.REPLAY_PATIENCE_SECONDS:g} s to ask"),
+    ("reference/steps.md", f"has {limits.REPLAY_TIMEOUT_SECONDS:g} s to ask"),
     ("teams.md", f"The default is {limits.CALL_SECONDS // 60} minutes"),
 ]
 

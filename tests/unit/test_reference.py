@@ -8,7 +8,7 @@ from coordinator.runtime.http.errors import ApiError, json_answer, query_number,
 from docs.generate import openapi
 from docs.generate.__main__ import FOLDER, OPENAPI, PAGES
 from docs.generate.answers import untyped
-from docs.generate.text import MADE
+from docs.generate.text import GENERATED_NOTICE
 
 
 @pytest.mark.parametrize("name", PAGES)
@@ -17,7 +17,9 @@ def test_generated_pages_match_the_code(name: str) -> None:
 
 
 def test_no_other_page_claims_to_come_from_the_code() -> None:
-    assert {path.name for path in FOLDER.iterdir() if MADE in path.read_text(encoding="utf-8")} == set(PAGES)
+    assert {path.name for path in FOLDER.iterdir() if GENERATED_NOTICE in path.read_text(encoding="utf-8")} == set(
+        PAGES
+    )
 
 
 def test_the_python_api_has_an_entry_for_every_public_name() -> None:

@@ -23,7 +23,7 @@ NEAR_END: Final = re.compile(
 """Matches an event that makes a client treat the stream as finished."""
 DONE: Final = {"type": "[DONE]"}
 _EVENTS: Final = (b"data:", b"event:")
-_CUT: Final = {"error": "a part of the answer cannot be read"}
+_UNREADABLE: Final = {"error": "a part of the answer cannot be read"}
 _FAILED: Final = ("error", "failed", "cancelled", "response.failed", "response.error", "interaction.failed")
 _LAST: Final = (
     "[DONE]",
@@ -33,7 +33,7 @@ _LAST: Final = (
     "interaction.complete",
     "interaction.completed",
 )
-_GOES_ON: Final = ("response.", "interaction.", "message_", "content_block_", "ping")
+_INTERMEDIATE_EVENTS: Final = ("response.", "interaction.", "message_", "content_block_", "ping")
 _INPUT: Final = (
     ("prompt_tokens",),
     ("input_tokens", "cache_creation_input_tokens", "cache_read_input_tokens"),
@@ -86,7 +86,7 @@ def read(content_type: str, body: bytes) -> Reading:
 def reported_error(content_type: str, body: bytes) -> object:
     """The failure that an event of a stream reports, or None."""
     for event in events(content_type, body) or ():
-        if isinstance(event, dict) and event is not _CUT and _fails(event):
+        if isinstance(event, dict) and event is not _UNREADABLE and _fails(event):
             # The Responses API repeats the whole request beside the error.
             response = event.get("response")
             if isinstance(response, dict):
@@ -106,8 +106,12 @@ def events(content_type: str, body: bytes) -> list[Any] | None:
         return list(_frames(body))
     if "event-stream" in content_type or body.startswith(_EVENTS):
         return list(_sent_events(body))
-    if (document := json_of(body, _CUT)) is _CUT:
-        return [json_of(line, _CUT) for line in body.splitlines() if line.strip()] if "json" in content_type else None
+    if (document := json_of(body, _UNREADABLE)) is _UNREADABLE:
+        return (
+            [json_of(line, _UNREADABLE) for line in body.splitlines() if line.strip()]
+            if "json" in content_type
+            else None
+        )
     return document if document and isinstance(document, list) else [document]
 
 
@@ -128,9 +132,9 @@ def _sent_events(body: bytes) -> Iterator[Any]:
         if line.startswith(b"data:"):
             data.append(line[5:])
         elif line in {b"event: error", b"event:error"}:
-            yield _CUT
+            yield _UNREADABLE
         elif line.startswith(b"{"):  # Gemini aborts a stream with a bare JSON error.
-            yield json_of(line, _CUT)
+            yield json_of(line, _UNREADABLE)
         elif data and not line:
             # Some servers leave out the empty line between two events.
             whole = json_of(b"\n".join(data), None)
@@ -142,7 +146,7 @@ def _event(data: bytes) -> Any:
     text = data.strip()
     if text == b"[DONE]":
         return DONE
-    return json_of(text, _CUT if text.startswith(b"{") else text)
+    return json_of(text, _UNREADABLE if text.startswith(b"{") else text)
 
 
 def _frames(body: bytes) -> Iterator[Any]:
@@ -153,14 +157,14 @@ def _frames(body: bytes) -> Iterator[Any]:
         start = offset + 12 + header_size
         if not start + 4 <= offset + size <= len(body) or b":message-type\x07\x00\x05event" not in body[offset:start]:
             break
-        event = json_of(body[start : offset + size - 4], _CUT)
+        event = json_of(body[start : offset + size - 4], _UNREADABLE)
         offset = offset + size
         try:
-            yield json_of(base64.b64decode(event["bytes"]), _CUT)
+            yield json_of(base64.b64decode(event["bytes"]), _UNREADABLE)
         except (LookupError, TypeError, ValueError):  # The Converse API does not wrap its events.
             yield event
     if offset < len(body):
-        yield _CUT
+        yield _UNREADABLE
 
 
 def _choices(event: dict[str, Any], name: str) -> list[dict[str, Any]]:
@@ -190,7 +194,7 @@ def _ends(event: dict[str, Any]) -> bool | None:
     kind = str(event.get("type") or event.get("event_type"))
     if kind in _LAST:
         return True
-    return False if kind.startswith(_GOES_ON) else None
+    return False if kind.startswith(_INTERMEDIATE_EVENTS) else None
 
 
 def _count(part: dict[str, Any], figures: dict[str, int], depth: int = 3) -> None:

@@ -25,7 +25,7 @@ from urllib.parse import urlsplit
 
 from cleancut.adapters.keys import info_without_keys, keys_of, without_keys
 from cleancut.adapters.recording.exchange import Answer, Exchange, Head, Item
-from cleancut.adapters.recording.requests import Request, goes_to_a_model, looks_like_a_models, model_request
+from cleancut.adapters.recording.requests import Request, goes_to_a_model, looks_like_model_request, model_request
 from cleancut.adapters.turns import awaited, in_turn
 from participant import Context
 from participant.agents.steps.rules import IN_STEP, INNER
@@ -71,7 +71,7 @@ def _in_step() -> bool:
 
 def _not_recorded(url: str, body: bytes, remedy: str) -> None:
     address = urlsplit(url)
-    if TURN_CONTEXT.get() is not None and looks_like_a_models(address.path, body):
+    if TURN_CONTEXT.get() is not None and looks_like_model_request(address.path, body):
         warn_once(
             f"a request to {address.hostname}{without_keys(address.path, set())} looks like one to a model, and is not "
             f"recorded, so a turn that runs again pays for it again. {remedy}"
@@ -262,7 +262,8 @@ def _patch_httpx(httpx: Any) -> None:
             await response.aread()
         return response
 
-    httpx.Client.send, httpx.AsyncClient.send = blocking, awaiting
+    httpx.Client.send = blocking
+    httpx.AsyncClient.send = awaiting
 
 
 def _patch_aiohttp(aiohttp: Any) -> None:

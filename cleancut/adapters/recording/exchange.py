@@ -111,7 +111,7 @@ class Exchange:
     @contextmanager
     def asking(self) -> Iterator[None]:
         """Wrap the real request, and keep its error for the client."""
-        unmatched = {name for _, name, _, _ in list(self._turn.run.matcher.left) if name.startswith(_NAME)}
+        unmatched = {name for _, name, _, _ in list(self._turn.run.matcher.unmatched) if name.startswith(_NAME)}
         if unmatched and self._name not in unmatched:
             self._warn("is like none that the turn had made before, as after a change of the prompt")
         try:

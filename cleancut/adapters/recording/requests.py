@@ -99,7 +99,10 @@ def model_request(url: str, body: bytes, now: datetime) -> Request:
     rest = "\n".join(filter(_DIGIT.search, lines))
     prefix = f"{address.hostname} {address.path} {prose}"
     pieces = _BORDER.split(rest)
-    analyses = [_known(piece) if len(piece) <= _PIECE_CHARS_MAX else _known.__wrapped__(piece) for piece in pieces]
+    analyses = [
+        _analyse_piece(piece) if len(piece) <= _PIECE_CHARS_MAX else _analyse_piece.__wrapped__(piece)
+        for piece in pieces
+    ]
     without_now = [
         _without_now(piece, now) if has_clock else piece
         for piece, (_, _, has_clock) in zip(pieces, analyses, strict=True)
@@ -125,13 +128,13 @@ def timeless(text: str, now: datetime) -> str:
 
 
 @lru_cache(_PIECES_MAX)
-def _known(piece: str) -> tuple[str, list[str], bool]:
+def _analyse_piece(piece: str) -> tuple[str, list[str], bool]:
     """Return a piece's shape, its dates, and whether it has a time. Cached, since requests repeat earlier messages."""
     parts = _DATE.split(piece)
     return _VARIES.sub("\0", "\1".join(parts[::2])), parts[1::2], _CLOCK.search(piece) is not None
 
 
-def looks_like_a_models(path: str, body: bytes) -> bool:
+def looks_like_model_request(path: str, body: bytes) -> bool:
     """Whether a POST seems to ask a model, at whatever path. `body` is empty if it cannot be seen."""
     if _MODEL.search(path):
         return True

@@ -9,13 +9,13 @@ from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
 from cleancut import adapters
-from cleancut.adapters.second_call import record, record_blocking, run_has_ended, run_has_ended_blocking
+from cleancut.adapters.resumable_tools import record, record_blocking, run_has_ended, run_has_ended_blocking
 from cleancut.langgraph.memory import (
     Part,
     plain,
 )
 from cleancut.langgraph.running import RUNNING, Running
-from cleancut.langgraph.saver import at_once
+from cleancut.langgraph.saver import run_without_loop
 from cleancut.langgraph.values import Values
 from participant import current
 from participant.agents.steps.nested import top_of
@@ -25,7 +25,7 @@ _HAS_LANES: Final = "the graph begins"
 
 
 class Caller:
-    """How a wrapper waits: with ``await``, or, if its coroutine runs under `at_once`, by blocking its thread."""
+    """How a wrapper waits: with ``await``, or by blocking its thread under `run_without_loop`."""
 
     def __init__(self, run: Running, *, blocks: bool) -> None:
         self.run = run
@@ -41,7 +41,7 @@ class Caller:
         return result if self.blocks else await result
 
     def function(self, work: Callable[[], Awaitable[Any]]) -> Any:
-        return (lambda: at_once(work())) if self.blocks else work
+        return (lambda: run_without_loop(work())) if self.blocks else work
 
     async def ask(self, question: object, **settings: Any) -> Any:
         return await self.wait(self.ctx.ask(plain(question), **settings))

@@ -22,7 +22,7 @@ from cleancut.adapters.turns import setting
 from cleancut.langgraph import pinned, shown
 from cleancut.langgraph.pools import follow_pools, warn_of_a_stray_thread, watching_threads
 from cleancut.langgraph.running import RUNNING, running
-from cleancut.langgraph.saver import Local, at_once
+from cleancut.langgraph.saver import Local, run_without_loop
 from cleancut.langgraph.steps.caller import Caller
 from cleancut.langgraph.steps.inner_graphs import prepare_inner_graph
 from cleancut.langgraph.steps.models import decide, generate, stream_chunks
@@ -58,8 +58,8 @@ def _wrap(owner: Any, name: str, wrapper: Callable[..., Any]) -> None:
                 return inner(*arguments, **keywords)
         work = wrapper(Caller(run, blocks=blocks), inner, *arguments, **keywords)
         if wrapper is stream_chunks:
-            return (chunk for chunk in at_once(work)) if blocks else _each(work)
-        return at_once(work) if blocks else work
+            return (chunk for chunk in run_without_loop(work)) if blocks else _each(work)
+        return run_without_loop(work) if blocks else work
 
     async def awaiting(*arguments: Any, **keywords: Any) -> Any:
         return await begin(*arguments, **keywords)
@@ -74,7 +74,7 @@ async def _each(chunks: Awaitable[Any]) -> AsyncIterator[Any]:
 
 def _before_run(loop: Any) -> None:
     if isinstance(loop.checkpointer, Local):
-        loop.checkpointer.meet(loop)
+        loop.checkpointer.before_run(loop)
     run = running()
     if run is not None and INNER.get() is not None:
         prepare_inner_graph(loop, run)

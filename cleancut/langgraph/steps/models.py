@@ -23,7 +23,7 @@ from cleancut.adapters.inputs import input_of, stay_awake_in_step
 from cleancut.adapters.models import in_client
 from cleancut.adapters.nested import nested_runs
 from cleancut.adapters.recording.streams import Meter, metered
-from cleancut.adapters.values import is_of_the_program
+from cleancut.adapters.values import is_user_defined
 from cleancut.langgraph import pinned
 from cleancut.langgraph.running import RUNNING, Running
 from cleancut.langgraph.steps.caller import Caller
@@ -111,7 +111,7 @@ def _stream_is_equivalent(model: Any, settings: dict[str, Any], *, blocks: bool)
         return False  # a stream would run several answers together
     generator = pinned.implementer(model, "generate", blocks=blocks)
     streamer = pinned.implementer(model, "stream", blocks=blocks)
-    return streamer is generator or (issubclass(streamer, generator) and not is_of_the_program(streamer))
+    return streamer is generator or (issubclass(streamer, generator) and not is_user_defined(streamer))
 
 
 async def _request(caller: Caller, model: Any, invoke: Callable[..., Any], settings: dict[str, Any], show: Any) -> Any:

@@ -39,7 +39,7 @@ from cleancut.langgraph.steps.caller import Caller
 from cleancut.langgraph.steps.inner_graphs import ENCLOSING_TASK, INNER_GRAPH, name_of_task
 from cleancut.langgraph.steps.interrupts import QUESTIONS, Interrupts, Outcome, outcome_of
 from cleancut.langgraph.values import Values, reach
-from cleancut.langgraph.writes import attach, check_targets, detached, kept, loaded, packed, unpacked
+from cleancut.langgraph.writes import attach, check_targets, decode_value, detached, encode_value, packed, unpacked
 from participant import Rejected, current
 from participant.agents.steps.rules import INNER
 
@@ -134,11 +134,11 @@ class _Node:
         self._caller.release([*sends, *held])
         for _, ref in writes:
             if self._outermost and ref[:1] == b"!":
-                loaded(self._caller.whole, ref)  # raises, as the checkpoint would, but with the value's name
+                decode_value(self._caller.whole, ref)  # raises, as the checkpoint would, but with the value's name
         if self._replayed:
             self._task.writes.clear()
             self._task.writes.extend(unpacked(run.serde, run.blobs, writes, blobs))
-            self._parent_command = loaded(self._caller.whole, command) if command else None
+            self._parent_command = decode_value(self._caller.whole, command) if command else None
             check_targets(self._task.writes, self._channels)
         return self._restore(notes)
 
@@ -210,7 +210,7 @@ class _Node:
         command = b""
         if status == "parent":
             self._parent_command = payload
-            command = kept(values, payload, self._channels, f"the command of node {self._task.name}")
+            command = encode_value(values, payload, self._channels, f"the command of node {self._task.name}")
         return [command, *packed(values, writes, self._channels), part.held, *notes]
 
     async def _attempt(self) -> Outcome:

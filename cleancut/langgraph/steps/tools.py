@@ -33,7 +33,7 @@ from cleancut.langgraph.pinned import keys, patch_configurable
 from cleancut.langgraph.steps.caller import Caller
 from cleancut.langgraph.steps.interrupts import QUESTIONS, Interrupts, outcome_of
 from cleancut.langgraph.values import Values
-from cleancut.langgraph.writes import attach, detached, kept, loaded, packed, unpacked
+from cleancut.langgraph.writes import attach, decode_value, detached, encode_value, packed, unpacked
 from participant import current
 
 OUTCOME: Final = "langgraph outcome"
@@ -99,7 +99,7 @@ async def run_tool(
                 writes.clear()
                 writes.extend(others)
             result: dict[str, Any] = {"sends": part.held if ended else []}
-            result[OUTCOME] = kept(caller.whole, [*outcome], run.channels, f"the result of tool {tool.name}")
+            result[OUTCOME] = encode_value(caller.whole, [*outcome], run.channels, f"the result of tool {tool.name}")
             if ended and part.sent:
                 result["writes"] = packed(Values(run.serde, {}), part.sent, run.channels)
             if stream := recorder.record():
@@ -122,7 +122,7 @@ async def run_tool(
         if not live:
             write_again(result.get("writes"))
             recorder.replay(result.get("stream", b""))
-        status, payload = live[1] if live[:1] == [result[OUTCOME]] else loaded(caller.whole, result[OUTCOME])
+        status, payload = live[1] if live[:1] == [result[OUTCOME]] else decode_value(caller.whole, result[OUTCOME])
         call.begun = status in {"value", "parent"}
         if call_id and call.begun and not live:
             _address_to(call_id, payload)

@@ -1,6 +1,6 @@
 """Lets commands select an epoch with ``--at TIME``.
 
-`by_time` adds the option and rewrites it into the epoch argument. `looks_at_cluster` resolves it to a number.
+`by_time` adds the option and rewrites it into the epoch argument. `pass_session` resolves it to a number.
 """
 
 from __future__ import annotations

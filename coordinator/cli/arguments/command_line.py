@@ -5,16 +5,16 @@ from __future__ import annotations
 from contextvars import ContextVar
 from typing import Final
 
-from protocol.advice import shell_words, with_place
+from protocol.advice import shell_words, with_location
 
 ARGUMENTS: Final[ContextVar[tuple[str, ...]]] = ContextVar("arguments", default=())
-PLACE: Final[ContextVar[tuple[str, ...]]] = ContextVar("place", default=())
+CONNECTION_FLAGS: Final[ContextVar[tuple[str, ...]]] = ContextVar("place", default=())
 """The flags that locate the cluster. Environment variables are omitted, because the next command inherits them."""
 
 
-def runnable(text: object) -> str:
+def with_connection_flags(text: object) -> str:
     """Add this invocation's connection flags to each command quoted in `text`."""
-    return with_place(str(text), PLACE.get())
+    return with_location(str(text), CONNECTION_FLAGS.get())
 
 
 def without_passwords(text: str) -> str:
@@ -27,7 +27,7 @@ def without_passwords(text: str) -> str:
     return text
 
 
-def again(**options: object) -> str:
+def command_with(**options: object) -> str:
     """Return the current command line with the given options added or replaced."""
     words = iter(ARGUMENTS.get())
     flags = {f"--{name}": str(value) for name, value in options.items()}

@@ -14,7 +14,7 @@ from protocol.errors import ConfigError
 _IN_SECONDS: Final = frozenset({"timeout", "seconds"})
 
 
-class _ReadsFirst(click.ParamType[Any]):
+class _SettingParser(click.ParamType[Any]):
     """Mixin that parses the text as a setting, and then lets click validate the result."""
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:  # noqa: ANN401 - click's signature
@@ -35,19 +35,19 @@ def _read(kind: object, name: str, text: str) -> object:
     if isinstance(kind, click.Path):
         return str(settings.read_path(name, text))
     if isinstance(kind, click.types.IntParamType):
-        return settings.read_whole(name, text)
+        return settings.read_integer(name, text)
     if name in _IN_SECONDS:
         return settings.read_duration_ms(name, text, unit="s") / 1000
     return settings.read_number(name, text)
 
 
 _READING: Final[dict[type, type]] = {
-    kind: type(kind.__name__, (_ReadsFirst, kind), {})
+    kind: type(kind.__name__, (_SettingParser, kind), {})
     for kind in (click.Choice, click.Path, click.IntRange, click.FloatRange, type(click.INT), type(click.FLOAT))
 }
 
 
-def reading_as_settings(command: click.Command) -> click.Command:
+def use_setting_parsers(command: click.Command) -> click.Command:
     """Replace the parameter types of a command and its subcommands. Idempotent."""
     for param in command.params:
         if (kind := _READING.get(type(param.type))) is not None:
@@ -55,5 +55,5 @@ def reading_as_settings(command: click.Command) -> click.Command:
             param.type = object.__new__(kind)
             vars(param.type).update(vars(declared))
     for subcommand in getattr(command, "commands", {}).values():
-        reading_as_settings(subcommand)
+        use_setting_parsers(subcommand)
     return command

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from coordinator.cli.display.output import field, items, listed
 from coordinator.cli.exits import Exit, Failure
-from coordinator.cli.sources.stopped import Stopped
+from coordinator.cli.sources.stopped import OfflineListings
 from protocol.limits import CONSULT_ROWS_MAX
 from protocol.settings import bare
 
@@ -15,8 +15,8 @@ if TYPE_CHECKING:
 
     from coordinator.cli.arguments.settings import Session
 
-_WHOLE: Final = 32
-_BEGINNING_MIN: Final = 4
+_FULL_LENGTH: Final = 32
+_PREFIX_MIN: Final = 4
 """With a shorter prefix, repeating a command could easily match a different item."""
 _LISTS: Final = {
     "effects": ("step in doubt", "token", "no-effect"),
@@ -25,7 +25,7 @@ _LISTS: Final = {
 }
 
 
-def whole_tokens(session: Session, route: str, typed: Sequence[str], **query: object) -> list[str]:
+def expand_prefixes(session: Session, route: str, typed: Sequence[str], **query: object) -> list[str]:
     """Expand the prefixes in `typed` against the API listing `route`. Full ids need no request.
 
     Raises:
@@ -35,10 +35,10 @@ def whole_tokens(session: Session, route: str, typed: Sequence[str], **query: ob
     command = "steps" if route == "effects" else route
     tokens = [bare(text).lower() for text in typed]
     for token in tokens:
-        if not (token.isascii() and token.isalnum() and _BEGINNING_MIN <= len(token) <= 2 * _WHOLE):
-            hint = f"`cleancut {command} list` shows them; give at least the first {_BEGINNING_MIN} digits"
+        if not (token.isascii() and token.isalnum() and _PREFIX_MIN <= len(token) <= 2 * _FULL_LENGTH):
+            hint = f"`cleancut {command} list` shows them; give at least the first {_PREFIX_MIN} digits"
             raise Failure(Exit.USAGE, f"{token[:80]!a} is not a valid {key}", hint)
-    candidates: dict[str, set[str]] = {token: set() for token in tokens if len(token) < _WHOLE}
+    candidates: dict[str, set[str]] = {token: set() for token in tokens if len(token) < _FULL_LENGTH}
     for page in pages_of(session, route, query) if candidates else ():
         if silent := awaited_participants(page):
             problem = f"{listed(silent)} did not answer, so it is not known whether the prefix matches only one {noun}"
@@ -72,8 +72,8 @@ def pages_of(session: Session, route: str, query: dict[str, object]) -> Iterator
     """All pages of the list at `route`."""
     before = None
     while True:
-        if route == "dead-letters" and session.stopped_local is not None:
-            stopped = Stopped(session, session.stopped_local)
+        if route == "dead-letters" and session.offline_logs is not None:
+            stopped = OfflineListings(session, session.offline_logs)
             page = stopped.dead_letters(
                 agent=str(query.get("agent") or ""), before=before or "", limit=CONSULT_ROWS_MAX
             )

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 P = ParamSpec("P")
 R = TypeVar("R")
 
-PLACE_DEFAULT: Final = "127.0.0.1:7400"
+ADDRESS_DEFAULT: Final = "127.0.0.1:7400"
 TIMEOUT_DEFAULT: Final = 10.0
 
 
@@ -35,7 +35,7 @@ def cluster_options(function: Callable[P, R]) -> Callable[P, R]:
         click.option(
             "--coordinators",
             metavar="HOST:PORT,...",
-            help=f"Coordinators' API addresses [CLEANCUT_COORDINATORS; {PLACE_DEFAULT}].",
+            help=f"Coordinators' API addresses [CLEANCUT_COORDINATORS; {ADDRESS_DEFAULT}].",
         ),
         click.option(
             "--dir",

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 
-def named(number: int | str) -> bool:
+def is_savepoint_name(number: int | str) -> bool:
     """Whether this is the name of a savepoint."""
     return isinstance(number, str) and number not in {"latest", "start"}
 
@@ -61,7 +61,7 @@ class EpochKind(click.ParamType[int | str]):
             return "latest"
         text = str(value)
         if text.startswith(AT):
-            return read_at(text.removeprefix(AT), ctx)  # type: ignore[return-value]  # resolved by `look_up`
+            return read_at(text.removeprefix(AT), ctx)  # type: ignore[return-value]  # resolved by `epoch_before`
         if text.isascii() and text.isdigit() and len(text) <= 19 and 0 < int(text) <= EPOCH_MAX:
             return int(text)
         try:

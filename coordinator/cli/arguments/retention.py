@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 import click
 
 from coordinator.cli.arguments.parameter_types import DURATION
-from coordinator.cli.display.output import span
+from coordinator.cli.display.output import format_duration
 from protocol.limits import KEPT_EPOCHS_MAX, KEPT_EPOCHS_MIN
 
 if TYPE_CHECKING:
@@ -51,7 +51,7 @@ def given_rules(options: Mapping[str, int | None]) -> dict[str, int]:
     return given
 
 
-def rules_in_words(policy: Mapping[str, Any]) -> str:
+def describe_retention(policy: Mapping[str, Any]) -> str:
     """Describe a policy's retention rules in one line."""
     if policy.get("keep_all", True):
         return "all epochs, so the store grows; `cleancut policy set --keep-last 100` bounds it"
@@ -59,5 +59,7 @@ def rules_in_words(policy: Mapping[str, Any]) -> str:
     parts += [f"{policy[f'keep_{rule}']} {rule}" for rule in _PERIODS if policy[f"keep_{rule}"]]
     if within := policy["keep_within_ms"]:
         capped = within > KEPT_EPOCHS_MAX * policy["interval_ms"]
-        parts.append(f"all within {span(within)}" + (f" (but at most {KEPT_EPOCHS_MAX:,} epochs)" if capped else ""))
+        parts.append(
+            f"all within {format_duration(within)}" + (f" (but at most {KEPT_EPOCHS_MAX:,} epochs)" if capped else "")
+        )
     return ", ".join([*parts, "savepoints"])

@@ -1,7 +1,7 @@
 """Resolves a command's target and credentials from flags, the environment and ``cleancut.json``, in that order.
 
 Flags override the environment, and within each, ``--coordinators`` overrides ``--dir`` and ``--database``.
-`looks_at_cluster` gives commands these options, which may also precede the command (``cleancut --dir D status``).
+`pass_session` gives commands these options, which may also precede the command (``cleancut --dir D status``).
 
 The target is a program with an embedded coordinator (folder mode), workers that share PostgreSQL (database mode), or a
 group of standalone coordinators. The first two can also be read while they are stopped.
@@ -20,8 +20,8 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import click
 
-from coordinator.cli.arguments.command_line import PLACE
-from coordinator.cli.arguments.options import PLACE_DEFAULT, TIMEOUT_DEFAULT, cluster_options
+from coordinator.cli.arguments.command_line import CONNECTION_FLAGS
+from coordinator.cli.arguments.options import ADDRESS_DEFAULT, TIMEOUT_DEFAULT, cluster_options
 from coordinator.cli.arguments.parameter_types import EpochKind
 from coordinator.cli.display import output
 from coordinator.cli.display.output import items, note
@@ -35,8 +35,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
 
     from coordinator.cli.sources.client import ApiAddress, Client
-    from coordinator.cli.sources.database_mode import OneDatabase
-    from coordinator.cli.sources.folder_mode import OneFolder
+    from coordinator.cli.sources.database_mode import DatabaseSource
+    from coordinator.cli.sources.folder_mode import FolderSource
     from protocol.keys import ClusterKeys
     from protocol.ports import ObjectStore
 
@@ -52,7 +52,7 @@ NOT_FOR_A_DATABASE: Final = {
     "log move": "its logs are there already; name the folder of another cluster with --dir",
 }
 """Commands that are unavailable in database mode, each with its hint."""
-_OF_CLUSTERS: Final = frozenset(
+_CLUSTER_ONLY_FIELDS: Final = frozenset(
     (
         "term",
         "incarnation",
@@ -72,7 +72,7 @@ _PAGE: Final = 1000
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Given:
+class ConnectionFlags:
     """The connection flags from the command line. None means that a flag was omitted."""
 
     coordinators: str | None = None
@@ -84,15 +84,15 @@ class Given:
     timeout: float | None = None
     as_json: bool = False
 
-    def place(self) -> tuple[str, ...]:
+    def as_arguments(self) -> tuple[str, ...]:
         """Return the arguments that point another command at the same cluster."""
         named = {"--coordinators": self.coordinators, "--dir": self.folder, "--secret-file": self.secret_file}
         named |= {"--database": self.database, "--token-file": self.token_file, "--ca": self.ca}
         return tuple(str(part) for pair in named.items() if pair[1] for part in pair)
 
-    def under(self, other: Given) -> Given:
+    def merged_with(self, other: ConnectionFlags) -> ConnectionFlags:
         """Merge with `other`, the flags that preceded the command. This object's flags take precedence."""
-        return Given(
+        return ConnectionFlags(
             coordinators=self.coordinators or other.coordinators,
             folder=self.folder or other.folder,
             database=other.database if self.database is None else self.database,
@@ -108,7 +108,7 @@ class Given:
 class Session:
     """Everything that a command needs to reach the cluster or its store. Files are read when they are needed."""
 
-    given: Given
+    given: ConnectionFlags
     env: Mapping[str, str] = field(default_factory=lambda: {name: bare(value) for name, value in os.environ.items()})
 
     def _path(self, variable: str) -> Path:
@@ -144,13 +144,13 @@ class Session:
         return read_database("--database" if self._flagged else "CLEANCUT_DATABASE", bare(url))
 
     @functools.cached_property
-    def database(self) -> OneDatabase | None:
+    def database(self) -> DatabaseSource | None:
         """Access to the workers' database, or None outside database mode."""
         if not self.database_url:
             return None
-        from coordinator.cli.sources.database_mode import OneDatabase
+        from coordinator.cli.sources.database_mode import DatabaseSource
 
-        return OneDatabase(self.database_url, "--database" if self._flagged else "CLEANCUT_DATABASE", self.timeout)
+        return DatabaseSource(self.database_url, "--database" if self._flagged else "CLEANCUT_DATABASE", self.timeout)
 
     @functools.cached_property
     def description(self) -> dict[str, Any]:
@@ -174,26 +174,26 @@ class Session:
         return bool(self.given.coordinators or (not self._flagged and self.env.get("CLEANCUT_COORDINATORS")))
 
     @property
-    def home(self) -> OneFolder | OneDatabase | None:
+    def home(self) -> FolderSource | DatabaseSource | None:
         """The folder or database that has all data and can be read offline. None if coordinators must be queried."""
         return None if self._names_coordinators else self.database or self.one_folder
 
     @functools.cached_property
-    def one_folder(self) -> OneFolder | None:
+    def one_folder(self) -> FolderSource | None:
         """Access to the folder of a program with an embedded coordinator, or None outside folder mode."""
         if self._names_coordinators or self.database_url or not self.description.get("embedded"):
             return None
-        from coordinator.cli.sources.folder_mode import OneFolder
+        from coordinator.cli.sources.folder_mode import FolderSource
 
-        return OneFolder(self.given.folder or self._path("CLEANCUT_DIR"), self.description)
+        return FolderSource(self.given.folder or self._path("CLEANCUT_DIR"), self.description)
 
     @property
-    def needless(self) -> frozenset[str]:
+    def hidden_fields(self) -> frozenset[str]:
         """Lower-case names of the rows, columns and checks to hide, because they are irrelevant in folder mode."""
-        return frozenset() if self.one_folder is None else _OF_CLUSTERS
+        return frozenset() if self.one_folder is None else _CLUSTER_ONLY_FIELDS
 
     @property
-    def stopped_local(self) -> Any:  # noqa: ANN401 - a folder, or rows
+    def offline_logs(self) -> Any:  # noqa: ANN401 - a folder, or rows
         """The participants' logs if `home` is stopped, else None. Commands then read them instead of the API."""
         return None if self.home is None or self.home.runs else self.home.logs
 
@@ -203,13 +203,13 @@ class Session:
         if self.home is not None:
             return self.home.places
         if self.given.coordinators:
-            return parse_places("--coordinators", self.given.coordinators)
+            return parse_api_addresses("--coordinators", self.given.coordinators)
         if not self._flagged and self.env.get("CLEANCUT_COORDINATORS"):
-            return parse_places("CLEANCUT_COORDINATORS", self.env["CLEANCUT_COORDINATORS"])
+            return parse_api_addresses("CLEANCUT_COORDINATORS", self.env["CLEANCUT_COORDINATORS"])
         listed = self.description.get("coordinators")
         if listed is None:
-            return parse_places("default", PLACE_DEFAULT)
-        return parse_places(f"{DESCRIPTION_NAME}: coordinators", ",".join(listed))
+            return parse_api_addresses("default", ADDRESS_DEFAULT)
+        return parse_api_addresses(f"{DESCRIPTION_NAME}: coordinators", ",".join(listed))
 
     @functools.cached_property
     def client(self) -> Client:
@@ -321,7 +321,7 @@ def only_cluster(store: str) -> str:
     raise ConfigError("--cluster", f"{store!a} holds several clusters, name one: {', '.join(clusters[:20])}")
 
 
-def parse_places(setting: str, text: str) -> tuple[ApiAddress, ...]:
+def parse_api_addresses(setting: str, text: str) -> tuple[ApiAddress, ...]:
     """Parse ``host:port,https://host:port,...``, dropping duplicates.
 
     Raises:
@@ -354,7 +354,7 @@ def read_token(path: Path) -> str:
     return token.decode("ascii")
 
 
-def looks_at_cluster(function: Callable[..., R]) -> Callable[..., R]:
+def pass_session(function: Callable[..., R]) -> Callable[..., R]:
     """Give a command the `cluster_options`; it gets a `Session` as its first argument."""
 
     @cluster_options
@@ -374,7 +374,7 @@ def looks_at_cluster(function: Callable[..., R]) -> Callable[..., R]:
         as_json: bool,
         **kwargs: Any,  # noqa: ANN401
     ) -> R:
-        given = Given(
+        given = ConnectionFlags(
             coordinators=coordinators,
             folder=folder,
             database=database,
@@ -384,32 +384,32 @@ def looks_at_cluster(function: Callable[..., R]) -> Callable[..., R]:
             timeout=timeout,
             as_json=as_json,
         )
-        root_flags = context.find_object(Given)
-        session = Session(given=given if root_flags is None else given.under(root_flags))
-        PLACE.set(session.given.place())
+        root_flags = context.find_object(ConnectionFlags)
+        session = Session(given=given if root_flags is None else given.merged_with(root_flags))
+        CONNECTION_FLAGS.set(session.given.as_arguments())
         command = context.command_path.partition(" ")[2]
         if command in NOT_FOR_A_DATABASE and not kwargs.get("cluster") and session.database_url:
             raise Failure(Exit.USAGE, f"`{command}` is not available in database mode", NOT_FOR_A_DATABASE[command])
         for name in (param.name or "" for param in context.command.params if isinstance(param.type, EpochKind)):
             if isinstance(kwargs[name], datetime):
-                kwargs[name] = look_up(session, kwargs[name], kwargs)
+                kwargs[name] = epoch_before(session, kwargs[name], kwargs)
         return function(session, *args, **kwargs)
 
     return with_session
 
 
-def look_up(session: Session, when: datetime, options: dict[str, Any]) -> int:
+def epoch_before(session: Session, when: datetime, options: dict[str, Any]) -> int:
     """Find and report the newest epoch before `when`. Reads the store if one is known, else queries the API.
 
     Raises:
         Failure: No epoch is that old.
     """
-    from protocol.offline.times import beginnings, epoch_at, in_words
+    from protocol.offline.times import epoch_at, epoch_start_times, in_words
 
     store, cluster = (options.get(f"from_{name}", options.get(name)) for name in ("store", "cluster"))
     known = session.description.get("store") or session.env.get("CLEANCUT_STORE")
     in_store = store or (known and not session.given.coordinators)
-    epochs = beginnings(session.open_store(store, cluster)) if in_store else _listed(session)
+    epochs = epoch_start_times(session.open_store(store, cluster)) if in_store else _listed(session)
     try:
         epoch, began = epoch_at(epochs, when)
     except ConfigError as error:

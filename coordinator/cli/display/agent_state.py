@@ -13,7 +13,7 @@ ENTRIES_SHOWN: Final = 200
 _OF_A_MESSAGE: Final = ("in_ms", "type", "source", "body", "reason")
 
 
-def tell_agents(document: Any) -> None:  # noqa: ANN401 - JSON
+def print_agents(document: Any) -> None:  # noqa: ANN401 - JSON
     """A table of agents."""
     agents = items(document, "agents")
     if not agents:
@@ -48,7 +48,7 @@ def _at_the_cut(agent: object) -> str:
     return ", ".join(filter(None, (doing, plural(letters, "dead letter") if letters else "")))
 
 
-def tell_state(document: Any, *, offset: int, limit: int) -> None:  # noqa: ANN401 - JSON
+def print_state(document: Any, *, offset: int, limit: int) -> None:  # noqa: ANN401 - JSON
     """Print one page of an agent's state. Applies `limit` again, because older coordinators do not page."""
     say(f"{field(document, 'agent')}, state version {field(document, 'state_version')}")
     if field(document, "dead"):

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from coordinator.cli.arguments.command_line import runnable
+from coordinator.cli.arguments.command_line import with_connection_flags
 from coordinator.cli.display import layout
 
 if TYPE_CHECKING:
@@ -81,7 +81,7 @@ def say(text: object = "") -> None:
 
 def note(text: object) -> None:
     """One line on standard error: progress and warnings."""
-    _write_wrapped("", safe(runnable(text), scripts=True), 2, err=True)
+    _write_wrapped("", safe(with_connection_flags(text), scripts=True), 2, err=True)
 
 
 def print_json(document: object) -> None:
@@ -160,7 +160,7 @@ def size(count: object) -> str:
     raise AssertionError("the loop ends with TB")
 
 
-def span(milliseconds: object) -> str:
+def format_duration(milliseconds: object) -> str:
     """A duration: ``0.3 ms``, ``340 ms``, ``12.4 s``, ``3 min 05 s``, ``2 h 10 min``; "" where there is none."""
     if not isinstance(milliseconds, int | float):
         return ""
@@ -176,7 +176,7 @@ def span(milliseconds: object) -> str:
     return f"{hours} h {minutes:02d} min"
 
 
-def moment(milliseconds: object) -> str:
+def format_time(milliseconds: object) -> str:
     """Wall clock, ms since 1970, as UTC: ``2026-11-29 21:16:39Z``; "" where there is none."""
     if not isinstance(milliseconds, int):
         return ""

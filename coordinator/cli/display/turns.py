@@ -5,8 +5,8 @@ from __future__ import annotations
 import json
 from typing import TYPE_CHECKING, Any, Final
 
-from coordinator.cli.arguments.command_line import runnable
-from coordinator.cli.display.output import field, items, note, span
+from coordinator.cli.arguments.command_line import with_connection_flags
+from coordinator.cli.display.output import field, format_duration, items, note
 from coordinator.cli.sources.local import reader
 
 if TYPE_CHECKING:
@@ -56,9 +56,9 @@ def headline(turn: Any, *, sender: bool = True) -> str:  # noqa: ANN401 - JSON
         line = f"{field(message, 'type')}, part {part}"  # the message has come only once
     outcome = field(turn, "outcome")
     line += f"  {outcome}" + (f" by {turn['decided_by']}" if field(turn, "decided_by") else "")
-    line += f" {'for' if outcome == 'open' else 'in'} {span(max(took, 0.1))}" if took else ""
+    line += f" {'for' if outcome == 'open' else 'in'} {format_duration(max(took, 0.1))}" if took else ""
     line += f", attempt {tries}" if isinstance(tries, int) and tries > 1 else ""
-    line += f": {runnable(field(turn, 'reason'))}" if field(turn, "reason") else ""
+    line += f": {with_connection_flags(field(turn, 'reason'))}" if field(turn, "reason") else ""
     by = "an undo" if field(turn, "taken_back") else "a rollback"
     return line + (f"  UNDONE by {by}" if field(turn, "undone") else "")
 
@@ -72,7 +72,7 @@ def details(turn: Any) -> list[tuple[str, str]]:  # noqa: ANN401 - JSON
         entries.append((line, field(message, "id")))
     for message in items(turn, "timers"):
         delay = field(message, "in_ns")
-        after = span(delay / 1_000_000) if isinstance(delay, int) else "?"
+        after = format_duration(delay / 1_000_000) if isinstance(delay, int) else "?"
         more = "".join(f", {name} {value(message[name])}" for name in ("key", "every") if field(message, name))
         entries.append(
             (f"timer in {after}{more}: {field(message, 'type')} {value(field(message, 'body'))}", field(message, "id"))
@@ -102,7 +102,7 @@ def _step(step: Any) -> str:  # noqa: ANN401 - JSON
     outcome, comma, rest = str(field(step, "summary") or field(step, "state")).partition(",")
     if began and ended and field(step, "how") != "recorded":
         late = outcome == "cancelled" or field(step, "how") in {"in-doubt", "settled", "resolved"}
-        outcome += f" {'after' if late else 'in'} {span(max(0.1, ended - began))}"
+        outcome += f" {'after' if late else 'in'} {format_duration(max(0.1, ended - began))}"
     outcome += comma + rest
     result = field(step, "reason") or (value(step["result"]) if isinstance(step, dict) and "result" in step else "")
     used = usage(field(step, "usage"))

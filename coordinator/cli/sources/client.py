@@ -22,7 +22,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import quote, urlencode
 
-from coordinator.cli.arguments.command_line import PLACE, again
+from coordinator.cli.arguments.command_line import CONNECTION_FLAGS, command_with
 from coordinator.cli.display.output import note, safe
 from coordinator.cli.exits import Exit, Failure, from_http
 from protocol.limits import MANIFEST_BYTES_MAX
@@ -48,7 +48,7 @@ _OUT_OF_REACH: Final = (
     "run the command in the workers' network, or forward the port of one and add --coordinators https://127.0.0.1:PORT"
 )
 _REACHED: Final = "a worker got the request, but may be overloaded or restarting: try again with a longer --timeout"
-_NOT_NOW: Final = frozenset({502, 503, 504})
+_UNAVAILABLE: Final = frozenset({502, 503, 504})
 _NOTHING_HAPPENED: Final = frozenset({"no-leader", "not-leader", "not-ready"})
 """Answers that say that a write was not done."""
 
@@ -119,7 +119,7 @@ class Client:
         """All coordinators, the one that answered last first."""
         return tuple(self._places)
 
-    def also_ask(self, addresses: Iterable[str]) -> None:
+    def add_addresses(self, addresses: Iterable[str]) -> None:
         """Add coordinators, as ``host:port``. They speak HTTPS if the others do."""
         first = self._places[0]
         for address in () if first.connect else addresses:
@@ -218,7 +218,7 @@ class Client:
                 if status < 400:
                     return _parsed(place, answer)
                 failure = _error_of(place, status, answer)
-                if not _may_ask_again(status, failure, repeatable=repeatable):
+                if not _may_retry(status, failure, repeatable=repeatable):
                     raise failure
                 unavailable = failure
             if self._find is not None:
@@ -226,7 +226,7 @@ class Client:
                 if not {*self._places} <= {*places} and time.monotonic() < retry_deadline:
                     continue
             if unavailable is None:
-                raise self._nobody(problems)
+                raise self._unreachable(problems)
             if time.monotonic() + ROUND_PAUSE_SECONDS >= retry_deadline:
                 raise unavailable
             # A pause, because nobody tells a client that an election is over.
@@ -258,17 +258,17 @@ class Client:
             with closing(connection), response:
                 if response.status >= 400:
                     failure = _error_of(place, response.status, response.read(ERROR_BYTES_MAX))
-                    if response.status not in _NOT_NOW:
+                    if response.status not in _UNAVAILABLE:
                         raise failure
                     unavailable = failure
                     continue
                 yield place, _lines(response)
             return
-        raise unavailable or self._nobody(problems)
+        raise unavailable or self._unreachable(problems)
 
-    def _nobody(self, problems: list[NoAnswer]) -> Failure:
+    def _unreachable(self, problems: list[NoAnswer]) -> Failure:
         if self._find is None:
-            return _nobody(problems)
+            return _unreachable(problems)
         if not self._places:
             return Failure(Exit.UNREACHABLE, "the last worker has ended", "run the command again")
         hint = _REACHED if any(problem.asked for problem in problems) else _OUT_OF_REACH
@@ -385,9 +385,9 @@ def _lines(response: http.client.HTTPResponse) -> Iterator[bytes]:
         yield line
 
 
-def _may_ask_again(status: int, failure: Failure, *, repeatable: bool) -> bool:
+def _may_retry(status: int, failure: Failure, *, repeatable: bool) -> bool:
     """Whether an error answer means "not now" and asking again can do no harm."""
-    if status not in _NOT_NOW or failure.exit is not Exit.UNREACHABLE or failure.code == "still-open":
+    if status not in _UNAVAILABLE or failure.exit is not Exit.UNREACHABLE or failure.code == "still-open":
         return False
     return repeatable or failure.code in _NOTHING_HAPPENED
 
@@ -438,7 +438,7 @@ def _error_of(place: ApiAddress, status: int, answer: bytes) -> Failure:
     return from_http(status, code, message, hint)
 
 
-def _nobody(problems: list[NoAnswer]) -> Failure:
+def _unreachable(problems: list[NoAnswer]) -> Failure:
     tried = "; ".join(safe(problem) for problem in problems)
     if problems and problems[0].place.connect is not None:
         return Failure(
@@ -459,11 +459,11 @@ def _nobody(problems: list[NoAnswer]) -> Failure:
 
 def folder_nearby() -> str:
     """Suggest rerunning with a nearby program folder. It is never used automatically, since it may be wrong."""
-    if PLACE.get() or os.environ.get("CLEANCUT_DIR"):
+    if CONNECTION_FLAGS.get() or os.environ.get("CLEANCUT_DIR"):
         return ""
     beside = sorted(os.listdir()) if os.access(".", os.R_OK) else []
     folders = [name for name in (".", *beside) if os.path.isfile(f"{name}/{DESCRIPTION_NAME}")]
-    return f"say which program: {' or '.join(f'`{again(dir=name)}`' for name in folders[:3])}" if folders else ""
+    return f"say which program: {' or '.join(f'`{command_with(dir=name)}`' for name in folders[:3])}" if folders else ""
 
 
 def _unknown_outcome(error: NoAnswer) -> Failure:

@@ -22,7 +22,7 @@ from protocol.limits import LEAD_BEAT_NS, LEAD_NS
 from protocol.postgres.cluster import TABLES, VARIABLE, read_cluster
 from protocol.postgres.pool import Pool
 from protocol.settings import read_api_address
-from protocol.system.disk_space import SERVER_AWAY
+from protocol.system.disk_space import SERVER_UNAVAILABLE
 
 if TYPE_CHECKING:
     from coordinator.ledger import Ledger
@@ -33,7 +33,7 @@ _LEASE_SECONDS: Final = (LEAD_NS + LEAD_BEAT_NS) / 1e9
 """A leader that is still named after so long has renewed its lease meanwhile."""
 
 
-class OneDatabase:
+class DatabaseSource:
     """Access to a cluster in database mode. Connects lazily, and creates no tables."""
 
     def __init__(self, url: str, setting: str, timeout: float) -> None:
@@ -61,7 +61,7 @@ class OneDatabase:
         try:
             cluster = read_cluster(self.pool)
         except StoreError as error:
-            unavailable = error.errno_name == SERVER_AWAY
+            unavailable = error.errno_name == SERVER_UNAVAILABLE
             hint = (
                 "check that the server runs"
                 if unavailable

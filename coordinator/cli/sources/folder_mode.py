@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from protocol.restore.last_program import LastProgram
 
 
-class OneFolder:
+class FolderSource:
     """Access to a program's folder, whether the program is running or not."""
 
     def __init__(self, path: Path, description: Mapping[str, Any]) -> None:
@@ -120,10 +120,10 @@ def serve(
 ) -> Callable[[], socket.socket]:
     """Serve an API in this process until the command ends, and return what connects to it."""
     from coordinator.runtime.embedded.loop_thread import LoopThread
-    from coordinator.runtime.http import order_log
+    from coordinator.runtime.http import command_log
 
     # The command reports refusals itself. Without a handler, logging would print them a second time.
-    order_log.log.addHandler(logging.NullHandler())
+    command_log.log.addHandler(logging.NullHandler())
     thread = LoopThread()
     context = click.get_current_context()
     context.call_on_close(thread.close)

@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from coordinator.cli.arguments.parameter_types import named, not_in_a_store
+from coordinator.cli.arguments.parameter_types import is_savepoint_name, not_in_a_store
 from coordinator.cli.display.output import note
 from coordinator.cli.exits import Exit, Failure
 from protocol.epochs.digests import manifest_key
 from protocol.epochs.documents import decode_manifest, verify_signature
-from protocol.epochs.tombstones import is_forsaken
+from protocol.epochs.tombstones import is_abandoned
 from protocol.errors import ObjectMissing
 from protocol.limits import MANIFEST_BYTES_MAX
 from protocol.offline.reader import EpochReader
@@ -88,7 +88,7 @@ def present(store: ObjectStore, number: int | str) -> int:
     Raises:
         Failure: The epoch is missing, or `number` is a savepoint name.
     """
-    if named(number):
+    if is_savepoint_name(number):
         raise not_in_a_store(str(number))
     if number == "latest":
         # The newest manifest in this store. It is good enough to look at; only the ledger knows from which epoch to
@@ -101,7 +101,7 @@ def present(store: ObjectStore, number: int | str) -> int:
     epoch = int(number)
     try:
         store.size(manifest_key(epoch))
-        exists = not is_forsaken(store, epoch)
+        exists = not is_abandoned(store, epoch)
     except ObjectMissing:
         exists = False
     if not exists:

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from coordinator.cli.arguments.settings import Session
 
 
-class Stopped:
+class OfflineListings:
     """Offline listings. `local` contains the participants' folders."""
 
     def __init__(self, session: Session, local: Path) -> None:

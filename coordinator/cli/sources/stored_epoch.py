@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
-from coordinator.cli.arguments.parameter_types import named
+from coordinator.cli.arguments.parameter_types import is_savepoint_name
 from coordinator.cli.commands.epochs.savepoints import number_of
 from coordinator.cli.display.output import note
 from protocol.errors import SnapshotError
@@ -32,14 +32,14 @@ def number_in(session: Session, source: ObjectStore, number: int | str) -> int:
     """The number of an epoch that `source` has. Raises `Failure`."""
     from coordinator.cli.sources import offline
 
-    if named(number):
+    if is_savepoint_name(number):
         number = number_of(session, number, cluster=str(getattr(source, "cluster", "")))
     epoch = offline.present(source, number)
-    tell_if_undone(session, source, epoch)
+    warn_if_undone(session, source, epoch)
     return epoch
 
 
-def tell_if_undone(session: Session, source: ObjectStore, epoch: int) -> None:
+def warn_if_undone(session: Session, source: ObjectStore, epoch: int) -> None:
     """Warn if the ledger in the program's folder or the store shows that a rollback undid this epoch."""
     from coordinator.cli.sources.coordinator_data import own_ledgers
     from coordinator.runtime.disasters.recovery import newest_ledger

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from coordinator.cli.arguments.settings import Session
 
 
-class Chosen:
+class SelectedTree:
     """The selected tree. With `or_empty`, an epoch without the workspace gives an empty tree. Raises `Failure`."""
 
     def __init__(

@@ -30,12 +30,12 @@ from aiohttp import web
 from coordinator.cli.display.output import note
 from coordinator.cli.exits import Exit, Failure, as_failure
 from coordinator.cli.ui.source import Source
-from coordinator.runtime.api.operator_requests import WORD_BYTES_MAX
+from coordinator.runtime.api.operator_requests import DECISION_BYTES_MAX
 from coordinator.runtime.api.page import add_page
 from coordinator.runtime.http.access import allowed_roles
 from coordinator.runtime.http.errors import ApiError, errors_middleware, json_answer, read_body, read_object
 from coordinator.runtime.http.signed_requests import bearer_token
-from protocol.advice import shell_words, with_place
+from protocol.advice import shell_words, with_location
 from protocol.errors import SnapshotError
 from protocol.values import exact_json
 
@@ -45,7 +45,7 @@ if TYPE_CHECKING:
     from coordinator.cli.arguments.settings import Session
 
 _STATUS_OF: Final = {Exit.USAGE: 400, Exit.NOT_FOUND: 404, Exit.INCONSISTENT: 422, Exit.UNREACHABLE: 503}
-_AT_ONCE: Final = 32
+_CONCURRENT_MAX: Final = 32
 """Maximum concurrent forwarded requests. Each uses a thread."""
 
 
@@ -59,7 +59,7 @@ class Server:
         self._read_only = read_only
         self._key = secrets.token_urlsafe(32)
         self._code = ""
-        self._room = asyncio.Semaphore(_AT_ONCE)
+        self._slots = asyncio.Semaphore(_CONCURRENT_MAX)
 
     def next_link(self) -> str:
         """Print a link that logs one browser in. The one before it is no longer good."""
@@ -82,10 +82,10 @@ class Server:
             return response
 
         middlewares = [errors_middleware(logging.getLogger("cleancut.ui")), guard]
-        app = web.Application(client_max_size=WORD_BYTES_MAX, middlewares=middlewares)
+        app = web.Application(client_max_size=DECISION_BYTES_MAX, middlewares=middlewares)
         app.router.add_post("/ui/login", self._login)
         app.router.add_post("/ui/fork", self._fork)
-        app.router.add_route("*", "/v1/{path:.+}", self._hand_on)
+        app.router.add_route("*", "/v1/{path:.+}", self._forward)
         add_page(app)
         return app
 
@@ -112,7 +112,7 @@ class Server:
         self.next_link()
         return json_answer({"key": self._key})
 
-    async def _hand_on(self, request: web.Request) -> web.Response:
+    async def _forward(self, request: web.Request) -> web.Response:
         path = tuple(request.rel_url.parts[2:])
         # A token would outlive this process, and the streams have no end.
         if path[0] in {"keys", "participant", "events"}:
@@ -128,13 +128,13 @@ class Server:
         return await self._answer(self._whoami if path == ("whoami",) else ask)
 
     def _runnable(self, text: str) -> str:
-        return with_place(text, self._place())
+        return with_location(text, self._place())
 
     def _place(self) -> tuple[str, ...]:
         """Return the connection flags with an absolute folder, since the user's shell may be in any directory."""
         given = self._session.given
         folder = self._session.folder
-        return replace(given, folder=folder and folder.resolve(), database=self._session.database_url).place()
+        return replace(given, folder=folder and folder.resolve(), database=self._session.database_url).as_arguments()
 
     def _with_place(self, status: dict[str, Any]) -> dict[str, Any]:
         problems = [
@@ -182,7 +182,7 @@ class Server:
                     future.set_exception(error)
 
         try:
-            async with self._room:
+            async with self._slots:
                 threading.Thread(target=run, daemon=True).start()
                 return json_answer(await asyncio.wrap_future(future))
         except (Failure, SnapshotError, OSError) as error:

@@ -20,12 +20,12 @@ from coordinator.cli.commands.epochs.restore_check import folder_plan
 from coordinator.cli.exits import Exit, Failure
 from coordinator.cli.sources.client import ApiAddress, Client
 from coordinator.cli.sources.coordinator_data import first_listening, stopped_ledger
-from coordinator.cli.sources.folder_mode import OneFolder, serve_here
-from coordinator.cli.sources.stopped import Stopped
+from coordinator.cli.sources.folder_mode import FolderSource, serve_here
+from coordinator.cli.sources.stopped import OfflineListings
 from coordinator.runtime.embedded import api_socket
 from protocol.control.operator_requests import ListAgents
 from protocol.ids import cluster_name
-from protocol.restore.leaving_out import Choice
+from protocol.restore.leaving_out import InputExclusion
 from protocol.system.folder import COORDINATOR_NAME, LOCAL_NAME, local_root
 
 if TYPE_CHECKING:
@@ -44,13 +44,17 @@ class Source:
     def __init__(self, session: Session, *, read_only: bool) -> None:
         self._session = session
         self.token = session.token(not read_only)
-        self._alone = None if session.one_folder is None else session.one_folder.path
+        self._program_folder = None if session.one_folder is None else session.one_folder.path
         self._database = session.database if session.home is not None else None
         find = None if self._database is None else self._database.workers
-        if self._alone is None:
+        if self._program_folder is None:
             places = session.places if find is None else ()
         else:
-            places = (ApiAddress(host=str(self._alone), port=0, connect=partial(api_socket.connect, self._alone)),)
+            places = (
+                ApiAddress(
+                    host=str(self._program_folder), port=0, connect=partial(api_socket.connect, self._program_folder)
+                ),
+            )
         self._new_client = partial(
             Client, token=lambda _: self.token, timeout=session.timeout, tls=lambda: session.tls, find=find
         )
@@ -76,18 +80,22 @@ class Source:
             self._answers += 1
             return self._with_group(answer) if path == ("status",) else answer
         with self._lock:
-            stamp = _stamp(self._alone) if self._alone else (self._answers, time.monotonic() // _CLUSTER_READ_SECONDS)
+            stamp = (
+                _stamp(self._program_folder)
+                if self._program_folder
+                else (self._answers, time.monotonic() // _CLUSTER_READ_SECONDS)
+            )
             if self._files is None or self._files.stamp != stamp:
                 replaced = self._files
                 self._files = _Files(Session(given=self._session.given), stamp)
                 if replaced is not None:
-                    replaced.let_go()
-            files = self._files.held()
+                    replaced.release()
+            files = self._files.acquire()
         try:
             return files.ask(method, path, query, body)
         finally:
             with self._lock:
-                files.let_go()
+                files.release()
 
     def _with_group(self, status: dict[str, Any]) -> dict[str, Any]:
         """Add all coordinators in `status` to the client, since the UI may outlive the configured ones.
@@ -100,7 +108,7 @@ class Source:
         through = str(self._watch.places[0])
         addresses = [row["address"] for row in status["coordinators"] if row["address"]]
         if through.removeprefix("https://") in addresses:
-            self._watch.also_ask(addresses)
+            self._watch.add_addresses(addresses)
         self._client = self._new_client(self._watch.places)
         return {**status, "through": through}
 
@@ -108,8 +116,8 @@ class Source:
         """Whether nothing is listening and there is offline data to read instead."""
         if self._database is not None:
             return not self._database.workers()
-        if self._alone is not None:
-            return not OneFolder(self._alone, {}).runs
+        if self._program_folder is not None:
+            return not FolderSource(self._program_folder, {}).runs
         listens = first_listening((place.host, place.port) for place in self._watch.places)
         return not listens and self._session.keys is not None and self._session.folder is not None
 
@@ -143,7 +151,7 @@ class Source:
     def close(self) -> None:
         """Release the cached offline view."""
         if self._files is not None:
-            self._files.let_go()
+            self._files.release()
             self._files = None
 
 
@@ -168,14 +176,14 @@ class _Files:
                 session.places = (ApiAddress(host=str(folder), port=0, connect=serve_here(folder, ledger=ledger)),)
                 logs = local_root(folder / LOCAL_NAME, cluster)
             self._client = session.client
-            self._stopped = Stopped(session, logs)
+            self._stopped = OfflineListings(session, logs)
 
-    def held(self) -> _Files:
-        """Take a reference. The files stay open until `let_go`, even if a newer view replaces this one."""
+    def acquire(self) -> _Files:
+        """Take a reference. The files stay open until `release`, even if a newer view replaces this one."""
         self._holders += 1
         return self
 
-    def let_go(self) -> None:
+    def release(self) -> None:
         """Release a reference, and close the files after the last one."""
         self._holders -= 1
         if not self._holders:
@@ -221,7 +229,7 @@ class _Files:
             case "POST", "epochs", epoch, "check" if self._session.home is not None:
                 number = client.get("epochs", epoch)["epoch"]
                 samples = bool((body or {}).get("samples"))
-                plan = folder_plan(self._session, number, Choice.of(body or {}), samples=samples)
+                plan = folder_plan(self._session, number, InputExclusion.of(body or {}), samples=samples)
                 return plan.document(allow_unclaimed=bool((body or {}).get("allow_unclaimed")), brief=True)
             case _:
                 return client.call(method, *path, query=query, body=body, timeout=ANSWER_SECONDS_MAX)

@@ -17,8 +17,8 @@ import msgspec
 
 from coordinator.runtime.api.hosts import HostList
 from coordinator.runtime.api.replies import GRACE_SECONDS, ReplyRequests, wait_wanted
+from coordinator.runtime.api.routing import checked_agent
 from coordinator.runtime.api.streams import StreamRequests, document_of, last_id
-from coordinator.runtime.api.way import checked_agent
 from coordinator.runtime.http.access import ROLE_KEY, caller_of
 from coordinator.runtime.http.errors import (
     BODY_BYTES_MAX,
@@ -41,7 +41,7 @@ from protocol.values import exact_json
 if TYPE_CHECKING:
     from aiohttp import web
 
-    from coordinator.runtime.api.way import Way
+    from coordinator.runtime.api.routing import AgentRouter
     from protocol.control.messages import Ingested
     from protocol.ids import AgentId
 
@@ -81,7 +81,7 @@ _KEYS: Final[dict[str, type]] = {
 class AgentMessages:
     """Handlers that submit and cancel input."""
 
-    def __init__(self, way: Way, replies: ReplyRequests, streams: StreamRequests) -> None:
+    def __init__(self, way: AgentRouter, replies: ReplyRequests, streams: StreamRequests) -> None:
         self._way = way
         self.replies = replies
         self._streams = streams
@@ -104,7 +104,7 @@ class AgentMessages:
         if listens:
             last_id(request)  # reject an invalid event id before the input is accepted
         try:
-            with nullcontext() if wait is None and not listens else self.replies.room():
+            with nullcontext() if wait is None and not listens else self.replies.waiting_slot():
                 answer = await self._take(request, agent, wait, listens=listens)
         finally:
             self._large.pop(id(request), None)
@@ -337,7 +337,7 @@ def _read_input(data: bytes) -> tuple[dict[str, Any], int]:
     return document, len(data)
 
 
-def add_ingest_routes(app: web.Application, way: Way) -> AgentMessages:
+def add_ingest_routes(app: web.Application, way: AgentRouter) -> AgentMessages:
     """Register the routes for input, replies and streams. The slash in an agent id may be written ``%2F``."""
     replies = ReplyRequests(way)
     streams = StreamRequests(way, replies)

@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Any, Final
 from msgspec.structs import replace
 
 from coordinator.ledger.records import LOST
-from coordinator.runtime.api.operator_requests import Asked, document_of, pages_of
-from coordinator.runtime.api.way import checked_agent
+from coordinator.runtime.api.operator_requests import QueryResult, document_of, pages_of
+from coordinator.runtime.api.routing import checked_agent
 from coordinator.runtime.http.errors import ApiError, json_answer, query_flag, query_number
 from protocol.control.alerts import DEAD_LETTERS, STOPPED
 from protocol.control.operator_requests import AGENTS_LISTED, ForgetAgent, ListAgents, Page, ReadAgent, agents_page
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from coordinator.runtime.api.running import RunningCoordinator
     from protocol.shards import Shards
 
-_AT_ONCE: Final = 32
+_CONCURRENCY: Final = 32
 _WAITS_SECONDS: Final = 2.0
 _SEARCH_CHARACTERS_MAX: Final = 1_000
 
@@ -132,7 +132,7 @@ class AgentRequests:
         """Fill in ``waits_for``. The timeout is short, because the list is needed most when a participant hangs."""
         hosts = {row["participant"] for row in declared} if self._service.leads else set()
         request = replace(selection, declared=True, limit=CONSULT_ROWS_MAX)
-        gate = asyncio.Semaphore(_AT_ONCE)
+        gate = asyncio.Semaphore(_CONCURRENCY)
 
         async def ask(record: ParticipantRecord) -> None:
             async with gate:
@@ -180,19 +180,21 @@ class AgentRequests:
                     "dead_letters": counts.get((DEAD_LETTERS, agent), 0),  # how many, if an alert lists them
                 }  # fmt: skip
 
-    async def _ask_hosts(self, selection: ListAgents) -> list[Asked]:
+    async def _ask_hosts(self, selection: ListAgents) -> list[QueryResult]:
         """Query each host that may have matching agents. Returns its response, or the reason why there is none."""
         ledger = self._service.ledger
-        gate = asyncio.Semaphore(_AT_ONCE)
+        gate = asyncio.Semaphore(_CONCURRENCY)
 
         def wanted(shards: Shards) -> bool:
             return (
                 selection.busy or selection.timers or bool(shards.count(selection.kind) if selection.kind else shards)
             )
 
-        async def ask(record: ParticipantRecord) -> Asked:
+        async def ask(record: ParticipantRecord) -> QueryResult:
             if not record.live or not self._service.leads:
-                return Asked(record.id, None, "no leader is available to query it" if record.live else "it is lost")
+                return QueryResult(
+                    record.id, None, "no leader is available to query it" if record.live else "it is lost"
+                )
             async with gate:
                 return await self._asking.try_asking(record, selection)
 
@@ -202,7 +204,7 @@ class AgentRequests:
             if (record.live or record.state == LOST) and wanted(record.shards)
         ]
         waiting = [
-            Asked(
+            QueryResult(
                 part.participant,
                 None,
                 f"{part.shards or 'its agents'} wait for a host; `cleancut epoch state {part.epoch}` has them",

@@ -13,9 +13,9 @@ import json
 import time
 from typing import TYPE_CHECKING, Any, Final
 
-from coordinator.leader.placement import renamed_in_words
+from coordinator.leader.placement import rename_hint
 from coordinator.runtime.api.rules import rule_alerts
-from coordinator.runtime.api.takeover import takeover, undone_at_the_gone
+from coordinator.runtime.api.takeover import takeover, undone_in_ended_sessions
 from coordinator.runtime.http.errors import ApiError
 from coordinator.runtime.participants.alerts import AlertEvents, alerts, counted, not_known
 from protocol.control.alerts import RULE_BROKEN, RULE_UNKNOWN, SUSPENDED, Alert, Alerts
@@ -82,7 +82,7 @@ class ClusterAlerts:
         for part in service.ledger.state.suspended:
             suspended = _suspended(part, live.resume_trouble(part), records)
             known[part.participant] = known.get(part.participant, Alerts()).plus([suspended])
-        for participant, undone in undone_at_the_gone(service).items():
+        for participant, undone in undone_in_ended_sessions(service).items():
             known[participant] = known.get(participant, Alerts()).plus(undone)
         for participant, about_rule in rule_alerts(service.ledger):
             known[participant] = known.get(participant, Alerts()).plus([about_rule])
@@ -119,7 +119,7 @@ class ClusterAlerts:
 
 def _suspended(part: SuspendedPart, trouble: str, live: list[ParticipantRecord]) -> Alert:
     agents = part.agents
-    renamed = renamed_in_words({part.participant: (*agents, *map(whole_kind, part.shards.kinds))}, live)
+    renamed = rename_hint({part.participant: (*agents, *map(whole_kind, part.shards.kinds))}, live)
     if part.shards and not agents:
         detail = trouble or f"{part.participant} has left {part.shards} in epoch {part.epoch}"
         if not trouble and not renamed and part.shards & part.bound:

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 from aiohttp import web
 
-from coordinator.certificate_ends import RENEW, Validity, judged, of_coordinator
+from coordinator.certificate_expiry import RENEW, Validity, of_coordinator, summarize
 from coordinator.leader.blame import why
 from coordinator.runtime.api import views
 from coordinator.runtime.api.agent_messages import add_ingest_routes
@@ -51,11 +51,12 @@ from coordinator.runtime.api.restore_check import add_check_routes
 from coordinator.runtime.api.retention import StoreCollection, retention_status
 from coordinator.runtime.api.rules import add_rule_routes
 from coordinator.runtime.api.stored_epochs import add_stored_routes
-from coordinator.runtime.api.through_leader import ThroughLeader
+from coordinator.runtime.api.through_leader import LeaderRouter
 from coordinator.runtime.api.undo import add_undo_routes
 from coordinator.runtime.api.watchdogs import add_watchdog_route
 from coordinator.runtime.http.access import ROLE_KEY, AccessCounts, access_middleware, name_of
 from coordinator.runtime.http.audit import Audit
+from coordinator.runtime.http.command_log import CommandLog
 from coordinator.runtime.http.errors import (
     BODY_BYTES_MAX,
     errors_middleware,
@@ -64,7 +65,6 @@ from coordinator.runtime.http.errors import (
     query_number,
 )
 from coordinator.runtime.http.leader_client import LEADER
-from coordinator.runtime.http.order_log import OrderLog
 from protocol.version import __version__
 
 if TYPE_CHECKING:
@@ -315,7 +315,7 @@ class Api:
         # Only coordinators with a Raft group have certificates.
         peers = cast("RaftGroup", self._service.group).status().get("certificates", {})
         shown = (Validity(f"the certificate of {peer}", *times) for peer, times in peers.items())
-        return [check("certificates", *judged((*self._certificates, *shown), time.time()), RENEW)]
+        return [check("certificates", *summarize((*self._certificates, *shown), time.time()), RENEW)]
 
     async def _disk_checks(self) -> list[dict[str, Any]]:
         service = self._service
@@ -323,7 +323,7 @@ class Api:
         try:
             await service.driver.in_thread(service.probe_store, 10.0)
             checks.append(check("store", ok=True, detail=f"{service.store.url} can be written", hint=""))
-            if (judged_size := getattr(service.store, "judged_size", None)) is not None:
+            if (judged_size := getattr(service.store, "check_size", None)) is not None:
                 checks.append(check("store size", *await service.driver.in_thread(judged_size, 10.0)))
         except Exception as error:  # noqa: BLE001 - any store error is reported as a failed check
             hint = "epochs abort until it can be written again; nothing needs a restart"
@@ -415,7 +415,7 @@ def build_app(service: RunningCoordinator) -> web.Application:
     service.access = AccessCounts()
     reader = LedgerReader(service)
     audit = Audit(service.store, service.keys, writes=service.keeps_audit)
-    command_log = OrderLog(service.config.id, audit.refused, audit)
+    command_log = CommandLog(service.config.id, audit.refused, audit)
     keys = KeyRequests(service, reader, audit)
     app = web.Application(
         client_max_size=BODY_BYTES_MAX,
@@ -450,7 +450,7 @@ def build_app(service: RunningCoordinator) -> web.Application:
     add_group_routes(app, service, reader)
     add_stored_routes(app, service, reader)
     add_write_routes(app, service, reader)
-    router = ThroughLeader(service, reader)
+    router = LeaderRouter(service, reader)
     add_undo_routes(app, router, add_ingest_routes(app, router))
     add_check_routes(app, service, reader)
     asking = add_consult_routes(app, service)

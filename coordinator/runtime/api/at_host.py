@@ -18,10 +18,10 @@ from coordinator.runtime.api.metrics import Exposition
 from coordinator.runtime.api.participant_metrics import participant_metrics
 from coordinator.runtime.api.replies import PAUSE_SECONDS, no_reply
 from coordinator.runtime.http.access import AccessCounts, access_middleware
+from coordinator.runtime.http.command_log import CommandLog
 from coordinator.runtime.http.errors import BODY_BYTES_MAX, ApiError, errors_middleware
 from coordinator.runtime.http.leader_client import LeaderClient
 from coordinator.runtime.http.named_tokens import NamedTokens
-from coordinator.runtime.http.order_log import OrderLog
 from coordinator.runtime.http.plain_posts import PlainPosts
 from coordinator.runtime.http.signed_requests import bearer_token
 from coordinator.runtime.participants.inputs import ANSWER_SECONDS_MAX
@@ -39,7 +39,7 @@ from protocol.control.hosts import (
 from protocol.control.operator_requests import ReadReply
 from protocol.lazy import import_quickly
 from protocol.system.loopback import is_loopback
-from protocol.system.open_files import Shortage, files_max
+from protocol.system.open_files import DescriptorShortage, files_max
 from protocol.system.slow_links import seconds_for
 from protocol.tokens import PREFIX
 
@@ -57,9 +57,9 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("cleancut.api")
 _is_loopback = lru_cache(64)(is_loopback)
-_END_SECONDS: Final = 1.0
+_SHUTDOWN_SECONDS: Final = 1.0
 """Grace period for open requests when the participant shuts down."""
-_LOOK_SECONDS: Final = 0.25
+_POLL_SECONDS: Final = 0.25
 """Interval of the shared timer that expires inputs. A timer per input would add 5% to the CPU cost of a call."""
 
 
@@ -73,7 +73,7 @@ def not_here(participant: str, subject: str) -> ApiError:
     )
 
 
-class _NoWayOn(LeaderClient):
+class _NoForwarding(LeaderClient):
     """Refuses to forward requests: a host serves only its own agents."""
 
     async def pass_on(self, request: web.Request, *_: object, **__: object) -> web.Response:
@@ -83,7 +83,7 @@ class _NoWayOn(LeaderClient):
 class AtHost:
     """A participant's HTTP server.
 
-    Implements `coordinator.runtime.api.way.Way` and `protocol.control.hosts.HostServer`.
+    Implements `coordinator.runtime.api.routing.AgentRouter` and `protocol.control.hosts.HostServer`.
 
     Args:
         hosting: The participant.
@@ -100,21 +100,21 @@ class AtHost:
         # Reserve most file descriptors for peers, logs, the store and user code.
         self._connections_max = int(min(HOST_CONNECTIONS_MAX, files_max() / 3))
         self.waiting_max = self._connections_max * 3 // 4  # leave capacity for requests that unblock the waiting ones
-        self.forward = _NoWayOn(hosting.id, lambda: None, seconds_max=0)
+        self.forward = _NoForwarding(hosting.id, lambda: None, seconds_max=0)
         self.closed = False
         self._tls = tls
         self._opening = 0
         self._preparing = asyncio.Lock()
         self._loop = asyncio.get_running_loop()
-        self._taking: dict[asyncio.Task[Any], float] = {}
+        self._deadlines: dict[asyncio.Task[Any], float] = {}
         """Task of each request whose input is being accepted -> its deadline."""
-        self._looking: asyncio.TimerHandle | None = None
+        self._expiry_timer: asyncio.TimerHandle | None = None
         self._tokens = NamedTokens(hosting.keys, hosting.cluster, self._revoked, host=process)
-        command_log = OrderLog(hosting.id, hosting.refused)
+        command_log = CommandLog(hosting.id, hosting.refused)
         guard = access_middleware(hosting.keys, [name], AccessCounts(), named=self._tokens, at_host=self.check)
         middlewares = [command_log.around, errors_middleware(log), guard]
         app = web.Application(client_max_size=BODY_BYTES_MAX, middlewares=middlewares)
-        app.on_response_prepare.append(self._say_who_answers)
+        app.on_response_prepare.append(self._add_host_headers)
         self._post: Callable[[web.Request], Awaitable[web.StreamResponse]] = add_ingest_routes(app, self).post
         for middleware in reversed(middlewares):
             self._post = partial(middleware, handler=self._post)
@@ -122,7 +122,7 @@ class AtHost:
         self._plain: set[PlainPosts] = set()
         app.router.add_get("/metrics", self._metrics)
         self._runner = web.AppRunner(
-            app, access_log=None, keepalive_timeout=HTTP_IDLE_SECONDS, shutdown_timeout=_END_SECONDS
+            app, access_log=None, keepalive_timeout=HTTP_IDLE_SECONDS, shutdown_timeout=_SHUTDOWN_SECONDS
         )
 
     # --- connections --------------------------------------------------------------------------------------------------
@@ -139,7 +139,7 @@ class AtHost:
         assert server is not None
         collect_less_for(clients := self._opening + len(self._plain) + len(server.connections))
         if clients >= self._connections_max:
-            Shortage.of(loop).tell()
+            DescriptorShortage.of(loop).warn()
             connected.close()
             return
         self._opening += 1
@@ -171,7 +171,7 @@ class AtHost:
             if connection.task is None:
                 connection.transport.close()
         if tasks := {connection.task for connection in self._plain if connection.task is not None}:
-            await asyncio.wait(tasks, timeout=_END_SECONDS)
+            await asyncio.wait(tasks, timeout=_SHUTDOWN_SECONDS)
         for connection in self._plain:
             if connection.task is not None:
                 connection.task.cancel()
@@ -207,7 +207,7 @@ class AtHost:
             raise not_here(self._hosting.id, "named tokens")
         return revoked
 
-    async def _say_who_answers(self, _: web.Request, response: web.StreamResponse) -> None:
+    async def _add_host_headers(self, _: web.Request, response: web.StreamResponse) -> None:
         response.headers.update(self._headers)
 
     # --- routing ---
@@ -227,28 +227,28 @@ class AtHost:
         seconds = ANSWER_SECONDS_MAX + seconds_for(size)
         task = asyncio.current_task(self._loop)
         assert task is not None, "each request runs in its own task"
-        self._taking[task] = self._loop.time() + seconds
-        self._looking = self._looking or self._loop.call_later(_LOOK_SECONDS, self._end_late_ones)
+        self._deadlines[task] = self._loop.time() + seconds
+        self._expiry_timer = self._expiry_timer or self._loop.call_later(_POLL_SECONDS, self._cancel_expired)
         try:
             answer = await self._hosting.take(make(0, 0))
         except asyncio.CancelledError:
-            # `_end_late_ones` removes a task before cancelling it. Any other cancellation must propagate.
-            if task in self._taking or task.uncancel():
+            # `_cancel_expired` removes a task before cancelling it. Any other cancellation must propagate.
+            if task in self._deadlines or task.uncancel():
                 raise
             raise Unanswered(f"not within {seconds:.0f} s") from None
         finally:
-            self._taking.pop(task, None)
+            self._deadlines.pop(task, None)
         if answer is None:
             raise Unanswered("it is shutting down or rolling back")
         if answer.code in {NOT_HERE, "leaving"}:
             raise not_here(self._hosting.id, agent)
         return self._hosting.id, answer
 
-    def _end_late_ones(self) -> None:
-        for task in [task for task, end in self._taking.items() if end <= self._loop.time()]:
-            del self._taking[task]
+    def _cancel_expired(self) -> None:
+        for task in [task for task, end in self._deadlines.items() if end <= self._loop.time()]:
+            del self._deadlines[task]
             task.cancel()
-        self._looking = self._loop.call_later(_LOOK_SECONDS, self._end_late_ones) if self._taking else None
+        self._expiry_timer = self._loop.call_later(_POLL_SECONDS, self._cancel_expired) if self._deadlines else None
 
     async def ask(self, what: ReadReply) -> dict[str, Any]:
         return await self._hosting.reply(what)

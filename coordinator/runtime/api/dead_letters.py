@@ -8,17 +8,17 @@ import time
 from typing import TYPE_CHECKING, Any, Final
 
 from coordinator.runtime.api.operator_requests import document_of, listing, page_wanted, pages_of
-from coordinator.runtime.api.way import checked_agent
+from coordinator.runtime.api.routing import checked_agent
 from coordinator.runtime.http.access import caller_of
+from coordinator.runtime.http.command_log import WHAT_KEY
 from coordinator.runtime.http.errors import ApiError, json_answer, read_large_object
-from coordinator.runtime.http.order_log import WHAT_KEY
 from protocol.control.operator_requests import DecideLetters, ListLetters, ResumeAgent, merged
 from protocol.limits import CONSULT_ROWS_MAX, MIB
 
 if TYPE_CHECKING:
     from aiohttp import web
 
-    from coordinator.runtime.api.operator_requests import Asked, OperatorRequests
+    from coordinator.runtime.api.operator_requests import OperatorRequests, QueryResult
     from coordinator.runtime.api.running import RunningCoordinator
     from protocol.control.operator_requests import FailureRequest
 
@@ -120,7 +120,7 @@ class DeadLetterRequests:
             status=200 if durable else 202,
         )
 
-    async def _ask(self, query: FailureRequest) -> tuple[list[Asked], list[Asked]]:
+    async def _ask(self, query: FailureRequest) -> tuple[list[QueryResult], list[QueryResult]]:
         """Ask the host of the agent, or all participants. Returns the answers, and those that gave none."""
         if not query.agent:
             return await self._asking.ask_all(query)

@@ -54,8 +54,8 @@ class GapRequests:
             raise ApiError(404, "no-gap", f"there is no gap {name[:80]!a}", hint)
         command = CloseGapCommand(gap=name)
         demand(await driver.ask(lambda asked: CommandRequested(request=asked, command=command), REQUEST_SECONDS_MAX))
-        if driver.remember is not None:
-            await driver.remember()
+        if driver.flush_ledger_copy is not None:
+            await driver.flush_ledger_copy()
         closed = list(service.ledger.state.gaps.closed)
         return json_answer({"gap": name, "duplicate": duplicate, "closed": closed, "open": self._open()})
 

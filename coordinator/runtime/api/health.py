@@ -9,11 +9,11 @@ import time
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Final
 
-from coordinator.restart_words import in_words
+from coordinator.restart_estimate import describe_restart
 from coordinator.runtime.api.alerts import alert_checks
 from protocol.control.alerts import NOT_JOINED
 from protocol.control.embedded import COORDINATOR_ID
-from protocol.system.disk_space import WAY_OUT
+from protocol.system.disk_space import REMEDY
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -25,7 +25,7 @@ RESTORING_MS_MAX: Final = 5_000
 NAMED_MAX: Final = 6
 _RECOVERY_STATES: Final = ("running", "waiting", "restoring", "stopped", "failed")
 
-WORTH_TELLING: Final = 3
+REPORT_THRESHOLD: Final = 3
 """Number of elections in ten minutes from which they are reported."""
 TOO_MANY_IN_A_MINUTE: Final = 5
 """Starting a cluster of three coordinators and restarting each one causes at most four elections."""
@@ -114,7 +114,7 @@ def group_checks(status: dict[str, Any]) -> list[dict[str, Any]]:
         if "disk_full" in member
     ]
     return [
-        *(check("journal", ok=False, detail=detail, hint=WAY_OUT) for detail in full),
+        *(check("journal", ok=False, detail=detail, hint=REMEDY) for detail in full),
         check("leader", quorum and leader is not None, leadership, hint),
         check("coordinators", not down, reached, "restart them, and check their logs for a crash or a full disk"),
     ]
@@ -136,7 +136,8 @@ def _replaced(rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
         return []
     rows = sorted(rows, key=lambda row: not row["may_run"])
     named = [
-        f"{row['id']} at {row['address']} (lost at {_moment(row['lost_at_ms'])}{', may still run' * row['may_run']})"
+        f"{row['id']} at {row['address']} (lost at {_format_time(row['lost_at_ms'])}"
+        f"{', may still run' * row['may_run']})"
         for row in rows[:NAMED_MAX]
     ]
     hint = f"fix its network or restart it; if it is gone for good: `cleancut participants forget {rows[0]['id']}`"
@@ -176,9 +177,9 @@ def _recovery(recovery: dict[str, Any], *, alone: bool) -> dict[str, Any]:
     state = recovery["state"]
     since = recovery.get("since_ms")
     until = recovery.get("until_ms")
-    detail = state + (f" since {_moment(since)}" if since else "")
+    detail = state + (f" since {_format_time(since)}" if since else "")
     if until:
-        detail += f", until {_moment(until)}"
+        detail += f", until {_format_time(until)}"
     elif "until_ms" in recovery and state in {"waiting", "stopped", "failed"}:
         detail += ", with no end set" if state == "waiting" else ", until an operator restores"
     if recovery["why"]:
@@ -204,7 +205,7 @@ def _epochs(epochs: dict[str, Any]) -> dict[str, Any]:
     failures = epochs["failures_in_a_row"]
     at = epochs.get("committed_at_ms")
     if epochs["newest_committed"]:
-        last = f"the last commit was epoch {epochs['newest_committed']}" + (f", at {_moment(at)}" if at else "")
+        last = f"the last commit was epoch {epochs['newest_committed']}" + (f", at {_format_time(at)}" if at else "")
     else:
         last = "none has committed yet" if epochs["newest"] else "no epochs yet"
     detail = f"{failures} aborted in a row; {last}" if failures else last
@@ -226,7 +227,7 @@ def _retention(retention: dict[str, Any] | None) -> list[dict[str, Any]]:
 
 
 def _restart(rows: list[dict[str, Any]], *, alone: bool) -> list[dict[str, Any]]:
-    return [check("restart", ok=True, detail=in_words(row, alone=alone), hint="") for row in rows[:1]]
+    return [check("restart", ok=True, detail=describe_restart(row, alone=alone), hint="") for row in rows[:1]]
 
 
 def _waiting(status: dict[str, Any]) -> list[dict[str, Any]]:
@@ -286,7 +287,7 @@ def _names(names: list[str], count: int = 0) -> str:
     return ", ".join(shown) + (f" and {more} more" if more else "")
 
 
-def _moment(ms: int) -> str:
+def _format_time(ms: int) -> str:
     return datetime.fromtimestamp(ms / 1000, UTC).strftime("%Y-%m-%d %H:%M:%SZ")
 
 
@@ -296,7 +297,7 @@ def elections(events: Iterable[Mapping[str, Any]], now_ms: int) -> dict[str, Any
     last, ten = (sum(abs(age) < minutes * _MINUTE_MS for age in ages) for minutes in (1, 10))
     summary = f"{ten} in the last ten minutes, {last} of them in the last minute"
     return {
-        "summary": summary if ten >= WORTH_TELLING else "",  # description; empty if there were few
+        "summary": summary if ten >= REPORT_THRESHOLD else "",  # description; empty if there were few
         "last_minute": last,  # elections in the last minute
         "last_ten_minutes": ten,  # elections in the last ten minutes
         # whether they are a problem

@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Final, TypeVar
 import msgspec
 
 from coordinator.ledger.records import LOST
-from coordinator.runtime.api.operator_requests import Asked, document_of
-from coordinator.runtime.api.way import checked_agent
+from coordinator.runtime.api.operator_requests import QueryResult, document_of
+from coordinator.runtime.api.routing import checked_agent
 from coordinator.runtime.http.errors import ApiError, json_answer, query_number
 from protocol.control.operator_requests import ReadHistory, ReadRecords
 from protocol.limits import CONSULT_ROWS_MAX
@@ -118,9 +118,9 @@ class HistoryRoutes:
         Refusals:
             no-history: The cluster keeps no history.
         """
-        from protocol.offline.tasks import list_tasks, wanted_by
+        from protocol.offline.tasks import list_tasks, parse_task_query
 
-        wanted = wanted_by(request.query)
+        wanted = parse_task_query(request.query)
         if (passed := await self._of_leader(request)) is not None:
             return passed
         if not self._service.ledger.policy.keep_history_ns:
@@ -145,13 +145,13 @@ class HistoryRoutes:
         except ApiError:
             return None
 
-    async def _ask(self, query: ReadRecords) -> list[Asked]:
+    async def _ask(self, query: ReadRecords) -> list[QueryResult]:
         """Query the agent's host, or all hosts. One that shut down gracefully has already stored its records."""
         known = [record for record in self._service.ledger.participants.all() if record.live or record.state == LOST]
         if query.agent:
             hosts = [record for record in known if record.holds(query.agent)]
             live = [await self._asking.try_asking(host, query) for host in hosts if host.live]
-            return live or [Asked(host.id, None, "it is lost") for host in hosts]
+            return live or [QueryResult(host.id, None, "it is lost") for host in hosts]
         answers, silent = await self._asking.ask_all(query)
         return answers + [result for result in silent if any(result.participant == record.id for record in known)]
 
@@ -163,7 +163,7 @@ class HistoryRoutes:
         config = self._service.config
         lookup = Lookup(service.store, list_sizes, service.ledger.lineage.ancestry.links())
         local = None
-        answers: list[Asked] = []
+        answers: list[QueryResult] = []
         rows = getattr(service, "stored_logs", None)
         if service.leads:
             answers = await self._ask(query)

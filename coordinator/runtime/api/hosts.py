@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final, cast
 
 import msgspec
 
-from coordinator.runtime.api.way import checked_agent
+from coordinator.runtime.api.routing import checked_agent
 from coordinator.runtime.http.access import ROLE_KEY
 from coordinator.runtime.http.errors import ApiError, json_answer, query_flag
 from coordinator.runtime.http.named_tokens import GRANT_KEY
@@ -24,7 +24,7 @@ from protocol.tokens import DAY_MS, Grant, token_of
 if TYPE_CHECKING:
     from aiohttp import web
 
-    from coordinator.runtime.api.way import Way
+    from coordinator.runtime.api.routing import AgentRouter
     from protocol.tokens import NamedRole
 
 
@@ -35,7 +35,7 @@ _TICKETS_REMEMBERED_MAX: Final = 16_384
 class HostList:
     """Handler for ``GET /v1/hosts``."""
 
-    def __init__(self, way: Way) -> None:
+    def __init__(self, way: AgentRouter) -> None:
         self._way = way
         self._authority = ""
         self._ticket = lru_cache(_TICKETS_REMEMBERED_MAX)(self._sign)

@@ -20,11 +20,11 @@ from coordinator.runtime.driver import REQUEST_SECONDS_MAX
 from coordinator.runtime.http.access import caller_of
 from coordinator.runtime.http.audit import Found, now_ms
 from coordinator.runtime.http.errors import ApiError, json_answer, query_number, read_object
-from coordinator.runtime.http.leader_client import was_passed_on
+from coordinator.runtime.http.leader_client import was_forwarded
 from coordinator.runtime.http.named_tokens import NamedTokens
 from protocol.audit import KINDS
 from protocol.control.messages import AskRevoked, Revoked
-from protocol.tokens import DAY_MS, KEYS_MAX, LIFE_MS, Grant, KeyName, new_grant, token_of
+from protocol.tokens import DAY_MS, KEYS_MAX, LIFETIME_MS, Grant, KeyName, new_grant, token_of
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -56,14 +56,14 @@ class KeyRequests:
         self._audit = audit
         self._listing: dict[Grant, asyncio.Task[None]] = {}
         self.tokens = NamedTokens(service.keys, service.config.cluster, self._revoked, self._used)
-        service.driver.hub.guard_asks = self._guard_asks
+        service.driver.hub.on_revocation_request = self._on_revocation_request
 
     async def close(self) -> None:
         """Stop checking tokens and flush pending audit entries."""
         await self.tokens.close()
         await self._audit.close()
 
-    def _guard_asks(self, participant: str, asked: AskRevoked) -> Revoked | None:
+    def _on_revocation_request(self, participant: str, asked: AskRevoked) -> Revoked | None:
         """Audit the requests that a host refused, and send it the revocation list if that has changed."""
         for entry in asked.refusals:
             kind = entry.kind if entry.kind == "stranger" else "refusal"
@@ -152,7 +152,7 @@ class KeyRequests:
                 400, "bad-value", "agent or kinds is empty", "leave it out for a token that reaches all agents"
             )
         name = body.get("name", "")
-        life = body.get("life_ms", LIFE_MS)
+        life = body.get("life_ms", LIFETIME_MS)
         bound = {key: body[key] for key in ("kinds", "agent") if key in body}
         grant = new_grant(self._service.config.cluster, name, body.get("role", ""), self._next(name), life, **bound)
         return await self._granted(request, grant, alone=False)
@@ -212,7 +212,7 @@ class KeyRequests:
 
     def _with_token(self, request: web.Request, answer: web.Response) -> web.Response:
         """The coordinator that was asked signs, so that no token travels between coordinators."""
-        if answer.status != 201 or was_passed_on(request):
+        if answer.status != 201 or was_forwarded(request):
             return answer
         document = document_of(answer)
         token = token_of(self._service.keys, msgspec.convert(document["grant"], Grant))
@@ -232,7 +232,7 @@ class KeyRequests:
         if not result["ok"]:
             code = str(result["code"])
             raise ApiError(_STATUS_OF.get(code, 409), code, str(result["sentence"]), _HINT_OF.get(code, ""))
-        return driver.remember is None or await driver.remember()
+        return driver.flush_ledger_copy is None or await driver.flush_ledger_copy()
 
     async def audit(self, request: web.Request) -> web.Response:
         """List the commands and refused requests of the last 90 days. This needs no leader.

@@ -9,7 +9,7 @@ from coordinator.ledger.records import LOST
 from coordinator.runtime.http.errors import ApiError
 from protocol.control.messages import Inspect, Inspected
 from protocol.errors import LimitExceeded
-from protocol.restore.leaving_out import Choice
+from protocol.restore.leaving_out import InputExclusion
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -22,10 +22,10 @@ INPUT_SECONDS_MAX: Final = 20.0
 """Generous, because the participant scans its entire input log."""
 
 
-def read_choice(body: Mapping[str, object]) -> Choice:
+def read_choice(body: Mapping[str, object]) -> InputExclusion:
     """Parse which inputs the request excludes from replay. Raises `ApiError`."""
     try:
-        return Choice.of(body)
+        return InputExclusion.of(body)
     except LimitExceeded as error:
         raise ApiError(400, "bad-leave-out", f"this cannot be left out: {error}") from None
 
@@ -40,7 +40,7 @@ def run_since(service: RunningCoordinator, epoch: int) -> list[ParticipantRecord
     ]
 
 
-async def with_later_input(service: RunningCoordinator, plan: RestorePlan, choice: Choice) -> RestorePlan:
+async def with_later_input(service: RunningCoordinator, plan: RestorePlan, choice: InputExclusion) -> RestorePlan:
     """Add the input accepted after the plan's epoch to the plan. Works only on the leader."""
     state = service.ledger.state
     hub = service.driver.hub

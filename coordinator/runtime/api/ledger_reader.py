@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 from coordinator.runtime.http.barriers import SharedBarrier
 from coordinator.runtime.http.errors import ApiError, query_flag
-from coordinator.runtime.http.leader_client import was_passed_on
+from coordinator.runtime.http.leader_client import was_forwarded
 from protocol.errors import IllegalName
 from protocol.ids import savepoint_name
 
@@ -61,7 +61,7 @@ class LedgerReader:
     async def of_leader(self, request: web.Request) -> web.Response | None:
         """Forward a read to the leader. Returns None if it must be served locally instead."""
         service = self._service
-        if service.leads or service.leader_url is None or was_passed_on(request):
+        if service.leads or service.leader_url is None or was_forwarded(request):
             return None
         try:
             answer = await service.forward.pass_on(request, seconds_max=LIVE_SECONDS_MAX)

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from protocol.measures import Times
+    from protocol.measures import DurationHistogram
 
 Number = int | float
 
@@ -57,7 +57,7 @@ class Exposition:
         """One counter per label value."""
         self._family(name, "counter", text, values, label)
 
-    def histograms(self, name: str, text: str, label: str, values: Mapping[str, Times]) -> None:
+    def histograms(self, name: str, text: str, label: str, values: Mapping[str, DurationHistogram]) -> None:
         """One histogram of seconds per label value."""
         self._family(name, "histogram", text, {}, label)
         for value_of_label, times in sorted(values.items()):

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from coordinator.ledger.catalogs import is_withdrawn
 from coordinator.ledger.records import LOST
-from coordinator.runtime.api.way import checked_agent
+from coordinator.runtime.api.routing import checked_agent
 from coordinator.runtime.http.access import caller_of
 from coordinator.runtime.http.errors import ApiError, json_answer, query_flag, query_number, read_large_object
 from coordinator.runtime.http.named_tokens import GRANT_KEY, demand_agent, may_reach
@@ -56,7 +56,7 @@ ANSWER_SECONDS_MAX: Final = 10.0
 """Timeout for a participant's response. The participant's own timeout is shorter."""
 PASSED_ON_SECONDS_MAX: Final = 2 * ANSWER_SECONDS_MAX + 2
 """Settling a step takes two round trips: one to find its participant, and one to deliver the decision."""
-WORD_BYTES_MAX: Final = 2 * EFFECT_RESULT_BYTES_MAX + 4096
+DECISION_BYTES_MAX: Final = 2 * EFFECT_RESULT_BYTES_MAX + 4096
 """A result or answer as JSON takes more bytes than as msgpack."""
 WAITING_MAX: Final = 256
 """Participants that are asked at the same time, over all requests. Each may answer with `CONSULT_BYTES_MAX`."""
@@ -69,7 +69,7 @@ too much traffic is closed.
 BURST: Final = 100
 CLUSTER_MAX: Final = 1_000
 """Participants that one request asks. In a larger cluster a request must name an agent."""
-_AT_ONCE: Final = 32
+_CONCURRENCY: Final = 32
 """Participants that one request asks at the same time."""
 
 _STATUS_OF: Final = {
@@ -96,7 +96,7 @@ _HINT_OF: Final = {
 }
 
 
-class Asked(NamedTuple):
+class QueryResult(NamedTuple):
     """One participant's answer."""
 
     participant: str
@@ -125,7 +125,7 @@ class OperatorRequests:
             in_doubt: 1: only those that wait for somebody's decision.
 
         Returns:
-            ``effects``: a list of `participant.effects.shown.shown_effect`, and `listing`.
+            ``effects``: a list of `participant.effects.documents.shown_effect`, and `listing`.
         """
         agent, before, limit = page_wanted(request)
         if not self._service.leads:
@@ -144,7 +144,7 @@ class OperatorRequests:
         """Questions that nobody has answered, newest first. A client gets only those of its agents.
 
         Returns:
-            ``questions``: a list of `participant.effects.shown.shown_question`, and `listing`.
+            ``questions``: a list of `participant.effects.documents.shown_question`, and `listing`.
         """
         agent, before, limit = page_wanted(request)
         if not self._service.leads:
@@ -168,7 +168,7 @@ class OperatorRequests:
 
         Returns:
             ``participant``, ``duplicate``: whether it was known already, and ``effect``:
-            `participant.effects.shown.shown_effect`.
+            `participant.effects.documents.shown_effect`.
 
         Refusals:
             under-way: The step is still running.
@@ -178,7 +178,7 @@ class OperatorRequests:
         """
         token = _token(request)
         body = await read_large_object(
-            request, {"result": object, "did_not_happen": bool, "take_recorded": bool}, WORD_BYTES_MAX
+            request, {"result": object, "did_not_happen": bool, "take_recorded": bool}, DECISION_BYTES_MAX
         )
         decisions = [name for name in body if name == "result" or body[name] is True]
         if len(decisions) != 1:
@@ -191,7 +191,7 @@ class OperatorRequests:
         if not self._service.leads:
             return await self.passed_on(request, body)
         how = {"result": HAPPENED, "did_not_happen": DID_NOT_HAPPEN, "take_recorded": TAKE_RECORDED}[decisions[0]]
-        record, row = await self._who_knows(ListEffects(token=token, limit=1), "effects", token)
+        record, row = await self._find_owner(ListEffects(token=token, limit=1), "effects", token)
         if row.get("standing") == UNDER_WAY:
             raise ApiError(409, "under-way", f"step {token} is still running at {record.id}", _HINT_OF["under-way"])
         result = exact_json.dumps(body.get("result"))
@@ -206,7 +206,7 @@ class OperatorRequests:
 
         Returns:
             ``participant``, ``duplicate``: whether it was known already, and ``question``:
-            `participant.effects.shown.shown_question`.
+            `participant.effects.documents.shown_question`.
 
         Refusals:
             no-question: There is no such question.
@@ -214,12 +214,12 @@ class OperatorRequests:
             expired: The question has expired.
         """
         token = _token(request)
-        body = await read_large_object(request, {"answer": object}, WORD_BYTES_MAX)
+        body = await read_large_object(request, {"answer": object}, DECISION_BYTES_MAX)
         if "answer" not in body:
             raise ApiError(400, "bad-value", "answer is needed", "it may be null")
         if not self._service.leads:
             return await self.passed_on(request, body)
-        record, row = await self._who_knows(ListQuestions(token=token, limit=1), "questions", token)
+        record, row = await self._find_owner(ListQuestions(token=token, limit=1), "questions", token)
         demand_agent(request, str(row.get("agent")))
         command = AnswerQuestion(token=token, answer=exact_json.dumps(body["answer"]), by=caller_of(request))
         answer = await self.ask(record, command)
@@ -239,28 +239,28 @@ class OperatorRequests:
         gone = all(record.id != claimer or not record.live for record in self._service.ledger.participants.all())
         return {**row, "standing": "in-doubt"} if gone else row
 
-    def _still_starting(self, asked: list[Asked], agent: str) -> list[Asked]:
+    def _still_starting(self, asked: list[QueryResult], agent: str) -> list[QueryResult]:
         """Hosts that answered before they had loaded their agents, so that questions may be missing."""
         starting = {answer.participant for answer in asked if answer.document and answer.document.get("starting")}
         return [
-            Asked(record.id, None, "its agents are not running yet")
+            QueryResult(record.id, None, "its agents are not running yet")
             for record in self._service.ledger.participants.all()
             if record.live and record.id in starting
             if (record.holds(agent) if agent else record.agents or record.shards)
         ]
 
-    def _concerned(self, agent: str) -> tuple[list[ParticipantRecord], list[Asked]]:
+    def _concerned(self, agent: str) -> tuple[list[ParticipantRecord], list[QueryResult]]:
         """Participants to ask, and those that cannot be asked, with the reason."""
         ledger = self._service.ledger
         live = [record for record in ledger.participants.all() if record.live]
         gone = [
-            Asked(record.id, None, f"it is lost: {record.cause}" if record.cause else "it is lost")
+            QueryResult(record.id, None, f"it is lost: {record.cause}" if record.cause else "it is lost")
             for record in ledger.participants.listed()
             # A lost participant without agents does not matter: others have taken them over.
             if record.state == LOST and (record.holds(agent) if agent else record.agents or record.shards)
         ]
         gone += [
-            Asked(
+            QueryResult(
                 part.participant,
                 None,
                 f"it has left; `cleancut epoch state {part.epoch}` shows its suspended agents",
@@ -276,12 +276,12 @@ class OperatorRequests:
             raise ApiError(400, "too-many", f"cannot query {len(live)} participants at once", "name an agent")
         return live, gone
 
-    async def ask_all(self, query: ConsultRequest, agent: str = "") -> tuple[list[Asked], list[Asked]]:
+    async def ask_all(self, query: ConsultRequest, agent: str = "") -> tuple[list[QueryResult], list[QueryResult]]:
         """Ask all participants; returns the answers, and those that gave none."""
         live, silent = self._concerned(agent)
-        gate = asyncio.Semaphore(_AT_ONCE)
+        gate = asyncio.Semaphore(_CONCURRENCY)
 
-        async def ask_one(record: ParticipantRecord) -> Asked:
+        async def ask_one(record: ParticipantRecord) -> QueryResult:
             async with gate:
                 return await self.try_asking(record, query)
 
@@ -290,7 +290,7 @@ class OperatorRequests:
         unanswered = [answer for answer in answers if answer.document is None]
         return answered, [*silent, *unanswered]
 
-    async def _who_knows(
+    async def _find_owner(
         self, query: ConsultRequest, rows: str, token: str
     ) -> tuple[ParticipantRecord, dict[str, Any]]:
         """Find the participant responsible for a step or question. Returns it and the matching row.
@@ -314,7 +314,7 @@ class OperatorRequests:
             hint = "`cleancut steps list`" if rows == "effects" else "`cleancut questions list`"
             raise ApiError(404, f"no-{word}", f"there is no {word} {token}", hint)
 
-        def priority(match: tuple[Asked, dict[str, Any]]) -> tuple[bool, bool, bool]:
+        def priority(match: tuple[QueryResult, dict[str, Any]]) -> tuple[bool, bool, bool]:
             row = match[1]
             return (
                 row.get("standing") == UNDER_WAY,
@@ -354,15 +354,15 @@ class OperatorRequests:
             raise ApiError(503, "not-connected", f"{agent} is suspended: its participant has left", "start it again")
         raise ApiError(404, "no-agent", f"no participant hosts {agent}", "`cleancut agent list` shows the agents")
 
-    async def try_asking(self, record: ParticipantRecord, query: ConsultRequest) -> Asked:
+    async def try_asking(self, record: ParticipantRecord, query: ConsultRequest) -> QueryResult:
         """Ask one participant. If there is no answer, the result says why."""
         try:
             answer = await self.ask(record, query)
         except ApiError as error:
-            return Asked(record.id, None, error.message)
+            return QueryResult(record.id, None, error.message)
         if answer.code:
-            return Asked(record.id, None, answer.sentence or answer.code)
-        return Asked(record.id, _document(answer), "it sent an unexpected response")
+            return QueryResult(record.id, None, answer.sentence or answer.code)
+        return QueryResult(record.id, _document(answer), "it sent an unexpected response")
 
     async def ask(self, record: ParticipantRecord, query: ConsultRequest) -> Consulted:
         """Ask one participant.
@@ -441,12 +441,12 @@ def _document(answer: Consulted) -> dict[str, Any] | None:
     return document if isinstance(document, dict) else None
 
 
-def _rows(asked: Asked, name: str) -> list[dict[str, Any]]:
+def _rows(asked: QueryResult, name: str) -> list[dict[str, Any]]:
     rows = None if asked.document is None else asked.document.get(name)
     return [row for row in rows if isinstance(row, dict)] if isinstance(rows, list) else []
 
 
-def pages_of(asked: Sequence[Asked], name: str) -> list[Page]:
+def pages_of(asked: Sequence[QueryResult], name: str) -> list[Page]:
     """The rows of each answer."""
     pages = []
     for answer in asked:
@@ -458,7 +458,7 @@ def pages_of(asked: Sequence[Asked], name: str) -> list[Page]:
 
 
 def listing(
-    name: str, page: Page, walked: Sequence[dict[str, Any]], asked: Sequence[Asked], silent: Sequence[Asked]
+    name: str, page: Page, walked: Sequence[dict[str, Any]], asked: Sequence[QueryResult], silent: Sequence[QueryResult]
 ) -> dict[str, Any]:
     """One page of rows, and the participants that were queried."""
     return {

@@ -12,7 +12,7 @@ from functools import lru_cache
 from typing import TYPE_CHECKING, Final, Self
 from urllib.parse import quote
 
-from coordinator.runtime.api.way import checked_agent
+from coordinator.runtime.api.routing import checked_agent
 from coordinator.runtime.http.errors import ApiError, json_answer, query_flag
 from coordinator.runtime.http.named_tokens import demand_agent
 from protocol.calls import ANSWERED, CANCELLED, ELSEWHERE, FAILED, NO_REPLY, NO_REPLY_REASON, PENDING, REJECTED
@@ -23,7 +23,7 @@ from protocol.settings import read_duration_ms
 if TYPE_CHECKING:
     from aiohttp import web
 
-    from coordinator.runtime.api.way import Way
+    from coordinator.runtime.api.routing import AgentRouter
 
 ASK_SECONDS: Final = 10.0
 """Maximum duration of one poll, so that a participant soon stops waiting for a client that has disconnected."""
@@ -54,11 +54,11 @@ def _seconds(text: str) -> float:
 class ReplyRequests:
     """Handlers for replies. Also limits the number of waiting clients."""
 
-    def __init__(self, way: Way) -> None:
+    def __init__(self, way: AgentRouter) -> None:
         self._way = way
         self._waiting = 0
 
-    def room(self) -> Self:
+    def waiting_slot(self) -> Self:
         """Return a context manager that holds a slot for a waiting client. Raises 429 if none is free."""
         if self._waiting >= self._way.waiting_max:
             text = f"{self._way.waiting_max} clients are already waiting for replies"
@@ -81,7 +81,7 @@ class ReplyRequests:
         seconds = wait_wanted(request) or 0.0
         if not token.isprintable():
             raise ApiError(400, "bad-value", f"{token[:40]!a} is not a valid token")
-        with self.room():
+        with self.waiting_slot():
             if not self._way.reaches():
                 return await self._passed_on(request, seconds)
             end = asyncio.get_running_loop().time() + seconds
@@ -105,7 +105,7 @@ class ReplyRequests:
         if not re.fullmatch("[0-9a-f]{32}", message):
             raise ApiError(400, "bad-value", f"{message[:40]!a} is not a valid message id")
         seconds = wait_wanted(request) or 0.0
-        with self.room():
+        with self.waiting_slot():
             if not self._way.reaches(agent):
                 return await self._passed_on(request, seconds)
             self._way.demand_host(agent)

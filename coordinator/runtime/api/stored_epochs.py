@@ -97,7 +97,7 @@ class StoredEpochs:
         await self._reader.fresh(request)
         record = self._committed(request)
         job = msgspec.structs.replace(self._job(record), deep=body.get("deep", True))
-        return await self._in_turn(request, job, large=job.deep and record.state_bytes > IN_THREAD_BYTES_MAX)
+        return await self._run_queued(request, job, large=job.deep and record.state_bytes > IN_THREAD_BYTES_MAX)
 
     def _job(self, record: EpochRecord) -> Job:
         from coordinator.runtime.api.decoding import Job
@@ -112,7 +112,7 @@ class StoredEpochs:
             manifest=record.manifest,
         )
 
-    async def _in_turn(self, request: web.Request, job: Job, *, large: bool) -> web.StreamResponse:
+    async def _run_queued(self, request: web.Request, job: Job, *, large: bool) -> web.StreamResponse:
         from coordinator.runtime.api.decoding import answer_by_child, has_child
 
         if self._waiting >= WAITING_MAX:
@@ -271,7 +271,7 @@ class StoredEpochs:
             READ_SECONDS_MAX,
         )
         if size > IN_THREAD_BYTES_MAX:
-            return await self._in_turn(request, job, large=True)
+            return await self._run_queued(request, job, large=True)
         return json_answer(await self._in_thread(job))
 
     def _bytes_of(self, record: EpochRecord, agent: str) -> int:

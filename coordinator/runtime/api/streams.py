@@ -17,17 +17,17 @@ from urllib.parse import quote
 from aiohttp import web
 
 from coordinator.runtime.api.replies import ASK_SECONDS, GRACE_SECONDS, PAUSE_SECONDS, wait_wanted
-from coordinator.runtime.api.way import checked_agent
+from coordinator.runtime.api.routing import checked_agent
 from coordinator.runtime.http.errors import ApiError, error_answer, json_answer, query_flag
 from coordinator.runtime.http.event_stream import KEEPALIVE_SECONDS, events_response, write_events
-from coordinator.runtime.http.leader_client import was_passed_on
+from coordinator.runtime.http.leader_client import was_forwarded
 from coordinator.runtime.http.named_tokens import demand_agent
 from protocol.control.operator_requests import Listener
-from protocol.streams import EVENT_ID, Pace
+from protocol.streams import EVENT_ID, RateLimiter
 
 if TYPE_CHECKING:
     from coordinator.runtime.api.replies import ReplyRequests
-    from coordinator.runtime.api.way import Way
+    from coordinator.runtime.api.routing import AgentRouter
 
 PAGES_WAITING_MAX: Final = 4_096
 _END: Final = "end"
@@ -47,11 +47,11 @@ class _Call(NamedTuple):
 class StreamRequests:
     """Handlers for streams."""
 
-    def __init__(self, way: Way, replies: ReplyRequests) -> None:
+    def __init__(self, way: AgentRouter, replies: ReplyRequests) -> None:
         self._way = way
         self._replies = replies
         self._pages = 0
-        self._pace = Pace()
+        self._pace = RateLimiter()
 
     async def by_token(self, request: web.Request) -> web.StreamResponse:
         """Stream the items of the call with this token, followed by its reply.
@@ -64,7 +64,7 @@ class StreamRequests:
         last_id(request)  # reject an invalid event id early
         if not token.isprintable():
             raise ApiError(400, "bad-value", f"{token[:40]!a} is not a valid token")
-        with self._replies.room():
+        with self._replies.waiting_slot():
             if self._way.reaches():
                 call = await self._way.find(token, asyncio.get_running_loop().time() + ASK_SECONDS)
             else:
@@ -112,7 +112,7 @@ class StreamRequests:
                 return await self.stream_page(request, call, after, wait)
             finally:
                 self._pages -= 1
-        with self._replies.room():
+        with self._replies.waiting_slot():
             first = await self._page_or_error(request, call, after, 0)
             if first.status in {404, 421}:
                 return first
@@ -122,7 +122,7 @@ class StreamRequests:
                 while after != _END and not self._way.closed:
                     if self._way.reaches(call.agent):
                         after = await self._follow(request, response, call, after)
-                    elif was_passed_on(request) or not self._way.relays:
+                    elif was_forwarded(request) or not self._way.relays:
                         break
                     else:
                         after = await self._relay(request, response, call, after)

@@ -31,7 +31,7 @@ def answered_calls(service: RunningCoordinator) -> AnsweredCalls:
     return calls
 
 
-def undone_at_the_gone(service: RunningCoordinator) -> dict[str, list[Alert]]:
+def undone_in_ended_sessions(service: RunningCoordinator) -> dict[str, list[Alert]]:
     """Return alerts about undone calls of ended sessions, by participant. A live session reports its own."""
     live = {record.session for record in service.ledger.state.participants.values() if record.live}
     by_participant: dict[str, list[AnsweredCall]] = {}
@@ -50,7 +50,7 @@ def takeover(service: RunningCoordinator) -> dict[str, Any] | None:
     if all(
         (record := ledger.state.participants.get(member.id)) is not None and record.shared_log for member in members
     ):
-        return None  # other hosts can resume from shared logs (`coordinator.leader.stand_ins`)
+        return None  # other hosts can resume from shared logs (`coordinator.leader.recovery_workers`)
     by_session = Counter((call.participant, call.session) for call in answered_calls(service).unsaved.values())
     for member in members:
         if (reported := service.driver.hub.restart_of(member.session)) is not None:

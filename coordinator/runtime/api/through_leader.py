@@ -17,7 +17,7 @@ from coordinator.runtime.api.agent_messages import DEPLOY_SECONDS_MAX
 from coordinator.runtime.api.replies import GRACE_SECONDS, PAUSE_SECONDS, no_reply
 from coordinator.runtime.api.takeover import answered_calls
 from coordinator.runtime.http.errors import ApiError
-from coordinator.runtime.http.leader_client import LeaderClient, was_passed_on
+from coordinator.runtime.http.leader_client import LeaderClient, was_forwarded
 from coordinator.runtime.participants.inputs import TRY_AGAIN
 from coordinator.runtime.participants.stream_readers import StreamReader
 from protocol.calls import NO_REPLY, PENDING
@@ -41,12 +41,12 @@ if TYPE_CHECKING:
     from protocol.members import Member
 
 DEPLOY_WAITING_MAX: Final = 1_024
-_LOOK_SECONDS: Final = 1.0
+_POLL_SECONDS: Final = 1.0
 """How often a waiting stream reader checks whether its agent has moved."""
 
 
-class ThroughLeader:
-    """The coordinator's implementation of `coordinator.runtime.api.way.Way`."""
+class LeaderRouter:
+    """The coordinator's implementation of `coordinator.runtime.api.routing.AgentRouter`."""
 
     waiting_max = REPLY_WAITING_MAX
     relays = True
@@ -81,7 +81,7 @@ class ThroughLeader:
         return self._service.leads
 
     def demand_host(self, agent: str) -> None:
-        if not self._session_of(agent) and self._all_are_there():
+        if not self._session_of(agent) and self._all_hosts_available():
             raise ApiError(404, "no-agent", f"no participant hosts {agent}")
 
     async def hand_over(
@@ -93,7 +93,7 @@ class ThroughLeader:
         while True:
             member = await self._host(agent, but=leaving, end=end)
             if member is None:
-                hint = "`cleancut participants` lists the hosts" if not was_passed_on(request) else ""
+                hint = "`cleancut participants` lists the hosts" if not was_forwarded(request) else ""
                 details = {"starting": True} if self._is_starting() else {}
                 raise ApiError(404, "no-agent", f"no participant hosts {agent}", hint, details=details)
             answer = await hub.ingests.hand_over(hub, member.session, partial(make, member.session), size)
@@ -105,7 +105,9 @@ class ThroughLeader:
         """Whether an agent that nobody hosts may well have a host in a moment."""
         members = self._service.ledger.state.topology.members
         hub = self._service.driver.hub
-        return not (members and self._all_are_there() and all(hub.connected(member.session) for member in members))
+        return not (
+            members and self._all_hosts_available() and all(hub.connected(member.session) for member in members)
+        )
 
     async def _host(self, agent: AgentId, *, but: int, end: float) -> Member | None:
         """Return the agent's host. Waits until `end` while the agent is in a handover or still at session `but`."""
@@ -155,7 +157,7 @@ class ThroughLeader:
             states = {answer["state"] for answer in answers}
             # An agent that moved during the queries could have been missed at both hosts.
             unchanged = version == self._service.ledger.state.topology.version
-            if PENDING not in states and unchanged and self._all_are_there():
+            if PENDING not in states and unchanged and self._all_hosts_available():
                 if NO_REPLY in states:
                     raise no_reply()
                 raise ApiError(404, "no-input", f"no agent has an input with the token {token[:80]!a}", "post it again")
@@ -164,7 +166,7 @@ class ThroughLeader:
                 raise ApiError(503, "not-found-yet", text, "try again", headers={"Retry-After": "1"})
             await asyncio.sleep(PAUSE_SECONDS)
 
-    def _all_are_there(self) -> bool:
+    def _all_hosts_available(self) -> bool:
         """Whether no participant is lost or being deployed."""
         ledger = self._service.ledger
         return not ledger.state.suspended and not ledger.participants.lost_members()
@@ -205,7 +207,7 @@ class ThroughLeader:
             while seconds and not future.done():
                 if loop.time() >= end or session != self._session_of(listener.agent) or self.closed:
                     return []
-                await asyncio.wait({future}, timeout=min(_LOOK_SECONDS, end - loop.time()))
+                await asyncio.wait({future}, timeout=min(_POLL_SECONDS, end - loop.time()))
             return await future
         finally:
             future.cancel()

@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
+from coordinator.runtime.api.routing import checked_agent
 from coordinator.runtime.api.streams import document_of
-from coordinator.runtime.api.way import checked_agent
 from coordinator.runtime.http.errors import ApiError, json_answer, read_object
 from protocol.calls import decode_answer, encode
 from protocol.errors import Refused
-from protocol.undo.domino import demand_possible, preview
+from protocol.undo.cascade import preview, require_possible
 from protocol.undo.orders import Copy, Look, Redo, Undo, read_answer
 from protocol.undo.report import UndoReport
 
@@ -22,15 +22,15 @@ if TYPE_CHECKING:
     from aiohttp import web
 
     from coordinator.runtime.api.agent_messages import AgentMessages
-    from coordinator.runtime.api.way import Way
+    from coordinator.runtime.api.routing import AgentRouter
 
-ORDER_SECONDS: Final = 60.0
+COMMAND_SECONDS: Final = 60.0
 
 
 class UndoRequests:
     """Handlers for undo, redo and copy."""
 
-    def __init__(self, way: Way, messages: AgentMessages) -> None:
+    def __init__(self, way: AgentRouter, messages: AgentMessages) -> None:
         self._way = way
         self._messages = messages
 
@@ -107,26 +107,26 @@ class UndoRequests:
             does-not-fit: The kept state or files cannot be loaded.
         """
         agent = checked_agent(agent)
-        ask = partial(self._look, request)
+        ask = partial(self._inspect, request)
         when_busy = "wait" if isinstance(command, Copy) else body.get("when_busy", "refuse")
         if when_busy not in {"wait", "cancel", "refuse"}:
             raise ApiError(400, "bad-value", "when_busy must be wait, cancel or refuse")
         if body.get("before") == "" or not (body.get("before", "") + body.get("token", "")).isprintable():
             raise ApiError(400, "bad-value", "a token must be a non-empty printable string")
         if not self._way.reaches():
-            return await self._way.forward.pass_on(request, body=body, seconds_max=2 * ORDER_SECONDS, lasting=True)
+            return await self._way.forward.pass_on(request, body=body, seconds_max=2 * COMMAND_SECONDS, lasting=True)
         try:
             if not isinstance(command, Copy):
                 if body.get("check"):
                     return json_answer(msgspec.to_builtins(await preview(agent, command, ask)))
                 if not body.get("token") and when_busy != "wait":
-                    await demand_possible(agent, command, ask)
+                    await require_possible(agent, command, ask)
             answer = await self._call(request, agent, command, token=body.get("token", ""), when_busy=when_busy)
             return json_answer(msgspec.to_builtins(read_answer(answer, UndoReport)))
         except Refused as error:
             raise ApiError(409, error.code, str(error)) from None
 
-    async def _look(self, request: web.Request, agent: str, look: Look) -> object:
+    async def _inspect(self, request: web.Request, agent: str, look: Look) -> object:
         try:
             return await self._call(request, agent, look)
         except ApiError as error:
@@ -138,9 +138,9 @@ class UndoRequests:
         data = encode(command)
         messages = self._messages
         given = {"type": command.__cleancut_message__[0], "version": 1, "encoded": base64.b64encode(data), **more}
-        with messages.replies.room():
+        with messages.replies.waiting_slot():
             _, accepted = await messages.hand_over(request, checked_agent(agent), given, len(data), call=True)
-            end = asyncio.get_running_loop().time() + ORDER_SECONDS
+            end = asyncio.get_running_loop().time() + COMMAND_SECONDS
             outcome = document_of(
                 await messages.replies.reply(agent, accepted.message, end, raw=True, known=accepted.reply)
             )
@@ -155,7 +155,7 @@ class UndoRequests:
         return msgspec.msgpack.decode(decode_answer(base64.b64decode(outcome["reply"])).value)
 
 
-def add_undo_routes(app: web.Application, way: Way, messages: AgentMessages) -> None:
+def add_undo_routes(app: web.Application, way: AgentRouter, messages: AgentMessages) -> None:
     """`POST /v1/agents/{kind}/{name}/undo`, ``redo`` and ``copy``."""
     orders = UndoRequests(way, messages)
     app.router.add_post("/v1/agents/{agent:.+}/undo", orders.undo)

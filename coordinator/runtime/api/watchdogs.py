@@ -41,7 +41,7 @@ def add_watchdog_route(app: web.Application, service: RunningCoordinator) -> Non
         names = message.participant, host or message.participant
         if not any(is_named(name, request.get(PARTICIPANT_KEY) or "*") for name in names):
             raise ApiError(403, "wrong-token", f"this token belongs to {request[PARTICIPANT_KEY]}")
-        service.driver.hub.said_busy(message.participant)
+        service.driver.hub.on_busy_report(message.participant)
         if service.leads and record is not None and record.live and record.boot_id == message.boot_id:
             service.driver.hub.busy(record.session, message)
             service.driver.feed(ParticipantBusy(session=record.session))

@@ -7,7 +7,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final, cast
 
 from coordinator.leader.collector_jobs import Failed
-from protocol.history.tidy import Tidy
+from protocol.history.compaction import CompactionJob
 from protocol.limits import REPACK_BYTES_MIN
 
 if TYPE_CHECKING:
@@ -26,7 +26,7 @@ _STEPS_AT_ONCE: Final = 8
 """Store requests per slice: few enough to finish within the timeout even on a slow store."""
 
 
-class Collecting:
+class CollectorRunner:
     """The driver's side of the collector.
 
     Args:
@@ -50,7 +50,7 @@ class Collecting:
         self._work = self._work or StoreWork(self._store, repack_bytes_min=self.repack_bytes_min)
         steps = self._work.steps(job)
         outcome = None
-        in_thread = self._for_history if isinstance(job, Tidy) else self._in_thread
+        in_thread = self._for_history if isinstance(job, CompactionJob) else self._in_thread
         try:
             while outcome is None:
                 outcome = await in_thread(partial(_slice, steps))
@@ -60,7 +60,7 @@ class Collecting:
             # The cause is in the shared store, so crashing here would crash every later leader too.
             log.exception("the collector has failed")
             return Failed(ascii(error))
-        if isinstance(job, Tidy) and isinstance(outcome, Failed):
+        if isinstance(job, CompactionJob) and isinstance(outcome, Failed):
             self.counts["failures"] += 1
             log.warning("history compaction failed and will be retried: %s", outcome.cause)
         return outcome

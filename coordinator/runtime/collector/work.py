@@ -37,7 +37,7 @@ from protocol.epochs.stored import read_outline
 from protocol.epochs.tombstones import TOMBSTONE_BYTES_MAX, TOMBSTONES_KEPT, decode_tombstone
 from protocol.epochs.walk import Seen, walk_epoch, walk_snapshot
 from protocol.errors import ObjectCorrupt, ObjectMissing, SnapshotError, UnsupportedVersion
-from protocol.history.tidy import Tidy, tidy
+from protocol.history.compaction import CompactionJob, compact
 from protocol.limits import MIB, PACK_OBJECT_BYTES_MAX, REPACK_BYTES_MIN, ROLLBACKS_REMEMBERED_MAX
 from protocol.storage.listing import list_sizes
 from protocol.storage.probe import PROBES_PREFIX
@@ -49,7 +49,7 @@ if TYPE_CHECKING:
     from coordinator.leader.collector_jobs import Job, Outcome
     from protocol.epochs.manifest import ChunkRef, SleeperFileRef
     from protocol.epochs.packs import PackEntry
-    from protocol.epochs.walk import Named
+    from protocol.epochs.walk import ObjectRef
     from protocol.ports import ObjectStore
 
 _PREFIXES: Final = (EPOCHS_PREFIX, SNAPSHOTS_PREFIX, PACKS_PREFIX, FENCES_PREFIX, PROBES_PREFIX)
@@ -92,8 +92,8 @@ class StoreWork:
                     yield from self._delete(job)
                 case Repack():
                     yield from self._repack(job)
-                case Tidy():
-                    yield from tidy(self._store, list_sizes, job)
+                case CompactionJob():
+                    yield from compact(self._store, list_sizes, job)
                 case _:
                     assert_never(job)
         except SnapshotError as error:
@@ -318,7 +318,7 @@ class _Marks:
         if outline.parts and (table := member_table(outline.members)):
             self.keys.add(snapshot_key(digest(table)))
 
-    def add(self, walk: Iterable[Named]) -> Iterator[None]:
+    def add(self, walk: Iterable[ObjectRef]) -> Iterator[None]:
         for number, named in enumerate(walk, 1):
             is_new = named.key not in self.keys
             self.keys.add(named.key)

@@ -18,7 +18,7 @@ from coordinator.ledger import Ledger
 from coordinator.ledger.results import understood
 from coordinator.policy import FIRST_POLICY
 from coordinator.runtime.participants.probes import probe
-from protocol.control.embedded import Whereabouts
+from protocol.control.embedded import CoordinatorStatus
 from protocol.errors import Refused, StoreError, Unreachable
 from protocol.limits import LEAD_BEAT_NS, LEDGER_ROWS_AT_ONCE_MAX, SEAT_NS, SEATS_TOLD_MAX
 
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from coordinator.election import Head, Write
     from coordinator.policy import PolicySettings
     from coordinator.runtime.database.rows import LedgerRows
-    from coordinator.runtime.participants.probes import Found
+    from coordinator.runtime.participants.probes import ProbeResult
 
 log = logging.getLogger("cleancut.service")
 T = TypeVar("T")
@@ -67,7 +67,7 @@ class RowGroup:
         leadership: Callable[[bool, int], object],
         candidate: bool,
         first_policy: PolicySettings = FIRST_POLICY,
-        probe: Callable[[str], Awaitable[Found]] = probe,
+        probe: Callable[[str], Awaitable[ProbeResult]] = probe,
         was_contacted: Callable[[], bool] = lambda: False,
     ) -> None:
         self.rows = rows
@@ -82,8 +82,8 @@ class RowGroup:
         self._proposed: dict[asyncio.Future[bool], str] = {}
         self._barriers: dict[asyncio.Future[bool], None] = {}
         self._wake = asyncio.Event()
-        self._lapse: asyncio.TimerHandle | None = None
-        self._sits_until = 0
+        self._lease_timer: asyncio.TimerHandle | None = None
+        self._seat_renewal_due = 0
         self._ending = False
         self._first_policy = first_policy
         self._probe = probe
@@ -119,12 +119,12 @@ class RowGroup:
         return ()
 
     @property
-    def whereabouts(self) -> Whereabouts:
+    def whereabouts(self) -> CoordinatorStatus:
         """The leader's URL, the term and all known coordinator URLs, for the local worker."""
         head = self.election.head
         own = self.election.url
         leader = head.url if self.leads or self.other_leader else ""
-        return Whereabouts(
+        return CoordinatorStatus(
             leader, head.term, tuple(dict.fromkeys(filter(None, (leader, own, *sorted(self.rows.seats)))))
         )
 
@@ -179,9 +179,9 @@ class RowGroup:
                 await self._in_thread(self.rows.write, write)
             elif self._candidate:
                 # The worker may be exiting because its log lost commits, which only this process can detect and record.
-                await self._in_thread(self.rows.look, self.election.wanted)
-            if self._sits_until:
-                await self._in_thread(self.rows.rise, self.election.holder)
+                await self._in_thread(self.rows.read, self.election.wanted)
+            if self._seat_renewal_due:
+                await self._in_thread(self.rows.delete_seat, self.election.holder)
 
     def end(self) -> None:
         """Make `run` release the lease and return."""
@@ -195,9 +195,9 @@ class RowGroup:
         barriers = list(self._barriers)
         try:
             is_current = await (self._lead() if self.leads else self._follow())
-            if election.url and self._now() >= self._sits_until:
-                self._sits_until = self._now() + SEAT_NS
-                await self._in_thread(self.rows.sit, election.holder, election.url)
+            if election.url and self._now() >= self._seat_renewal_due:
+                self._seat_renewal_due = self._now() + SEAT_NS
+                await self._in_thread(self.rows.renew_seat, election.holder, election.url)
         except StoreError as error:
             if not self.trouble:
                 log.warning("this worker's coordinator cannot use the database and will retry: %s", error)
@@ -207,19 +207,19 @@ class RowGroup:
         if self.trouble:
             log.warning("this worker's coordinator has reconnected to the database")
         self.trouble = ""
-        self._tell()
+        self._notify_leadership()
         if not is_current:
             return 0
         _answer(barriers, done=True)
         return election.pause_ns(self._now())
 
     async def catch_up(self) -> None:
-        """Read and apply missing entries. Must not overlap with `run`. Raises as `LedgerRows.look`."""
+        """Read and apply missing entries. Must not overlap with `run`. Raises as `LedgerRows.read`."""
         while True:
             asked_at = self._now()
-            fetched = await self._in_thread(self.rows.look, self.election.wanted)
+            fetched = await self._in_thread(self.rows.read, self.election.wanted)
             old = self.election.is_behind(self._now())
-            if self.election.looked(fetched, asked_at, self._now()):
+            if self.election.polled(fetched, asked_at, self._now()):
                 return self._apply(fetched.dump, fetched.entries, old=old)
 
     async def _follow(self) -> bool:
@@ -231,7 +231,7 @@ class RowGroup:
             return True
         confirmed = await self._write(self.election.take(self._now(), above=self._ledger.state.term))
         if confirmed:
-            self._tell()
+            self._notify_leadership()
         return confirmed
 
     async def _lead(self) -> bool:
@@ -299,7 +299,7 @@ class RowGroup:
         else:
             # Resign on a timer, so that a hanging statement cannot keep this leader active beyond its lease.
             self._stop_timer()
-            self._lapse = asyncio.get_running_loop().call_later((until - self._now()) / 1e9, self._resign)
+            self._lease_timer = asyncio.get_running_loop().call_later((until - self._now()) / 1e9, self._resign)
         return confirmed
 
     def _apply(self, dump: str | None, entries: Sequence[str], *, old: bool) -> None:
@@ -314,13 +314,13 @@ class RowGroup:
         self._stop_timer()
         _answer(list(self._proposed), done=False)
         self._proposed.clear()
-        self._tell()
+        self._notify_leadership()
 
     def _stop_timer(self) -> None:
-        if self._lapse is not None:
-            self._lapse.cancel()
+        if self._lease_timer is not None:
+            self._lease_timer.cancel()
 
-    def _tell(self) -> None:
+    def _notify_leadership(self) -> None:
         self._leadership(self.leads, self.election.head.term)
 
     def _in_thread(self, work: Callable[..., T], *arguments: object) -> Awaitable[T]:

@@ -19,7 +19,7 @@ POLL_SECONDS: Final = 1.0
 READ_SEATS: Final = f"SELECT id, url, seen::text FROM cleancut_seats WHERE {SEAT_IS_FRESH}"  # noqa: S608 - constants
 
 
-class Outsiders:
+class UnjoinedWorkers:
     """What a leader has seen of seats without a session.
 
     Attributes:

@@ -15,11 +15,11 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
-from coordinator.election import Head, begun_anew
+from coordinator.election import Head, reset_to_dump
 from coordinator.ledger.records import OriginRecord
 from coordinator.ledger.recovery import forget_addresses, mark_older_database
 from coordinator.runtime.database.rows import LedgerRows, ledger_of, read_members
-from coordinator.runtime.disasters.recovery import make_anew
+from coordinator.runtime.disasters.recovery import rebuild_ledger
 from coordinator.runtime.disasters.traces import read_traces
 from protocol.epochs.digests import digest
 from protocol.epochs.documents import canonical_json
@@ -103,13 +103,13 @@ def recover_rows(
         roll_back: Begin a new incarnation, above all that sinks may have seen in the lost time.
         progress: Called between epochs.
     """
-    fetched = LedgerRows(pool).look(None)
+    fetched = LedgerRows(pool).read(None)
     keys = cluster.keys
     now = read.now
     own = ledger_of(fetched, cluster.name)
     # An external store may hold epochs that are newer than the database dump and its logs.
     behind = bool(read_traces(store, keys, read_fork(store, keys)).unknown_to(own.state))
-    recovered = make_anew(store, keys, cluster.name, [own], progress, at=at, put_back=behind or roll_back)
+    recovered = rebuild_ledger(store, keys, cluster.name, [own], progress, at=at, put_back=behind or roll_back)
     state = recovered.ledger.state
     forget_addresses(state)
     dry_run = state.origin is not None and state.origin.dry_run
@@ -120,7 +120,7 @@ def recover_rows(
     dump = recovered.ledger.dump()
     addresses = (now.address,) if copy else tuple(dict.fromkeys((*now.mark.addresses, now.address)))
     mark = encode(Mark(now.site, addresses, recovered=state.session, dry_run=copy or dry_run))
-    head = begun_anew(fetched.head, dump)._asdict()
+    head = reset_to_dump(fetched.head, dump)._asdict()
     pool.run(RECOVER, mark=mark, old_beat=now.beat, dump=dump, store=cluster.store, **read.unchanged, **head)
     # Re-read the mark: if the response was lost, the pool retried the statement, and the retry matched no row.
     if Witness(pool).read().now.mark.recovered != state.session:

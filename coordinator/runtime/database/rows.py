@@ -11,7 +11,7 @@ import hashlib
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from coordinator.election import Found, Head
+from coordinator.election import Head, PollResult
 from coordinator.ledger import Ledger
 from coordinator.ledger.results import understood
 from protocol.data_format import DATA_FORMAT, too_new
@@ -19,7 +19,7 @@ from protocol.errors import ConfigError, FencedError, RecoveryError, StoreError
 from protocol.postgres.cluster import LEADERS_SEATS, SEAT_IS_FRESH, SEATS
 from protocol.postgres.statements import UNSAFE, loses_commits
 from protocol.postgres.witness import STAMP, Witness
-from protocol.system.disk_space import SERVER_AWAY
+from protocol.system.disk_space import SERVER_UNAVAILABLE
 
 if TYPE_CHECKING:
     from coordinator.election import Write
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 # ruff: noqa: S608 - statements are made of constants
 
-LOOK: Final = f"""
+READ_LOG: Final = f"""
 SELECT format, sha256(secret || convert_to(store, 'UTF8')), {SEATS}, CASE WHEN %(after)s::bigint IS NULL THEN dump END,
   ARRAY(SELECT entry FROM cleancut_commands WHERE number > coalesce(%(after)s::bigint, dumped) ORDER BY number),
   {", ".join(Head._fields)}, {STAMP}
@@ -47,12 +47,12 @@ dump = coalesce(%(dump)s::text, dump), renewed = now(),
   SELECT %(old_last)s + place, entry FROM allowed, unnest(%(entries)s::text[]) WITH ORDINALITY AS given (entry, place)
 ), forgotten AS (DELETE FROM cleancut_commands WHERE EXISTS (SELECT FROM allowed) AND number <= %(forget)s)
 SELECT EXISTS (SELECT FROM allowed), {UNSAFE}, {LEADERS_SEATS}, {STAMP}"""
-SIT: Final = f"""
+RENEW_SEAT: Final = f"""
 WITH gone AS (
   DELETE FROM cleancut_seats WHERE id IN \
 (SELECT id FROM cleancut_seats WHERE id <> %(id)s AND NOT {SEAT_IS_FRESH} FOR UPDATE SKIP LOCKED)
 ) INSERT INTO cleancut_seats VALUES (%(id)s, %(url)s, now()) ON CONFLICT (id) DO UPDATE SET seen = now()"""
-RISE: Final = "DELETE FROM cleancut_seats WHERE id = %(id)s"
+DELETE_SEAT: Final = "DELETE FROM cleancut_seats WHERE id = %(id)s"
 
 
 class LedgerRows:
@@ -80,7 +80,7 @@ class LedgerRows:
         self.where = pool.where
         self.seats: tuple[str, ...] = ()
 
-    def look(self, after: int | None) -> Found:
+    def read(self, after: int | None) -> PollResult:
         """Read the entries after number `after`. With None, read the dump and the entries after it.
 
         Raises:
@@ -88,7 +88,7 @@ class LedgerRows:
             FencedError: The database has another cluster or store by now, or lacks what this process has seen.
             RecoveryError: The rows are damaged.
         """
-        if not (rows := self._pool.run(LOOK, after=after)):
+        if not (rows := self._pool.run(READ_LOG, after=after)):
             raise StoreError("get", self.where, "the table cleancut_cluster is empty")
         version, digest, seats, dump, entries, *head, stamp = rows[0]
         if version > DATA_FORMAT:
@@ -96,10 +96,10 @@ class LedgerRows:
         if self._digest not in {None, digest}:
             raise FencedError(f"{self.where} now holds another cluster or store than the one that this process joined")
         if self._must_repeat(stamp, Head(*head).beat):
-            return self.look(after)
-        fetched = Found(Head(*head), dump, entries)
+            return self.read(after)
+        fetched = PollResult(Head(*head), dump, entries)
         self.seats = tuple(seats)
-        if after is None and not fetched.is_whole:
+        if after is None and not fetched.is_intact:
             raise RecoveryError(
                 f"{self.where}: rows of cleancut_commands are missing, or do not match cleancut_cluster: "
                 "restore all tables from the same backup"
@@ -135,26 +135,26 @@ class LedgerRows:
             return False
         if self._witness.check().now.mark.older:
             reason = "it may have lost commits in a failover: start a worker, or run `cleancut recover --database URL`"
-            raise StoreError("open", self.where, reason, errno_name=SERVER_AWAY)
+            raise StoreError("open", self.where, reason, errno_name=SERVER_UNAVAILABLE)
         return True
 
-    def sit(self, holder: str, url: str) -> None:
+    def renew_seat(self, holder: str, url: str) -> None:
         """Create or renew a coordinator's seat, and delete expired seats."""
-        self._pool.run(SIT, id=holder, url=url)
+        self._pool.run(RENEW_SEAT, id=holder, url=url)
 
-    def rise(self, holder: str) -> None:
+    def delete_seat(self, holder: str) -> None:
         """Delete a coordinator's seat."""
-        self._pool.run(RISE, id=holder)
+        self._pool.run(DELETE_SEAT, id=holder)
 
 
 def read_ledger(pool: Pool, cluster: str) -> Ledger:
-    """The ledger as it is committed now, whether or not somebody leads. Blocks, and raises as `LedgerRows.look`."""
-    return ledger_of(LedgerRows(pool).look(None), cluster)
+    """The ledger as it is committed now, whether or not somebody leads. Blocks, and raises as `LedgerRows.read`."""
+    return ledger_of(LedgerRows(pool).read(None), cluster)
 
 
 def read_members(pool: Pool, cluster: str) -> tuple[str, ...]:
     """The workers that may have committed something after the ledger's last entry. Blocks."""
-    fetched = LedgerRows(pool).look(None)
+    fetched = LedgerRows(pool).read(None)
     records = ledger_of(fetched, cluster).state.participants.values()
     members = {record.stands_in or record.id for record in records if record.live}
     if fetched.head.holder:
@@ -163,7 +163,7 @@ def read_members(pool: Pool, cluster: str) -> tuple[str, ...]:
     return tuple(sorted(members))
 
 
-def ledger_of(fetched: Found, cluster: str) -> Ledger:
+def ledger_of(fetched: PollResult, cluster: str) -> Ledger:
     """Rebuild a ledger from a dump and the entries after it."""
     ledger = Ledger(cluster)
     if fetched.dump:

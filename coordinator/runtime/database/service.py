@@ -23,11 +23,12 @@ from coordinator.leader.collector import Pace
 from coordinator.leader.fences import StoreFence
 from coordinator.leader.leader import Leader
 from coordinator.ledger import Ledger, parse_result
+from coordinator.outage_detector import OutageDetector
 from coordinator.policy import FIRST_POLICY, MILLISECOND_NS
 from coordinator.runtime.api.app import build_app
 from coordinator.runtime.changes import Changes
 from coordinator.runtime.database.group import RowGroup
-from coordinator.runtime.database.outsiders import POLL_SECONDS, READ_SEATS, Outsiders
+from coordinator.runtime.database.outsiders import POLL_SECONDS, READ_SEATS, UnjoinedWorkers
 from coordinator.runtime.database.recovery import recover_if_older
 from coordinator.runtime.database.rows import LedgerRows
 from coordinator.runtime.disasters.copies import LedgerCopies
@@ -38,7 +39,6 @@ from coordinator.runtime.http.event_stream import EventLog
 from coordinator.runtime.http.leader_client import LeaderClient
 from coordinator.runtime.http.listener import IDLE_SECONDS_MAX, Listener, raise_open_files
 from coordinator.runtime.ledger_events import LedgerEvents
-from coordinator.vigil import Vigil
 from protocol.control.hosts import WORKERS_HEADER
 from protocol.errors import RecoveryError, Refused, SnapshotError, StoreError, Unreachable
 from protocol.host_certificates import server_context
@@ -127,7 +127,7 @@ class DatabaseService:
         self.changes = Changes()
         self.events = EventLog(boot_id)
         self.ledger = Ledger(cluster.name)
-        self._historian = LedgerEvents(self.ledger, self.events)
+        self._ledger_events = LedgerEvents(self.ledger, self.events)
         self._pool = Pool(url, tables=TABLES)
         self._thread = ThreadPoolExecutor(1, "cleancut-ledger")
         if candidate and not command:
@@ -168,9 +168,9 @@ class DatabaseService:
             fences={STORE_FENCE: StoreFence(self.store, cluster.name)},
         )
         self.driver.defers_restores = command
-        self.outsiders = Outsiders()
-        self._vigil = Vigil()
-        self.driver.hub.said_busy = lambda worker: self._vigil.busy(worker, self.clock.now())
+        self.outsiders = UnjoinedWorkers()
+        self._outage_detector = OutageDetector()
+        self.driver.hub.on_busy_report = lambda worker: self._outage_detector.busy(worker, self.clock.now())
         self._copies = LedgerCopies(self.ledger, self.driver, self.store, self.keys)
         self.forward = LeaderClient(name, lambda: self.leader_url, seconds_max=60.0, tls=cluster.trust())
         self.listener = _Listeners()
@@ -184,15 +184,15 @@ class DatabaseService:
         if self._runner is None:
             raise_open_files()
             app = build_app(self)
-            app.on_response_prepare.append(_say_workers)
-            app.middlewares.append(self._look_first)
+            app.on_response_prepare.append(_add_workers_header)
+            app.middlewares.append(self._catch_up_first)
             self._runner = web.AppRunner(app, access_log=None, keepalive_timeout=IDLE_SECONDS_MAX, shutdown_timeout=1.0)
             await self._runner.setup()
         assert self._runner.server is not None
         return self._runner.server
 
     @web.middleware
-    async def _look_first(self, request: web.Request, handler: Handler) -> web.StreamResponse:
+    async def _catch_up_first(self, request: web.Request, handler: Handler) -> web.StreamResponse:
         """Catch up before serving, so that clients behind a load balancer read their own writes."""
         reads_ledger = request.path.startswith("/v1/") and request.path != "/v1/participant"
         if reads_ledger and self.caught_up and not (self.group.leads or self.group.trouble):
@@ -234,9 +234,9 @@ class DatabaseService:
                 "run `cleancut recover --database URL`; if it is a copy, add --copy"
             )
         self.caught_up = True
-        self._rounds = asyncio.create_task(self._take_part(), name="election")
+        self._rounds = asyncio.create_task(self._run_election(), name="election")
 
-    async def _take_part(self) -> None:
+    async def _run_election(self) -> None:
         watch = asyncio.create_task(self._watch_outsiders(), name="outsiders")
         try:
             await self.group.run()
@@ -291,18 +291,18 @@ class DatabaseService:
     def _leadership(self, leads: bool, term: int) -> None:  # noqa: FBT001 (the shape of the group's callback)
         election = self.group.election
         ours = election.head.holder == election.holder
-        self._vigil.saw(
+        self._outage_detector.saw(
             election.head, self.clock.now(), election.patience_ns, ours=ours, failed=bool(self.group.trouble)
         )
         self.driver.leadership_changed(leads, term)
-        self.forward.give_up_others(election.head.url)
-        if self.leads and (lapsed := self._vigil.take()) is not None:
+        self.forward.abort_stale_requests(election.head.url)
+        if self.leads and (lapsed := self._outage_detector.take()) is not None:
             self.driver.feed(lapsed)
         self.changes.changed()
 
     def _applied(self, entry: str, answer: str, old: bool) -> None:  # noqa: FBT001 (as above)
         result = parse_result(answer)
-        if (command := self._historian.applied(entry, result, old=old)) is not None:
+        if (command := self._ledger_events.applied(entry, result, old=old)) is not None:
             if armed():
                 self.driver.pass_applied(entry)
             self.driver.command_applied(command, result, old=old)
@@ -375,7 +375,7 @@ class DatabaseService:
         discard(self.store, key)
 
 
-async def _say_workers(_request: web.Request, response: web.StreamResponse) -> None:
+async def _add_workers_header(_request: web.Request, response: web.StreamResponse) -> None:
     response.headers[WORKERS_HEADER] = "1"
 
 

@@ -13,7 +13,7 @@ import msgspec
 from coordinator.policy import PolicySettings
 from coordinator.runtime.database.service import POLICY, RELEASE_SECONDS_MAX, DatabaseService
 from coordinator.runtime.embedded.loop_thread import LoopThread
-from protocol.control.embedded import Whereabouts
+from protocol.control.embedded import CoordinatorStatus
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -34,7 +34,7 @@ async def start(
     durability: str,
     hosts: tuple[str, str],
     port: ApiPort | None,
-    tell: Callable[[Whereabouts], None],
+    tell: Callable[[CoordinatorStatus], None],
 ) -> RunningWorker:
     """Start the worker's coordinator and join the leader election.
 
@@ -72,7 +72,9 @@ class WorkerCoordinator:
         self._loop = asyncio.get_running_loop()
         self._thread = LoopThread()
 
-    async def start(self, hosts: tuple[str, str], port: ApiPort | None, tell: Callable[[Whereabouts], None]) -> None:
+    async def start(
+        self, hosts: tuple[str, str], port: ApiPort | None, tell: Callable[[CoordinatorStatus], None]
+    ) -> None:
         """Serve the API, and read the ledger."""
         self._starting = self._thread.submit(self._start(hosts, port))
         # A start that is cancelled halfway would leave a port open.
@@ -100,17 +102,17 @@ class WorkerCoordinator:
 
     # --- on the coordinator's thread ----------------------------------------------------------------------------------
 
-    async def _start(self, hosts: tuple[str, str], port: ApiPort | None) -> Whereabouts:
+    async def _start(self, hosts: tuple[str, str], port: ApiPort | None) -> CoordinatorStatus:
         self.http_address = await self.service.listen(*hosts, port)
         await self.service.start()
         if (policy := self.service.ledger.state.policy) is not None:
             self.durability = policy.durability
         return self._whereabouts()
 
-    def _whereabouts(self) -> Whereabouts:
+    def _whereabouts(self) -> CoordinatorStatus:
         return self.service.group.whereabouts._replace(failure=self.service.failure, unready=self.service.group.unready)
 
-    async def _watch(self, tell: Callable[[Whereabouts], None]) -> None:
+    async def _watch(self, tell: Callable[[CoordinatorStatus], None]) -> None:
         reported = None
 
         def has_changed() -> bool:

@@ -28,7 +28,7 @@ log = logging.getLogger("cleancut.service")
 
 LEADERLESS_SECONDS: Final = 3.0
 """How long to wait for a surviving leader, which could refill several empty coordinators at once."""
-_WAY_OUT: Final = "stop all coordinators, and rebuild their ledger from the store with `cleancut recover`"
+_RECOVERY_HINT: Final = "stop all coordinators, and rebuild their ledger from the store with `cleancut recover`"
 
 
 class Admission:
@@ -42,7 +42,7 @@ class Admission:
         self._config = config
         self._traces = traces
         self._empty: set[str] = set()
-        self._hopeful_at = time.monotonic()
+        self._quorum_possible_at = time.monotonic()
         self.waiting = ""
 
     def prepare(self) -> CoordinatorConfig:
@@ -60,7 +60,7 @@ class Admission:
             recovered.load(copy.ledger)
             self.check(recovered.state)
             try:
-                if raft_folder.begin_with(config, copy):
+                if raft_folder.install_recovered(config, copy):
                     log.warning(
                         "starting with the ledger of `cleancut recover`, from epoch %d",
                         recovered.lineage.recovery_epoch,
@@ -84,7 +84,7 @@ class Admission:
             raise ConfigError(
                 "data_dir",
                 f"{self._config.data_dir} was lost, or is an older copy: {unknown}. Name the right folder, or "
-                f"{_WAY_OUT}. A new cluster needs another name or store{advice}",
+                f"{_RECOVERY_HINT}. A new cluster needs another name or store{advice}",
             )
 
     def watch(self, status: Mapping[str, Any], *, led: bool) -> None:
@@ -99,13 +99,15 @@ class Admission:
             return
         if not self.waiting:
             self.waiting = (
-                f"it has no data, and is waiting to fetch it from its peers; if theirs is lost too, {_WAY_OUT}"
+                f"it has no data, and is waiting to fetch it from its peers; if theirs is lost too, {_RECOVERY_HINT}"
             )
             log.warning("%s: %s", config.data_dir, self.waiting)
         # Accumulate, so that an empty peer that has already exited still counts.
         self._empty = set() if led else {config.id, *self._empty, *status["rejoining_peers"]}
         if 2 * len(self._empty) < len(config.members):
-            self._hopeful_at = now
-        elif now - self._hopeful_at > LEADERLESS_SECONDS:
+            self._quorum_possible_at = now
+        elif now - self._quorum_possible_at > LEADERLESS_SECONDS:
             names = ", ".join(sorted(self._empty))
-            raise ConfigError("data_dir", f"{names} have no data, so no quorum knows what the cluster did: {_WAY_OUT}")
+            raise ConfigError(
+                "data_dir", f"{names} have no data, so no quorum knows what the cluster did: {_RECOVERY_HINT}"
+            )

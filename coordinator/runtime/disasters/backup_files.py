@@ -206,7 +206,7 @@ def _copy_database(source: Path, target: Path) -> None:
         raise StoreError("backup", str(source), str(error)) from None
 
 
-def bring_back(backup: Path, index: Index, folder: Path) -> list[str]:
+def restore_files(backup: Path, index: Index, folder: Path) -> list[str]:
     """Restore the files that the folder lacks, and return their names. Existing files are newer, and are kept.
 
     A participant's folder is restored entirely or not at all, because logs from different times are inconsistent.

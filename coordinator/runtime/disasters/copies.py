@@ -66,7 +66,7 @@ class LedgerCopies:
         self._lock = asyncio.Lock()
         self._tasks: set[asyncio.Task[None]] = set()
         self._follower: asyncio.Task[None] | None = None
-        driver.remember = self.flush
+        driver.flush_ledger_copy = self.flush
 
     def changed(self) -> None:
         """Schedule a check after an applied entry. It runs in a task, after the leader has processed the entry."""
@@ -76,7 +76,7 @@ class LedgerCopies:
     async def flush(self) -> bool:
         """Write pending changes now, with a timeout. Returns whether the store's copy is current."""
         if not self._is_due():
-            return self._essence() == self._written
+            return self._fingerprint() == self._written
         done, _ = await asyncio.wait({self._spawn(self._write())}, timeout=WAIT_SECONDS_MAX)
         return bool(done) and not self._failed and self._driver.leader.leading
 
@@ -95,7 +95,7 @@ class LedgerCopies:
         task.add_done_callback(self._tasks.discard)
         return task
 
-    def _essence(self) -> object:
+    def _fingerprint(self) -> object:
         """Fingerprint the state that recovery needs and manifests lack. The copy is rewritten when it changes."""
         state = self._ledger.state
         settings = (
@@ -108,7 +108,7 @@ class LedgerCopies:
         return state.term, state.incarnation, state.membership, settings, state.key_changes, state.epoch // EPOCHS_APART
 
     def _is_due(self) -> bool:
-        return self._driver.leader.leading and self._essence() != self._written
+        return self._driver.leader.leading and self._fingerprint() != self._written
 
     async def _follow(self) -> None:
         while self._is_due():
@@ -119,7 +119,7 @@ class LedgerCopies:
         async with self._lock:
             if not self._is_due():
                 return
-            fingerprint = self._essence()
+            fingerprint = self._fingerprint()
             try:
                 await self._driver.in_thread(partial(self._write_copy, copy_of(self._ledger.state)))
             except (SnapshotError, TimeoutError) as error:

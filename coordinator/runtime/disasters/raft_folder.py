@@ -43,7 +43,7 @@ def is_empty(config: CoordinatorConfig) -> bool:
     return not (config.data_dir / RAFT_NAME / JOURNAL_NAME).exists()
 
 
-def begin_with(config: CoordinatorConfig, recovered: LedgerCopy) -> bool:
+def install_recovered(config: CoordinatorConfig, recovered: LedgerCopy) -> bool:
     """Install the ledger that `cleancut recover` wrote to the store. Returns False if it is already installed.
 
     All coordinators write the same snapshot. Its index is the time in milliseconds, and so above any of the old log. A

@@ -16,7 +16,7 @@ from coordinator.runtime.disasters.traces import read_traces
 from protocol.epochs.digests import EPOCHS_PREFIX, digest, manifest_key
 from protocol.epochs.documents import decode_manifest, verify_signature
 from protocol.epochs.stored import StoredEpoch, read_outline, with_members
-from protocol.epochs.tombstones import is_forsaken
+from protocol.epochs.tombstones import is_abandoned
 from protocol.errors import ObjectCorrupt, ObjectMissing, StoreError
 from protocol.limits import MANIFEST_BYTES_MAX
 from protocol.offline.kept import each_epoch
@@ -104,7 +104,7 @@ def readmission(store: ObjectStore, keys: ClusterKeys, epoch: int, *, newest: in
     )
 
 
-def make_anew(
+def rebuild_ledger(
     store: ObjectStore,
     keys: ClusterKeys,
     cluster: ClusterName,
@@ -142,10 +142,10 @@ def make_anew(
         try:
             stored[number] = read_record(store, keys, number)
         except (ObjectMissing, ObjectCorrupt) as error:
-            if not is_forsaken(store, number):
+            if not is_abandoned(store, number):
                 damaged[number] = f"{error.key}: {error.reason}"
     verifier = Verifier(store, keys, deep=True, stop_at_first=True, chain=False)
-    epoch = next((candidate for candidate in candidates(state, stored) if _is_whole(verifier, candidate, damaged)), 0)
+    epoch = next((candidate for candidate in candidates(state, stored) if _is_intact(verifier, candidate, damaged)), 0)
     if not epoch and damaged:
         raise ObjectCorrupt("recover", store.url, f"no epoch is intact; epoch {max(damaged)}: {damaged[max(damaged)]}")
     if not epoch and ledger.lineage.recovery_epoch:
@@ -182,7 +182,7 @@ def make_anew(
     return result
 
 
-def _is_whole(verifier: Verifier, epoch: int, damaged: dict[int, str]) -> bool:
+def _is_intact(verifier: Verifier, epoch: int, damaged: dict[int, str]) -> bool:
     for finding in verifier.verify(epoch).findings:
         if finding.kind == "unreadable":
             raise StoreError("get", finding.key, finding.detail)  # a store that fails is no reason to go further back

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from coordinator.ledger import Ledger, Result
     from coordinator.policy import PolicySettings
     from coordinator.runtime.embedded.connections import DirectConnection
-    from coordinator.runtime.participants.probes import Found
+    from coordinator.runtime.participants.probes import ProbeResult
     from protocol.keys import ClusterKeys
     from protocol.ports import ObjectStore
     from protocol.restore.forks import Fork
@@ -199,5 +199,5 @@ class EmbeddedCoordinator(Driver):
         self.changes.changed()
 
 
-async def _no_probe(_: str) -> Found:
+async def _no_probe(_: str) -> ProbeResult:
     return ""

@@ -76,7 +76,7 @@ class FolderCoordinator:
         connect = partial(
             self._service.coordinator.connect, partial(on_caller_loop, received), partial(on_caller_loop, closed)
         )
-        return _AcrossThreads(self._thread.loop, partial(self._connect, connect))
+        return _CrossThreadConnection(self._thread.loop, partial(self._connect, connect))
 
     def add_metrics(self, measure: Callable[[], Measures]) -> None:
         loop = asyncio.get_running_loop()
@@ -120,7 +120,7 @@ class FolderCoordinator:
         else:
             self._tasks.append(asyncio.create_task(self._serve(self._socket)))
         self._tasks.append(asyncio.create_task(self._watch()))
-        self._tasks.append(asyncio.create_task(self._tell_of_left_agents()))
+        self._tasks.append(asyncio.create_task(self._warn_of_orphaned_agents()))
 
     def _connect(self, connect: Callable[[], DirectConnection]) -> DirectConnection:
         """Connect, then upgrade the store's format. A start that fails earlier leaves it usable by older versions."""
@@ -167,9 +167,9 @@ class FolderCoordinator:
         reported = ""
 
         def has_changed() -> bool:
-            return bool(self._misfit()) or self._missing() != reported
+            return bool(self._load_error()) or self._missing() != reported
 
-        while not self._misfit():
+        while not self._load_error():
             reported = self._missing()
             if reported:
                 log.error(
@@ -180,9 +180,9 @@ class FolderCoordinator:
                     shlex.quote(str(self._folder)),
                 )
             await coordinator.changes.wait_until(has_changed, math.inf)
-        coordinator.fail(RecoveryError(f"{self._folder}: {self._misfit()}"))
+        coordinator.fail(RecoveryError(f"{self._folder}: {self._load_error()}"))
 
-    async def _tell_of_left_agents(self) -> None:
+    async def _warn_of_orphaned_agents(self) -> None:
         """Warn about suspended agents that the program will not resume, for example after a kind was renamed."""
         ledger = self._service.ledger
         before = self._sessions_before
@@ -215,7 +215,7 @@ class FolderCoordinator:
                 shlex.quote(str(self._folder)),
             )
 
-    def _misfit(self) -> str:
+    def _load_error(self) -> str:
         """Return why the program cannot load its agents; empty if no error is known."""
         ledger = self._service.ledger
         coordinator = self._service.coordinator
@@ -234,23 +234,23 @@ class FolderCoordinator:
         return found + agents
 
 
-class _AcrossThreads:
+class _CrossThreadConnection:
     """A connection whose other end is on the coordinator's thread."""
 
     _connection: DirectConnection
 
     def __init__(self, loop: asyncio.AbstractEventLoop, connect: Callable[[], DirectConnection]) -> None:
-        self._there = loop.call_soon_threadsafe
-        self._there(self._open, connect)
+        self._call_soon = loop.call_soon_threadsafe
+        self._call_soon(self._open, connect)
 
     def _open(self, connect: Callable[[], DirectConnection]) -> None:
         self._connection = connect()
 
     def send(self, data: bytes) -> None:
-        self._there(lambda: self._connection.send(data))
+        self._call_soon(lambda: self._connection.send(data))
 
     def hang_up(self) -> None:
-        self._there(self._hang_up)
+        self._call_soon(self._hang_up)
 
     def _hang_up(self) -> None:
         self._connection.hang_up()

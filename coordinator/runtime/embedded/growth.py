@@ -50,7 +50,7 @@ if TYPE_CHECKING:
     from protocol.ids import CoordinatorId
 
 
-class Growth:
+class ClusterConversion:
     """One conversion. A context manager that holds the old folder's lock.
 
     Attributes:

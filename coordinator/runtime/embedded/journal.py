@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 COMMANDS_MAX: Final = 256
 """Compact the file after this many commands, to bound the replay at startup."""
-_LOOK_SECONDS: Final = 0.02
+_POLL_SECONDS: Final = 0.02
 
 
 class LedgerJournal:
@@ -55,9 +55,11 @@ class LedgerJournal:
         try:
             self._journal = DurableJournal(self._files, _identity(cluster), where)
         except CorruptJournal as error:
-            raise ObjectCorrupt("open", where, f"it is damaged at byte {error.offset}; {way_out(folder)}") from None
+            raise ObjectCorrupt(
+                "open", where, f"it is damaged at byte {error.offset}; {recovery_hint(folder)}"
+            ) from None
         if self._journal.is_new and (folder / LOCAL_NAME).exists():
-            raise ObjectCorrupt("open", where, f"it is missing, and a program has run here; {way_out(folder)}")
+            raise ObjectCorrupt("open", where, f"it is missing, and a program has run here; {recovery_hint(folder)}")
         self.ledger = Ledger(cluster)
         if len(self._journal):
             self.ledger.load(self._journal[0][0].decode())
@@ -87,8 +89,8 @@ class LedgerJournal:
         """
         self._add(entry)
         write = self._thread.submit(self._journal.sync)
-        while not wait([write], _LOOK_SECONDS).done:
-            if self._space.lacking:
+        while not wait([write], _POLL_SECONDS).done:
+            if self._space.wait_reason:
                 return write
         write.result()
         return None
@@ -105,7 +107,7 @@ class LedgerJournal:
         self._files.close()
 
 
-def write_anew(folder: Path, ledger: Ledger) -> None:
+def replace_ledger(folder: Path, ledger: Ledger) -> None:
     """Replace the folder's ledger, keeping the old file beside it. The caller must hold the folder's lock."""
     with closing(FolderFiles.made(folder / COORDINATOR_NAME)) as files:
         with suppress(FileNotFoundError):
@@ -116,7 +118,7 @@ def write_anew(folder: Path, ledger: Ledger) -> None:
         journal.sync()
 
 
-def way_out(folder: Path) -> str:
+def recovery_hint(folder: Path) -> str:
     """Return the hint for a ledger that is lost, damaged or outdated."""
     return f"rebuild the ledger from the store: cleancut recover --dir {shlex.quote(str(folder))}"
 

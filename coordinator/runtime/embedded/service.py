@@ -20,7 +20,7 @@ from coordinator.runtime.disasters.copies import LedgerCopies
 from coordinator.runtime.disasters.traces import read_traces
 from coordinator.runtime.embedded import reserve
 from coordinator.runtime.embedded.coordinator import EmbeddedCoordinator
-from coordinator.runtime.embedded.journal import LedgerJournal, way_out
+from coordinator.runtime.embedded.journal import LedgerJournal, recovery_hint
 from coordinator.runtime.http.errors import ApiError
 from coordinator.runtime.http.event_stream import EventLog
 from coordinator.runtime.http.leader_client import LeaderClient, NoLeader
@@ -99,9 +99,9 @@ class FolderService:
         fork = read_fork(self.store, self.keys)
         if writable and (unknown := read_traces(self.store, self.keys, fork).unknown_to(self.ledger.state)):
             self._journal.close()
-            raise RecoveryError(f"{config.data_dir} was lost, or is an older copy: {unknown}; {way_out(folder)}")
+            raise RecoveryError(f"{config.data_dir} was lost, or is an older copy: {unknown}; {recovery_hint(folder)}")
         self.events = EventLog(secrets.token_hex(8))
-        self._historian = LedgerEvents(self.ledger, self.events)
+        self._ledger_events = LedgerEvents(self.ledger, self.events)
         ages = AgesFile(config.data_dir)
         self.coordinator = EmbeddedCoordinator(
             self.ledger,
@@ -132,12 +132,12 @@ class FolderService:
         """Collects the metrics of the program's participant."""
 
     def _applied(self, entry: str, result: Result) -> None:
-        self._historian.applied(entry, result)
+        self._ledger_events.applied(entry, result)
         if self._copies is not None:
             self._copies.changed()
 
     def _use_reserve(self) -> None:
-        if self.coordinator.cleaning_waits and self.space.lacking.startswith(("ENOSPC", "EDQUOT")):
+        if self.coordinator.cleaning_waits and self.space.wait_reason.startswith(("ENOSPC", "EDQUOT")):
             reserve.release_block(self.config.data_dir)
 
     async def api(self) -> web.Server:
@@ -210,7 +210,7 @@ class FolderService:
     def coordinators(self) -> list[Mapping[str, Any]]:
         """List the single embedded coordinator."""
         up = self.leads
-        why = self.space.lacking
+        why = self.space.wait_reason
         full = {"disk_full": why} if why else {}
         return [{"id": COORDINATOR_ID, "address": str(self._folder), "up": up, "leader": up, "applied": None, **full}]
 

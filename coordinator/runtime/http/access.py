@@ -38,7 +38,7 @@ WRITE: Final = frozenset({"operator"})
 PARTICIPATE: Final = frozenset({"participant"})
 INPUT: Final = frozenset({"participant", "operator", "client"})
 ANSWER: Final = frozenset({"operator", "client"})
-NOBODY_NEEDED: Final[frozenset[str]] = frozenset()
+NO_AUTH: Final[frozenset[str]] = frozenset()
 """For answers that tell nothing about the cluster: readiness, and the page's own files."""
 
 ROLE_KEY: Final = web.RequestKey("role", str)
@@ -70,7 +70,7 @@ def allowed_roles(request: web.Request) -> frozenset[str]:
     """Who may use the requested endpoint."""
     path = request.path
     if path == "/healthz" or path == "/" or path.startswith("/web/"):
-        return NOBODY_NEEDED
+        return NO_AUTH
     if path == "/v1/participant":
         return PARTICIPATE
     if request.method == "POST" and path.startswith("/v1/agents/") and path.endswith(("/messages", "/cancel")):
@@ -139,7 +139,7 @@ def access_middleware(
         if named is None or (grant := request.get(GRANT_KEY)) is None:
             return await handler(request)
         try:
-            await named.demand_good(grant)
+            await named.require_valid(grant)
         except ApiError as error:
             counts.refused["wrong-token"] += error.status == 401
             raise

@@ -25,7 +25,7 @@ import msgspec
 from protocol.audit import AuditEntry, Kind, Tally
 from protocol.errors import ObjectCorrupt, ObjectMissing, SnapshotError
 from protocol.limits import MIB
-from protocol.ports import side_by_side
+from protocol.ports import map_parallel
 from protocol.tokens import DAY_MS
 
 if TYPE_CHECKING:
@@ -227,7 +227,7 @@ class AuditReader:
             entries: list[AuditEntry] = []
             read = 0
             for reached, batch in self._batches(kind, since, before):
-                for key, part in zip(batch, side_by_side(self._store, self._read_object, batch), strict=True):
+                for key, part in zip(batch, map_parallel(self._store, self._read_object, batch), strict=True):
                     if part is None and key not in page.unverified:
                         page.unverified.append(key)
                     wanted = (entry for entry in part or () if entry.kind == kind and since <= entry.at_ms < before)

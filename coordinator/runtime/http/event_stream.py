@@ -64,7 +64,7 @@ class EventLog:
         oldest = kept[0]["seq"] if kept else self.newest + 1
         return max(0, oldest - seq - 1), kept
 
-    async def wait_news(self, seq: int, seconds: float) -> bool:
+    async def wait_for_events(self, seq: int, seconds: float) -> bool:
         """Wait up to `seconds` for an event after `seq`, or for `close`. Returns False on timeout."""
         if self.newest > seq or self._closed:
             return True
@@ -104,7 +104,7 @@ class EventLog:
             await response.prepare(request)
             await write_events(response, _frame({"kind": "stream", "seq": seq, "boot": self.boot_id}))
             while not self._closed:
-                if not await self.wait_news(seq, KEEPALIVE_SECONDS):
+                if not await self.wait_for_events(seq, KEEPALIVE_SECONDS):
                     await write_events(response, b": keep-alive\n\n")
                     continue
                 missed, events = self.since(seq)

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 from coordinator.runtime.http.errors import ApiError, read_body
 from coordinator.runtime.http.signed_requests import bearer_token, signer
 from protocol.lazy import LazyModule
-from protocol.streams import whole_events
+from protocol.streams import take_complete_events
 from protocol.values import exact_json
 
 if TYPE_CHECKING:
@@ -61,7 +61,7 @@ class LeaderClient:
         self._seconds_max = seconds_max
         self._sessions: dict[bool, aiohttp.ClientSession] = {}
         self._closed = False
-        self._under_way: dict[asyncio.Timeout, str] = {}
+        self._pending: dict[asyncio.Timeout, str] = {}
         self.forwarded = 0
         """Requests passed on since the start."""
 
@@ -93,7 +93,7 @@ class LeaderClient:
 
         url = self._leader_url()
         token = request.get(PASSED_TOKEN_KEY) or bearer_token(request)
-        if was_passed_on(request) or url is None or not token:
+        if was_forwarded(request) or url is None or not token:
             raise no_leader()
         if reads:
             data = b""
@@ -161,23 +161,23 @@ class LeaderClient:
                     raise ApiError(404, error["code"], error["message"], error["hint"])
                 buffer = bytearray()
                 while response.status == 200 and (piece := await response.content.readany()):
-                    if whole := whole_events(buffer, piece):
+                    if whole := take_complete_events(buffer, piece):
                         yield whole
 
-    def give_up_others(self, leader: str) -> None:
+    def abort_stale_requests(self, leader: str) -> None:
         """Abort pending requests to former leaders, which may never respond."""
-        for limit in [limit for limit, url in self._under_way.items() if url != leader]:
-            del self._under_way[limit]
+        for limit in [limit for limit, url in self._pending.items() if url != leader]:
+            del self._pending[limit]
             limit.reschedule(0)
 
     @asynccontextmanager
     async def _while_it_leads(self, url: str) -> AsyncIterator[None]:
         async with asyncio.timeout(None) as limit:
-            self._under_way[limit] = url
+            self._pending[limit] = url
             try:
                 yield
             finally:
-                self._under_way.pop(limit, None)
+                self._pending.pop(limit, None)
 
     def _client(self, *, lasting: bool) -> aiohttp.ClientSession:
         if self._closed:
@@ -200,7 +200,7 @@ class LeaderClient:
             await session.close()
 
 
-def was_passed_on(request: web.Request) -> bool:
+def was_forwarded(request: web.Request) -> bool:
     """Whether another coordinator passed this request on. It must not be passed on again."""
     return request.headers.get(FORWARDED) is not None
 
@@ -222,8 +222,8 @@ class NoLeader(LeaderClient):
     def __init__(self, why: str, way_out: str) -> None:
         super().__init__("command", lambda: None, seconds_max=0)
         self._why = why
-        self._way_out = way_out
+        self._hint = way_out
 
     async def pass_on(self, *_: object, **__: object) -> web.Response:
         """Raises `ApiError`."""
-        raise ApiError(409, "not-running", self._why, f"{self._way_out}, then try again")
+        raise ApiError(409, "not-running", self._why, f"{self._hint}, then try again")

@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING, Final
 from coordinator.config import Address
 from protocol.control.hosts import HTTP_HANDSHAKE_SECONDS, HTTP_IDLE_SECONDS
 from protocol.errors import ConfigError
-from protocol.keys import demand_private
+from protocol.keys import require_private
 from protocol.limits import PARTICIPANTS_MAX
 from protocol.system.descriptors import keep_from_children
-from protocol.system.open_files import Shortage, files_max, raise_limit
+from protocol.system.open_files import DescriptorShortage, files_max, raise_limit
 
 if TYPE_CHECKING:
     import ssl
@@ -46,7 +46,7 @@ def https_context(files: HttpTlsConfig) -> ssl.SSLContext:
     for name, path in (("http_tls.cert", files.cert), ("http_tls.key", files.key)):
         if not path.is_file():
             raise ConfigError(name, f"{path} is not there; `cleancut keys init` makes certificates")
-    demand_private("http_tls.key", files.key, files.key.stat().st_mode)
+    require_private("http_tls.key", files.key, files.key.stat().st_mode)
     context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     try:
@@ -100,7 +100,7 @@ class Listener:
                 not have.
         """
         loop = asyncio.get_running_loop()
-        self._shortage = Shortage.of(loop)
+        self._shortage = DescriptorShortage.of(loop)
         try:
             self._server = await loop.create_server(
                 self._protocol,
@@ -124,7 +124,7 @@ class Listener:
         assert server is not None
         if len(server.connections) >= self._connections_max:
             self.turned_away += 1
-            self._shortage.tell()
+            self._shortage.warn()
             return _TurnedAway()
         return server()
 

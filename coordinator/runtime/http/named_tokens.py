@@ -24,7 +24,7 @@ PASSED_TOKEN_KEY: Final = web.RequestKey("passed token", str)
 """The leader is asked with this token in place of the request's own."""
 AUDITED_KEY: Final = web.RequestKey("audited", str)
 """Proof for the leader that this command is already audited."""
-LOOK_SECONDS: Final = 1.0
+RECHECK_SECONDS: Final = 1.0
 """How often the tokens of open requests are re-checked."""
 _REMEMBERED_MAX: Final = 4_096
 """Tokens whose signature need not be checked again."""
@@ -66,7 +66,7 @@ class NamedTokens:
 
         self.grant_of = granted
 
-    async def demand_good(self, grant: Grant) -> None:
+    async def require_valid(self, grant: Grant) -> None:
         """Raise `ApiError` if the token has expired or is revoked."""
         if why := grant.why_void(await self._revoked(), time.time_ns() // 1_000_000):
             raise _void(grant, why)
@@ -95,7 +95,7 @@ class NamedTokens:
 
     async def _watch(self) -> None:
         while True:
-            await asyncio.sleep(LOOK_SECONDS)
+            await asyncio.sleep(RECHECK_SECONDS)
             if not self._open:
                 return
             try:

@@ -172,7 +172,7 @@ class PlainPosts(asyncio.Protocol):
 
     def resume_writing(self) -> None:
         self._unread = False
-        self._go_on()
+        self._resume()
 
     def _hand_over(self) -> None:
         self.connection_lost(None)
@@ -194,9 +194,9 @@ class PlainPosts(asyncio.Protocol):
             self.transport.abort()
             raise
         self.task = None
-        self._go_on()
+        self._resume()
 
-    def _go_on(self) -> None:
+    def _resume(self) -> None:
         self._idle_since = self._loop.time()
         if self._data and not self.transport.is_closing():
             self.transport.resume_reading()

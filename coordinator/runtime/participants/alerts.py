@@ -39,7 +39,7 @@ from protocol.control.alerts import (
     one_line,
 )
 from protocol.limits import ALERTS_LISTED_MAX, PARTICIPANTS_MAX
-from protocol.system.disk_space import WAY_OUT
+from protocol.system.disk_space import REMEDY
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -50,7 +50,7 @@ KINDS_MAX: Final = 32
 """Kinds that are taken from one heartbeat."""
 
 
-class Words(NamedTuple):
+class AlertText(NamedTuple):
     """The singular label, plural label and hint for a kind of alert."""
 
     one: str
@@ -58,127 +58,127 @@ class Words(NamedTuple):
     hint: str
 
 
-_WORDS: Final = {
-    DISK_FULL: Words("full or failing disk", "full or failing disks", WAY_OUT),
-    DATABASE_AWAY: Words(
+_TEXTS: Final = {
+    DISK_FULL: AlertText("full or failing disk", "full or failing disks", REMEDY),
+    DATABASE_AWAY: AlertText(
         "participant waits for its database",
         "participants wait for their database",
         "restart PostgreSQL, promote its standby, or fix the network; {participant} then resumes automatically",
     ),
-    BLOCKED_LOOP: Words(
+    BLOCKED_LOOP: AlertText(
         "blocked event loop",
         "blocked event loops",
         "no other agent of {participant} runs meanwhile; await the slow call, or use `@handler(blocking=True)`",
     ),
-    UNREACHABLE_PEER: Words(
+    UNREACHABLE_PEER: AlertText(
         "channel does not work",
         "channels do not work",
         "messages between {participant} and {peer} wait; fix the network or the broker, "
         "or give each an address that the other can reach, with `listen=` and `advertise=`",
     ),
-    NOT_JOINED: Words(
+    NOT_JOINED: AlertText(
         "worker has not joined",
         "workers have not joined",
         "the log of {participant} says why. Workers must reach each other on both ports: check the firewall, "
         "`listen=`, `advertise=` and `http=`. On a platform without a private network, run only one worker",
     ),
-    RULE_BROKEN: Words(
+    RULE_BROKEN: AlertText(
         "broken rule",
         "broken rules",
         "`cleancut rules list` leads to the tasks that have broken it",
     ),
-    RULE_UNKNOWN: Words(
+    RULE_UNKNOWN: AlertText(
         "rule is not known to hold",
         "rules are not known to hold",
         "see the log of {participant}, or start it; `cleancut rules forget {rule}` removes a rule that "
         "nobody has any more",
     ),
-    FAILED_START: Words(
+    FAILED_START: AlertText(
         "agent cannot start",
         "agents cannot start",
         "it is tried until it succeeds; fix what it calls, or restart {participant} with corrected code",
     ),
-    MISSING_CODE: Words(
+    MISSING_CODE: AlertText(
         "agent waits for newer code",
         "agents wait for newer code",
         "deploy the code that it needs again; {agent} keeps its state and messages, and resumes by itself",
     ),
-    CANNOT_WAKE: Words(
+    CANNOT_WAKE: AlertText(
         "agent cannot wake",
         "agents cannot wake",
         "its messages wait; fix the store (`cleancut store check`) or the code, or give it up: "
         "`cleancut agent forget {agent}`",
     ),
-    STOPPED: Words("stopped agent", "stopped agents", "fix the cause, then `cleancut agent resume {agent}`"),
-    DEAD_LETTERS: Words(
+    STOPPED: AlertText("stopped agent", "stopped agents", "fix the cause, then `cleancut agent resume {agent}`"),
+    DEAD_LETTERS: AlertText(
         "dead letter",
         "dead letters",
         "`cleancut dead-letters list --agent {agent}` says why; fix that, then "
         "`cleancut dead-letters retry --agent {agent}`",
     ),
-    OUTPUT_IN_DOUBT: Words(
+    OUTPUT_IN_DOUBT: AlertText(
         "output in doubt",
         "outputs in doubt",
         "it is not sent again; the log of {participant} has each key, so look them up at the service",
     ),
-    UNDONE_CALLS: Words(
+    UNDONE_CALLS: AlertText(
         "answered call was undone",
         "answered calls were undone",
         "their callers may hold replies that are no longer valid: post each again with its token, and compare; "
         "the logs of {participant} and of the leader have all tokens",
     ),
-    GAP: Words(
+    GAP: AlertText(
         "gap in what a participant knows of steps",
         "gaps in what participants know of steps",
         "check in the external systems what ran during that time, then `cleancut steps close-gap {gap}`; "
         "add --release to run the steps that only the gap has blocked",
     ),
-    ASYNC_STANDBY: Words(
+    ASYNC_STANDBY: AlertText(
         "participant's commits wait for no standby",
         "participants' commits wait for no standby",
         "a failover may lose what was acknowledged: set synchronous_standby_names, and synchronous_commit=on",
     ),
-    LOST_INPUT: Words(
+    LOST_INPUT: AlertText(
         "participant may have lost input",
         "participants may have lost input",
         "resend the input that {participant} had acknowledged, with the same tokens, so that duplicates are ignored. "
         "This alert ends after a day, or when {participant} is restarted",
     ),
-    DEADLOCK: Words(
+    DEADLOCK: AlertText(
         "cycle of calls",
         "cycles of calls",
         "the call of {agent} was failed to break the deadlock; make one agent use `ctx.send` instead of `ctx.call`",
     ),
-    SUSPENDED: Words(
+    SUSPENDED: AlertText(
         "suspended agent",
         "suspended agents",
         "their state and messages are kept, and they resume when a participant runs the code that {participant} had "
         "(a renamed kind needs `renamed_from=`); "
         "`cleancut epoch restore latest --allow-unclaimed` discards them, and rolls the whole cluster back",
     ),
-    MISSING_AGENT: Words(
+    MISSING_AGENT: AlertText(
         "message waits for an agent that nobody hosts",
         "messages wait for agents that nobody hosts",
         "start a participant that hosts {agent}; if the name is wrong, correct the sender, too",
     ),
-    HELD_MESSAGE: Words(
+    HELD_MESSAGE: AlertText(
         "agent holds a message for another version of the code",
         "agents hold a message for another version of the code",
         "finish the rollout, or repeat it if it was undone: {agent} continues on a worker with that code",
     ),
-    UNSAVED_FILES: Words(
+    UNSAVED_FILES: AlertText(
         "agent has files that are not saved",
         "agents have files that are not saved",
         "they stay in the folder, but cannot be undone and do not follow {agent} to another worker. "
         "Delete or ignore them, or raise bytes_max=",
     ),
-    INCOMPLETE_HISTORY: Words(
+    INCOMPLETE_HISTORY: AlertText(
         "participant's history is incomplete",
         "participants' histories are incomplete",
         "no agent's state is harmed; let the store take objects under history/ before you restart {participant}. "
         "After a loss this alert ends in a day, or with that restart",
     ),
-    RETRYING: Words(
+    RETRYING: AlertText(
         "message waits for a retry",
         "messages wait for a retry",
         "it is tried again by itself; the program's log (process {participant}) has the traceback",
@@ -186,14 +186,14 @@ _WORDS: Final = {
 }
 
 
-def words_of(kind: str) -> Words:
+def text_of(kind: str) -> AlertText:
     """Return the labels and hint for a kind, with a fallback for unknown kinds."""
-    return _WORDS.get(kind) or Words(kind, kind, "see the log of {participant}")
+    return _TEXTS.get(kind) or AlertText(kind, kind, "see the log of {participant}")
 
 
 def counted(kind: str, count: int) -> str:
     """Format a count with its label, such as ``3 dead letters``."""
-    words = words_of(kind)
+    words = text_of(kind)
     return f"{count} {words.one if count == 1 else words.many}"
 
 
@@ -217,7 +217,7 @@ def bounded(alerts: Alerts) -> Alerts:
 
 def alert(participant: str, reported: Alert) -> dict[str, Any]:
     """A condition that blocks work, and its remedy."""
-    hint = words_of(reported.kind).hint.format(
+    hint = text_of(reported.kind).hint.format(
         participant=participant,
         agent=shlex.quote(reported.agent),
         peer=reported.peer,
@@ -279,7 +279,7 @@ class AlertEvents:
     """
 
     def __init__(self, tell: Callable[[str, dict[str, Any]], None]) -> None:
-        self._tell = tell
+        self._emit = tell
         self._raised: dict[str, dict[tuple[str, str, str | None, str | None], int]] = {}
         """Source -> (kind, participant, agent, peer) -> count."""
 
@@ -294,14 +294,14 @@ class AlertEvents:
             current[key] = row["count"]
             unlisted[kind] -= row["count"]
             if key not in before or (kind == DEAD_LETTERS and row["count"] > before[key]):
-                self._tell("alert-raised", {"alert": kind, **{name: row[name] for name in row if name != "kind"}})
+                self._emit("alert-raised", {"alert": kind, **{name: row[name] for name in row if name != "kind"}})
         for key, count in before.items():
             kind, participant, agent, peer = key
             if key in current:
                 continue
             if unlisted[kind] <= 0 and participant not in document["unknown"]:
                 about = {"agent": agent} if peer is None else {"agent": agent, "peer": peer}
-                self._tell("alert-cleared", {"alert": kind, "participant": participant, **about})
+                self._emit("alert-cleared", {"alert": kind, "participant": participant, **about})
             elif len(current) < KINDS_MAX * LISTED_MAX:
                 current[key] = count  # it may still be active, just not listed
         if current:

@@ -21,8 +21,8 @@ from typing import TYPE_CHECKING, Final, Protocol
 from coordinator.runtime.http.errors import ApiError
 from coordinator.runtime.logs import refusals
 from coordinator.runtime.participants.alerts import bounded
+from coordinator.runtime.participants.command_encoder import CommandEncoder
 from coordinator.runtime.participants.inputs import Inputs
-from coordinator.runtime.participants.orders import OrderEncoder
 from coordinator.runtime.participants.requests import ParticipantRequests
 from coordinator.runtime.participants.waiting_agents import WaitingAgents
 from protocol.control.alerts import BLOCKED_LOOP, Alert, Alerts
@@ -181,7 +181,7 @@ class Connection:
         self._allowance += 1
         self.unanswered = max(0, self.unanswered - 1)
 
-    async def next_order(self) -> bytes | None:
+    async def next_outgoing(self) -> bytes | None:
         """The next message to send; None: close now."""
         while not self._waiting:
             if self._closing is not None:
@@ -233,7 +233,7 @@ class ParticipantHub:
         self._clock = clock
         self._connections: dict[int, Connection] = {}
         self._by_session: dict[int, Connection] = {}
-        self._orders = OrderEncoder()
+        self._encoder = CommandEncoder()
         self.asks = ParticipantRequests()
         """Request-response exchanges, which bypass the leader's state machine."""
         self.ingests = Inputs(self.asks)
@@ -246,11 +246,11 @@ class ParticipantHub:
         """The same, brought up to date with the ledger."""
         self.alerts_changed: Callable[[str, Alerts], None] = lambda _participant, _alerts: None
         """Called when a participant's alerts change."""
-        self.said_busy: Callable[[str], None] = lambda _: None
+        self.on_busy_report: Callable[[str], None] = lambda _: None
         """Called with the participant on each watchdog report, on followers too."""
         self.still_sending: Callable[[int], object] = lambda _session: None
         """Called for a session whose heartbeats may be delayed behind a large message."""
-        self.guard_asks: Callable[[str, AskRevoked], Revoked | None] = lambda _participant, _asked: None
+        self.on_revocation_request: Callable[[str, AskRevoked], Revoked | None] = lambda _participant, _asked: None
         """Returns the revocation list for a host that checks access tokens itself."""
         self._blocked: dict[int, tuple[Alert, asyncio.TimerHandle]] = {}
         """Session -> what holds its event loop, and the timer that forgets it."""
@@ -284,7 +284,7 @@ class ParticipantHub:
                     older.close(CLOSE_REPLACED, "the session continues on a newer connection")
                 link.session = session
                 self._by_session[session] = link
-                link.put(self._orders.encode(message))
+                link.put(self._encoder.encode(message))
                 if self._coordinators.urls:
                     link.put(encode_control(self._coordinators))
             case RegisterRefused(code=code):
@@ -293,10 +293,10 @@ class ParticipantHub:
                     refusals.warning(
                         "registration of %a: refused %s: %s", link.participant[:64], code, message.sentence
                     )
-                link.put(self._orders.encode(message))
+                link.put(self._encoder.encode(message))
                 link.close(CLOSE_NOT_LEADER if code == "not-leader" else CLOSE_REFUSED, code)
             case _:
-                link.put(self._orders.encode(message))
+                link.put(self._encoder.encode(message))
         return True
 
     def send_to_session(self, session: int, message: FromLeader) -> bool:
@@ -304,7 +304,7 @@ class ParticipantHub:
         connection = self._by_session.get(session)
         return connection is not None and self.send(connection.id, message)
 
-    def tell_coordinators(self, urls: tuple[str, ...]) -> None:
+    def announce_coordinators(self, urls: tuple[str, ...]) -> None:
         """Let all participants know where the coordinators are, now and when they register."""
         if urls != self._coordinators.urls:
             self._coordinators = Coordinators(urls=urls)
@@ -384,9 +384,9 @@ class ParticipantHub:
                 alert,
                 loop.call_later(BLOCKED_SECONDS, self._set_blocked, participant, session, None),
             )
-        self._tell_alerts(participant, session)
+        self._notify_alerts(participant, session)
 
-    def _tell_alerts(self, participant: str, session: int) -> None:
+    def _notify_alerts(self, participant: str, session: int) -> None:
         alerts = self.alerts_of(session)
         if not isinstance(alerts, str):
             self.alerts_changed(participant, alerts)
@@ -410,7 +410,7 @@ class ParticipantHub:
     async def serve(self, request: web.Request) -> web.StreamResponse:
         """`GET /v1/participant`."""
         from coordinator.runtime.http.access import PARTICIPANT_KEY
-        from coordinator.runtime.http.order_log import REFUSAL_KEY
+        from coordinator.runtime.http.command_log import REFUSAL_KEY
 
         self.admit()
         socket = web.WebSocketResponse(max_msg_size=CONTROL_BYTES_MAX, compress=False, autoping=True)
@@ -420,10 +420,10 @@ class ParticipantHub:
         moving = asyncio.Event()
         if request.transport is not None:
             Arrivals(request.transport, self._clock, moving.set)
-        # `converse` takes the next number before anything else runs.
+        # `run_connection` takes the next number before anything else runs.
         keeper = asyncio.create_task(self._keep_alive(socket, self._numbers + 1, moving))
         try:
-            ended = await self.converse(socket, bound_to=request.get(PARTICIPANT_KEY, ""))
+            ended = await self.run_connection(socket, bound_to=request.get(PARTICIPANT_KEY, ""))
         finally:
             keeper.cancel()
         if ended.closing == (CLOSE_REFUSED, "wrong-token"):
@@ -465,7 +465,7 @@ class ParticipantHub:
             self.counts["full"] += 1
             raise ApiError(503, "full", "too many connections", "try again in a second", headers={"Retry-After": "1"})
 
-    async def converse(self, socket: Socket, *, bound_to: str) -> Connection:
+    async def run_connection(self, socket: Socket, *, bound_to: str) -> Connection:
         """Serve one connection until it closes.
 
         Args:
@@ -500,7 +500,7 @@ class ParticipantHub:
 
     async def _write(self, socket: Socket, connection: Connection) -> None:
         try:
-            while (data := await connection.next_order()) is not None:
+            while (data := await connection.next_outgoing()) is not None:
                 async with asyncio.timeout(WRITE_SECONDS_MAX + seconds_for(len(data))):
                     await socket.send_bytes(data)
                 if armed():
@@ -572,11 +572,11 @@ class ParticipantHub:
                     self.answered_now().add(request, call)
             return True
         if isinstance(message, AskRevoked):
-            if (revoked := self.guard_asks(connection.participant, message)) is not None:
+            if (revoked := self.on_revocation_request(connection.participant, message)) is not None:
                 connection.put(encode_control(revoked))
             return True
         if isinstance(message, Heartbeat):
-            self.waiting.heard(connection.participant, message)
+            self.waiting.on_heartbeat(connection.participant, message)
             self._take_alerts(connection, message.alerts)
             connection.restart = message.restart or None
             connection.ending = message.ending
@@ -587,7 +587,7 @@ class ParticipantHub:
     def _take_alerts(self, connection: Connection, alerts: Alerts) -> None:
         if alerts != connection.alerts:
             connection.alerts = bounded(alerts)
-            self._tell_alerts(connection.participant, connection.session)
+            self._notify_alerts(connection.participant, connection.session)
 
     def _take_register(self, connection: Connection, message: Register) -> bool:
         if connection.participant:

@@ -12,7 +12,7 @@ from contextlib import closing
 from typing import Final, Literal, TypeAlias
 from urllib.parse import urlsplit
 
-Found: TypeAlias = Literal["listens", "refuses", ""]
+ProbeResult: TypeAlias = Literal["listens", "refuses", ""]
 
 PROBE_SECONDS: Final = 2.0
 """Time limit of a probe. It allows for one lost packet."""
@@ -24,7 +24,7 @@ PROBES_MAX: Final = 64
 """Connections at the same time. All participants of a cluster may come, or lose their connection, at one moment."""
 
 
-async def probe(address: str) -> Found:
+async def probe(address: str) -> ProbeResult:
     """Probe an address once.
 
     Args:
@@ -56,7 +56,7 @@ async def probe(address: str) -> Found:
     return "refuses" if refused and refused == len(resolved) else ""
 
 
-async def request_liveness(address: str) -> Found:
+async def request_liveness(address: str) -> ProbeResult:
     """Send ``GET /livez``. An accepted connection alone proves little: a proxy or a firewall may accept all of them."""
     try:
         parts = urlsplit(address)

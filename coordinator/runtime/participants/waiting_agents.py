@@ -44,7 +44,7 @@ class WaitingAgents:
         self.tell = tell
         self._by_session: dict[int, Waits] = {}
 
-    def heard(self, participant: str, message: Heartbeat) -> None:
+    def on_heartbeat(self, participant: str, message: Heartbeat) -> None:
         """Record a heartbeat, and emit events for agents that started or stopped waiting."""
         before = self._by_session.get(message.session, NOBODY)
         if not message.waiting_count and not message.questions:

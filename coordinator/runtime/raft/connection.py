@@ -102,7 +102,7 @@ class Connection(asyncio.Protocol):
             transport.close()
             return
         if self._dialled is not None:
-            self._say_hello(self._dialled)
+            self._send_hello(self._dialled)
 
     def data_received(self, data: bytes) -> None:
         """Bytes arrived. Never keeps more than one frame."""
@@ -152,7 +152,7 @@ class Connection(asyncio.Protocol):
         self.spoke_at = self._loop.time()
         self._transport.write(data)
 
-    def say_alive(self) -> None:
+    def send_keepalive(self) -> None:
         """Send a keepalive frame."""
         self.write(ALIVE_FRAME)
 
@@ -166,7 +166,7 @@ class Connection(asyncio.Protocol):
     def _closing(self) -> bool:
         return self._transport is None or self._transport.is_closing()
 
-    def _say_hello(self, target: CoordinatorId) -> None:
+    def _send_hello(self, target: CoordinatorId) -> None:
         hello = Hello(
             version=PROTOCOL_VERSION,
             cluster=self._owner.cluster,
@@ -183,7 +183,7 @@ class Connection(asyncio.Protocol):
         assert self._certified is not None
         peer = coordinator_id(self._certified)
         if self._dialled is None:
-            self._say_hello(peer)
+            self._send_hello(peer)
         self._reason = other_version(f"coordinator {peer}", version, self._owner.id)
         self._transport.close()
 
@@ -205,5 +205,5 @@ class Connection(asyncio.Protocol):
         self.peer = coordinator_id(hello.source)
         self.peer_rejoining = hello.rejoining
         if self._dialled is None:
-            self._say_hello(self.peer)
+            self._send_hello(self.peer)
         self._owner.connection_opened(self)

@@ -317,7 +317,7 @@ class RaftGroup:
 
     async def _propose(self, command: str, timeout: float) -> str:
         core = self._running_core()
-        if why := core.space.lacking:
+        if why := core.space.wait_reason:
             raise Refused("disk-full", f"this coordinator's journal is waiting for disk space ({why})")
         if len(self._submitted) >= RAFT_SUBMITTED_MAX:
             raise Refused("queue-full", "too many commands are already queued")
@@ -621,7 +621,7 @@ class _Core:
             "log_entries": len(replica.journal),
             "journal_bytes": replica.journal.size,
             "journal_syncs": replica.journal.synced_count,
-            "disk_full": self.space.lacking,
+            "disk_full": self.space.wait_reason,
             "rejoining": replica.journal.rejoining,
             "snapshot_at": replica.store.last_index,
             "peers": {

@@ -36,7 +36,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias, overload
 from protocol.errors import StoreError
 from protocol.limits import RAFT_JOURNAL_REWRITE_BYTES_MIN
 from protocol.system.failpoints import fp
-from protocol.system.files import FolderFiles, read_if_there
+from protocol.system.files import FolderFiles, read_if_exists
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -217,7 +217,7 @@ class DurableJournal:
         self._poisoned = False
         self.synced_count = 0
         self.torn_bytes = 0
-        data = read_if_there(files, JOURNAL_NAME)
+        data = read_if_exists(files, JOURNAL_NAME)
         self.is_new = data is None
         if data is None:
             self._end = 0
@@ -336,7 +336,7 @@ class DurableJournal:
         if not self.dirty:
             return False
         try:
-            self._files.space.anew(self._where, self._write)
+            self._files.space.retry_write(self._where, self._write)
         except OSError as error:
             self._poisoned = True
             raise JournalPoisoned(

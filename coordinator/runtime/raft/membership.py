@@ -63,8 +63,8 @@ class Membership:
         """The index of the entry that `current` comes from, or 0 if it predates the log."""
         self._read = (0, 0)
         """The index and term of the last entry scanned."""
-        self._told: tuple[Members, bool, int] | None = None
-        self._told_at = 0.0
+        self._applied: tuple[Members, bool, int] | None = None
+        self._applied_at = 0.0
         """When the library's member list was last updated. Followers need time to respond after that."""
         self._goal = (-math.inf, 0)
         """A recent time and the commit index then. A follower that has that entry is keeping up."""
@@ -108,9 +108,9 @@ class Membership:
         self._index, self.current = newest
         self._read = log[-1][1:]
         state = (self.current, self.is_committed, raft.raftCurrentTerm)
-        if self._told != state:
-            self._told = state
-            self._told_at = pinned.now()
+        if self._applied != state:
+            self._applied = state
+            self._applied_at = pinned.now()
             voters = [name for name in self.current.having("voter") if name != self._me]
             pinned.set_members(raft, voters, self._listeners())
 
@@ -134,7 +134,7 @@ class Membership:
         Raises:
             Refused: Nothing has changed. With ``not-leader`` and ``changing``, ask again.
         """
-        self._demand_turn()
+        self._check_may_change()
         seats = self.current.seats
         existing = seats.get(name)
         if existing is not None and existing.role != "leaving":
@@ -158,7 +158,7 @@ class Membership:
         Raises:
             Refused: Nothing has changed. With ``not-leader`` and ``changing``, ask again.
         """
-        self._demand_turn()
+        self._check_may_change()
         seat = self.current.seats.get(name)
         if seat is None or seat.role == "leaving":
             return
@@ -167,7 +167,7 @@ class Membership:
             raise Refused("last-coordinator", f"{name} is the only coordinator that votes; add another one first")
         behind = [voter for voter in staying if not self._keeps_up(voter)]
         if seat.role == "voter" and 2 * len(behind) >= len(staying):  # Rule 4.
-            if pinned.now() - self._told_at < self._timing.leader_fallback:
+            if pinned.now() - self._applied_at < self._timing.leader_fallback:
                 raise Refused("changing", "the coordinators have yet to answer")
             problem = f"without {name} there would be no quorum, because {', '.join(behind)} is down or behind"
             raise Refused("would-lose-quorum", f"{problem}; start or remove that one first")
@@ -184,7 +184,7 @@ class Membership:
         now = pinned.now()
         if now - self._goal[0] > self._timing.election_min:
             self._goal = now, raft.raftCommitIndex
-        if not self.current.version or not self._has_turn():
+        if not self.current.version or not self._may_change():
             return
         for name, seat in self.current.seats.items():
             if seat.role == "joining" and self._keeps_up(name):
@@ -192,18 +192,18 @@ class Membership:
                 return
             if seat.role == "leaving":
                 knows = pinned.match_index_of(raft).get(pinned.Member(name), 0) >= self._index
-                if knows or now - self._told_at > self._timing.connection:
+                if knows or now - self._applied_at > self._timing.connection:
                     self._append(name, None)
                     return
 
-    def _has_turn(self) -> bool:
+    def _may_change(self) -> bool:
         """Whether this leader may start a change (rules 1 and 2)."""
         return self.is_committed and bool(self._raft.leads)
 
-    def _demand_turn(self) -> None:
+    def _check_may_change(self) -> None:
         if not self._raft._isLeader():  # noqa: SLF001 - the library's own name
             raise Refused("not-leader", "only the leader changes the group")
-        if not self._has_turn():
+        if not self._may_change():
             raise Refused("changing", "the last change of the group is not committed yet")
 
     def _keeps_up(self, name: str) -> bool:

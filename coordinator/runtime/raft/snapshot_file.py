@@ -29,7 +29,7 @@ from coordinator.runtime.raft import pinned
 from coordinator.runtime.raft.seats import Members, newest_in
 from protocol.errors import StoreError
 from protocol.limits import RAFT_SNAPSHOT_BYTES_MAX
-from protocol.system.files import read_if_there
+from protocol.system.files import read_if_exists
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -129,7 +129,7 @@ def _snapshot_in(document: dict[str, Any], identity: dict[str, object], where: s
 
 def read_snapshot(files: Files, identity: dict[str, object], where: str = SNAPSHOT_NAME) -> Snapshot | None:
     """The folder's snapshot, verified; None if there is none."""
-    data = read_if_there(files, SNAPSHOT_NAME)
+    data = read_if_exists(files, SNAPSHOT_NAME)
     return None if data is None else decode_snapshot(data, identity, where)
 
 
@@ -270,7 +270,7 @@ class SnapshotStore:
         """
         data, sent = self._shipping.get(node.id, (b"", 0))
         if not sent:
-            data = read_if_there(self._files, SNAPSHOT_NAME) or b""
+            data = read_if_exists(self._files, SNAPSHOT_NAME) or b""
             try:
                 decode_snapshot(data, self._identity, SNAPSHOT_NAME)
             except StoreError as error:

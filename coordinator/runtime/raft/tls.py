@@ -6,7 +6,7 @@ import ssl
 from typing import TYPE_CHECKING, Any
 
 from protocol.errors import ConfigError, RemoteProtocolError
-from protocol.keys import demand_private
+from protocol.keys import require_private
 from protocol.system.reading import read_small
 
 if TYPE_CHECKING:
@@ -29,7 +29,7 @@ def _context(protocol: int, files: TlsFiles) -> ssl.SSLContext:
     for setting, path in (("tls.ca", files.ca), ("tls.cert", files.certificate), ("tls.key", files.key)):
         if not path.is_file():
             raise ConfigError(setting, f"{path} is not there; make it with `cleancut keys init`")
-    demand_private("tls.key", files.key, files.key.stat().st_mode)
+    require_private("tls.key", files.key, files.key.stat().st_mode)
     context = ssl.SSLContext(protocol)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.check_hostname = False
@@ -42,7 +42,7 @@ def _context(protocol: int, files: TlsFiles) -> ssl.SSLContext:
     return context
 
 
-def tell_refusals(context: ssl.SSLContext, refused: Callable[[str], None]) -> None:
+def report_refusals(context: ssl.SSLContext, refused: Callable[[str], None]) -> None:
     """Let both ends learn why this one refuses a certificate.
 
     asyncio closes a connection whose handshake fails, and does not send TLS's alert. So the handshake first asks for

@@ -95,8 +95,8 @@ class TlsTransport(Transport):  # type: ignore[misc] # the library is untyped
             raise ConfigError("tls.cert", f"it is the certificate of {name!a}, this coordinator is {self.id}")
         self._server_tls = tls.server_context(self._config.tls)
         self._client_tls = tls.client_context(self._config.tls)
-        tls.tell_refusals(self._server_tls, self._count_refused)
-        tls.tell_refusals(self._client_tls, self._count_refused)
+        tls.report_refusals(self._server_tls, self._count_refused)
+        tls.report_refusals(self._client_tls, self._count_refused)
         self._listener = _listen(self._config.listen)
         self._spawn(self._accept(self._listener))
 
@@ -198,7 +198,7 @@ class TlsTransport(Transport):  # type: ignore[misc] # the library is untyped
             if now - connection.heard_at > timing.connection:
                 connection.abort(f"silent for {timing.connection} s")
             elif now - connection.spoke_at > timing.connection / 3:
-                connection.say_alive()
+                connection.send_keepalive()
         for connection in list(self._unknown):
             if now - connection.heard_at > timing.handshake:
                 connection.abort(f"did not identify itself within {timing.handshake} s")

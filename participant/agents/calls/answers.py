@@ -93,7 +93,7 @@ def rejection(request: Envelope, error: Rejected, *, read: bool = False) -> Answ
     return Answer(request.id, request_type, type(error).__name__, error=data, read=read)
 
 
-def failure_sentence(target: str, request: bytes, reason: str, *, read: bool = False) -> str:
+def failure_message(target: str, request: bytes, reason: str, *, read: bool = False) -> str:
     """The error message for the caller of a request that failed."""
     if read:
         return f"{target} cannot be read: {reason}"

@@ -14,10 +14,10 @@ from typing import TYPE_CHECKING, NamedTuple
 import msgspec
 from blake3 import blake3
 
-from participant.agents.calls.replies import KeptReplies
-from participant.agents.hosting.cancelling import take_order
+from participant.agents.calls.replies import ReplyCache
+from participant.agents.hosting.cancelling import apply_cancellation
 from protocol.calls import ANSWER_TYPE, CALL, CANCEL_TYPE, SIGNAL, decode_answer, decode_note
-from protocol.epochs.journal import noted
+from protocol.epochs.journal import with_call_note
 from protocol.ids import MESSAGE_ID_BYTES
 
 if TYPE_CHECKING:
@@ -36,7 +36,7 @@ class Request(NamedTuple):
     """Digest of the message."""
 
 
-class Places:
+class RequestIds:
     """Assigns request ids to the calls of one attempt.
 
     A call that an earlier attempt made gets the same id, even if the calls are now made in another order. A call is
@@ -62,13 +62,13 @@ class Places:
                     self._placed.setdefault(entry.name, deque()).append(entry.key)
         self._used = frozenset(self.unclaimed)
 
-    def same(self, request: Request, lane: str) -> bytes | None:
+    def find_equal(self, request: Request, lane: str) -> bytes | None:
         """An unclaimed call that equals this one, of the same lane if there is one."""
         if not self.unclaimed:
             return None
         return self._first(self._in_lane.get((request, lane))) or self._first(self._equal.get(request))
 
-    def in_place(self, name: str) -> bytes | None:
+    def find_by_position(self, name: str) -> bytes | None:
         """The unclaimed call that the handler had made next with this type of message."""
         return self._first(self._placed.get(name))
 
@@ -88,7 +88,7 @@ class Places:
                 return identity
 
 
-def keep(host: AgentHost, entry: FinishedStep) -> None:
+def record_call(host: AgentHost, entry: FinishedStep) -> None:
     """Write the entry of a call into the journal of its turn."""
     host.journals.setdefault(entry.message_id, {})[entry.position] = entry
 
@@ -107,21 +107,21 @@ def pop_signals(host: AgentHost, count: int) -> list[tuple[Envelope, bytes]]:
 def _answered(entry: FinishedStep, answer: Answer) -> FinishedStep:
     """Add an answer to a call entry. A retried dead letter is answered again, but a value or a rejection is final."""
     earlier = decode_note(entry.result).answer
-    return entry if earlier is not None and (earlier.value or earlier.error) else noted(entry, answer=answer)
+    return entry if earlier is not None and (earlier.value or earlier.error) else with_call_note(entry, answer=answer)
 
 
-def take_signal(host: AgentHost, message: Envelope) -> Answer | None:
+def apply_signal(host: AgentHost, message: Envelope) -> Answer | None:
     """Apply a signal, and return it if it is an answer.
 
     An answer is stored with its call, or dropped if the calling turn has ended. A deadlock probe changes nothing.
     """
     if message.type == CANCEL_TYPE:
-        take_order(host, message)
+        apply_cancellation(host, message)
     if message.type != ANSWER_TYPE:
         return None
     answer = decode_answer(message.body)
     if not answer.to:
-        host.replies = host.replies or KeptReplies()
+        host.replies = host.replies or ReplyCache()
         host.replies.add(answer.request, message.body)
         return answer
     position = CALL, answer.to, 0, answer.request
@@ -130,7 +130,7 @@ def take_signal(host: AgentHost, message: Envelope) -> Answer | None:
             journal[position] = _answered(journal[position], answer)
             return answer
     # The calling turn may have become a dead letter. Its retry needs the answer.
-    letter = host.letters.that_called(answer.request)
+    letter = host.letters.find_by_request(answer.request)
     if letter is not None:
         steps = tuple(_answered(step, answer) if step.position == position else step for step in letter.steps)
         host.letters.replace(msgspec.structs.replace(letter, steps=steps))

@@ -38,7 +38,7 @@ class Block:
         return container_header(len(self.replies), is_map=False) + b"".join(self.replies.values())
 
 
-class KeptReplies:
+class ReplyCache:
     __slots__ = ("_blocks", "_bytes", "_count", "_frozen")
 
     def __init__(self, answers: Iterable[Answer] = ()) -> None:

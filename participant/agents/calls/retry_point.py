@@ -16,7 +16,7 @@ import msgspec
 
 from participant.agents.agent import Handler
 from participant.agents.calls.errors import Rejected
-from participant.agents.undo.values import OtherState, way_back
+from participant.agents.undo.values import StateOverlay, reverse_changes
 from participant.state.held import has_changed
 from participant.state.history import DELETED
 from protocol.calls import UNDO_FIELD, UNDO_PREFIX, encode
@@ -61,9 +61,9 @@ def save(state: AgentState, message: Envelope, steps: tuple[FinishedStep, ...], 
     revert = earlier.revert if earlier else {}
     sent = set(earlier.sent if earlier else ())
     if committing is not None:
-        beginning = OtherState(state)
+        beginning = StateOverlay(state)
         beginning.apply(revert)
-        revert = way_back(state, to=beginning)
+        revert = reverse_changes(state, to=beginning)
         sent.update(_identity(send[0]) for send in committing.sends)
         sent.update(_identity(timer[1]) for timer in committing.timers)
         sent.update(output[0] for output in committing.outputs)
@@ -80,7 +80,7 @@ def resuming(handler: Handler, state: AgentState) -> Handler:
         point = _of_turn(state, context.turn_id)
         if point is None:
             raise Rejected("this call can no longer be retried, because a later message has changed the conversation")
-        beginning = OtherState(state)
+        beginning = StateOverlay(state)
         beginning.apply(point.revert)
         for write in beginning.writes():
             write()

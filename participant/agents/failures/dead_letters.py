@@ -22,7 +22,7 @@ from protocol.limits import DEAD_LETTERS_BYTES_MAX, DEAD_LETTERS_MAX
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from participant.agents.calls.replies import KeptReplies
+    from participant.agents.calls.replies import ReplyCache
     from participant.agents.scheduling.timers import TimerHost
     from protocol.envelope import Envelope
     from protocol.epochs.dead_letters import Letter
@@ -31,8 +31,8 @@ if TYPE_CHECKING:
     class DeadLetterHost(TimerHost, Protocol):
         """The members of `AgentHost` that dead letters use."""
 
-        letters: Letters
-        replies: KeptReplies | None
+        letters: DeadLetterQueue
+        replies: ReplyCache | None
         dead: bool
         stop_cause: StopCause | None
 
@@ -42,7 +42,7 @@ FULL: Final = StopCause(
 )
 
 
-class Letters:
+class DeadLetterQueue:
     """Dead letters by the id of their message, oldest first."""
 
     __slots__ = ("_bytes", "_calls", "_frozen", "_kept")
@@ -79,7 +79,7 @@ class Letters:
         """The dead letter with this message id."""
         return self._kept.get(identity)
 
-    def that_called(self, request: bytes) -> Letter | None:
+    def find_by_request(self, request: bytes) -> Letter | None:
         """The dead letter whose turn sent this request."""
         return self._kept.get(self._calls.get(request, b""))
 
@@ -118,7 +118,7 @@ def with_own_id(message: Envelope) -> Envelope:
     return msgspec.structs.replace(message, id=b"\0" + digest)
 
 
-def put_aside(host: DeadLetterHost, letter: Letter) -> None:
+def store_dead_letter(host: DeadLetterHost, letter: Letter) -> None:
     """Store a dead letter, and stop the agent if that reaches the limit."""
     earlier = host.letters.get(letter.message.id)
     if earlier is not None and earlier.message.body != letter.message.body:

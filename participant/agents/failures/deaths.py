@@ -35,7 +35,7 @@ UNKNOWN: Final = Cause(isolate_after=3, guilty_after=6)
 KILLED: Final = Cause(isolate_after=7, guilty_after=10)
 """The process did not crash. An operator may have killed it, but so may a supervisor that limits memory or time."""
 _NOTED_DEATHS: Final = 2
-"""The count with which a worker's message becomes a suspect; see `Legacy`."""
+"""The count with which a worker's message becomes a suspect; see `CrashRecords`."""
 NOT_COUNTED: Final = 0xFFFF
 """Sentinel for an unknown number of steps. No turn has this many."""
 
@@ -92,7 +92,7 @@ def after_death(left: Iterable[Mark], cause: Cause) -> list[Mark]:
     return [mark for mark in marks if mark.deaths]
 
 
-class Legacy(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+class CrashRecords(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The crash records that a worker stores in the database for the next hosts of its agents.
 
     Normally turns write nothing here, so nothing is known about a first death. For `wary_ns` afterwards, agents record
@@ -104,12 +104,12 @@ class Legacy(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     noted: tuple[bytes, ...] = ()
     wary_ns: int = 0
 
-    def after_death(self) -> Legacy:
+    def after_death(self) -> CrashRecords:
         """The records after the worker has died. Applying this to its own result counts no further death."""
         known = {mark.message for mark in self.marks if mark.deaths}
         marks = {mark.message: mark for mark in after_death(self.marks, UNKNOWN)}
         marks |= {key: Mark(key, State.NOT_BEGUN, _NOTED_DEATHS) for key in self.noted if key not in known}
-        return Legacy(marks=tuple(marks.values()), wary_ns=WARY_NS)
+        return CrashRecords(marks=tuple(marks.values()), wary_ns=WARY_NS)
 
     def suspects(self) -> list[Mark]:
         """The marks with which the next host starts. Beyond a limit, the newest with the most deaths are kept."""

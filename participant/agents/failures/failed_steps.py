@@ -46,7 +46,7 @@ def next_round(journal: dict[Position, FinishedStep], failed: FinishedStep) -> N
     journal[entry.position] = entry
 
 
-def give_up(journal: dict[Position, FinishedStep], error: BaseException) -> None:
+def reset_failed_steps(journal: dict[Position, FinishedStep], error: BaseException) -> None:
     """Prepare the journal of a message for a retry, after its last attempt has raised this error."""
     if not _comes_from_step(error, _DEPTH_MAX):
         return
@@ -56,7 +56,7 @@ def give_up(journal: dict[Position, FinishedStep], error: BaseException) -> None
         next_round(journal, step)
 
 
-def in_the_way(known: FinishedStep, call: StepCall) -> bool:
+def blocks_startup(known: FinishedStep, call: StepCall) -> bool:
     """Whether a startup turn (such as `on_start`) reruns a step despite its record, so that fixed code can succeed."""
     failed = known.state == State.FAILED.value
     diverged = known.intent != call.intent and call.diverged == "refuse"

@@ -11,7 +11,7 @@ from typing import Final, Literal, TypeAlias, assert_never
 
 import msgspec
 
-from participant.agents.failures.pauses import asked_pause_ns
+from participant.agents.failures.retry_after import retry_after_ns
 from protocol.envelope import Envelope
 from protocol.epochs.journal import FinishedStep
 from protocol.errors import NoHost, describe
@@ -71,14 +71,14 @@ class Retry(Plain, frozen=True, kw_only=True):
             raise ValueError(f"Retry: order is {self.order!r}; it must be agent or sender")
 
 
-PATIENT: Final = Retry(attempts=20, backoff=Backoff(maximum=60.0), order="sender")
+DEFAULT_RETRY: Final = Retry(attempts=20, backoff=Backoff(maximum=60.0), order="sender")
 """The default policy. It retries for about eleven minutes: enough to restart a service or fix a bad deploy."""
 
 
 FailurePolicy: TypeAlias = Retry | DeadLetter | Stop
 
 
-ASK_AGAIN: Final = Backoff(maximum=60.0)
+RESOLVER_BACKOFF: Final = Backoff(maximum=60.0)
 """Backoff before rerunning a turn in which a step's resolver raised."""
 
 
@@ -87,7 +87,7 @@ def until_it_succeeds(policy: FailurePolicy, attempt: int) -> Retry:
     return policy if isinstance(policy, Retry) and attempt < policy.attempts else _ENDLESS
 
 
-_ENDLESS: Final = Retry(attempts=ATTEMPTS_MAX, backoff=PATIENT.backoff, then=Stop())
+_ENDLESS: Final = Retry(attempts=ATTEMPTS_MAX, backoff=DEFAULT_RETRY.backoff, then=Stop())
 
 
 class RetryAfter(Plain, frozen=True, kw_only=True):
@@ -172,12 +172,12 @@ def decide(
         now: Driver time, nanoseconds.
     """
     reason = _reason(error)
-    if isinstance(error, NoHost) and attempt < PATIENT.attempts:
+    if isinstance(error, NoHost) and attempt < DEFAULT_RETRY.attempts:
         # Participants start in any order. That must not dead-letter a message, whatever the policy says.
-        return RetryAfter(at=now + PATIENT.backoff.wait_ns(attempt), attempt=attempt, reason=reason)
+        return RetryAfter(at=now + DEFAULT_RETRY.backoff.wait_ns(attempt), attempt=attempt, reason=reason)
     if isinstance(policy, Retry):
         if attempt < policy.attempts:
-            pause = max(policy.backoff.wait_ns(attempt), asked_pause_ns(error))
+            pause = max(policy.backoff.wait_ns(attempt), retry_after_ns(error))
             return RetryAfter(at=now + pause, attempt=attempt, reason=reason)
         policy = policy.then
     match policy:

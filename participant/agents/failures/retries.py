@@ -86,14 +86,14 @@ class Retries:
         self.held[sender] = _Held(deque([message]), failure)
         heappush(self._due, (failure.at, sender))
 
-    def end_pauses(self, reason: str) -> None:
+    def end_backoff(self, reason: str) -> None:
         """Make the attempts due whose reason begins with this text."""
         held = self.held
         self._due = sorted(
             (0 if held[sender].failure.reason.startswith(reason) else at, sender) for at, sender in self._due
         )
 
-    def end_pauses_of(self, messages: Container[bytes]) -> None:
+    def end_backoff_of(self, messages: Container[bytes]) -> None:
         """Make the attempts at the messages with these ids due."""
         self._due = sorted(
             (0 if self.held[sender].messages[0][0].id in messages else at, sender) for at, sender in self._due
@@ -106,7 +106,7 @@ class Retries:
             waiting.clear()
             waiting.extend(others)
 
-    def give_back(self, messages: Container[bytes]) -> list[Message]:
+    def release(self, messages: Container[bytes]) -> list[Message]:
         """Remove and return the messages with these ids, and those that were waiting only for them."""
         released: list[Message] = []
         for sender in [sender for sender, held in self.held.items() if held.messages[0][0].id in messages]:

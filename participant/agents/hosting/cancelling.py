@@ -36,15 +36,15 @@ if TYPE_CHECKING:
 WhenBusy: TypeAlias = Literal["wait", "cancel", "refuse"]
 """What a new input does if its agent has other work."""
 
-Named: TypeAlias = tuple[bytes, int]
+CancelTarget: TypeAlias = tuple[bytes, int]
 """A message to cancel: its id, and how many times it is known to have committed."""
 
 MARK: Final[Position] = (CANCEL, "order", 0, b"")
 """The position of the mark in a journal, and of the cancellation in a replay history."""
 
 _ORDERED: Final = "ordered"
-_TIDIED_UP: Final = "tidied up"
-_decode_order: Final = msgspec.msgpack.Decoder(list[Named]).decode
+_CLEANED_UP: Final = "tidied up"
+_decode_request: Final = msgspec.msgpack.Decoder(list[CancelTarget]).decode
 
 
 def check_when_busy(when_busy: object) -> None:
@@ -53,11 +53,11 @@ def check_when_busy(when_busy: object) -> None:
         raise ValueError(f"when_busy is {when_busy!r:.60}; it must be wait, cancel or refuse")
 
 
-def take_order(host: MailboxHost, request: Envelope) -> None:
+def apply_cancellation(host: MailboxHost, request: Envelope) -> None:
     """Mark the messages that a cancellation request names. The mark's ``shown`` field holds the requester."""
     pending = {message.id: message for message, _ in host.unhandled()}
     requester = dict(request.headers).get(ORDERED_BY, "") if request.source == OUTSIDE else request.source
-    for identity, commits in _decode_order(request.body):
+    for identity, commits in _decode_request(request.body):
         message = pending.get(identity)
         # An agent's cancellation arrives after its call, so a call that is no longer pending has been answered.
         if message is not None or request.source == OUTSIDE:
@@ -81,18 +81,18 @@ def put_mark(host: MailboxHost, turn: bytes, mark: FinishedStep | None) -> None:
         host.journals.setdefault(turn, {}).setdefault(MARK, msgspec.structs.replace(mark, message_id=turn))
 
 
-def tidied_mark(turn: bytes) -> FinishedStep:
+def cleaned_up_mark(turn: bytes) -> FinishedStep:
     """Create the mark for a message whose handler cleaned up in the commit that ends this turn."""
-    return FinishedStep(turn, CANCEL, MARK[1], 0, "done", msgspec.msgpack.encode(0), _TIDIED_UP, b"", "")
+    return FinishedStep(turn, CANCEL, MARK[1], 0, "done", msgspec.msgpack.encode(0), _CLEANED_UP, b"", "")
 
 
-def has_tidied_up(host: MailboxHost, message: Envelope) -> bool:
+def has_cleaned_up(host: MailboxHost, message: Envelope) -> bool:
     """Whether the handler of a marked message has committed since it saw the cancellation."""
     mark = mark_of(host, message)
     if mark is not None and not mark.reason:
         # Older releases did not record cleanup. In them, any commit after the request followed the cancellation.
         return message.commits > msgspec.msgpack.decode(mark.result, type=int)
-    return mark is not None and mark.reason == _TIDIED_UP
+    return mark is not None and mark.reason == _CLEANED_UP
 
 
 def mark_of(host: MailboxHost, message: Envelope) -> FinishedStep | None:
@@ -118,7 +118,7 @@ def later_turns(host: MailboxHost, message: Envelope) -> Iterator[bytes]:
         yield msgspec.structs.replace(message, commits=message.commits + more).turn_id
 
 
-def work_of(
+def cancellable_messages(
     host: MailboxHost | None, coming: Iterable[Envelope] = (), asleep: Iterable[Envelope] = ()
 ) -> list[Envelope]:
     """The messages that can be cancelled, starting with that of the current turn.
@@ -135,19 +135,19 @@ def work_of(
     ]
 
 
-def in_the_way(
+def messages_to_cancel(
     agent: str,
     host: MailboxHost | None,
     coming: Iterable[Envelope],
     when_busy: WhenBusy,
     asleep: Iterable[Envelope] = (),
-) -> list[Named]:
+) -> list[CancelTarget]:
     """The messages that a new input cancels: that of the current turn, and all inputs that wait.
 
     Raises:
         Refused: The agent is busy, and the input says ``refuse``.
     """
-    work = work_of(host, coming, asleep)
+    work = cancellable_messages(host, coming, asleep)
     wanted = [message for message in work if host is None or mark_of(host, message) is None]
     if wanted and when_busy == "refuse":
         raise Refused(

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
     from participant.agents.agent import Handler
     from participant.agents.context import Context
-    from participant.agents.failures.dead_letters import Letters
+    from participant.agents.failures.dead_letters import DeadLetterQueue
     from participant.agents.hosting.turn import TurnHost
     from participant.agents.persistence.carried import CarriedState
     from participant.agents.steps.rules import Call, StepCall
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     class WorkspaceHost(TurnHost, Protocol):
         """The members of `AgentHost` that workspaces use."""
 
-        letters: Letters
+        letters: DeadLetterQueue
         carried: CarriedState | None
         on_demand: bool
 
@@ -96,7 +96,7 @@ class WorkspaceManager(Protocol):
     def release(self) -> None: ...
 
 
-class Wanted(msgspec.Struct, frozen=True):
+class RequiredFiles(msgspec.Struct, frozen=True):
     """The workspace content that an epoch must contain."""
 
     fields: tuple[str, ...] | None
@@ -115,7 +115,7 @@ class FilesAtCut(msgspec.Struct, eq=False):
 
     owner: AgentFiles
     loads: int
-    wanted: Wanted
+    wanted: RequiredFiles
     record: Files
     """The previous epoch's record, marked `Files.behind`, until the new blobs are in the store."""
 
@@ -163,7 +163,7 @@ class AgentFiles:
             digests = host.carried.digests()
             others.update(self.stored.kept, *digests.values())
             trees = {name: digests[name][0] for name in self.stored.trees if name in digests}
-        wanted = Wanted(
+        wanted = RequiredFiles(
             None if host.lacks_code else tuple(self.cells), trees, frozenset(others), frozenset(messages), self.writes
         )
         if self.committed is not None and self.committed.wanted == wanted:

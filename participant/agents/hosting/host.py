@@ -34,9 +34,9 @@ from blake3 import blake3
 
 from participant.agents.agent import Agent, Handler
 from participant.agents.calls.answers import answering
-from participant.agents.calls.replies import KeptReplies
+from participant.agents.calls.replies import ReplyCache
 from participant.agents.context import Context
-from participant.agents.failures.dead_letters import Letters
+from participant.agents.failures.dead_letters import DeadLetterQueue
 from participant.agents.failures.policies import (
     DeadLettered,
     Retry,
@@ -63,8 +63,8 @@ from participant.agents.restoration import RESTORED_TYPE, Restoration, restored_
 from participant.agents.scheduling import class_schedules
 from participant.agents.scheduling import timers as timing
 from participant.agents.steps.objects import Fixtures
+from participant.effects.coverage import added
 from participant.effects.parked import Parked
-from participant.effects.reach import added
 from protocol.calls import UNDO_PREFIX
 from protocol.envelope import MIGRATION_TYPE, Envelope
 from protocol.envelope import START_TYPE as START_TYPE  # noqa: PLC0414 - others take it from here
@@ -80,9 +80,9 @@ if TYPE_CHECKING:
     from participant.agents.hosting.files import AgentFiles
     from participant.agents.messaging.message_types import MessageType
     from participant.agents.messaging.messages import MessageRegistry
-    from participant.agents.persistence.history import Historian
+    from participant.agents.persistence.history import TurnRecorder
     from participant.agents.persistence.migrations import SavedField
-    from participant.agents.undo.keeper import Keeper
+    from participant.agents.undo.manager import UndoManager
     from participant.agents.versions.policy import Hold
     from participant.effects.undone import UndoneEffects
     from participant.state.encoding.schema import Schema
@@ -200,8 +200,8 @@ class AgentHost:
         "turns",
         "undo",
         "undone",
-        "unheard",
         "unmigrated",
+        "unreachable_ledgers",
         "wait_until",
         "whole",
     )
@@ -242,7 +242,7 @@ class AgentHost:
         self.dead = False
         """Stopped by its failure policy."""
         self.stop_cause: StopCause | None = None
-        self.letters = Letters()
+        self.letters = DeadLetterQueue()
         """The dead letters. The driver adds them, because it has the wall clock."""
         self.wait_until = 0
         """Instant before which no turn begins: the message at the head has failed, and all others wait behind it."""
@@ -261,7 +261,7 @@ class AgentHost:
         """The id from which positions and tokens are derived: its own, or the one that it had before a restore renamed
         it."""
         self.id_bytes = self.id.encode()
-        self.unheard: dict[str, None] = {}
+        self.unreachable_ledgers: dict[str, None] = {}
         """Names of unreachable effect ledgers that may have records of this agent's steps (`effects.reach`)."""
         self.undone: UndoneEffects | None = None
         """Steps from rolled-back turns that the agent has not reached again, if any."""
@@ -275,9 +275,9 @@ class AgentHost:
         """Makes the steps of turns; the participant sets it."""
         self.caller: Caller | None = None
         """Makes the calls of turns; the participant sets it."""
-        self.history: Historian | None = None
+        self.history: TurnRecorder | None = None
         """Keeps a record of each turn; the participant sets it. None: there is no history."""
-        self.replies: KeptReplies | None = None
+        self.replies: ReplyCache | None = None
         """Its answers to calls from outside; None: it has had none."""
         self.parked: Parked | None = None
         """Set while the message at the head waits for a decision from outside."""
@@ -294,7 +294,7 @@ class AgentHost:
         self.check_target: Callable[[AgentId, AgentId, object], bool] | None = None
         """See `ContextHost.check_target`; the participant sets it."""
         self.past = 0
-        """A digest of the messages that have used the state (`participant.agents.replay.history.past_after`)."""
+        """Digest of the messages that used the state (`participant.agents.replay.history.next_history_digest`)."""
         self.may_step = any(entry.may_await or entry.blocking for entry in agent.__cleancut_handlers__.values())
         """Whether any handler can take steps. `past` is maintained only if so."""
         self.fixtures: Fixtures | None = None
@@ -303,12 +303,12 @@ class AgentHost:
         """None: it has no workspace."""
         if hasattr(agent, "__cleancut_files__") or self.lacks_code:
             self.track_files()
-        self.undo: Keeper | None = None
+        self.undo: UndoManager | None = None
         """None: its kind has no ``undo=``."""
         if agent.__cleancut_undo__:
-            from participant.agents.undo import keeper
+            from participant.agents.undo import manager
 
-            self.undo = keeper.Keeper(self)
+            self.undo = manager.UndoManager(self)
             self.may_step = True
         self._timer_ordinal = 0
         self._dispatch: dict[tuple[str, int], tuple[Callable[..., Any], Handler]] = dict(
@@ -373,7 +373,7 @@ class AgentHost:
         envelope = Envelope(identity, self.id, self.id, START_TYPE, 1, b"\xc0")
         self.mailbox.appendleft((envelope, encode_envelope(envelope)))
 
-    def come_back(
+    def finish_restore(
         self, cluster: ClusterIdentity, what: Restoration, flying: Iterable[tuple[Envelope, bytes]], *, number: int = 0
     ) -> None:
         """Finish a restore after `load`: append the in-flight messages, and schedule `on_restored` first.
@@ -402,14 +402,14 @@ class AgentHost:
             return "its first message would recreate it endlessly; call ctx.forget() in a handler, not in on_start"
         return ""
 
-    def descend(self, lineage: str) -> None:
+    def set_lineage(self, lineage: str) -> None:
         """Derive positions and tokens from this agent id from now on."""
         self.lineage = lineage
         self.id_bytes = lineage.encode()
 
-    def has_done(self, ledgers: Iterable[str]) -> None:
+    def add_unreachable_ledgers(self, ledgers: Iterable[str]) -> None:
         """Record unreachable effect ledgers that may have records of this agent's steps."""
-        self.unheard = added(self.unheard, ledgers)
+        self.unreachable_ledgers = added(self.unreachable_ledgers, ledgers)
         self.touch()
 
     def touch(self) -> None:
@@ -497,9 +497,9 @@ class AgentHost:
         reason = f"{error.__name__}:"
         if self.failure is not None and self.failure.reason.startswith(reason):
             self.wait_until = 0
-        self.retries.end_pauses(reason)
+        self.retries.end_backoff(reason)
 
-    def ask_again(self, now: int) -> None:
+    def resume_if_due(self, now: int) -> None:
         """Let a turn that was suspended, or parked because its resolver raised, run again once it is due."""
         if self.away is not None and self.away.until is not None and self.away.until <= now:
             self.away = None
@@ -528,7 +528,7 @@ class AgentHost:
         if envelope.timer is not None and timing.is_tick(envelope):
             entry = _no_message, _TICK
         if entry is None and (entry := self._first_of_type(envelope)) is None:
-            reason = self.registry.why_not(envelope.type, abs(envelope.version), self.id)
+            reason = self.registry.unhandled_reason(envelope.type, abs(envelope.version), self.id)
             return self._unhandled(reason, envelope, data, now)
         decode, handler = entry
         try:
@@ -630,8 +630,8 @@ class AgentHost:
         self._load_journal(journal, questions, now, unsure=unsure)
         self.dead = dead
         self.stop_cause = stop_cause
-        self.letters = Letters(letters)
-        self.replies = KeptReplies(replies) if replies else None
+        self.letters = DeadLetterQueue(letters)
+        self.replies = ReplyCache(replies) if replies else None
         self.wait_until = 0
         self.retries = Retries()
 

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from participant.state.cells import WholeCell
 
 
-class Asked(Protocol):
+class ReadRequest(Protocol):
     """The message metadata that a read-only handler can see. `Context` implements this too."""
 
     source: Any
@@ -51,7 +51,7 @@ class ReadContext:
     closed = True
     outlived = False
 
-    def __init__(self, reader: str, agent: str, asked: Asked) -> None:
+    def __init__(self, reader: str, agent: str, asked: ReadRequest) -> None:
         self._reader = reader
         self.self_id = agent
         self.source = asked.source
@@ -73,19 +73,19 @@ def reading(function: Callable[..., Any], *, waits: bool, blocking: bool) -> Cal
     """Wrap a handler to run on a proxy. `waits` means that it may await, so turns can commit while it runs."""
 
     @contextmanager
-    def on_proxy(agent: Any, request: Asked) -> Iterator[tuple[Any, ReadContext]]:  # noqa: ANN401 - an `Agent`
+    def on_proxy(agent: Any, request: ReadRequest) -> Iterator[tuple[Any, ReadContext]]:  # noqa: ANN401 - an `Agent`
         reader = f"{type(agent).__name__}.{function.__name__}"
         state = CommittedState(agent._cc_state, reader, lasting=waits or blocking)  # noqa: SLF001 - the agent's state is ours
         context = ReadContext(reader, agent.id, request)
         before = TURN_CONTEXT.set(context)
         try:
-            yield _stand_in(agent, state), context
+            yield _create_proxy(agent, state), context
         finally:
             TURN_CONTEXT.reset(before)
         state.check_unchanged()
 
     @wraps(function, updated=())
-    def at_once(agent: object, asked: Asked, message: object) -> object:
+    def at_once(agent: object, asked: ReadRequest, message: object) -> object:
         with on_proxy(agent, asked) as arguments:
             result = function(*arguments, message)
         if inspect.iscoroutine(result):
@@ -94,7 +94,7 @@ def reading(function: Callable[..., Any], *, waits: bool, blocking: bool) -> Cal
         return result
 
     @wraps(function, updated=())
-    async def awaited(agent: object, asked: Asked, message: object) -> object:
+    async def awaited(agent: object, asked: ReadRequest, message: object) -> object:
         with on_proxy(agent, asked) as arguments:
             if blocking:
                 return await to_thread(call_hooked, "read", "", function, *arguments, message)
@@ -104,7 +104,7 @@ def reading(function: Callable[..., Any], *, waits: bool, blocking: bool) -> Cal
     return awaited if blocking or inspect.iscoroutinefunction(function) else at_once
 
 
-def _stand_in(agent: Any, state: CommittedState) -> Any:  # noqa: ANN401 - an `Agent`
+def _create_proxy(agent: Any, state: CommittedState) -> Any:  # noqa: ANN401 - an `Agent`
     proxy: Any = object.__new__(type(agent))
     attributes = object.__getstate__(agent)
     plain, slots = attributes if isinstance(attributes, tuple) else (attributes, {})

@@ -70,4 +70,4 @@ def watched(
     context = TURN_CONTEXT.get()
     if not isinstance(context, Context) or context.run is None:
         return call()
-    return StepWatch(cast("AgentHost", context.host).state, step, context.run.order).around(call, arguments)
+    return StepWatch(cast("AgentHost", context.host).state, step, context.run.sequencer).around(call, arguments)

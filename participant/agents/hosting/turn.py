@@ -19,9 +19,9 @@ import msgspec
 
 from participant.agents.agent import Handler
 from participant.agents.context import Context
-from participant.agents.failures.failed_steps import give_up
+from participant.agents.failures.failed_steps import reset_failed_steps
 from participant.agents.failures.policies import (
-    ASK_AGAIN,
+    RESOLVER_BACKOFF,
     DeadLettered,
     FailureOutcome,
     RetryAfter,
@@ -32,7 +32,7 @@ from participant.agents.failures.policies import (
 from participant.agents.failures.retries import Fired
 from participant.agents.messaging.messages import RESERVED_PREFIX, encode_envelope
 from participant.agents.persistence.logged_state import committed_state
-from participant.agents.replay.history import past_after
+from participant.agents.replay.history import next_history_digest
 from participant.agents.scheduling import timers as timing
 from participant.agents.steps.rules import Parking
 from participant.effects.parked import Parked
@@ -46,7 +46,7 @@ from protocol.plain import Plain
 if TYPE_CHECKING:
     from collections.abc import Coroutine, Sequence
 
-    from participant.agents.persistence.history import Historian
+    from participant.agents.persistence.history import TurnRecorder
     from participant.state.changes import Change
     from participant.state.fields import AgentState
 
@@ -68,7 +68,7 @@ if TYPE_CHECKING:
         may_step: bool
         dead: bool
         asked: tuple[str, int]
-        history: Historian | None
+        history: TurnRecorder | None
 
         @property
         def undo(self) -> CommitObserver | None: ...
@@ -236,7 +236,7 @@ class Turn(msgspec.Struct, eq=False):
             host.end_calls(context, done=True)
         # `on_restored` runs again after each crash, so it must not change the history digest.
         if used_state and not self.envelope.type.startswith(RESERVED_PREFIX):
-            host.past = past_after(host.past, self.envelope)
+            host.past = next_history_digest(host.past, self.envelope)
         if not so_far:
             host.turn = None
             host.mailbox.popleft()
@@ -317,7 +317,7 @@ class Turn(msgspec.Struct, eq=False):
             run.write()
         journal = host.journals.get(self.envelope.turn_id)
         if journal and (type(outcome) is not RetryAfter or host.beginning):
-            give_up(journal, error)
+            reset_failed_steps(journal, error)
             if type(outcome) is DeadLettered:
                 outcome = msgspec.structs.replace(outcome, steps=tuple(journal.values()))
         host.end_calls(self.context, done=type(outcome) is DeadLettered)
@@ -373,7 +373,7 @@ class Turn(msgspec.Struct, eq=False):
             call=parking.call,
             at=now,
             asked=resolver_failures,
-            again_at=now + ASK_AGAIN.wait_ns(resolver_failures) if parking.passing else 0,
+            again_at=now + RESOLVER_BACKOFF.wait_ns(resolver_failures) if parking.passing else 0,
         )
         return host.parked
 

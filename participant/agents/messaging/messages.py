@@ -133,14 +133,14 @@ class MessageRegistry:
         entry = MessageType(cls)
         names = (entry.name, *entry.old_names)
         for name in names:
-            self._demand_free(name, entry)
+            self._check_name_free(name, entry)
         if was_replaced(class_of(cls)):
             _warn_of_old_definition(cls)
         self._by_type[cls] = entry
         self._by_name.update(dict.fromkeys(((name, entry.version) for name in names), entry))
         self._newest.update({name: max(entry.version, self._newest.get(name, 0)) for name in names})
 
-    def _demand_free(self, name: str, entry: MessageType) -> None:
+    def _check_name_free(self, name: str, entry: MessageType) -> None:
         other = self._by_name.get((name, entry.version))
         if other is not None and _path(other.cls) == _path(entry.cls):
             raise ConfigError(
@@ -229,7 +229,7 @@ class MessageRegistry:
             entry = self._by_type.get(declared)
             if entry is None:
                 entry = MessageType(declared)
-                self._demand_free(entry.name, entry)
+                self._check_name_free(entry.name, entry)
         except ConfigError as error:
             problem = f"it is a class; write {value.__name__}(...)" if isinstance(value, type) else error.problem
             raise Unsavable(agent, "message", type_name(value), problem) from None
@@ -257,7 +257,7 @@ class MessageRegistry:
         resolved_version = version or self.newest_version(name)
         entry = self.find(name, resolved_version)
         if entry is None:
-            raise UndecodableMessage(self.why_not(name, version, ""))
+            raise UndecodableMessage(self.unhandled_reason(name, version, ""))
         try:
             body = _without_empty(entry, entry.schema.encode(entry.schema.decode_json(text, ignored), "", entry.shown))
             return entry.name, entry.version, body if len(body) <= MESSAGE_BYTES_MAX else _too_long(entry, body)
@@ -283,7 +283,7 @@ class MessageRegistry:
         """
         entry = self.find(name, version) or self.sent.get((name, version))
         if entry is None:
-            raise UndecodableMessage(self.why_not(name, version, ""))
+            raise UndecodableMessage(self.unhandled_reason(name, version, ""))
         try:
             return entry.schema.decode(self.converted(name, version, body))
         except Exception as error:  # noqa: BLE001 - a message class's own __post_init__ or validation may raise anything
@@ -313,7 +313,7 @@ class MessageRegistry:
         self.add(next(iter(matches.values())))
         return self._by_name[name, version]
 
-    def spellings(self, name: str, version: int, body: bytes, *, old: bool = False) -> tuple[bytes, ...]:
+    def known_encodings(self, name: str, version: int, body: bytes, *, old: bool = False) -> tuple[bytes, ...]:
         """The encodings under which this message may have been recorded for deduplication. New records use the first.
 
         The first is canonical (`participant.state.encoding.canonical`). With `old`, it is followed by the encodings
@@ -351,7 +351,7 @@ class MessageRegistry:
         ]
         return matches[0] if len(matches) == 1 else None
 
-    def why_not(self, name: str, version: int, agent: str) -> str:
+    def unhandled_reason(self, name: str, version: int, agent: str) -> str:
         """Explain why an agent cannot handle a message of this name and version, for its dead letter."""
         if (name, version) in self._by_name:
             return f"agent {agent} has no handler for {name!r} version {version}"

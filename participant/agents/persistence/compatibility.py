@@ -24,7 +24,7 @@ MANY: Final = 6
 """If this many agents load for each one that fails, the failures count as exceptions."""
 
 
-class Tried(NamedTuple):
+class LoadResult(NamedTuple):
     """The result of trying to load one agent's saved state."""
 
     agent: str
@@ -45,7 +45,7 @@ class Tried(NamedTuple):
         return self.agent.partition("/")[0]
 
 
-def unfit_kinds(tried: Sequence[Tried]) -> dict[str, Tried]:
+def incompatible_kinds(tried: Sequence[LoadResult]) -> dict[str, LoadResult]:
     """The kinds that this code must not take over, each with one failing agent as an example."""
     good = [result for result in tried if result.outcome == "loads"]
     loadable_versions = {(result.kind, result.version) for result in good}

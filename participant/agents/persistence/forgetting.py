@@ -35,7 +35,7 @@ def forgotten_host(agent: str, registry: MessageRegistry, clock: CutClock) -> Ag
     return host
 
 
-def left_to_next(host: AgentHost) -> list[tuple[Envelope, bytes]]:
+def inherited_messages(host: AgentHost) -> list[tuple[Envelope, bytes]]:
     """The messages that pass to a new agent after `ctx.forget`. Signals, timers and messages to itself are dropped."""
     return [delivery for delivery in host.unhandled() if delivery[0].source != host.id and delivery[0].version]
 

@@ -22,14 +22,14 @@ if TYPE_CHECKING:
 
 RECORD_BYTES_MAX: Final = 256 * KIB
 """Longer records are truncated: they are only for display, and stay in memory until the next epoch."""
-_SHORTER: Final = ((32 * KIB, 1000), (KIB, 1000), (100, 100), (100, 0))
+_TRUNCATION_LEVELS: Final = ((32 * KIB, 1000), (KIB, 1000), (100, 100), (100, 0))
 """Truncation levels, tried in order: the maximum value size, and the maximum steps, sends, timers and outputs."""
 _SHOWN_BYTES_MAX: Final = 4 * MIB
 """Decoding a longer result would block the event loop, and it would be omitted anyway."""
-_SHOWS: Final[list[tuple[str, Callable[[Any], Any]]]] = []
+_RESULT_FORMATTERS: Final[list[tuple[str, Callable[[Any], Any]]]] = []
 
 
-class Historian(Protocol):
+class TurnRecorder(Protocol):
     """Records turns in the history (`participant.runtime.execution.history`).
 
     Each `host` is an `AgentHost`, whose module imports this one.
@@ -82,15 +82,15 @@ def show_results(beginning: str, function: Callable[[Any], Any]) -> None:
         function: Takes a result as plain data, and returns its replacement. If it raises, for example on a step of
             another adapter, the result is kept as it is.
     """
-    if (beginning, function) not in _SHOWS:
-        _SHOWS.append((beginning, function))
+    if (beginning, function) not in _RESULT_FORMATTERS:
+        _RESULT_FORMATTERS.append((beginning, function))
 
 
 def make_readable(turn: Turn) -> None:
     """Apply the functions that `show_results` registered to the record's step results."""
-    for step in turn.steps if _SHOWS else ():
+    for step in turn.steps if _RESULT_FORMATTERS else ():
         if step.kind == "step" and 0 < len(step.result) <= _SHOWN_BYTES_MAX:
-            for function in (convert for prefix, convert in _SHOWS if step.name.startswith(prefix)):
+            for function in (convert for prefix, convert in _RESULT_FORMATTERS if step.name.startswith(prefix)):
                 with suppress(Exception):
                     step.result = encode_turn(function(without_type(msgspec.msgpack.decode(step.result))))
                     break
@@ -143,7 +143,7 @@ def shortened(turn: Turn) -> tuple[Turn, bytes]:
     count = len(turn.steps) + len(turn.sends) + len(turn.timers) + len(turn.outputs)
     short = turn
     record = b""
-    for size, items_max in _SHORTER:
+    for size, items_max in _TRUNCATION_LEVELS:
         short = replace(
             turn,
             steps=turn.steps[:items_max],

@@ -145,7 +145,7 @@ def check_fields(
     Raises:
         RecoveryError: As `load_fields`.
     """
-    agent = stand_in(cls, agent_id)
+    agent = scratch_agent(cls, agent_id)
     if not needs_turn(agent, state_version):
         load_fields(agent, fields, state_version, allowed)
 
@@ -165,7 +165,7 @@ def needs_other_code(
     return False
 
 
-def stand_in(cls: type[Agent], agent_id: str) -> Agent:
+def scratch_agent(cls: type[Agent], agent_id: str) -> Agent:
     """Create a scratch agent that only holds fields. Neither its ``__init__`` nor its ``restore`` is called."""
     agent = cls.__new__(cls)
     agent.id = AgentId(agent_id)
@@ -174,7 +174,7 @@ def stand_in(cls: type[Agent], agent_id: str) -> Agent:
     state.adopt(CutClock())
     for cell in state.cells.values():
         if isinstance(cell, WholeCell):
-            cell.gives = False
+            cell.restores_on_load = False
     return agent
 
 

@@ -13,7 +13,7 @@ from blake3 import blake3
 
 from participant.agents.agent import Handler
 from participant.agents.messaging.messages import encode_envelope
-from participant.agents.persistence.loading import load_fields, needs_turn, stand_in, upgraded_in_turn
+from participant.agents.persistence.loading import load_fields, needs_turn, scratch_agent, upgraded_in_turn
 from participant.agents.persistence.migrations import MigrationFailed, SavedField
 from participant.state.cells import WholeCell
 from participant.state.keyed_state import KeyedState
@@ -67,12 +67,12 @@ def migration_handler(allowed: PickleAllowed | None) -> Handler:
         fields = await upgraded_in_turn(agent, old.fields, old.version, allowed, ctx)
         ctx.check_open()
         # Validate and decode on a scratch agent. The real one gets ordinary writes, which commit or roll back.
-        loaded = stand_in(type(agent), agent.id)
+        loaded = scratch_agent(type(agent), agent.id)
         load_fields(loaded, fields, None, allowed)
         for name in fields:
             cell = loaded._cc_cells[name]  # noqa: SLF001 - the agent's state is ours
             if isinstance(cell, WholeCell):
-                agent._cc_cells[name].give(cell.stored)  # noqa: SLF001 - as above
+                agent._cc_cells[name].call_restore(cell.stored)  # noqa: SLF001 - as above
             elif isinstance(cell, KeyedState):
                 getattr(agent, name).update(cell)
             else:

@@ -1,15 +1,15 @@
 """Per-shard facts that apply to each on-demand agent that is created in the shard. No I/O.
 
-A *note* is either `RENEWED` or the name of an unreachable effect ledger (`participant.effects.reach`). Notes are saved
-in epochs, and move with their shards. An agent that is in no epoch may still have run before, on a host that failed.
-Then only its shard's note shows that its steps are in doubt.
+A *note* is either `RENEWED` or the name of an unreachable effect ledger (`participant.effects.coverage`). Notes are
+saved in epochs, and move with their shards. An agent that is in no epoch may still have run before, on a host that
+failed. Then only its shard's note shows that its steps are in doubt.
 """
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from participant.effects.reach import MANY
+from participant.effects.coverage import MANY
 from protocol.limits import LEDGERS_CARRIED_MAX
 from protocol.shards import NO_SHARDS, Shards
 

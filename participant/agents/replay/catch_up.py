@@ -15,11 +15,11 @@ from participant.agents.replay.history import LIMIT, PAUSE
 if TYPE_CHECKING:
     from collections.abc import Collection, Container, Iterable, Mapping
 
-    from participant.agents.replay.history import Made
+    from participant.agents.replay.history import RecordedCall
     from protocol.epochs.journal import Position
 
 
-def lanes_behind(missing: Collection[Position], left: Mapping[Position, Made]) -> set[str]:
+def lanes_behind(missing: Collection[Position], left: Mapping[Position, RecordedCall]) -> set[str]:
     """The lanes that the run waits for, as far as that is known.
 
     Args:
@@ -36,7 +36,7 @@ def lanes_behind(missing: Collection[Position], left: Mapping[Position, Made]) -
     return lanes
 
 
-def pauses_in_the_way(
+def blocking_pauses(
     timers: Iterable[Position], behind: Collection[str], ahead: Container[Position], *, only_own: bool
 ) -> list[Position]:
     """The handler's timers that may fire. `ahead` has the positions of the events still to be replayed."""

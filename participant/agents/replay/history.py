@@ -27,7 +27,7 @@ import msgspec
 from participant.effects.entries import SUSPENDED_CLAIM, Kind, State
 from protocol.epochs.course import IN_DOUBT
 from protocol.epochs.journal import TRAIL, FinishedStep, Position
-from protocol.history.records import Step, followed
+from protocol.history.records import Step, merge_step
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -43,7 +43,7 @@ _ATTEMPTS_WRITTEN_MAX: Final = 20
 """A step that is tried for hours must not fill the effect ledger with pages."""
 
 
-def past_after(past: int, message: Envelope) -> int:
+def next_history_digest(past: int, message: Envelope) -> int:
     """Extend an agent's history digest: a digest of the messages whose turns have used its state, in order.
 
     It is saved with the state, and shows whether a turn starts from the same state as when it last ran. After a
@@ -64,7 +64,7 @@ class Traits(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_defaul
     failures: int
     """Attempts of the turn that had failed before."""
     past: int
-    """The agent's history digest (`past_after`)."""
+    """The agent's history digest (`next_history_digest`)."""
     heard: int
     """Digest of the turn's message, and of the answers to calls that it had got by then."""
     harmless: bool = False
@@ -87,7 +87,7 @@ class Traits(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_defaul
     """Digest of a nested run's system prompts, closures and library objects (`participant.agents.steps.inputs`)."""
 
 
-class Made(msgspec.Struct, array_like=True, frozen=True, gc=False):
+class RecordedCall(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """A step or question that a run has reached."""
 
     position: Position
@@ -95,7 +95,7 @@ class Made(msgspec.Struct, array_like=True, frozen=True, gc=False):
     traits: Traits
 
 
-class Sight(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_defaults=True):
+class ReplayEvent(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_defaults=True):
     """A replay event: an outcome that was delivered to the handler, or one of its timers firing."""
 
     of: Position
@@ -122,8 +122,8 @@ class Page(msgspec.Struct, array_like=True, frozen=True):
     """The history digest of the run that wrote the page."""
     first: int
     """The index at which this page's events (`sights`) replace any earlier ones."""
-    sights: list[Sight]
-    calls: list[Made]
+    sights: list[ReplayEvent]
+    calls: list[RecordedCall]
     times: list[tuple[Position, int]]
     reads: list[tuple[bytes, bytes]] = []
     mishaps: list[tuple[Position, Step]] = []
@@ -132,12 +132,12 @@ class Page(msgspec.Struct, array_like=True, frozen=True):
 class _Written:
     """How much of the history has been written to one destination: the journal or the effect ledger."""
 
-    __slots__ = ("calls", "mishaps", "reads", "sights", "stale", "times")
+    __slots__ = ("calls", "events", "failed_calls", "reads", "stale", "times")
 
     def __init__(self) -> None:
-        self.sights = self.calls = self.times = self.reads = 0
+        self.events = self.calls = self.times = self.reads = 0
         self.stale = False
-        self.mishaps: dict[Position, Step] = {}
+        self.failed_calls: dict[Position, Step] = {}
         """The failures that have not been written yet."""
 
 
@@ -156,7 +156,7 @@ def objects_in(traits: bytes) -> bytes:
     return decode_traits(traits).objects if traits else b""
 
 
-def rests(entry: Entry) -> bool:
+def is_dormant(entry: Entry) -> bool:
     """Whether an unfinished entry needs no decision: its turn sleeps, was drained or ended, and it may run again."""
     if entry.state is not State.CLAIMED or entry.closed_after < 0 or entry.key:
         return False
@@ -165,7 +165,7 @@ def rests(entry: Entry) -> bool:
     return bool(entry.traits) and decode_traits(entry.traits).harmless
 
 
-class Trail:
+class ReplayHistory:
     """The replay history of one turn, as one run replays and extends it.
 
     Args:
@@ -180,12 +180,12 @@ class Trail:
         self.turn_id = b""
         self.name = ""
         """The name under which the pages are stored."""
-        self.sights: list[Sight] = []
+        self.events: list[ReplayEvent] = []
         self.at = 0
         """How many of the events this run has observed."""
         self.ahead: dict[Position, int] = {}
         """The number of events still to be replayed, by position."""
-        self.calls: list[Made] = []
+        self.calls: list[RecordedCall] = []
         """If two calls have the same position, the later one counts."""
         self.errors: dict[Position, bytes] = {}
         """The errors that earlier runs observed."""
@@ -197,11 +197,11 @@ class Trail:
         self._timed: list[tuple[Position, int]] = []
         self.reads: dict[bytes, bytes] = {}
         """Encoded answers, by the id and the content of their requests."""
-        self.mishaps: dict[Position, Step] = {}
+        self.failed_calls: dict[Position, Step] = {}
         self._journal = _Written()
         self._ledger = _Written()
         self._journal_pages = 0
-        self._whole: list[Sight] | None = None
+        self._before_skips: list[ReplayEvent] | None = None
         """The events as they were before any was skipped."""
         if in_journal or in_ledger:
             self._read(in_journal, sorted(in_ledger, key=lambda page: page.number))
@@ -209,59 +209,59 @@ class Trail:
     def _read(self, in_journal: list[Page], in_ledger: list[Page]) -> None:
         known = in_journal[-1].number if in_journal else 0
         ledger_is_newer = bool(in_ledger) and in_ledger[-1].number >= known
-        calls: dict[Position, Made] = {}
+        calls: dict[Position, RecordedCall] = {}
         for page in (*in_journal, *in_ledger) if ledger_is_newer else (*in_ledger, *in_journal):
-            self.sights[page.first :] = page.sights
+            self.events[page.first :] = page.sights
             calls.update((call.position, call) for call in page.calls)
             self._times.update(page.times)
             self.reads.update(page.reads)
-            self.mishaps.update(page.mishaps)
+            self.failed_calls.update(page.mishaps)
             self.failures = max(self.failures, page.failures)
         self.pages = in_ledger[-1].number + 1 if ledger_is_newer else known
         self.calls = list(calls.values())
         self._timed = list(self._times.items())
-        self._journal.mishaps = {**self.mishaps}
-        self._ledger.mishaps = {**self.mishaps}
-        self.ahead = dict(Counter(event.of for event in self.sights))
-        self.errors = {event.of: event.error for event in self.sights if event.error}
+        self._journal.failed_calls = {**self.failed_calls}
+        self._ledger.failed_calls = {**self.failed_calls}
+        self.ahead = dict(Counter(event.of for event in self.events))
+        self.errors = {event.of: event.error for event in self.events if event.error}
         # The journal may know more than the ledger, or the agent may have come to another ledger.
         # The error of a step in doubt must survive a crash, because operators base their decision on it.
-        courses = filter(None, (step.course for step in self.mishaps.values()))
+        courses = filter(None, (step.course for step in self.failed_calls.values()))
         doubts = any(course.how == IN_DOUBT and course.runs <= _ATTEMPTS_WRITTEN_MAX for course in courses)
         self.due = not ledger_is_newer and bool(
-            self.pages or self._times or self.reads or doubts or any(event.raced for event in self.sights)
+            self.pages or self._times or self.reads or doubts or any(event.raced for event in self.events)
         )
 
     # --- replaying ----------------------------------------------------------------------------------------------------
 
-    def batch(self) -> list[Sight]:
+    def batch(self) -> list[ReplayEvent]:
         """The next batch of events to deliver together. Empty once the replay is complete."""
         end = self.at + 1
-        while end < len(self.sights) and self.sights[end].joins:
+        while end < len(self.events) and self.events[end].joins:
             end += 1
-        return self.sights[self.at : end]
+        return self.events[self.at : end]
 
-    def follow(self, event: Sight) -> None:
+    def follow(self, event: ReplayEvent) -> None:
         """Advance past the next event, which the run has replayed."""
         self._leave(event)
         self.at += 1
 
-    def pass_over(self, missing: Iterable[Sight]) -> None:
+    def skip(self, missing: Iterable[ReplayEvent]) -> None:
         """Skip these events of the next batch, which the run cannot reach."""
-        self._whole = self._whole or list(self.sights)
+        self._before_skips = self._before_skips or list(self.events)
         skipped = {id(event) for event in missing}
         batch = self.batch()
         for event in batch:
             if id(event) in skipped:
                 self._leave(event)
-        self.sights[self.at : self.at + len(batch)] = _without(batch, lambda event: id(event) in skipped)
+        self.events[self.at : self.at + len(batch)] = _without(batch, lambda event: id(event) in skipped)
         self._changed(self.at)
 
-    def add(self, event: Sight) -> None:
+    def add(self, event: ReplayEvent) -> None:
         """Record a new event."""
-        if self.at < len(self.sights):
+        if self.at < len(self.events):
             self._changed(self.at)
-        self.sights.insert(self.at, event)
+        self.events.insert(self.at, event)
         self.at += 1
         self.due = self.due or event.raced
 
@@ -273,16 +273,16 @@ class Trail:
             self.due = True
         return self._times[position]
 
-    def has_read(self, request: bytes, answer: bytes) -> None:
+    def record_read(self, request: bytes, answer: bytes) -> None:
         """Record the answer to a read-only call."""
         if request not in self.reads:
             self.reads[request] = answer
             self.due = True
 
-    def mishap(self, position: Position, step: Step) -> None:
+    def record_failure(self, position: Position, step: Step) -> None:
         """Record that a step, question or call raised or was cancelled."""
-        step = followed(self.mishaps.get(position), step)
-        self.mishaps[position] = self._journal.mishaps[position] = self._ledger.mishaps[position] = step
+        step = merge_step(self.failed_calls.get(position), step)
+        self.failed_calls[position] = self._journal.failed_calls[position] = self._ledger.failed_calls[position] = step
         self._journal.stale = True
         self.due = self.due or step.course is None or step.course.runs <= _ATTEMPTS_WRITTEN_MAX
 
@@ -290,9 +290,9 @@ class Trail:
         """Whether a run has begun a ``ctx.sleep``."""
         return any(position[0] == "sleep" for position in self._times)
 
-    def failed(self, forget: Callable[[Sight], bool]) -> None:
+    def failed(self, forget: Callable[[ReplayEvent], bool]) -> None:
         """Record a failed attempt, and drop the events that `forget` selects, so that the retry can succeed."""
-        self.sights[: self.at] = _without(self.sights[: self.at], forget)
+        self.events[: self.at] = _without(self.events[: self.at], forget)
         self.at = 0
         self.failures = self.failures + 1
         self._changed(0)
@@ -300,25 +300,25 @@ class Trail:
     def replace_last(self, position: Position) -> None:
         """Replace the last observed event, and any after it, with one at this position."""
         self.at -= 1
-        self.sights[self.at :] = [Sight(position, self.sights[self.at].begun, raced=True)]
+        self.events[self.at :] = [ReplayEvent(position, self.events[self.at].begun, raced=True)]
         self._changed(self.at)
         self.due = True
 
     def parked(self) -> None:
         """Restore the skipped events when the turn is parked: the operator may redeploy code that reaches them."""
-        if self._whole is not None:
-            self.sights = self._whole
+        if self._before_skips is not None:
+            self.events = self._before_skips
             self.at = 0
             self._changed(0)
 
-    def _leave(self, event: Sight) -> None:
+    def _leave(self, event: ReplayEvent) -> None:
         self.ahead[event.of] -= 1
         if not self.ahead[event.of]:
             del self.ahead[event.of]
 
     def _changed(self, index: int) -> None:
         for written in (self._journal, self._ledger):
-            written.sights = min(written.sights, index)
+            written.events = min(written.events, index)
             written.stale = True
         self.due = self.due or self.pages > 0
 
@@ -327,7 +327,7 @@ class Trail:
     def write(self, journal: dict[Position, FinishedStep], message: bytes) -> None:
         """Append a page to the turn's journal. A run's first page is complete, and replaces those of earlier runs."""
         written = self._journal
-        if not written.stale and (written.sights, written.calls, written.times, written.reads) == self._lengths():
+        if not written.stale and (written.events, written.calls, written.times, written.reads) == self._lengths():
             return
         if not self._journal_pages:
             for position in [position for position in journal if position[:2] == (TRAIL, self.name)]:
@@ -348,23 +348,23 @@ class Trail:
         """Make the next page complete, because the effect ledger may not have received the last one."""
         self._ledger = _Written()
         self.due = True
-        self._ledger.mishaps = {**self.mishaps}
+        self._ledger.failed_calls = {**self.failed_calls}
 
     def _lengths(self) -> tuple[int, int, int, int]:
-        return len(self.sights), len(self.calls), len(self._timed), len(self.reads)
+        return len(self.events), len(self.calls), len(self._timed), len(self.reads)
 
     def _page(self, written: _Written) -> bytes:
-        first = written.sights
-        new = self.sights[first:], self.calls[written.calls :], self._timed[written.times :]
+        first = written.events
+        new = self.events[first:], self.calls[written.calls :], self._timed[written.times :]
         reads = list(self.reads.items())[written.reads :]
-        written.sights, written.calls, written.times, written.reads = self._lengths()
-        mishaps = list(written.mishaps.items())
-        written.mishaps = {}
+        written.events, written.calls, written.times, written.reads = self._lengths()
+        mishaps = list(written.failed_calls.items())
+        written.failed_calls = {}
         written.stale = False
         return encode(Page(self.pages, self.failures, self._past, first, *new, reads, mishaps))
 
 
-def calls_in(journal: Iterable[FinishedStep]) -> list[Made]:
+def calls_in(journal: Iterable[FinishedStep]) -> list[RecordedCall]:
     """The calls in the replay histories of a turn's journal, including those inside steps."""
     pages = (entry.result for entry in journal if entry.kind == TRAIL and entry.result)
     try:
@@ -373,7 +373,7 @@ def calls_in(journal: Iterable[FinishedStep]) -> list[Made]:
         return []  # the run that reads this history logs the warning
 
 
-def mishaps_in(journal: Iterable[FinishedStep]) -> dict[Position, Step]:
+def failed_calls_in(journal: Iterable[FinishedStep]) -> dict[Position, Step]:
     """The failures in the replay histories of a turn's journal."""
     pages = (entry.result for entry in journal if entry.kind == TRAIL and entry.result)
     try:
@@ -382,9 +382,9 @@ def mishaps_in(journal: Iterable[FinishedStep]) -> dict[Position, Step]:
         return {}  # the run that reads this history logs the warning
 
 
-def _without(events: list[Sight], should_drop: Callable[[Sight], bool]) -> list[Sight]:
+def _without(events: list[ReplayEvent], should_drop: Callable[[ReplayEvent], bool]) -> list[ReplayEvent]:
     """Filter out events, keeping the batch boundaries: if a batch's first event is dropped, the next one starts it."""
-    kept: list[Sight] = []
+    kept: list[ReplayEvent] = []
     begins = False
     for event in events:
         begins = begins or not event.joins

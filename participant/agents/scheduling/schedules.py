@@ -17,7 +17,7 @@ from blake3 import blake3
 from participant.agents.messaging.messages import MessageRegistry
 from protocol.envelope import BY_CLASS, Schedule
 from protocol.errors import ConfigError
-from protocol.settings import bare, read_duration_ms, warn_of_reading
+from protocol.settings import bare, read_duration_ms, warn_ambiguous
 
 NS_PER_SECOND: Final = 1_000_000_000
 DELAY_SECONDS_MAX: Final = 100 * 366 * 24 * 3600
@@ -95,8 +95,8 @@ def read_schedule(schedule: float | str | timedelta, zone: str | tzinfo) -> Sche
         fields = _NICKNAMES.get(bare(schedule).lower(), bare(schedule)).split() if isinstance(schedule, str) else []
         if len(fields) in {_CRON_FIELDS, _CRON_FIELDS + 1}:
             rule = " ".join(fields)
-            for warning in _doubts(rule, name):
-                warn_of_reading(f"every({rule!r}): {warning}")
+            for warning in _cron_warnings(rule, name):
+                warn_ambiguous(f"every({rule!r}): {warning}")
             return rule, name
         period = 0
     if period < _PERIOD_NS_MIN:
@@ -105,12 +105,12 @@ def read_schedule(schedule: float | str | timedelta, zone: str | tzinfo) -> Sche
             "hour, day, month, day of the week), such as '0 9 * * 1-5'"
         )
     if name != "UTC":
-        warn_of_reading(f"every({schedule!r}): a period starts now, so the zone {name} does nothing; give a cron line")
+        warn_ambiguous(f"every({schedule!r}): a period starts now, so the zone {name} does nothing; give a cron line")
     return period, ""
 
 
 @lru_cache(1024)
-def _doubts(rule: str, zone: str) -> list[str]:
+def _cron_warnings(rule: str, zone: str) -> list[str]:
     """Warnings about cron expressions and zones that often do not mean what their author intended."""
     fields = ["0", *rule.split()][-len(_STEPPED) :]
     _, minute, hour, day, month, weekday = fields

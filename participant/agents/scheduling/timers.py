@@ -183,7 +183,7 @@ def _drop(host: TimerHost, messages: Container[bytes], handled: bytes) -> int:
     mailbox = host.mailbox
     # After `Context.commit`, the message of the turn stays the first.
     head = [mailbox.popleft()] if mailbox and mailbox[0][0].id == handled else []
-    waiting = [*head, *host.retries.give_back(messages), *mailbox]
+    waiting = [*head, *host.retries.release(messages), *mailbox]
     mailbox.clear()
     freed = 0
     for delivery in waiting:

@@ -129,7 +129,7 @@ def encoded_key(agent: str, label: str, key: object) -> bytes:
     return encoded
 
 
-def tells(encoded: bytes) -> bool:
+def is_distinctive(encoded: bytes) -> bool:
     """Whether an encoded intent is non-empty, and so can distinguish steps."""
     return encoded not in _NOTHING
 
@@ -198,9 +198,9 @@ def values_bound_to(function: Callable[..., Any]) -> list[object]:
     return [value for value, _ in _bound(function, [])]
 
 
-def spelled_with_repr(encoded: bytes, message_id: bytes) -> bytes:
+def with_legacy_message_id(encoded: bytes, message_id: bytes) -> bytes:
     """An encoded key or intent, as it was when ``f"{ctx.message_id}"`` gave the ``repr`` of the id."""
-    return respelled(encoded, message_id.hex(), repr(bytes(message_id)))
+    return replace_text(encoded, message_id.hex(), repr(bytes(message_id)))
 
 
 def without_empty_parts(encoded: bytes) -> bytes:
@@ -222,7 +222,7 @@ def without_empty_parts(encoded: bytes) -> bytes:
         return encoded
 
 
-def respelled(encoded: bytes, text: str, replacement: str) -> bytes:
+def replace_text(encoded: bytes, text: str, replacement: str) -> bytes:
     """Replace a substring in all strings of an encoded key or intent."""
 
     def rewrite(value: object) -> object:

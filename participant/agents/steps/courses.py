@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from participant.agents.replay.history import mishaps_in
+from participant.agents.replay.history import failed_calls_in
 from participant.agents.steps.rules import finished_of
 from participant.effects.entries import Kind, State
 from protocol.epochs.course import ANSWERED, EXPIRED, IN_DOUBT, RAN, RECORDED, SETTLED, Course, course_in
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from participant.effects.entries import Entry
 
 
-def meet(course: Course, entry: Entry) -> None:
+def merge_claim(course: Course, entry: Entry) -> None:
     """Merge an earlier claim of the step into `course`. The claim is unfinished, released or settled."""
     stored = course_in(entry.reason)
     if entry.settled:
@@ -50,7 +50,7 @@ def at_end(seen: Course | None, entry: Entry, incarnation: int, *, own: bool) ->
         return stored or replace(seen.final(), how=RAN)  # a failed entry's `reason` holds the error, not a course
     if seen is not None and entry.settled:
         course = replace(seen, how=SETTLED, incarnation=incarnation if stored is None else stored.incarnation)
-        meet(course, entry)
+        merge_claim(course, entry)
         stored = course.final()
         own = own or seen.how == IN_DOUBT
     elif stored is None and entry.kind is Kind.QUESTION:
@@ -64,5 +64,5 @@ def errors_of_doubts(entries: Collection[Entry]) -> dict[bytes, str]:
     """Map claim ids to the last error of their step, according to the replay history pages among these entries."""
     turns = {entry.message_id for entry in entries if entry.kind is Kind.STEP and entry.state is State.CLAIMED}
     pages = (finished_of(entry) for entry in entries if entry.kind is Kind.TRAIL and entry.message_id in turns)
-    steps = (step for page in pages for step in mishaps_in([page]).values())
+    steps = (step for page in pages for step in failed_calls_in([page]).values())
     return {step.course.claim: step.reason for step in steps if step.course and step.state == "failed"}

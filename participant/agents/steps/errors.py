@@ -23,7 +23,7 @@ from participant.state.encoding.schema import Schema
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-_Room: TypeAlias = "Iterator[int]"
+_VisitCounter: TypeAlias = "Iterator[int]"
 """Counts the visited values to bound the traversal, since errors may refer to each other."""
 
 _RELEASED_IN: Final = {
@@ -75,7 +75,7 @@ def encode_error(error: BaseException) -> bytes:
 
 def decode_error(data: bytes) -> Exception:
     """Reconstruct an exception from `encode_error`."""
-    return _made(_decode(data))
+    return _reconstruct(_decode(data))
 
 
 def stored_module(thing: object) -> str:
@@ -116,9 +116,9 @@ def classes_named(name: str, base: type) -> list[type]:
     return matches
 
 
-def _recorded(error: BaseException, visited: _Room, depth: int) -> _Recorded:
+def _recorded(error: BaseException, visited: _VisitCounter, depth: int) -> _Recorded:
     def pack(value: object) -> object:
-        return _kept(value, visited, depth)
+        return _pack_or_lose(value, visited, depth)
 
     members = error.exceptions[:_MEMBERS_MAX] if isinstance(error, BaseExceptionGroup) and depth else ()
     text = error.message if isinstance(error, BaseExceptionGroup) else _text(error) or ""
@@ -175,7 +175,7 @@ def _is_number(value: object) -> bool:
 # --- values -----------------------------------------------------------------------------------------------------------
 
 
-def _kept(value: object, visited: _Room, depth: int) -> Any:  # noqa: ANN401 - what msgpack takes
+def _pack_or_lose(value: object, visited: _VisitCounter, depth: int) -> Any:  # noqa: ANN401 - what msgpack takes
     """A value in the form in which it is recorded; `_LOST`: it cannot be saved, or is too large."""
     try:
         saved = _packed(value, visited, depth)
@@ -185,7 +185,7 @@ def _kept(value: object, visited: _Room, depth: int) -> Any:  # noqa: ANN401 - w
     return saved if size <= _VALUE_BYTES_MAX else _LOST
 
 
-def _packed(value: Any, visited: _Room, depth: int) -> Any:  # noqa: ANN401 - as above
+def _packed(value: Any, visited: _VisitCounter, depth: int) -> Any:  # noqa: ANN401 - as above
     cls = type(value)
     if cls in _PLAIN:
         return value
@@ -229,7 +229,7 @@ def _unpacked(saved: Any) -> Any:  # noqa: ANN401 - any value
     return cls(data) if issubclass(cls, PurePath) else Schema(cls).decode(data)
 
 
-def _back(saved: object) -> Any:  # noqa: ANN401 - any value
+def _unpack_or_lose(saved: object) -> Any:  # noqa: ANN401 - any value
     try:
         return _unpacked(saved)
     except Exception:  # noqa: BLE001 - a class's own code may raise anything
@@ -267,7 +267,10 @@ def _line(line: dict[str, Any], text: str, pack: Callable[[object], Any]) -> lis
 
 
 def _validation_error(cls: Any, recorded: _Recorded) -> Exception:  # noqa: ANN401 - pydantic's
-    lines = [[None if part is _LOST else part for part in map(_back, line)] for line in recorded.attributes["lines"]]
+    lines = [
+        [None if part is _LOST else part for part in map(_unpack_or_lose, line)]
+        for line in recorded.attributes["lines"]
+    ]
     make = partial(cls.from_exception_data, recorded.attributes["title"], hide_input=_SHOWS_INPUT not in recorded.text)
     known = [{"type": kind, "loc": at, "input": given, "ctx": more or {}} for kind, at, _, given, more in lines]
     for source in ("python", "json"):
@@ -290,21 +293,21 @@ def _text(error: BaseException) -> str | None:
         return None
 
 
-def _made(recorded: _Recorded) -> Exception:
+def _reconstruct(recorded: _Recorded) -> Exception:
     for name in recorded.classes:
         # A class may have the name of its base, as pydantic-ai's errors do. Their ancestors tell them apart.
         for cls in sorted(classes_named(name, Exception), key=lambda cls: _ancestry(cls) != recorded.classes):
             # Some classes cannot be instantiated this way. Fall back to the next base.
             with contextlib.suppress(Exception):
                 if "_stands_in" not in vars(cls):
-                    error = (_validation_error if _is_validation_error(cls) else _as)(cls, recorded)
-                    if isinstance(cause := _back(recorded.cause), Exception):
+                    error = (_validation_error if _is_validation_error(cls) else _reconstruct_as)(cls, recorded)
+                    if isinstance(cause := _unpack_or_lose(recorded.cause), Exception):
                         object.__setattr__(error, "__cause__", cause)
                     return error
     return Exception(recorded.text)
 
 
-def _as(cls: Any, recorded: _Recorded) -> Exception:  # noqa: ANN401 - any class of errors
+def _reconstruct_as(cls: Any, recorded: _Recorded) -> Exception:  # noqa: ANN401 - any class of errors
     error = _filled(cls, recorded)
     if recorded.members or _text(error) == recorded.text:
         return error
@@ -314,16 +317,16 @@ def _as(cls: Any, recorded: _Recorded) -> Exception:  # noqa: ANN401 - any class
 
 
 def _filled(cls: Any, recorded: _Recorded) -> Exception:  # noqa: ANN401 - as above
-    arguments = _back(recorded.arguments)
+    arguments = _unpack_or_lose(recorded.arguments)
     if arguments is None or arguments is _LOST:
         arguments = [recorded.text]
     if recorded.members:
-        arguments = [recorded.text, [_made(member) for member in recorded.members]]
+        arguments = [recorded.text, [_reconstruct(member) for member in recorded.members]]
     builtin = next(base for base in cls.__mro__ if base.__module__ == "builtins")
     error: Exception = builtin.__new__(cls, *arguments)
     builtin.__init__(error, *arguments)
     for name, saved in recorded.attributes.items():
-        if (value := _back(saved)) is not _LOST:
+        if (value := _unpack_or_lose(saved)) is not _LOST:
             with contextlib.suppress(AttributeError):  # a slot that can only be read
                 object.__setattr__(error, name, value)
     return error

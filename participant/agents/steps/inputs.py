@@ -30,16 +30,16 @@ from participant.effects.entries import InputDecisions
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-    from participant.agents.replay.history import Made, Traits
+    from participant.agents.replay.history import RecordedCall, Traits
     from participant.agents.steps.rules import Call
     from protocol.epochs.journal import Position
 
 
-def _slot(record: Made) -> int:
+def _slot(record: RecordedCall) -> int:
     return record.position[2] if record.traits.slot is None else record.traits.slot
 
 
-def _is_alike(call: Call, record: Made) -> bool:
+def _is_alike(call: Call, record: RecordedCall) -> bool:
     return bool(call.holds) and call.holds == record.traits.holds
 
 
@@ -51,7 +51,7 @@ class Inputs:
         ends: For each finished record, the intent (input digest) with which it finished.
     """
 
-    def __init__(self, earlier: Mapping[Position, Made], ends: Mapping[Position, bytes]) -> None:
+    def __init__(self, earlier: Mapping[Position, RecordedCall], ends: Mapping[Position, bytes]) -> None:
         self.is_current: Callable[[Traits], bool] = lambda _: True
         """Whether the running code version created a record."""
         self.decisions: defaultdict[Position, InputDecisions] = defaultdict(InputDecisions)
@@ -60,12 +60,12 @@ class Inputs:
         self._ends = {position: record.intent for position, record in earlier.items() if record.traits.disputed}
         self._ends.update(ends)
         self._unfinished = earlier.keys() - self._ends.keys()
-        self._ahead: defaultdict[tuple[str, str], dict[int, Made]] = defaultdict(dict)
+        self._ahead: defaultdict[tuple[str, str], dict[int, RecordedCall]] = defaultdict(dict)
         """By name and lane: the newest record of each slot that this run has not reached."""
         newest = {(name, _slot(record)): record for (_, name, _, key), record in sorted(earlier.items()) if not key}
         for (name, slot), record in sorted(newest.items()):
             self._ahead[name, record.traits.lane][slot] = record
-        self._alike: defaultdict[tuple[str, bytes], dict[Position, Made]] = defaultdict(dict)
+        self._alike: defaultdict[tuple[str, bytes], dict[Position, RecordedCall]] = defaultdict(dict)
         """By name and `Traits.holds`: the unclaimed records, except those that were replaced before they finished."""
         for position, record in sorted(earlier.items()):
             if record.traits.holds and (position in ends or newest.get((position[1], _slot(record))) is record):
@@ -80,27 +80,27 @@ class Inputs:
         self._lent: set[tuple[str, bytes]] = set()
         """Name and intent of each call whose record was given to a call with another input."""
 
-    def at_place(self, call: Call) -> Made | None:
+    def at_place(self, call: Call) -> RecordedCall | None:
         """Return the next unclaimed record with the call's name in its lane."""
         return next(iter(self._ahead[call.name, call.lane].values()), None)
 
-    def has_steps(self, record: Made) -> None:
+    def has_steps(self, record: RecordedCall) -> None:
         """Register that a record has nested steps, which must be protected like a result."""
         self._ends.setdefault(record.position, record.intent)
 
-    def alike(self, call: Call) -> Made | None:
+    def alike(self, call: Call) -> RecordedCall | None:
         """Return a record that differs only in objects or settings, preferably from the call's lane."""
         records = self._alike[call.name, call.holds].values()
         return min(records, key=lambda record: record.traits.lane != call.lane, default=None)
 
-    def unclaimed(self, call: Call) -> list[Made]:
+    def unclaimed(self, call: Call) -> list[RecordedCall]:
         """Return the records that may belong to this call, the most likely first."""
         records = [*self._ahead[call.name, call.lane].values()]
         for (name, lane), ahead in self._ahead.items():
             if name == call.name and lane != call.lane:
                 records += [record for record in ahead.values() if record.traits.objects]
 
-        def distance(record: Made) -> tuple[bool, ...]:
+        def distance(record: RecordedCall) -> tuple[bool, ...]:
             return (
                 self.decisions[record.position].same != call.intent,
                 record.traits.objects not in {call.objects, b""},
@@ -111,14 +111,14 @@ class Inputs:
         possible = [record for record in records if call.intent not in self.decisions[record.position].different]
         return sorted(possible, key=distance)
 
-    def contested(self, call: Call, *, has_acted: bool) -> list[Made]:
+    def contested(self, call: Call, *, has_acted: bool) -> list[RecordedCall]:
         """Return the records that an operator must compare with this call (rule 2), the most likely first."""
         records = self.unclaimed(call) if has_acted else []
         if not records or not records[0].traits.objects or self._is_same(call, records[0], has_acted=has_acted):
             return []
         return [record for record in records if record.position not in self._unfinished]
 
-    def choose(self, call: Call, *, has_acted: bool) -> Made | None:
+    def choose(self, call: Call, *, has_acted: bool) -> RecordedCall | None:
         """Return the record for a call without an exact match, or None if it is new. Rule 2 sets `Call.borrows`."""
         contested = self.contested(call, has_acted=has_acted)
         if contested:
@@ -145,7 +145,7 @@ class Inputs:
         self._replaced.add(nearest.position)
         return None
 
-    def _is_same(self, call: Call, record: Made, *, has_acted: bool) -> bool:
+    def _is_same(self, call: Call, record: RecordedCall, *, has_acted: bool) -> bool:
         """Whether the call may take the record without an operator (rule 1)."""
         moved = self._moved.get(call.name, set())
         if (call.name, call.intent) in self._found:
@@ -157,11 +157,11 @@ class Inputs:
         # Release 0.3.0 computed topics differently, so the turns that it started follow its rule.
         return _is_alike(call, record) or (has_acted and not moved and record is self.at_place(call))
 
-    def _settings_match(self, call: Call, record: Made) -> bool:
+    def _settings_match(self, call: Call, record: RecordedCall) -> bool:
         # If the same code produces other settings, they come from data.
         return record.traits.settings == call.settings or not self.is_current(record.traits)
 
-    def takes(self, call: Call, record: Made) -> None:
+    def takes(self, call: Call, record: RecordedCall) -> None:
         """Register that a call was matched to a record."""
         if call.by_input and self.is_guess(call, record):
             self._lent.add((call.name, self._ends[record.position]))
@@ -179,18 +179,18 @@ class Inputs:
             call.slot = self._spare_slot
         self._claim(record)
 
-    def _claim(self, record: Made) -> None:
+    def _claim(self, record: RecordedCall) -> None:
         name = record.position[1]
         self._alike[name, record.traits.holds].pop(record.position, None)
         if record.position not in self._replaced:
             self._ahead[name, record.traits.lane].pop(_slot(record), None)
 
     @staticmethod
-    def disputed(record: Made) -> Made:
+    def disputed(record: RecordedCall) -> RecordedCall:
         """Mark a record as disputed. It keeps its own input, or the next run would take it without a decision."""
         return replace(record, traits=replace(record.traits, disputed=True))
 
-    def is_guess(self, call: Call, record: Made) -> bool:
+    def is_guess(self, call: Call, record: RecordedCall) -> bool:
         """Whether the record holds the outcome of a different input."""
         return bool(record.traits.objects) and self._ends.get(record.position, call.intent) != call.intent
 

@@ -32,13 +32,13 @@ from participant.effects.entries import intent_digest
 if TYPE_CHECKING:
     from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
 
-    from participant.agents.replay.history import Made, Traits
+    from participant.agents.replay.history import RecordedCall, Traits
     from participant.agents.steps.inputs import Inputs
     from participant.agents.steps.rules import Call
     from protocol.epochs.journal import Position
 
 
-def is_twin(recorded: Made, other: Made | Call) -> bool:
+def differs_only_in_name(recorded: RecordedCall, other: RecordedCall | Call) -> bool:
     """Whether two steps with ``name=`` certainly differ only in that name."""
     ours = recorded.traits
     theirs = other.traits
@@ -52,14 +52,14 @@ def is_twin(recorded: Made, other: Made | Call) -> bool:
     )
 
 
-def replaces(new: Made | Call, old: Made, is_current: Callable[[Traits], bool]) -> bool:
+def replaces(new: RecordedCall | Call, old: RecordedCall, is_current: Callable[[Traits], bool]) -> bool:
     """Whether a step seems to be an older one under a new name. This orders a replay, and never hands over a result.
 
     `is_current` tells whether the running code version first made a call.
     """
     if new.traits is None or new.intent != old.intent or new.position[1] == old.position[1]:
         return False
-    if is_twin(old, new):
+    if differs_only_in_name(old, new):
         return True
     return new.traits.repeatable == old.traits.repeatable and is_current(new.traits) and not is_current(old.traits)
 
@@ -76,21 +76,21 @@ class Matcher:
 
     def __init__(
         self,
-        earlier: Iterable[Made],
+        earlier: Iterable[RecordedCall],
         ends: Mapping[Position, bytes] | None = None,
-        claims: Mapping[Position, Made] | None = None,
+        claims: Mapping[Position, RecordedCall] | None = None,
         *,
         by_order: bool,
     ) -> None:
         self._ends = ends or {}
         self._claims = claims or {}
         self.earlier = {recorded.position: recorded for recorded in earlier}
-        self.left = dict(self.earlier)
+        self.unmatched = dict(self.earlier)
         """The earlier calls that this run has not matched yet."""
-        self.given_back: dict[Hashable, list[Made]] = {}
+        self.released_guesses: dict[Hashable, list[RecordedCall]] = {}
         """Released guesses. They do not count as unmatched: the abandoned call may have been the same call."""
         self._by_order = by_order or not self.earlier
-        self._alike: dict[Hashable, deque[Made]] = {}
+        self._alike: dict[Hashable, deque[RecordedCall]] = {}
         self._next: dict[tuple[str, str], int] = {}
         self._keyed: dict[Position, str] = {}
         """Owners of the calls with a key."""
@@ -111,23 +111,23 @@ class Matcher:
 
         return Inputs(self.earlier, self._ends)
 
-    def at_once(self, call: Call) -> bool:
+    def match_in_lane(self, call: Call) -> bool:
         """Rule 1: match a call if no other lane could match better. Returns whether it now has its position."""
         self._adopt_earlier_digest(call)
         if call.key:
             self._by_key(call)
             return True
         if self._by_order:
-            if self.left:
-                self.left.pop(call.position, None)
+            if self.unmatched:
+                self.unmatched.pop(call.position, None)
             return True
         return self._take(call, self._equal(call, call.lane))
 
-    def in_any_lane(self, call: Call) -> bool:
+    def match_in_any_lane(self, call: Call) -> bool:
         """Rule 2: match an equal call of any lane. Returns whether there was one."""
         return self._take(call, self._equal(call))
 
-    def at_last(self, call: Call, *, has_acted: bool = True) -> Made | None:
+    def match_by_position(self, call: Call, *, has_acted: bool = True) -> RecordedCall | None:
         """Rules 3 and 4, applied after all equal calls are matched. Returns the matched earlier call, if any."""
         kind = str(call.kind)
         name = call.name
@@ -142,7 +142,7 @@ class Matcher:
         recorded = self.inputs.choose(call, has_acted=has_acted) if call.by_input else next(candidates, None)
         has_topic = call.by_input and recorded is not None and bool(recorded.traits.objects)
         # An unused lower ordinal belonged to a call that has no record here. That call came first.
-        if recorded is not None and (recorded.position[2] < free or has_topic) and recorded.position in self.left:
+        if recorded is not None and (recorded.position[2] < free or has_topic) and recorded.position in self.unmatched:
             self._take(call, recorded)
             return recorded
         call.ordinal = free
@@ -150,7 +150,7 @@ class Matcher:
         self._keyed_otherwise(call)
         return None
 
-    def give_back(self, call: Call, *, has_begun: bool) -> Made | None:
+    def release_guess(self, call: Call, *, has_begun: bool) -> RecordedCall | None:
         """Release the guessed position of a call that is abandoned before its outcome. Returns the earlier call."""
         recorded = None if call.key or self._by_order else self.earlier.get(call.position)
         if recorded is None:
@@ -162,27 +162,29 @@ class Matcher:
         recorded = replace(recorded, intent=self._ends.get(recorded.position, recorded.intent))
         identity = recorded.intent, recorded.traits.holds, recorded.traits.owner
         equal = call.kind, call.name, *identity
-        if identity == (call.intent, call.holds, call.owner) or recorded in self.given_back.get(equal, ()):
+        if identity == (call.intent, call.holds, call.owner) or recorded in self.released_guesses.get(equal, ()):
             return None
-        self.given_back.setdefault(equal, []).append(recorded)
+        self.released_guesses.setdefault(equal, []).append(recorded)
         return recorded
 
-    def left_over(self, counts: Callable[[Made], bool]) -> Iterator[Made]:
+    def unmatched_steps(self, counts: Callable[[RecordedCall], bool]) -> Iterator[RecordedCall]:
         """The unmatched steps that this run must reach before it executes a new one."""
         steps = (
             recorded
-            for recorded in self.left.values()
+            for recorded in self.unmatched.values()
             if recorded.position[0] == "step" and not recorded.traits.repeatable
         )
         return filter(counts, steps)
 
-    def former_names(self, call: Call, is_current: Callable[[Traits], bool]) -> Iterator[Made]:
+    def former_names(self, call: Call, is_current: Callable[[Traits], bool]) -> Iterator[RecordedCall]:
         """The unmatched steps that a call seems to replace. See `replaces`."""
         return (recorded for recorded in self._all((str(call.kind), call.lane)) if replaces(call, recorded, is_current))
 
-    def may_come(self, recorded: Made, known: Iterable[Made], is_current: Callable[[Traits], bool]) -> bool:
+    def may_reach(
+        self, recorded: RecordedCall, known: Iterable[RecordedCall], is_current: Callable[[Traits], bool]
+    ) -> bool:
         """Whether this code may still reach an unmatched step. `known` are the calls of all runs."""
-        return not any(replaces(other, recorded, is_current) for other in known if other.position not in self.left)
+        return not any(replaces(other, recorded, is_current) for other in known if other.position not in self.unmatched)
 
     def clashes(self, call: Call) -> bool:
         """Whether the turn has used this call's key with another function of the same name."""
@@ -202,38 +204,41 @@ class Matcher:
         qualified = with_class(call.name, call.owner)
         if qualified and ((str(call.kind), qualified, 0, call.key) in self.earlier or is_another(first, call.owner)):
             call.name = qualified
-        if self.left.pop(call.position, None) is None and call.position not in self.earlier:
+        if self.unmatched.pop(call.position, None) is None and call.position not in self.earlier:
             self._keyed_otherwise(call)
 
     def _keyed_otherwise(self, call: Call) -> None:
         """Count an earlier call as matched if new code has only added or removed its key."""
-        if self.left and (recorded := self._first((str(call.kind), call.name, call.intent, not call.key))) is not None:
-            del self.left[recorded.position]
+        if (
+            self.unmatched
+            and (recorded := self._first((str(call.kind), call.name, call.intent, not call.key))) is not None
+        ):
+            del self.unmatched[recorded.position]
 
-    def _equal(self, call: Call, *lane: str) -> Made | None:
+    def _equal(self, call: Call, *lane: str) -> RecordedCall | None:
         equal = call.kind, call.name, call.intent, call.holds, call.owner
-        for recorded in self.given_back.get(equal, ()):
+        for recorded in self.released_guesses.get(equal, ()):
             if not lane or recorded.traits.lane in lane:
-                self.given_back[equal].remove(recorded)
+                self.released_guesses[equal].remove(recorded)
                 return recorded
         return self._first((*equal, *lane))
 
-    def _take(self, call: Call, recorded: Made | None) -> bool:
+    def _take(self, call: Call, recorded: RecordedCall | None) -> bool:
         if recorded is not None:
             self.inputs.takes(call, recorded)
             call.ordinal = recorded.position[2]
-            self.left.pop(recorded.position, None)
+            self.unmatched.pop(recorded.position, None)
         return recorded is not None
 
-    def _add(self, recorded: Made, *groups: Hashable) -> None:
+    def _add(self, recorded: RecordedCall, *groups: Hashable) -> None:
         for group in groups:
             self._alike.setdefault(group, deque()).append(recorded)
 
-    def _first(self, group: Hashable) -> Made | None:
+    def _first(self, group: Hashable) -> RecordedCall | None:
         return next(self._all(group), None)
 
-    def _all(self, group: Hashable) -> Iterator[Made]:
+    def _all(self, group: Hashable) -> Iterator[RecordedCall]:
         alike = self._alike.get(group)
-        while alike and alike[0].position not in self.left:
+        while alike and alike[0].position not in self.unmatched:
             alike.popleft()
-        return (recorded for recorded in alike or () if recorded.position in self.left)
+        return (recorded for recorded in alike or () if recorded.position in self.unmatched)

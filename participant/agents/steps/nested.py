@@ -31,7 +31,7 @@ Held: TypeAlias = list[list[Any]]
 """Messages, timers and outputs as plain data, which a step can return."""
 
 
-class Before(msgspec.Struct):
+class EarlierNestedCalls(msgspec.Struct):
     """The nested calls that earlier runs started inside a turn's steps, by the id of the enclosing step."""
 
     names: dict[str, set[str]] = {}
@@ -90,7 +90,7 @@ class InnerContext(Context):
         """Serves ``asyncio.to_thread`` for an async step that has reserved a thread."""
         self.repeats = True
         """False: the step must not be repeated."""
-        self.before: Before | None = None
+        self.before: EarlierNestedCalls | None = None
         """None: the function has not taken steps before."""
 
     @property

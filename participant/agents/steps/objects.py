@@ -166,7 +166,7 @@ class _Reader:
         self.code: list[str] = []
         """What tells functions apart beside their names."""
         self._fixtures = fixtures
-        self._room = _VALUES_MAX
+        self._budget = _VALUES_MAX
 
     def read_whole(self, value: Any) -> str:
         """Like `read`, for a top-level object of a step, which may be a fixture."""
@@ -184,7 +184,7 @@ class _Reader:
         """A string that, together with `code`, only equal values share. Empty if the value is to be ignored."""
         cls = type(value)
         if (parts := getattr(cls, "__cleancut_parts__", None)) is not None:
-            return " ".join(filter(None, self._each(parts(value))))
+            return " ".join(filter(None, self._read_all(parts(value))))
         if issubclass(cls, Enum):
             # Flags and `_missing_` make members that have no name, or share one.
             named = cls._member_map_.get(value._name_) is value
@@ -196,15 +196,15 @@ class _Reader:
                 self.code.append(text)
             return name
         if issubclass(cls, tuple):
-            return f"{cls.__qualname__}({','.join(self._each(value))})"
+            return f"{cls.__qualname__}({','.join(self._read_all(value))})"
         if issubclass(cls, msgspec.Struct):
-            return f"{cls.__qualname__}({','.join(self._each(msgspec.structs.astuple(value)))})"
+            return f"{cls.__qualname__}({','.join(self._read_all(msgspec.structs.astuple(value)))})"
         if cls in {list, deque, set, frozenset, dict}:
             self.exact = False
-            items = self._each(value.items() if cls is dict else value)
+            items = self._read_all(value.items() if cls is dict else value)
             return f"[{','.join(items if cls in {list, deque} else sorted(items))}]"
         self.exact = self.exact and (is_dataclass(cls) or is_pydantic(cls))
-        return f"{cls.__qualname__}({','.join(sorted(self._each(_attributes(value).items())))})"
+        return f"{cls.__qualname__}({','.join(sorted(self._read_all(_attributes(value).items())))})"
 
     def read_code(self, value: Any) -> str:
         """The text of a function, without its closure, or of a class or a module."""
@@ -219,9 +219,9 @@ class _Reader:
         texts = [*map(inner.read_whole, values), *inner.code]
         return f"{value.__module__}:{_of_code(value.__code__)}({','.join(texts)})"
 
-    def _each(self, values: Any) -> list[str]:
-        self._room -= len(values)
-        if self._room < 0:
+    def _read_all(self, values: Any) -> list[str]:
+        self._budget -= len(values)
+        if self._budget < 0:
             raise _UnreadableError
         return [self.read(value) for value in values]
 

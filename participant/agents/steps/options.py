@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from participant.agents.failures.policies import Retry
 from participant.agents.scheduling.schedules import NS_PER_SECOND, duration_ns
-from participant.agents.steps.arguments import compared, encoded_intent, encoded_key, tells
+from participant.agents.steps.arguments import compared, encoded_intent, encoded_key, is_distinctive
 from participant.agents.steps.codec import Codec
 from participant.agents.steps.owners import owner_of
 from participant.agents.steps.results import schema_of_result, unsavable_class
@@ -61,7 +61,7 @@ OPTIONS: Final = (*_FUNCTION_FIRST, "name", "retry", "resolve", "idempotent", "i
 _ANY_NUMBER: Final = 1 << 30
 
 
-class Taken(NamedTuple):
+class AcceptedKeyword(NamedTuple):
     """How a function takes a keyword."""
 
     after: int
@@ -71,23 +71,23 @@ class Taken(NamedTuple):
     needed: bool
 
 
-def taken_by(parameters: Mapping[str, Parameter], bound: Container[str]) -> dict[str, Taken]:
+def accepted_options(parameters: Mapping[str, Parameter], bound: Container[str]) -> dict[str, AcceptedKeyword]:
     """The options that a function could take itself. `bound`: those that `functools.partial` has given it."""
-    accepted: dict[str, Taken] = {}
+    accepted: dict[str, AcceptedKeyword] = {}
     for index, parameter in enumerate(parameters.values()):
         if parameter.kind is Parameter.VAR_KEYWORD:
-            accepted = dict.fromkeys(OPTIONS, Taken(_ANY_NUMBER, named=False, needed=False)) | accepted
+            accepted = dict.fromkeys(OPTIONS, AcceptedKeyword(_ANY_NUMBER, named=False, needed=False)) | accepted
         elif parameter.name in OPTIONS and parameter.kind in {Parameter.POSITIONAL_OR_KEYWORD, Parameter.KEYWORD_ONLY}:
             after = _ANY_NUMBER if parameter.kind is Parameter.KEYWORD_ONLY else index
-            accepted[parameter.name] = Taken(after, named=True, needed=parameter.default is Parameter.empty)
+            accepted[parameter.name] = AcceptedKeyword(after, named=True, needed=parameter.default is Parameter.empty)
     return {name: taken for name, taken in accepted.items() if name not in bound}
 
 
-def goes_to_function(function: str, option: str, taken: Taken) -> bool:
+def goes_to_function(function: str, option: str, taken: AcceptedKeyword) -> bool:
     """Whether the function gets an option that was given, and that it could take."""
     if option in _FUNCTION_FIRST:
         if option in {"key", "repeatable"} and not taken.named:
-            _say(
+            _warn_once(
                 function,
                 option,
                 "goes to the function's **keywords, and is not used as an option of the step. "
@@ -95,7 +95,7 @@ def goes_to_function(function: str, option: str, taken: Taken) -> bool:
             )
         return True
     if not taken.needed and (taken.named or option == "name"):
-        _say(
+        _warn_once(
             function,
             option,
             "is taken as an option of the step, and the function does not get it. To give it to the "
@@ -105,7 +105,7 @@ def goes_to_function(function: str, option: str, taken: Taken) -> bool:
 
 
 @functools.lru_cache(maxsize=1024)
-def _say(function: str, option: str, what: str) -> None:
+def _warn_once(function: str, option: str, what: str) -> None:
     log.warning("step %s: %s=... %s", function, option, what)
 
 
@@ -221,7 +221,7 @@ def step_call(
         parts = getattr(holder, "__cleancut_equal_by__", None)
         if type(parts) is tuple:
             equal_by = intent_digest(encoded_intent(agent, shown_name, parts))
-        elif intent is not EVERYTHING and tells(declared):
+        elif intent is not EVERYTHING and is_distinctive(declared):
             equal_by = intent_digest(declared)
     by_input = repeats and getattr(holder, "__cleancut_by_input__", False) is True
     return StepCall(
@@ -253,7 +253,7 @@ def step_call(
         equal_by=equal_by,
         repeatable=repeats,
         harmless=repeats or (idempotent and not wants_token),
-        tells=bool(arguments or keywords) if intent is EVERYTHING else tells(declared),
+        tells=bool(arguments or keywords) if intent is EVERYTHING else is_distinctive(declared),
         shown=shown,
         diverged="replay" if diverged == "again" else diverged,
         again=diverged == "again",
@@ -337,7 +337,7 @@ class _Signature(NamedTuple):
     result: Schema | str
     """The result's schema, or the reason why the declared result cannot be recorded."""
     owner: str
-    takes: dict[str, Taken]
+    takes: dict[str, AcceptedKeyword]
     """Options of a step that it could take itself."""
 
 
@@ -393,5 +393,5 @@ def _signature_cached(function: Callable[..., Any]) -> _Signature:
         result: Schema | str = schema_of_result(declared)
     except TypeError as error:
         result = str(error)
-    takes = taken_by(parameters, bound)
+    takes = accepted_options(parameters, bound)
     return _Signature(_name_of(function), wants_token, is_async(function), result, owner_of(function), takes)

@@ -135,13 +135,13 @@ class _NotGiven:
 NOT_GIVEN: Final = _NotGiven()
 
 
-class _Unsaid(str):
+class _DefaultString(str):
     """A default string that can be distinguished, by identity, from the same string passed explicitly."""
 
     __slots__ = ()
 
 
-REFUSE: Final = cast("OnDiverged", _Unsaid("refuse"))
+REFUSE: Final = cast("OnDiverged", _DefaultString("refuse"))
 """Default of ``diverged``. A repeatable step then takes its recorded result."""
 
 
@@ -331,7 +331,7 @@ class TurnSteps:
         self.positions[kind, name] = ordinal + 1
         return ordinal
 
-    def come_to(self, place: str, token: str) -> None:
+    def record_token(self, place: str, token: str) -> None:
         """Record a call's id. If it differs from the position's own id, drop that one: another turn may be using it."""
         if token != place:
             self.tokens.pop(place, None)

@@ -28,8 +28,8 @@ new                  There is no sign that ``charge`` was started.              
 ===================  ===========================================================================  ====================
 
 `Do` starts with a claim, and the ledger may answer that it already has the id. The table is then evaluated again with
-that entry. An outcome recorded for other arguments is not used by default: see `_with_end`. Data that has not been read
-is never assumed to be absent: the verdict is then `Need`.
+that entry. An outcome recorded for other arguments is not used by default: see `_with_outcome`. Data that has not been
+read is never assumed to be absent: the verdict is then `Need`.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ from typing import Final, TypeAlias
 
 import msgspec
 
-from participant.agents.failures.failed_steps import in_the_way, round_of
+from participant.agents.failures.failed_steps import blocks_startup, round_of
 from participant.agents.replay.history import owner_in
 from participant.agents.steps.owners import is_another, with_class
 from participant.agents.steps.rules import (
@@ -53,9 +53,9 @@ from participant.agents.steps.rules import (
     StepUndecided,
     finished_of,
 )
+from participant.effects.coverage import shown
 from participant.effects.entries import LEFT_OVER, Entry, State, intent_digest, shown_call
 from participant.effects.ledger import Known
-from participant.effects.reach import shown
 from protocol.control.gaps import Gap
 from protocol.epochs.journal import FinishedStep, Position
 
@@ -63,7 +63,7 @@ COPYING: Final = b"copies a result."
 """The `Entry.claim_id` of a `Copy`. The claim contains the result, so the copy can be completed after a crash."""
 
 
-class Spelling(msgspec.Struct, frozen=True):
+class LegacyEncoding(msgspec.Struct, frozen=True):
     """A call as an earlier release encoded it: with the ``repr`` of a message id, or with a `Say` without ``parts``."""
 
     name: str
@@ -98,7 +98,7 @@ class Facts(msgspec.Struct, kw_only=True):
     """Unreachable effect ledgers that may have records of the agent's steps."""
     gap: Gap | None = None
     """A period for which all effect ledgers may have lost records."""
-    spelling: Spelling | None = None
+    spelling: LegacyEncoding | None = None
     """None: all releases encode the call alike."""
     error: bytes | None = None
     """What an earlier run has seen this call raise."""
@@ -287,7 +287,7 @@ def _ended(call: Call, facts: Facts) -> Verdict | None:
     if facts.claimed is None:
         return None
     entry = facts.claimed.entry
-    return _unless_begun_anew(call, facts, finished_of(entry), entry.token)
+    return _unless_next_round(call, facts, finished_of(entry), entry.token)
 
 
 def _legacy_encoding(call: Call, facts: Facts) -> Verdict | None:
@@ -305,12 +305,12 @@ def _blocks_startup(call: Call, facts: Facts) -> Verdict | None:
     end = facts.journal.get(call.position)
     if end is None and (entry := facts.was_begun(call.place)) is not None:
         end = _as_if_done(entry)
-    return Move(call.name, call.key, end) if end is not None and in_the_way(end, call) else None
+    return Move(call.name, call.key, end) if end is not None and blocks_startup(end, call) else None
 
 
 def _in_the_journal(call: Call, facts: Facts) -> Verdict | None:
     end = facts.journal.get(call.position)
-    return None if end is None or facts.shares_position else _with_end(call, facts, end, call.place)
+    return None if end is None or facts.shares_position else _with_outcome(call, facts, end, call.place)
 
 
 def _cancelled(call: Call, facts: Facts) -> Verdict | None:
@@ -333,7 +333,7 @@ def _has_raised(_: Call, facts: Facts) -> Verdict | None:
 def _key_changed(call: Call, facts: Facts) -> Verdict | None:
     if facts.alike is None or facts.entry(facts.token) is not None:
         return None
-    return _unless_begun_anew(call, facts, facts.alike, facts.token)
+    return _unless_next_round(call, facts, facts.alike, facts.token)
 
 
 def _unmatched(call: Call, facts: Facts) -> Verdict | None:
@@ -350,7 +350,7 @@ def _unmatched(call: Call, facts: Facts) -> Verdict | None:
     if not undecided:
         return None
     unmatched = next((entry for entry in undecided if entry.intent == call.intent), undecided[0])
-    return Park(_is_left_over(facts.agent, unmatched, call, mark))
+    return Park(_unmatched_error(facts.agent, unmatched, call, mark))
 
 
 def _name_is_taken(call: Call, facts: Facts) -> Verdict | None:
@@ -414,19 +414,19 @@ ROWS: Final[tuple[Callable[[Call, Facts], Verdict | None], ...]] = (
 )
 
 
-def _unless_begun_anew(call: Call, facts: Facts, end: FinishedStep, token: str) -> Verdict:
+def _unless_next_round(call: Call, facts: Facts, end: FinishedStep, token: str) -> Verdict:
     """Another message with the same key, or an earlier process, may have begun the round after a failure."""
     shared = bool(call.key) or facts.beginning
     if shared and end.state != State.DONE and facts.entry(facts.token_of(call.position, rounds_ahead=1)) is not None:
         return Move(call.name, call.key, end)
-    return _with_end(call, facts, end, token)
+    return _with_outcome(call, facts, end, token)
 
 
 def _has_intent(call: Call, facts: Facts, recorded: bytes) -> bool:
     return recorded == call.intent or (facts.spelling is not None and recorded == facts.spelling.intent)
 
 
-def _with_end(call: Call, facts: Facts, end: FinishedStep, token: str) -> Verdict:
+def _with_outcome(call: Call, facts: Facts, end: FinishedStep, token: str) -> Verdict:
     """Use an outcome if the intent is the same, or if the step's options or an operator accept the difference."""
     if _has_intent(call, facts, end.intent) or call.diverged == "replay":
         return Recorded(end)
@@ -449,7 +449,7 @@ def before_commit(agent: str, commit: StepCall, left_over: list[Entry]) -> Parki
     unmatched = next((entry for entry in left_over if not entry.accepted.startswith(LEFT_OVER)), None)
     if unmatched is None:
         return None
-    parking = _is_left_over(agent, unmatched, commit, LEFT_OVER + commit.intent)
+    parking = _unmatched_error(agent, unmatched, commit, LEFT_OVER + commit.intent)
     if unmatched.state is State.DONE:
         parking.saying(
             f"step {unmatched.name}{unmatched.shown} was done and is left over: "
@@ -493,7 +493,7 @@ def _unclear(agent: str, call: StepCall, entry: Entry) -> StepUndecided:
     return StepUndecided(agent, call.name, entry.token, call.intent, call.result).saying(why)
 
 
-def _is_left_over(agent: str, left: Entry, call: StepCall, mark: bytes) -> Parking:
+def _unmatched_error(agent: str, left: Entry, call: StepCall, mark: bytes) -> Parking:
     recorded = f"{left.name}{left.shown}"
     wanted = f"{call.name}{call.shown}"
     mismatch = f"is left over: the replay does not reach it, and wants {wanted}"

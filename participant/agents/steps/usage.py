@@ -48,7 +48,7 @@ def _add(usage: dict[str, Any], more: dict[str, Any]) -> None:
             usage[name] = figure if name == "model" else usage.get(name, 0) + figure
 
 
-def noted(note: str, usage: dict[str, Any], token: str, journal: Iterable[FinishedStep]) -> str:
+def notes_with_usage(note: str, usage: dict[str, Any], token: str, journal: Iterable[FinishedStep]) -> str:
     """Append a finished step's usage to the notes that are stored with its result.
 
     The usage of nested steps is included, because a replay no longer reaches them.

@@ -24,12 +24,12 @@ from protocol.undo.records import Effect, UndoneTask
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Mapping
 
-    from participant.agents.replay.history import Made
+    from participant.agents.replay.history import RecordedCall
     from protocol.epochs.journal import FinishedStep, Position
     from protocol.undo.records import Record
 
 
-def effect_of(call: Made, token: str) -> Effect:
+def effect_of(call: RecordedCall, token: str) -> Effect:
     """A step in the form in which it is compared, without its result."""
     traits = call.traits
     name = plain_name(call.position[1])
@@ -37,14 +37,14 @@ def effect_of(call: Made, token: str) -> Effect:
     return Effect(token, name, intent, traits.owner, traits.holds, traits.objects, declared=bool(traits.equal_by))
 
 
-def is_effect(call: Made) -> bool:
+def is_effect(call: RecordedCall) -> bool:
     """Whether a call must not be repeated after an undo. A step with a key finds its result without help."""
     kind, _, _, key = call.position
     return kind == Kind.STEP and not (key or call.traits.harmless or call.traits.repeatable)
 
 
 def effects_of(
-    calls: Collection[Made],
+    calls: Collection[RecordedCall],
     journal: Mapping[Position, FinishedStep],
     unended: Mapping[Position, bool],
     token_at: Callable[[Position, int], str],

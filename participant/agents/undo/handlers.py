@@ -23,15 +23,15 @@ from participant.agents.calls.errors import CallFailed
 from participant.agents.hosting.cancelling import MARK
 from participant.agents.hosting.files import FileResult
 from participant.agents.scheduling.schedules import CANCEL_TIMER_TYPE
-from participant.agents.undo.looks import add_conflicts, summary, timer_rows, without_declared
-from participant.agents.undo.past import messages_in
-from participant.agents.undo.values import OtherState
+from participant.agents.undo.queries import add_conflicts, summary, timer_rows, without_declared
+from participant.agents.undo.stack import messages_in
+from participant.agents.undo.values import StateOverlay
 from protocol.calls import encode
 from protocol.envelope import OUTSIDE, Timer
 from protocol.errors import Refused, describe
 from protocol.history.records import REDONE, UNDONE
-from protocol.limits import UNDO_LOOK_SECONDS, UNDO_PAUSES, UNDO_ROWS_MAX
-from protocol.undo.domino import Domino, demand_undo
+from protocol.limits import UNDO_PAUSES, UNDO_QUERY_SECONDS, UNDO_ROWS_MAX
+from protocol.undo.cascade import Cascade, require_undo
 from protocol.undo.orders import Copy, Look, Move, Redo, Undo, Whole, read_answer, refusal
 from protocol.undo.records import Trees
 from protocol.undo.report import AgentChange, UndoReport
@@ -40,12 +40,12 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterator
 
     from participant.agents.context import Context
-    from participant.agents.undo.keeper import Keeper, UndoHost
+    from participant.agents.undo.manager import UndoHost, UndoManager
     from protocol.undo.records import Timers
 
 log = logging.getLogger("cleancut.participant.turns")
 
-_ORDERS: Final = {cls.__cleancut_message__[0]: cls for cls in (Undo, Redo, Copy, Move)}
+_COMMANDS: Final = {cls.__cleancut_message__[0]: cls for cls in (Undo, Redo, Copy, Move)}
 _OUTDATED: Final = "outdated"
 _COPY_SECONDS: Final = 600
 """A copy of files waits for an epoch."""
@@ -53,16 +53,20 @@ _COPY_SECONDS: Final = 600
 
 def handler_of(name: str) -> tuple[Callable[[bytes], Any], Handler] | None:
     """The decoder and handler of a command, or None if there is no such command."""
-    return (partial(msgspec.msgpack.decode, type=_ORDERS[name]), Handler(name, _obey)) if name in _ORDERS else None
+    return (
+        (partial(msgspec.msgpack.decode, type=_COMMANDS[name]), Handler(name, _handle_command))
+        if name in _COMMANDS
+        else None
+    )
 
 
-async def _obey(_agent: object, ctx: Context, command: Undo | Redo | Copy | Move) -> Any:  # noqa: ANN401 - plain data
+async def _handle_command(_agent: object, ctx: Context, command: Undo | Redo | Copy | Move) -> Any:  # noqa: ANN401 - plain data
     host = cast("UndoHost", ctx.host)
     if isinstance(command, Move) == (ctx.source == OUTSIDE):
         return refusal(Refused("bad-message", f"{ctx.source} is not allowed to send this command"))
     try:
-        demand_undo(host.id, host.agent.__cleancut_undo__)
-        turn = _Order(host, ctx)
+        require_undo(host.id, host.agent.__cleancut_undo__)
+        turn = _CommandTurn(host, ctx)
         if isinstance(command, Copy):
             changes = await turn.copy(command)
         else:
@@ -72,24 +76,24 @@ async def _obey(_agent: object, ctx: Context, command: Undo | Redo | Copy | Move
     return msgspec.to_builtins(UndoReport(done=True, agents=changes))
 
 
-class _Order:
+class _CommandTurn:
     """Executes one command within a turn. Its methods raise `Refused` before they change anything."""
 
     def __init__(self, host: UndoHost, ctx: Context) -> None:
         self._host = host
         self._ctx = ctx
-        self._keeper = cast("Keeper", host.undo)
-        self._past = self._keeper.past()
+        self._manager = cast("UndoManager", host.undo)
+        self._stack = self._manager.past()
 
-    def _ask(self, agent: str, look: Look, seconds: float = UNDO_LOOK_SECONDS) -> Awaitable[Any]:
+    def _ask(self, agent: str, look: Look, seconds: float = UNDO_QUERY_SECONDS) -> Awaitable[Any]:
         return self._ctx.call(agent, look, answer=Any, timeout=seconds, diverged="anew")
 
     async def lead(self, command: Undo | Redo) -> list[AgentChange]:
         """Plan an undo or redo across agents and start the chain, retrying while the obstacles are temporary."""
-        view = self._past.view()
+        view = self._stack.view()
         why = ""
         for attempt, delay in enumerate((*UNDO_PAUSES, None)):
-            places, obstacles = await Domino(self._host.id, view, self._ask, Look(attempt=attempt)).plan(command)
+            places, obstacles = await Cascade(self._host.id, view, self._ask, Look(attempt=attempt)).plan(command)
             why = "; ".join(obstacle.why for obstacle in obstacles[:3])
             try:
                 if not obstacles:
@@ -110,11 +114,11 @@ class _Order:
         # The stamp does not reflect everything that can delay a move: `on_restored` leaves it unchanged, and after a
         # rollback a plan may name exactly the stamp that the agent has after the intervening turns.
         held_up = MARK in self._host.journals.get(self._ctx.turn_id, ())
-        return (held_up or stamp != self._past.head.stamp or bool(self._host.retries)) and not self._keeper.is_bound()
+        return (held_up or stamp != self._stack.head.stamp or bool(self._host.retries)) and not self._manager.is_bound()
 
     async def move(self, move: Move) -> list[AgentChange]:
         host = self._host
-        past = self._past
+        past = self._stack
         files = self._host.files
         index = next((index for index, place in enumerate(move.places) if place.agent == host.id), None)
         if index is None or (index and self._is_outdated(move.places[index].stamp)):
@@ -132,9 +136,9 @@ class _Order:
             move = replace(move, timer_tasks=goal.timer_tasks())
         others = await self._pass_on(move, index + 1)
         outcome = UNDONE if is_undo else REDONE
-        past.go(goal, move, self._keeper.timers(goal.timers), Trees("", 0, reverted.before, reverted.after))
-        self._become(writes, goal.timers, reverted)
-        self._keeper.moved = self._ctx, past, outcome, messages_in(goal.records)
+        past.move_to(goal, move, self._manager.timers(goal.timers), Trees("", 0, reverted.before, reverted.after))
+        self._apply(writes, goal.timers, reverted)
+        self._manager.moved = self._ctx, past, outcome, messages_in(goal.records)
         return [add_conflicts(summary(host, goal), reverted.conflicts), *others]
 
     async def _pass_on(self, move: Move, index: int) -> list[AgentChange]:
@@ -152,22 +156,22 @@ class _Order:
         host = self._host
         if command.source.partition("/")[0] not in host.agent.__cleancut_kinds__:
             raise Refused("bad-value", f"{host.id} cannot be a copy of {command.source}, which is of another kind")
-        if not self._past.head.fresh or command.source == host.id:
+        if not self._stack.head.fresh or command.source == host.id:
             raise Refused("agent-exists", f"{host.id} is in use: give the copy a new name")
         with self._or_refused():
             look = Look(waiting=bool(command.before), copy=command)
             source: Whole = read_answer(await self._ask(command.source, look, _COPY_SECONDS), Whole)
             if source.version != host.agent.state_version:
                 raise Refused("does-not-fit", f"{command.source} has another state_version: try again after the deploy")
-            state = OtherState(host.state)
+            state = StateOverlay(host.state)
             state.forms = dict.fromkeys(state.slots()) | {(name, key): data for name, key, data in source.values}
             writes = state.writes()
             copied = FileResult({}, {}, [])
             if host.files is not None:
                 copied = await host.files.manager.undo.copy(source.ticket, source.trees)
         await self._ctx.sleep(0)  # makes the query's answer durable, so a replay copies the same state
-        self._become(writes, dict.fromkeys(without_declared(self._keeper.timers())) | source.timers, copied)
-        self._keeper.moved = self._ctx, None, "", ()
+        self._apply(writes, dict.fromkeys(without_declared(self._manager.timers())) | source.timers, copied)
+        self._manager.moved = self._ctx, None, "", ()
         timers = [*timer_rows(dict.fromkeys(source.timers), source.timers)]
         if timers:
             log.warning(
@@ -184,12 +188,12 @@ class _Order:
         try:
             yield
         except Exception as error:
-            if isinstance(error, Refused) or self._keeper.is_bound():
+            if isinstance(error, Refused) or self._manager.is_bound():
                 raise
             why = f"nothing has changed: {self._host.id} cannot load that state: {describe(error)}"
             raise Refused("does-not-fit", why) from error
 
-    def _become(self, writes: list[Callable[[], object]], timers: Timers, files: FileResult) -> None:
+    def _apply(self, writes: list[Callable[[], object]], timers: Timers, files: FileResult) -> None:
         """Write the target state, workspaces and timers into the open turn."""
         ctx = self._ctx
         own = self._host.id

@@ -76,7 +76,7 @@ def _is_users(cell: Any) -> bool:
     return cell.name != UNDO_FIELD and not isinstance(cell, WorkspaceCell)
 
 
-def way_back(state: AgentState, to: OtherState | None = None) -> Changes:
+def reverse_changes(state: AgentState, to: StateOverlay | None = None) -> Changes:
     """The changes that revert the open turn, or lead `to` a state that it wrote. Raises `Unsavable`, like a commit."""
     changes: Changes = {}
     for cell in filter(_is_users, state.touched):
@@ -103,7 +103,7 @@ def _written(cell: Any) -> Iterator[tuple[bytes, Form, Form]]:
         yield b"", _committed(cell), _form(cell, cell.current if isinstance(cell, PlainCell) else cell.prepared)
 
 
-class OtherState:
+class StateOverlay:
     """Another state of an agent, held as an overlay on the committed one."""
 
     def __init__(self, state: AgentState) -> None:
@@ -143,7 +143,7 @@ class OtherState:
                     form = split.replayed(msgspec.Raw(payload), form)
                 self.forms[name, key] = form
 
-    def way_to(self, other: OtherState) -> Changes:
+    def changes_to(self, other: StateOverlay) -> Changes:
         """The changes that lead from this state to `other`, which must be one that it was derived from."""
         changes: Changes = {}
         for (name, key), form in self.forms.items():
@@ -160,7 +160,7 @@ def _write(cell: Any, key: bytes, data: bytes | None) -> Callable[[], object]:
     if data is None:
         return partial(cell.pop, decoded_key, None) if key else partial(cell.state.touched.append, _Unset(cell))
     if isinstance(cell, WholeCell):
-        return partial(cell.give, data, own=True)
+        return partial(cell.call_restore, data, own=True)
     if isinstance(cell, LongCell) and cell.whole:
         return partial(cell.set, cell.form.load(data))
     if isinstance(cell, LongCell) or getattr(cell, "form", None) is None:

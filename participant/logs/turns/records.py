@@ -69,7 +69,7 @@ class TurnRecord(msgspec.Struct, array_like=True, tag=1, gc=False):
     uptime: int = 0
     """Uptime of the computer in nanoseconds, if the turn set timers. They run from here (`protocol.system.uptime`)."""
     past: int = 0
-    """The agent's history digest after the turn (`participant.agents.replay.history.past_after`)."""
+    """The agent's history digest after the turn (`participant.agents.replay.history.next_history_digest`)."""
     version: int = 0
     """The version of the state that the turn ran on, or 0 if an older release did not log it."""
     state: bytes = b""

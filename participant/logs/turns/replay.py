@@ -27,7 +27,7 @@ from participant.agents.hosting.host import decode_envelope
 from participant.agents.hosting.placeholder import NO_STATE
 from participant.agents.hosting.turn import count_commit
 from participant.agents.messaging.messages import RESERVED_PREFIX, encode_envelope
-from participant.agents.persistence.forgetting import forgotten_host, left_to_next, pass_journals
+from participant.agents.persistence.forgetting import forgotten_host, inherited_messages, pass_journals
 from participant.agents.persistence.shard_notes import RENEWED
 from participant.agents.scheduling import timers as timing
 from participant.logs.inputs import NO_DIGEST, came_with_token, digests_with, message_digest
@@ -195,7 +195,7 @@ class Replay:
         self._turns = 0
         self._received = dict(received or {})
         self._sent = dict(sent or {})
-        self._flying: dict[str, list[Send | tuple[int, bytes]]] = {}
+        self._in_flight: dict[str, list[Send | tuple[int, bytes]]] = {}
         """Outgoing channel -> items that may have to be sent again, in order: messages of turns, or number and encoded
         item."""
         self._acknowledged: dict[str, int] = {}
@@ -267,7 +267,7 @@ class Replay:
             self._hosts[target].host.set_timer(due, decode_envelope(data), data)
         sent = dict(self._sent)
         unacknowledged: dict[str, list[Unacknowledged]] = {}
-        for target, in_flight in self._flying.items():
+        for target, in_flight in self._in_flight.items():
             acknowledged = self._acknowledged.get(target, 0)
             items = [
                 (item[1], bytes(item[2]), True) if len(item) == 3 else (item[0], item[1], False) for item in in_flight
@@ -304,7 +304,7 @@ class Replay:
         agent.state.turn(record, 0 if record.version else self._versions.get(_versioned_as(host), 0))
         turn = _turn_id(host, record.message) if record.steps or host.journals or host.questions else record.message
         if type(record) is CommitRecord:
-            self._committed_so_far(agent, record)
+            self._partial_commit(agent, record)
         elif mailbox and mailbox[0][0].id == record.message:
             mailbox.popleft()
         elif not source or mailbox or host.timers or self._timers:
@@ -317,9 +317,9 @@ class Replay:
         for send in record.sends:
             target = send[0]
             if target:
-                in_flight = self._flying.get(target)
+                in_flight = self._in_flight.get(target)
                 if in_flight is None:
-                    in_flight = self._flying[target] = []
+                    in_flight = self._in_flight[target] = []
                 in_flight.append(send)
             else:
                 self._deliver(bytes(send[2]))
@@ -352,7 +352,7 @@ class Replay:
                 agent.keyed.setdefault(key, []).append(envelope.id)
             self._timers[envelope.id] = (record.agent, set_at, delay, data)
 
-    def _committed_so_far(self, agent: _Host, record: CommitRecord) -> None:
+    def _partial_commit(self, agent: _Host, record: CommitRecord) -> None:
         self._put_first(agent, _turn_id(agent.host, record.message))
         if agent.mailbox and agent.mailbox[0][0].id == record.message:
             # The cancellation mark records whether the handler has already run its cleanup.
@@ -441,7 +441,7 @@ class Replay:
         holder = forgotten_host(name, old.host.registry, old.host.state.clock)
         holder.outputs = old.host.outputs
         self._hosts[name] = _Host(holder, self._allowed)
-        if not record.with_mailbox and (waiting := left_to_next(old.host)):
+        if not record.with_mailbox and (waiting := inherited_messages(old.host)):
             new = self._find(name, begin=True) or self._agent(name)
             new.mailbox.extend(waiting)
             pass_journals(old.host, new.host)
@@ -480,8 +480,8 @@ class Replay:
                 self._received[record.source] = max(record.number, self._received.get(record.source, 0))
             case SentRecord():
                 if item_kind(record.item) == KIND_MESSAGE:
-                    self._leaves(decode_envelope(message_payload(record.item)).id)
-                self._flying.setdefault(record.target, []).append((record.number, record.item))
+                    self._remove_unrouted(decode_envelope(message_payload(record.item)).id)
+                self._in_flight.setdefault(record.target, []).append((record.number, record.item))
             case AcknowledgedRecord():
                 self._acknowledged[record.target] = max(record.number, self._acknowledged.get(record.target, 0))
             case DeliveredRecord():
@@ -499,11 +499,11 @@ class Replay:
             case SignalsRecord():
                 self._signals(record)
             case FailedRecord():
-                self._count(record.agent, record.message, record.attempts)
+                self._set_attempts(record.agent, record.message, record.attempts)
             case StreamRecord():
                 if self._lines.get(record.peer) != record.line:
                     self._lines[record.peer] = record.line
-                    for positions in (self._received, self._sent, self._flying, self._acknowledged):
+                    for positions in (self._received, self._sent, self._in_flight, self._acknowledged):
                         positions.pop(record.peer, None)
             case ArrivedRecord() if self._load_resumed is not None:
                 self._resumed(*self._load_resumed(record, Clocks(record.at, record.uptime, self._boot)))
@@ -517,7 +517,7 @@ class Replay:
             case ForgottenRecord() if self._shards is not None:
                 self._forgotten(record, self._shards)
             case LifeRecord():
-                self._begun(record)
+                self._process_started(record)
             case _:
                 raise BrokenLog(f"the log contains an unexpected {type(record).__name__}")
 
@@ -536,12 +536,12 @@ class Replay:
         # Look up the agent only for a journal entry: the target of a read may be asleep or may not exist.
         if record.entry is not None:
             agent = self._agent(record.agent)
-            call_journal.keep(agent.host, record.entry)
+            call_journal.record_call(agent.host, record.entry)
             if record.entry.position != MARK:  # a marked move still waits behind the running turn
                 self._put_first(agent, record.entry.message_id)
         for send in record.sends:
             if send[0]:
-                self._flying.setdefault(send[0], []).append(send)
+                self._in_flight.setdefault(send[0], []).append(send)
             else:
                 self._deliver(bytes(send[2]))
 
@@ -575,9 +575,9 @@ class Replay:
         if len(signals) < record.count:
             raise BrokenLog(f"agent {record.agent} consumed an answer to a call, but neither epoch nor log has it")
         for message, _ in signals:
-            call_journal.take_signal(host, message)
+            call_journal.apply_signal(host, message)
 
-    def _leaves(self, identity: bytes) -> None:
+    def _remove_unrouted(self, identity: bytes) -> None:
         """Record that a previously unrouted message is no longer waiting."""
         if self._waiting[identity]:
             self._waiting[identity] -= 1
@@ -596,7 +596,7 @@ class Replay:
         """The session that wrote the current records; 0: the one that wrote the base."""
         return 0 if self._last is None else self._last.session
 
-    def _count(self, name: str, message: bytes, attempts: int) -> None:
+    def _set_attempts(self, name: str, message: bytes, attempts: int) -> None:
         """Set the number of failed attempts on a pending message."""
         agent = self._agent(name)
         self._fire(agent, message)
@@ -614,7 +614,7 @@ class Replay:
         if record.stopped:
             dead_letters.stop(agent.host, record.stop_cause)
             dead_letters.set_journal(agent.host, turn, record.steps)
-            self._count(record.agent, record.message, 0)
+            self._set_attempts(record.agent, record.message, 0)
             return
         self._take_message(agent, record)
         if record.source:
@@ -623,15 +623,15 @@ class Replay:
             self._inputs.setdefault(record.message, NO_DIGEST)
         agent.host.forget_journal(turn)
         if record.letter is not None:
-            dead_letters.put_aside(agent.host, record.letter)
+            dead_letters.store_dead_letter(agent.host, record.letter)
 
     def _outside_turn(self, record: UndeliveredRecord | DecidedRecord | ResumedRecord) -> None:
         host = self._agent(record.agent, loaded=False).host
         if isinstance(record, ResumedRecord):
             dead_letters.resume(host)
         elif isinstance(record, UndeliveredRecord):
-            self._leaves(record.letter.message.id)
-            dead_letters.put_aside(host, record.letter)
+            self._remove_unrouted(record.letter.message.id)
+            dead_letters.store_dead_letter(host, record.letter)
         elif record.rejected is not None:
             self._deliver(dead_letters.retry_rejected(self._agent(record.agent).host, record.rejected)[1])
         elif not record.retried:
@@ -639,7 +639,7 @@ class Replay:
         elif (retried := dead_letters.retry(host, record.message)) is not None:
             self._deliver(retried[1])
 
-    def _begun(self, record: LifeRecord) -> None:
+    def _process_started(self, record: LifeRecord) -> None:
         self._last = record
         self._stepped.update((0, message) for message in record.journaled)
         self._boot = record.boot

@@ -9,7 +9,7 @@ import msgspec
 from participant.agents.hosting.host import AgentHost
 from participant.agents.persistence.shard_notes import ShardNotes
 from participant.logs.inputs import TokenPair
-from participant.snapshots.filed import Filed
+from participant.snapshots.filed import SleeperIndex
 from protocol.epochs.manifest import AgentSnapshot
 from protocol.ids import ClusterIdentity
 from protocol.shards import NO_SHARDS, Shards
@@ -25,7 +25,7 @@ class ReplayedShards(msgspec.Struct, kw_only=True):
     cluster: ClusterIdentity
     asleep: dict[str, AgentSnapshot] = msgspec.field(default_factory=dict)
     """Snapshot records of sleeping (unloaded) agents that the replay has not needed yet."""
-    filed: Filed = msgspec.field(default_factory=Filed)
+    filed: SleeperIndex = msgspec.field(default_factory=SleeperIndex)
     """Sleeping agents whose records are on disk instead of in `asleep`."""
     held: Shards = NO_SHARDS
     closed: Shards = NO_SHARDS
@@ -42,5 +42,5 @@ class ReplayedShards(msgspec.Struct, kw_only=True):
         """Create a new on-demand agent for a logged message."""
         host = self.make(agent)
         host.start_fresh(self.cluster)
-        host.has_done(self.notes.ledgers(agent))
+        host.add_unreachable_ledgers(self.notes.ledgers(agent))
         return host

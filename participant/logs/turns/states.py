@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Final
 
 from participant.agents.hosting.placeholder import Unmade
 from participant.agents.persistence.carried import CarriedState, MissingKind, version_needed
-from participant.agents.persistence.compatibility import Tried, unfit_kinds
+from participant.agents.persistence.compatibility import LoadResult, incompatible_kinds
 from participant.agents.persistence.loading import check_fields, load_fields, preserved_fields, preserving_records
 from participant.agents.persistence.logged_state import OldFields
 from participant.agents.persistence.migration_turn import OldState, decode_old_state
@@ -104,7 +104,7 @@ class ReplayedState:
                 else:
                     function(payload, removed, self._allowed)
         except Exception as error:
-            raise self._misfit(field, error) from error
+            raise self._incompatible_field(field, error) from error
 
     def _choose(self, record: TurnRecord, noted: int) -> None:
         """Prepare the state that this turn's changes apply to, following the cases in the module docstring."""
@@ -145,15 +145,15 @@ class ReplayedState:
         if self._loaded:
             # The agent's own `restore` gets only the state after the last turn.
             if host.whole is not None:
-                host.whole.gives = False
+                host.whole.restores_on_load = False
             try:
                 load_fields(host.agent, state.fields, None, self._allowed)
             finally:
                 if host.whole is not None:
-                    host.whole.gives = True
+                    host.whole.restores_on_load = True
             host.state_is_logged = state.fields.keys() == host.state.field_names()
 
-    def _migrate(self) -> Tried | None:
+    def _migrate(self) -> LoadResult | None:
         """Migrate the old state and return the outcome, or None if there is none to migrate."""
         host = self._host
         if host.unmigrated is None:
@@ -165,14 +165,14 @@ class ReplayedState:
         host.stop_carrying()
         host.take_state(old.fields, old.version, self._allowed)
         if not host.migrating:
-            return Tried(host.id, old.version, "loads")
+            return LoadResult(host.id, old.version, "loads")
         try:
             check_fields(type(host.agent), host.id, old.fields, old.version, self._allowed)
         except RecoveryError as error:
-            return Tried(host.id, old.version, "raises", str(error))
-        return Tried(host.id, old.version, "untried")
+            return LoadResult(host.id, old.version, "raises", str(error))
+        return LoadResult(host.id, old.version, "untried")
 
-    def finish(self) -> Tried | None:
+    def finish(self) -> LoadResult | None:
         """Load the final state into the agent. Return the outcome of its migration, or None if it needs none."""
         host = self._host
         if host.unmigrated is not None and (host.carried is not None or host.must_carry(host.unmigrated.version)):
@@ -193,9 +193,9 @@ class ReplayedState:
                 host.state.cells[field].replay(payload, NOTHING, self._allowed)
             if host.whole is not None and (self._latest or self._loaded):
                 field = host.whole.name
-                host.whole.give_to_agent()
+                host.whole.restore_agent()
         except Exception as error:
-            raise self._misfit(field, error) from error
+            raise self._incompatible_field(field, error) from error
         for field, cell in host.state.cells.items():
             try:
                 preserving_records(host.state, cell.check_replayed)
@@ -213,7 +213,7 @@ class ReplayedState:
                 )
         return None
 
-    def _misfit(self, field: str, error: Exception) -> RecoveryError:
+    def _incompatible_field(self, field: str, error: Exception) -> RecoveryError:
         host = self._host
         if host.unmigrated is not None:
             return RecoveryError(
@@ -233,5 +233,5 @@ def finish_all(states: Iterable[ReplayedState]) -> None:
     Raises:
         RecoveryError: The code is incompatible, or a migration fails for a whole kind.
     """
-    for example in unfit_kinds([tried for state in states if (tried := state.finish()) is not None]).values():
+    for example in incompatible_kinds([tried for state in states if (tried := state.finish()) is not None]).values():
         raise RecoveryError(example.why)

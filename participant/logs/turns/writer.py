@@ -80,7 +80,9 @@ class TurnLogWriter:
         self._positions: dict[str, int] = {}
         """Incoming channel -> highest number that a record names."""
 
-    def life(self, incarnation: int, session: int, versions: Mapping[str, int], build: str, boot: str = "") -> None:
+    def process_started(
+        self, incarnation: int, session: int, versions: Mapping[str, int], build: str, boot: str = ""
+    ) -> None:
         """Write this process's first record. `boot` is the operating system's boot id (`protocol.system.uptime`)."""
         self._waiting.append(encode_record(LifeRecord(incarnation, session, dict(versions), build, boot)))
 
@@ -232,7 +234,7 @@ class TurnLogWriter:
         """Record an item that was sent outside a turn, such as a marker."""
         self._waiting.append(encode_record(SentRecord(target, number, item)))
 
-    def passed_on(self, identity: bytes) -> None:
+    def forwarded(self, identity: bytes) -> None:
         """Forget the origin of a forwarded message. `sent` records its destination."""
         self._origins.pop(identity, None)
 

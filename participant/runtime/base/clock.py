@@ -17,7 +17,7 @@ from protocol.system.uptime import uptime_ns
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-_LOOK_NS: Final = 1_000_000_000
+_SUSPEND_CHECK_NS: Final = 1_000_000_000
 """Interval between checks for a system suspend. It bounds how late a timer fires after the machine resumes."""
 
 
@@ -52,14 +52,14 @@ class LoopClock:
     this class periodically compares the two clocks, and reschedules those timers if they have drifted apart.
     """
 
-    __slots__ = ("_long", "_look", "_loop", "_origin", "_slept")
+    __slots__ = ("_check_timer", "_known_offset", "_long_timers", "_loop", "_origin")
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
         self._origin = uptime_ns()
-        self._long: dict[_LongTimer, None] = {}
-        self._look: asyncio.TimerHandle | None = None
-        self._slept = 0
+        self._long_timers: dict[_LongTimer, None] = {}
+        self._check_timer: asyncio.TimerHandle | None = None
+        self._known_offset = 0
         """The offset of uptime from the loop's clock when the long timers were last scheduled."""
 
     def now(self) -> Instant:
@@ -69,32 +69,34 @@ class LoopClock:
     def call_at(self, at: int, callback: Callable[[], None]) -> Cancellable:
         """Schedule a callback. If the instant has passed, it runs in the next loop iteration."""
         remaining_ns = at - self.now()
-        if remaining_ns <= _LOOK_NS:
+        if remaining_ns <= _SUSPEND_CHECK_NS:
             return self._loop.call_later(max(0, remaining_ns) / 1e9, callback)
-        if self._look is None:
-            self._slept = self._ahead()
-            self._look_later()
-        timer = _LongTimer(self._long, at, callback)
+        if self._check_timer is None:
+            self._known_offset = self._clock_offset()
+            self._schedule_check()
+        timer = _LongTimer(self._long_timers, at, callback)
         timer.set(self._loop, remaining_ns)
         return timer
 
     stopwatch = staticmethod(time.monotonic_ns)
 
-    def _ahead(self) -> int:
+    def _clock_offset(self) -> int:
         return uptime_ns() - time.monotonic_ns()
 
-    def _look_later(self) -> None:
-        self._look = self._loop.call_later(_LOOK_NS / 1e9, self._look_for_sleep, context=contextvars.Context())
+    def _schedule_check(self) -> None:
+        self._check_timer = self._loop.call_later(
+            _SUSPEND_CHECK_NS / 1e9, self._check_for_suspend, context=contextvars.Context()
+        )
 
-    def _look_for_sleep(self) -> None:
-        self._look = None
-        if (offset := self._ahead()) - self._slept > _LOOK_NS:
-            self._slept = offset
+    def _check_for_suspend(self) -> None:
+        self._check_timer = None
+        if (offset := self._clock_offset()) - self._known_offset > _SUSPEND_CHECK_NS:
+            self._known_offset = offset
             now = self.now()
-            for timer in sorted(self._long, key=lambda pending: pending.at):
+            for timer in sorted(self._long_timers, key=lambda pending: pending.at):
                 timer.set(self._loop, timer.at - now)
-        if self._long:
-            self._look_later()
+        if self._long_timers:
+            self._schedule_check()
 
 
 class _LongTimer:

@@ -17,9 +17,9 @@ PAUSE_NS_MIN: Final = 25_000
 """With the system's own delay, this is enough for a thread to wake."""
 PAUSE_NS_MAX: Final = TURN_SLICE_NS
 """The loop keeps at least half of the time."""
-RARELY_NS: Final = 4 * TURN_SLICE_NS
+IDLE_INTERVAL_NS: Final = 4 * TURN_SLICE_NS
 """Interval between pauses while no other thread uses them."""
-BURST_LOOKS: Final = 6
+BURST_CHECKS: Final = 6
 """Number of checks that must find the loop busy before it pauses.
 
 A short burst starves no thread, and pausing would add latency.
@@ -46,27 +46,27 @@ class GilSharing:
     """Decides when the event loop yields the GIL. Use it only on the loop's thread."""
 
     def __init__(self) -> None:
-        self._looked_at = self._look_at = monotonic_ns()
-        self._own = thread_time_ns()
-        self._others = process_time_ns() - self._own
-        self._paused = self._busy_looks = 0
+        self._checked_at = self._next_check = monotonic_ns()
+        self._own_cpu = thread_time_ns()
+        self._others_cpu = process_time_ns() - self._own_cpu
+        self._paused = self._busy_checks = 0
 
     def pause_if_busy(self, *, more: bool) -> None:
         """Sleep briefly if the loop has been busy. Call between turns, with `more` set if further turns are ready."""
         now = monotonic_ns()
-        if now < self._look_at:
+        if now < self._next_check:
             return
-        worked = now - self._looked_at
+        worked = now - self._checked_at
         own_cpu = thread_time_ns()
         others_cpu = process_time_ns() - own_cpu
         pause = 0
-        busy = more or own_cpu - self._own > _BUSY_SHARE * worked
-        self._busy_looks = min(self._busy_looks + 1, 2 * BURST_LOOKS) if busy else self._busy_looks // 2
-        if busy and self._busy_looks >= BURST_LOOKS:
-            pause = next_pause(paused=self._paused, worked=worked, used=others_cpu - self._others)
+        busy = more or own_cpu - self._own_cpu > _BUSY_SHARE * worked
+        self._busy_checks = min(self._busy_checks + 1, 2 * BURST_CHECKS) if busy else self._busy_checks // 2
+        if busy and self._busy_checks >= BURST_CHECKS:
+            pause = next_pause(paused=self._paused, worked=worked, used=others_cpu - self._others_cpu)
             sleep(pause / 1e9)
-        self._looked_at = monotonic_ns()
-        self._own = own_cpu
-        self._others = others_cpu
-        self._paused = self._looked_at - now if pause else 0
-        self._look_at = self._looked_at + (TURN_SLICE_NS if pause > PAUSE_NS_MIN else RARELY_NS)
+        self._checked_at = monotonic_ns()
+        self._own_cpu = own_cpu
+        self._others_cpu = others_cpu
+        self._paused = self._checked_at - now if pause else 0
+        self._next_check = self._checked_at + (TURN_SLICE_NS if pause > PAUSE_NS_MIN else IDLE_INTERVAL_NS)

@@ -16,13 +16,13 @@ from protocol.errors import Refused
 
 Method = TypeVar("Method", bound=Callable[..., Coroutine[Any, Any, Any]])
 
-_WAY_OUT: Final = "Use a Client with the same folder instead, or a BlockingClient in a thread"
+_REMEDY: Final = "Use a Client with the same folder instead, or a BlockingClient in a thread"
 
 
 class _ThisThread(threading.local):
     """Caches the process and thread id. On Python 3.11, asking asyncio for the running loop costs a system call."""
 
-    place = 0, 0
+    ids = 0, 0
 
 
 _this_thread: Final = _ThisThread()
@@ -36,21 +36,21 @@ class OwnLoop:
         self.loop = asyncio.get_running_loop()
         self._process = os.getpid()
         self._thread = threading.get_ident()
-        _this_thread.place = self._place = self._process, self._thread
+        _this_thread.ids = self._ids = self._process, self._thread
 
     @property
     def forked(self) -> bool:
         """Whether the caller is in a forked child process."""
         return self._process != os.getpid()
 
-    def demand_process(self) -> None:
+    def require_process(self) -> None:
         """Raise `Refused` in a forked child."""
         if self.forked:
-            raise Refused("forked", f"this participant runs in process {self._process}, before a fork. {_WAY_OUT}")
+            raise Refused("forked", f"this participant runs in process {self._process}, before a fork. {_REMEDY}")
 
-    def runs_this_code(self) -> bool:
+    def is_current(self) -> bool:
         """Whether the caller runs on the participant's loop. Always false in a forked child."""
-        if _this_thread.place == self._place:
+        if _this_thread.ids == self._ids:
             return self.loop.is_running()
         try:
             return asyncio.get_running_loop() is self.loop
@@ -58,17 +58,15 @@ class OwnLoop:
             return False
 
     @property
-    def takes_work(self) -> bool:
+    def accepts_work(self) -> bool:
         """Whether work can be scheduled on the loop. A stopped loop runs it when it resumes."""
         return not self.forked and not self.loop.is_closed()
 
-    def demand(self, operation: str) -> None:
+    def require(self, operation: str) -> None:
         """Raise `Refused` unless the caller runs on the participant's loop."""
-        self.demand_process()
+        self.require_process()
         if self._thread != threading.get_ident() or not self.loop.is_running():
-            raise Refused(
-                "other-loop", f"{operation} needs the event loop that has started the participant. {_WAY_OUT}"
-            )
+            raise Refused("other-loop", f"{operation} needs the event loop that has started the participant. {_REMEDY}")
 
 
 def on_own_loop(method: Method) -> Method:
@@ -78,11 +76,11 @@ def on_own_loop(method: Method) -> Method:
     async def run(self: Any, /, *arguments: object, **settings: object) -> object:  # noqa: ANN401 - a participant
         owner: OwnLoop | None = self._own_loop
         if owner is not None:
-            owner.demand_process()
+            owner.require_process()
         if owner is None or owner.loop is asyncio.get_running_loop() or (self._closed and not owner.loop.is_running()):
             return await method(self, *arguments, **settings)
         if not owner.loop.is_running():
-            owner.demand(method.__name__)
+            owner.require(method.__name__)
         return await asyncio.wrap_future(
             asyncio.run_coroutine_threadsafe(method(self, *arguments, **settings), owner.loop)
         )

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-_LOOKS: Final = 5
+_POLLS: Final = 5
 """The timeout is split into this many sleeps. A blocked loop uses up only one of them, however long it is blocked."""
 
 
@@ -27,22 +27,22 @@ class Pings:
     def __init__(self, ping: Callable[[], object], seconds: float) -> None:
         self._ping = ping
         self._seconds = seconds
-        self.heard = False
+        self.received = False
         """Set this whenever anything arrives."""
 
-    async def silence(self) -> None:
+    async def wait_for_silence(self) -> None:
         """Return when nothing has arrived after a ping."""
         while True:
             await asyncio.sleep(self._seconds)
-            self.heard = False
+            self.received = False
             self._ping()
             if not await self.answered():
                 return
 
     async def answered(self) -> bool:
         """Wait up to the reply timeout. Return whether anything has arrived since the last ping."""
-        for _ in range(_LOOKS):
-            await asyncio.sleep(self._seconds / 2 / _LOOKS)
-            if self.heard:
+        for _ in range(_POLLS):
+            await asyncio.sleep(self._seconds / 2 / _POLLS)
+            if self.received:
                 return True
         return False

@@ -11,7 +11,7 @@ from contextlib import suppress
 from traceback import TracebackException
 from typing import TYPE_CHECKING, Any, Final
 
-from protocol.advice import with_place
+from protocol.advice import with_location
 from protocol.control.alerts import one_line
 
 if TYPE_CHECKING:
@@ -34,7 +34,7 @@ LOGGERS: Final = (
 )
 """Child loggers do not inherit filters, so every logger is listed."""
 _CHARS_MAX: Final = 20_000
-PLACES: Final[list[tuple[str, str]]] = []
+DATA_LOCATIONS: Final[list[tuple[str, str]]] = []
 """The CLI option and value that locate each running participant's data.
 
 If all agree, the option is added to the ``cleancut`` commands that log messages suggest.
@@ -53,8 +53,8 @@ def _escape(record: logging.LogRecord) -> bool:
         if not (message := record.getMessage()).isprintable():
             record.msg = one_line(message, _CHARS_MAX)
             record.args = ()
-        if "`cleancut " in message and len({*PLACES}) == 1:
-            record.msg = one_line(with_place(message, PLACES[0]), _CHARS_MAX)
+        if "`cleancut " in message and len({*DATA_LOCATIONS}) == 1:
+            record.msg = one_line(with_location(message, DATA_LOCATIONS[0]), _CHARS_MAX)
             record.args = ()
         error = record.exc_info[1] if record.exc_info else None
         if error is not None and not record.exc_text:

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
 
-class _Wanted:
+class _Suspension:
     """How many callers want the collector off, and whether it was on before the first of them."""
 
     count = 0
@@ -24,13 +24,13 @@ class _Wanted:
 @contextmanager
 def collector_off() -> Iterator[None]:
     """Within this context there is no garbage collection. Such contexts may overlap on the same thread."""
-    if not _Wanted.count:
-        _Wanted.was_on = gc.isenabled()
+    if not _Suspension.count:
+        _Suspension.was_on = gc.isenabled()
         gc.disable()
-    _Wanted.count += 1
+    _Suspension.count += 1
     try:
         yield
     finally:
-        _Wanted.count -= 1
-        if not _Wanted.count and _Wanted.was_on:
+        _Suspension.count -= 1
+        if not _Suspension.count and _Suspension.was_on:
             gc.enable()

@@ -31,16 +31,16 @@ class Signals:
 
     def __init__(self) -> None:
         self._masks = threading.local()
-        self._before: dict[int, Any] = {}
+        self._previous_handlers: dict[int, Any] = {}
         """Signal -> the handler that ours has replaced."""
-        self._forget()
+        self._reset()
         os.register_at_fork(before=self._block, after_in_parent=self._unblock, after_in_child=self._forked)
 
-    def _forget(self) -> None:
+    def _reset(self) -> None:
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._ends: dict[object, Callable[[], Awaitable[None]]] = {}
+        self._shutdowns: dict[object, Callable[[], Awaitable[None]]] = {}
         """Started participant -> its graceful shutdown function."""
-        self._runs: dict[object, asyncio.Event] = {}
+        self._stop_events: dict[object, asyncio.Event] = {}
         """Participant in `Participant.run` -> the event that requests its shutdown."""
         self._first_at: float | None = None
         self._exit: asyncio.Task[None] | None = None
@@ -48,21 +48,21 @@ class Signals:
     def started(self, participant: object, end: Callable[[], Awaitable[None]]) -> None:
         """Register a participant. If SIGTERM has its default handler, it now calls `end` before the process exits."""
         if threading.current_thread() is threading.main_thread():
-            self._ends[participant] = end
+            self._shutdowns[participant] = end
             self._loop = asyncio.get_running_loop()
             if signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
-                self._take(signal.SIGTERM)
+                self._install(signal.SIGTERM)
 
     async def stops(self, participant: object) -> None:
         """Unregister a participant. If SIGTERM is already shutting it down, wait for that to finish."""
-        if participant not in self._ends:
+        if participant not in self._shutdowns:
             return
         try:
             if self._exit is not None:
                 await asyncio.wait({self._exit})
         finally:
-            del self._ends[participant]
-            self._give_back()
+            del self._shutdowns[participant]
+            self._restore_handlers()
 
     @contextmanager
     def caught(self, participant: object) -> Iterator[asyncio.Event]:
@@ -71,65 +71,65 @@ class Signals:
         if threading.current_thread() is not threading.main_thread():
             yield stop
             return
-        self._runs[participant] = stop
+        self._stop_events[participant] = stop
         self._loop = asyncio.get_running_loop()
         for number in _SIGNALS:
-            self._take(number)
+            self._install(number)
         try:
             yield stop
         finally:
-            self._runs.pop(participant, None)
-            self._give_back()
+            self._stop_events.pop(participant, None)
+            self._restore_handlers()
 
-    def _take(self, number: int) -> None:
-        if signal.getsignal(number) != self._arrived:
-            self._before[number] = signal.signal(number, self._arrived) or signal.SIG_DFL
+    def _install(self, number: int) -> None:
+        if signal.getsignal(number) != self._on_signal:
+            self._previous_handlers[number] = signal.signal(number, self._on_signal) or signal.SIG_DFL
 
     @property
     def _would_kill(self) -> bool:
-        return self._before.get(signal.SIGTERM) is signal.SIG_DFL
+        return self._previous_handlers.get(signal.SIGTERM) is signal.SIG_DFL
 
-    def _give_back(self) -> None:
+    def _restore_handlers(self) -> None:
         """Restore the previous handlers of the signals that no participant needs any more."""
-        if self._runs:
+        if self._stop_events:
             return
-        for number in list(self._before):
-            if not (number == signal.SIGTERM and self._ends and self._would_kill):
-                before = self._before.pop(number)
+        for number in list(self._previous_handlers):
+            if not (number == signal.SIGTERM and self._shutdowns and self._would_kill):
+                before = self._previous_handlers.pop(number)
                 # The program may have set a handler of its own since.
-                if signal.getsignal(number) == self._arrived:
+                if signal.getsignal(number) == self._on_signal:
                     signal.signal(number, before)
-        if not self._ends:
-            self._forget()
+        if not self._shutdowns:
+            self._reset()
 
-    def _arrived(self, number: int, _frame: object) -> None:
-        if signal.getsignal(number) != self._arrived:
+    def _on_signal(self, number: int, _frame: object) -> None:
+        if signal.getsignal(number) != self._on_signal:
             return  # chained from the application's own handler, which takes precedence
         now = time.monotonic()
         loop = self._loop
         if self._first_at is None and loop is not None and loop.is_running():
             self._first_at = now
-            loop.call_soon_threadsafe(self._leave, number)
+            loop.call_soon_threadsafe(self._shut_down, number)
         elif self._first_at is None or now - self._first_at > SAME_SIGNAL_SECONDS:
             os._exit(128 + number)  # PID 1 cannot be ended by the signal itself
 
-    def _leave(self, number: int) -> None:
+    def _shut_down(self, number: int) -> None:
         log.info("%s: shutting down gracefully", signal.Signals(number).name)
-        asyncio.get_running_loop().call_later(_SLOW_SECONDS, self._tell_slow)
+        asyncio.get_running_loop().call_later(_SLOW_SECONDS, self._warn_slow_shutdown)
         # A participant outside `Participant.run` has no stop event, so SIGTERM must still end the process.
-        must_exit = number == signal.SIGTERM and self._would_kill and self._ends.keys() - self._runs.keys()
-        if self._runs and not must_exit:
-            for stop in self._runs.values():
+        must_exit = number == signal.SIGTERM and self._would_kill and self._shutdowns.keys() - self._stop_events.keys()
+        if self._stop_events and not must_exit:
+            for stop in self._stop_events.values():
                 stop.set()
         else:
             self._exit = asyncio.create_task(self._end_process(), name="SIGTERM")
 
-    def _tell_slow(self) -> None:
+    def _warn_slow_shutdown(self) -> None:
         if self._first_at is not None:
             log.warning("shutdown is waiting for running steps and a final epoch; a second signal exits immediately")
 
     async def _end_process(self) -> None:
-        outcomes = await asyncio.gather(*(end() for end in self._ends.values()), return_exceptions=True)
+        outcomes = await asyncio.gather(*(end() for end in self._shutdowns.values()), return_exceptions=True)
         problems = "; ".join(str(error) or repr(error) for error in outcomes if error is not None)
         # `asyncio.run` then cancels the program's tasks, so their ``finally`` blocks run.
         asyncio.get_running_loop().call_soon(sys.exit, problems or 0)
@@ -151,8 +151,8 @@ class Signals:
             for name in ("run_forever", "run_until_complete", "close"):
                 with suppress(AttributeError):  # a loop that is written in C takes no attributes
                     setattr(self._loop, name, _end_child)
-            self._forget()
-            self._give_back()
+            self._reset()
+            self._restore_handlers()
             # With `loop.add_signal_handler`, the child would ignore a signal and pass it to the parent's loop.
             signal.set_wakeup_fd(-1)
             for number in _SIGNALS:

@@ -31,7 +31,7 @@ T = TypeVar("T")
 
 THREADS_MAX: Final = 64
 """Shared by all participants of a process. Each uploads two objects at a time, and some threads may hang."""
-_own: Final = threading.local()
+_thread_state: Final = threading.local()
 
 
 class DaemonThreads(Executor):
@@ -74,7 +74,7 @@ class DaemonThreads(Executor):
     @staticmethod
     def not_counted() -> AbstractContextManager[None]:
         """Exempt the calling thread from its pool's limit, since it may be waiting for work queued in that pool."""
-        pool: DaemonThreads | None = getattr(_own, "pool", None)
+        pool: DaemonThreads | None = getattr(_thread_state, "pool", None)
         return contextlib.nullcontext() if pool is None else pool.one_more()
 
     @contextlib.contextmanager
@@ -94,7 +94,7 @@ class DaemonThreads(Executor):
 
     def _run(self) -> None:
         if self._limited:
-            _own.pool = self
+            _thread_state.pool = self
         while True:
             future, work = self._work.get()
             if future.set_running_or_notify_cancel():
@@ -129,10 +129,12 @@ class SerialThread(Executor):
         future: asyncio.Future[T] = loop.create_future()
         if self._thread.ident is None:
             self._thread.start()
-        self._work.put((future, fn, args, self._way_to(loop)))  # last, since the thread that it wakes needs the GIL
+        self._work.put(
+            (future, fn, args, self._scheduler_for(loop))
+        )  # last, since the thread that it wakes needs the GIL
         return future
 
-    def _way_to(self, loop: asyncio.AbstractEventLoop) -> Callable[..., object]:
+    def _scheduler_for(self, loop: asyncio.AbstractEventLoop) -> Callable[..., object]:
         return loop.call_soon_threadsafe
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:  # noqa: FBT001, FBT002 - as its base
@@ -142,7 +144,7 @@ class SerialThread(Executor):
             self._thread.join()
 
 
-class PromptThread(SerialThread):
+class LowLatencyThread(SerialThread):
     """A `SerialThread` that delivers results to the event loop with lower latency.
 
     ``call_soon_threadsafe`` costs a socket write, two reads and an exception, and a future's callback waits one more
@@ -152,48 +154,50 @@ class PromptThread(SerialThread):
 
     def __init__(self, name: str) -> None:
         super().__init__(name)
-        self._bell: _Bell | None = None
+        self._waker: _LoopWaker | None = None
 
     def run(self, work: Callable[[], T], callback: Callable[[asyncio.Future[T]], None]) -> None:
         """Run `work` in the thread, then invoke the callback on the loop with the completed future."""
         loop = asyncio.get_running_loop()
-        if self._bell is None or self._bell.loop is not loop:
+        if self._waker is None or self._waker.loop is not loop:
             # A simulated loop runs this without a thread. On a real loop, `submit` creates the eventfd.
             future = loop.run_in_executor(self, work)
         else:
             future = loop.create_future()
-            self._work.put((future, work, (), self._bell.ring))
-        if self._bell is not None and self._bell.loop is loop:
-            self._bell.then[future] = callback
+            self._work.put((future, work, (), self._waker.call_soon))
+        if self._waker is not None and self._waker.loop is loop:
+            self._waker.callbacks[future] = callback
         else:
             future.add_done_callback(callback)
 
-    def _way_to(self, loop: asyncio.AbstractEventLoop) -> Callable[..., object]:
-        if self._bell is None and hasattr(os, "eventfd"):
+    def _scheduler_for(self, loop: asyncio.AbstractEventLoop) -> Callable[..., object]:
+        if self._waker is None and hasattr(os, "eventfd"):
             with contextlib.suppress(OSError, NotImplementedError):  # out of descriptors, or no `add_reader`
-                self._bell = _Bell(loop, self)
-        return self._bell.ring if self._bell is not None and self._bell.loop is loop else loop.call_soon_threadsafe
+                self._waker = _LoopWaker(loop, self)
+        return (
+            self._waker.call_soon if self._waker is not None and self._waker.loop is loop else loop.call_soon_threadsafe
+        )
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:  # noqa: FBT001, FBT002 - as its base
         """Stop the thread. Call this on the loop, after the last result has been delivered."""
         super().shutdown(wait)
-        if (waker := self._bell) is not None:
-            self._bell = None
+        if (waker := self._waker) is not None:
+            self._waker = None
             waker.remove()
 
 
-class _Bell:
+class _LoopWaker:
     """Schedules calls on a loop from another thread through an eventfd, which is closed on garbage collection."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, owner: object) -> None:
         self.loop = loop
-        self.then: dict[asyncio.Future[Any], Callable[[asyncio.Future[Any]], None]] = {}
+        self.callbacks: dict[asyncio.Future[Any], Callable[[asyncio.Future[Any]], None]] = {}
         """Callbacks to invoke as soon as their future is done."""
         self._calls: deque[tuple[Any, ...]] = deque()
         self._descriptor = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
         weakref.finalize(self, os.close, self._descriptor).atexit = False
-        Context().run(loop.add_reader, self._descriptor, self._answer)
-        self._orphaned = weakref.finalize(owner, self.ring, self.remove)
+        Context().run(loop.add_reader, self._descriptor, self._on_readable)
+        self._orphaned = weakref.finalize(owner, self.call_soon, self.remove)
         self._orphaned.atexit = False
 
     def remove(self) -> None:
@@ -201,27 +205,27 @@ class _Bell:
         self._orphaned.detach()
         self.loop.remove_reader(self._descriptor)
 
-    def ring(self, *call: object) -> None:
+    def call_soon(self, *call: object) -> None:
         """Schedule a function with its arguments, like ``call_soon_threadsafe``."""
         self._calls.append(call)
         os.eventfd_write(self._descriptor, 1)
 
-    def _answer(self) -> None:
+    def _on_readable(self) -> None:
         os.eventfd_read(self._descriptor)
         while self._calls:
             function, *arguments = self._calls.popleft()
             function(*arguments)
-        for future in [pending for pending in self.then if pending.done()]:
-            self.then.pop(future)(future)
+        for future in [pending for pending in self.callbacks if pending.done()]:
+            self.callbacks.pop(future)(future)
 
 
 def _serve(work: SimpleQueue[_Work | None]) -> None:
     while (item := work.get()) is not None:
-        _do(*item)
+        _run_item(*item)
         del item  # would keep the log alive while this thread is idle
 
 
-def _do(
+def _run_item(
     future: asyncio.Future[Any],
     function: Callable[..., Any],
     arguments: tuple[Any, ...],
@@ -237,12 +241,12 @@ def _do(
         complete = future.set_exception
         outcome = error
     try:  # noqa: SIM105 - `suppress` makes three calls, while a caller waits for its sync
-        to_loop(_end_if_awaited, future, complete, outcome)
+        to_loop(_complete_if_pending, future, complete, outcome)
     except RuntimeError:
         pass  # the loop is closed, so nobody waits
 
 
-def _end_if_awaited(future: asyncio.Future[Any], complete: Callable[[Any], None], outcome: object) -> None:
+def _complete_if_pending(future: asyncio.Future[Any], complete: Callable[[Any], None], outcome: object) -> None:
     if not future.done():
         complete(outcome)
 

@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, Any, Final
 from msgspec.structs import replace
 
 from participant.agents.persistence.history import RECORD_BYTES_MAX, make_readable, redactor_of, shortened
-from participant.agents.replay.history import mishaps_in
+from participant.agents.replay.history import failed_calls_in
 from participant.runtime.base.backoff import Backoff
 from participant.runtime.base.part import Part
 from participant.runtime.base.threads import THREADS_MAX, DaemonThreads, in_thread
@@ -46,7 +46,7 @@ from protocol.history.records import (
     Turn,
     decode_turn,
     encode_turn,
-    followed,
+    merge_step,
     note_of,
     step_of,
 )
@@ -84,7 +84,7 @@ PUT_SECONDS = 10.0
 _CLOSE_SECONDS: Final = 5.0
 _LIST_SECONDS: Final = 3.0
 _ALERT_NS: Final = 86_400 * 10**9
-_TOMBSTONES_TOLD_MAX: Final = 1_000
+_TOMBSTONES_RETURNED_MAX: Final = 1_000
 _LISTED_AT_ONCE: Final = 20_000
 """Agents scanned for a task listing between yields. Large, because each yield to a busy loop is slow."""
 _SECOND: Final = 1_000_000_000
@@ -93,7 +93,7 @@ _threads: Final = DaemonThreads(THREADS_MAX, "participant-history")
 os.register_at_fork(after_in_child=_threads.reset)
 
 
-class _Waiting:
+class _Buffer:
     """A buffer of turn records or tombstones that have not been uploaded."""
 
     def __init__(self, prefix: str) -> None:
@@ -101,7 +101,7 @@ class _Waiting:
         self.blocks: list[Block] = []
         self.open = OpenBlock()
         self.bytes = 0
-        self.gone = 0
+        self.removed = 0
         """The number of earlier blocks that were uploaded or dropped."""
 
     def seal(self) -> int:
@@ -110,13 +110,13 @@ class _Waiting:
             self.blocks.append(self.open.sealed())
             self.bytes += len(self.blocks[-1].data)
             self.open = OpenBlock()
-        return self.gone + len(self.blocks)
+        return self.removed + len(self.blocks)
 
     def drop(self, through: int) -> None:
         """Discard all blocks up to this count."""
-        count = max(0, through - self.gone)
+        count = max(0, through - self.removed)
         self.bytes -= sum(len(block.data) for block in self.blocks[:count])
-        self.gone += count
+        self.removed += count
         del self.blocks[:count]
 
     def all(self) -> list[Block]:
@@ -158,12 +158,12 @@ class Recorder(Part):
         self._troubled = troubled
         self.on = False
         """Whether the cluster keeps a history."""
-        self._turns = _Waiting(TURNS)
-        self._tombstones = _Waiting(TOMBSTONES)
+        self._turns = _Buffer(TURNS)
+        self._tombstones = _Buffer(TOMBSTONES)
         self._redactors: dict[type, Callable[[Turn], Turn] | None] = {}
         self._answered: dict[str, dict[bytes, int]] = {}
         """Agent -> when each call of its running turn got its answer."""
-        self._mishaps: dict[str, dict[Position, Step]] = {}
+        self._failures: dict[str, dict[Position, Step]] = {}
         """Each agent's failed and abandoned calls, from `closing` until the turn's record is built."""
         self._listed: dict[bytes, int] = {}
         """Turn -> when a task listing first saw it, which keeps pagination stable."""
@@ -207,8 +207,8 @@ class Recorder(Part):
 
     def removed(self, hosts: Sequence[AgentHost]) -> None:
         """Drop pending failure records. A turn whose agent is deleted meanwhile is not recorded."""
-        for host in hosts if self._mishaps else ():
-            self._mishaps.pop(host.id, None)
+        for host in hosts if self._failures else ():
+            self._failures.pop(host.id, None)
 
     def entered(self, effect: EnterTopology) -> None:
         if not effect.first:
@@ -225,13 +225,13 @@ class Recorder(Part):
             for record in records if self.on and identity == self._core.minted_identity() else ():
                 turn = decode_turn(record)
                 self._number = max(self._number, turn.number)
-                self._keep(turn, record)
+                self._buffer(turn, record)
 
     # --- recording ----------------------------------------------------------------------------------------------------
 
     def closing(self, host: AgentHost, run: TurnRun) -> None:
-        if failures := run.mishaps(over=True):
-            self._mishaps[host.id] = failures
+        if failures := run.failed_calls(over=True):
+            self._failures[host.id] = failures
 
     def turn_committed(self, host: AgentHost, done: RunningTurn, result: TurnResult) -> None:
         """Record a turn that has just committed."""
@@ -239,14 +239,21 @@ class Recorder(Part):
         # Inline turns run back to back, and the scheduler reads the clock only for the first.
         took = now - (done.began if done.task is not None or done.began > self._ended else self._ended)
         turn = Turn(
-            self._next(now), took, self._incarnation, self._after, done.envelope, COMMITTED, "", done.context.attempt
+            self._next_number(now),
+            took,
+            self._incarnation,
+            self._after,
+            done.envelope,
+            COMMITTED,
+            "",
+            done.context.attempt,
         )
         if self._turn_log is not None:
             turn.fields = [change[0] for change in result.changes]
         if result.sends:
             turn.sends = [delivery[0] for delivery in result.sends]
-        if result.steps or self._mishaps:
-            turn.steps = self._steps(result.steps, self._mishaps.pop(host.id, {}), self._answered.pop(host.id, {}))
+        if result.steps or self._failures:
+            turn.steps = self._steps(result.steps, self._failures.pop(host.id, {}), self._answered.pop(host.id, {}))
         if result.timers:
             turn.timers = [timer[:2] for timer in result.timers]
         if result.outputs:
@@ -263,20 +270,22 @@ class Recorder(Part):
         steps: Collection[FinishedStep],
     ) -> None:
         """Record a message that has ended without a commit."""
-        turn = Turn(self._next(self._now()), 0, self._incarnation, self._after, message, outcome, reason, attempt)
+        turn = Turn(
+            self._next_number(self._now()), 0, self._incarnation, self._after, message, outcome, reason, attempt
+        )
         if outcome == CANCELLED:
             turn.by = next((step.shown for step in steps if step.kind == CANCEL), "")
-        failures = self._mishaps.pop(host.id, None) or mishaps_in(steps)
+        failures = self._failures.pop(host.id, None) or failed_calls_in(steps)
         turn.steps = self._steps(steps, failures, self._answered.pop(host.id, {}))
         self._add(host, turn)
 
     def decided(self, host: AgentHost, message: Envelope, outcome: str, by: str, reason: str = "") -> None:
-        number = self._next(self._now())
+        number = self._next_number(self._now())
         self._add(host, Turn(number, 0, self._incarnation, self._after, message, outcome, reason, 1, by=by))
 
     def waits(self, host: AgentHost, question: bytes = b"", since: int = 0) -> None:
         if (message := host.mailbox[0][0]).origin:
-            note = self._note(message, WAITING, since // 1000 or self._next(self._now()))
+            note = self._note(message, WAITING, since // 1000 or self._next_number(self._now()))
             if question:
                 note.steps = [Step("question", "", 0, "open", 0, 0, "", question, "")]
             note.reason = "" if host.parked is None else host.parked.why or host.parked.reason
@@ -287,7 +296,7 @@ class Recorder(Part):
         for message in _running_at(host):
             # A timer that has fired can still be cancelled, and no record would end its note then.
             if message.timer is None or message.id == host.mailbox[0][0].id:
-                self._add(host, self._note(message, RUNNING, self._next(self._now())))
+                self._add(host, self._note(message, RUNNING, self._next_number(self._now())))
 
     def _note(self, message: Envelope, outcome: str, number: int) -> Turn:
         return note_of(Turn(number, 0, self._incarnation, self._after, message, outcome, "", 1), outcome, number, [])
@@ -304,7 +313,9 @@ class Recorder(Part):
         self._answered.pop(agent, None)
         if self.on:
             about = Envelope(b"", AgentId(agent), AgentId(agent), "", 1, b"")
-            self._add(None, Turn(self._next(self._now()), 0, self._incarnation, self._after, about, FORGOTTEN, "", 0))
+            self._add(
+                None, Turn(self._next_number(self._now()), 0, self._incarnation, self._after, about, FORGOTTEN, "", 0)
+            )
 
     def _wall(self, now: int) -> int:
         if now > self._offset_until:
@@ -312,7 +323,7 @@ class Recorder(Part):
             self._offset_until = now + _SECOND
         return now + self._offset
 
-    def _next(self, now: int) -> int:
+    def _next_number(self, now: int) -> int:
         """Return the next record number: wall-clock microseconds, made strictly increasing."""
         number = (now + self._offset if now <= self._offset_until else self._wall(now)) // 1000
         self._number = number = number if number > self._number else self._number + 1
@@ -330,7 +341,7 @@ class Recorder(Part):
             if failure is not None and step.kind == CALL and (step.state == "open" or step.state == failure.state):
                 step = failure  # the journal has neither the text of a rejection nor the time of an error
             elif failure is not None:
-                step = followed(failure, step)
+                step = merge_step(failure, step)
             steps.append(step)
         return [*steps, *failures.values()]
 
@@ -352,9 +363,9 @@ class Recorder(Part):
         turn, record = self._encoded(host, turn)
         if self._turn_log is not None:
             self._turn_log.add_encoded(record)
-        self._keep(turn, record)
+        self._buffer(turn, record)
 
-    def _keep(self, turn: Turn, record: bytes) -> None:
+    def _buffer(self, turn: Turn, record: bytes) -> None:
         waiting = self._tombstones if turn.outcome == FORGOTTEN else self._turns
         if waiting.open.add(turn, record):
             before = waiting.bytes
@@ -368,11 +379,13 @@ class Recorder(Part):
 
     def _drop_oldest(self) -> None:
         before = self._turns.bytes
-        self._turns.drop(self._turns.gone + 1 + len(self._turns.blocks) // 8)
+        self._turns.drop(self._turns.removed + 1 + len(self._turns.blocks) // 8)
         self._counts["history_dropped_bytes"] += before - self._turns.bytes
-        self._lose(f"history uploads have failed for too long, so {before - self._turns.bytes} bytes of it are lost")
+        self._report_loss(
+            f"history uploads have failed for too long, so {before - self._turns.bytes} bytes of it are lost"
+        )
 
-    def _lose(self, description: str) -> None:
+    def _report_loss(self, description: str) -> None:
         log.error("%s: %s", self._core.id, description)
         self._lost = description, self._now() + _ALERT_NS
 
@@ -401,7 +414,7 @@ class Recorder(Part):
         if self._has_stored(through) or (self._gave_up and self._is_behind()):
             return
         await self._logged()  # not counted against the upload timeout
-        if not await self._comes(through, (give_up() - self._now()) / _SECOND):
+        if not await self._wait_uploaded(through, (give_up() - self._now()) / _SECOND):
             self._gave_up = True
 
     def committed(self, epoch: int) -> None:
@@ -426,7 +439,7 @@ class Recorder(Part):
         self._answered.clear()
 
     def _has_stored(self, through: tuple[int, int]) -> bool:
-        return self._turns.gone >= through[0] and self._tombstones.gone >= through[1]
+        return self._turns.removed >= through[0] and self._tombstones.removed >= through[1]
 
     def _is_behind(self) -> bool:
         """Whether the store lacks records of a committed epoch."""
@@ -440,7 +453,7 @@ class Recorder(Part):
         if self._turn_log is not None and self._running:
             await self._turn_log.covered()
 
-    async def _comes(self, through: tuple[int, int], seconds: float) -> bool:
+    async def _wait_uploaded(self, through: tuple[int, int], seconds: float) -> bool:
         """Whether all blocks up to these counts are stored within this time."""
         with suppress(TimeoutError):
             async with asyncio.timeout(seconds):
@@ -491,23 +504,23 @@ class Recorder(Part):
         # The history must not show a turn that a crash could still remove from the turn log.
         await self._logged()
         async with asyncio.timeout(seconds):
-            if self._tombstones.gone >= through[1]:
+            if self._tombstones.removed >= through[1]:
                 await self._put(self._turns, through[0])
                 return
             puts = map(self._put, (self._turns, self._tombstones), through)
             for error in filter(None, await asyncio.gather(*puts, return_exceptions=True)):
                 raise error
 
-    async def _put(self, waiting: _Waiting, through: int) -> None:
+    async def _put(self, waiting: _Buffer, through: int) -> None:
         blocks = []
         size = 0
-        for block in waiting.blocks[: max(0, through - waiting.gone)]:
+        for block in waiting.blocks[: max(0, through - waiting.removed)]:
             if size < 2 * SEGMENT_BYTES:
                 blocks.append(block)
                 size += len(block.data)
         if not blocks or self._stopped:
             return
-        end = waiting.gone + len(blocks)
+        end = waiting.removed + len(blocks)
         loop = asyncio.get_running_loop()
         size = await loop.run_in_executor(_threads, self._put_now, waiting.prefix, blocks, {**self._links})
         self._counts["history_bytes"] += size
@@ -534,7 +547,7 @@ class Recorder(Part):
                 while not (self._has_stored(self._due) or self._stopped):
                     await self._attempt(self._due, _CLOSE_SECONDS)
         if self._is_behind():
-            self._lose("the participant stopped before its history was uploaded, so records of turns are lost")
+            self._report_loss("the participant stopped before its history was uploaded, so records of turns are lost")
         self.stop()
 
     def alerts(self) -> list[Alert]:
@@ -569,7 +582,7 @@ class Recorder(Part):
             }
         records = []
         open_budget = CONSULT_BYTES_MAX // 8
-        for record in self._unended(origin, asleep) if origin else ():
+        for record in self._unfinished(origin, asleep) if origin else ():
             open_budget -= len(record)
             if open_budget < 0:
                 break
@@ -601,7 +614,7 @@ class Recorder(Part):
                 if origin or name_hash in block.hashes
                 for tombstone in turns_in(block.data)
             )
-            records.extend(map(encode_turn, islice(deletions, _TOMBSTONES_TOLD_MAX)))
+            records.extend(map(encode_turn, islice(deletions, _TOMBSTONES_RETURNED_MAX)))
             return {"records": [data.hex() for data in records], "cut_at": cut_at, "missing": missing}
 
         return await in_thread(answer)
@@ -612,7 +625,7 @@ class Recorder(Part):
         missing = []
         if self._turns.bytes + self._tombstones.bytes > budget // 4:
             self._write_soon()
-            await self._comes(self._due, _LIST_SECONDS)
+            await self._wait_uploaded(self._due, _LIST_SECONDS)
         # Read running turns before finished ones, so that a turn that ends in between is not missed.
         running, complete = await self._running_blocks()
         if not complete:
@@ -637,11 +650,11 @@ class Recorder(Part):
                 # Most agents have no message, or only one that already has a note.
                 if (len(host.mailbox) > bool(host.questions or host.away) or host.retries) and host.history:
                     running += islice(self._running_with(host), RUNNING_LISTED_MAX + 1 - len(running))
-        now = self._next(self._now())
+        now = self._next_number(self._now())
         before = self._listed
 
         def encoded() -> tuple[list[Block], dict[bytes, int]]:
-            blocks = _Waiting(TURNS)
+            blocks = _Buffer(TURNS)
             listed = {}
             for message, first_name, reason, took in running[:RUNNING_LISTED_MAX]:
                 number = listed[message.turn_id] = before.get(message.turn_id, now - took // 1000)
@@ -663,7 +676,7 @@ class Recorder(Part):
             took = self._now() - turn.began if turn is not None and turn.envelope.id == message.id else 0
             yield message, host.lineage, reason, took
 
-    def _unended(self, origin: str, asleep: Iterable[AgentHost]) -> Iterator[bytes]:
+    def _unfinished(self, origin: str, asleep: Iterable[AgentHost]) -> Iterator[bytes]:
         """Records for the turns of a task that run, or wait for their agent, an attempt or a decision."""
         now = self._now()
         for host in (
@@ -677,12 +690,12 @@ class Recorder(Part):
                 parked = host.parked if host.parked is not None and host.parked.message.id == message.id else None
                 reason = parked.reason if parked is not None else failed.get(message.id, "")
                 took = now - host.turn.began if running and host.turn is not None else 0
-                turn = Turn(self._next(now), took, self._incarnation, self._after, message, "open", reason, 0)
+                turn = Turn(self._next_number(now), took, self._incarnation, self._after, message, "open", reason, 0)
                 turn.attempt = message.attempts + 1
                 turn.parked = parked is not None
                 journal = host.journals.get(message.turn_id, {}).values()
                 run = host.turn.context.run if running and host.turn is not None else None
-                failures = mishaps_in(journal) if run is None else run.mishaps(over=False)
+                failures = failed_calls_in(journal) if run is None else run.failed_calls(over=False)
                 failures = {
                     position: step
                     for position, step in failures.items()

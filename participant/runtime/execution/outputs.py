@@ -19,11 +19,11 @@ from participant.machine.outbox import (
     ClearanceChanged,
     CutTaken,
     DeliverBatch,
+    DiscardOutputs,
     EndFenced,
     EpochCommitted,
     EpochDropped,
     HoldOutputs,
-    LetGoOutputs,
     Outbox,
     OutboxReset,
     OutboxTimerFired,
@@ -31,10 +31,10 @@ from participant.machine.outbox import (
     OutputsRestored,
     PutOutputAside,
     RefuseEmits,
+    ReportDiverged,
+    ReportSinkFailing,
     SetOutboxTimer,
     SinkFenced,
-    TellDiverged,
-    TellSinkFailing,
     TurnsLogged,
     WantEpoch,
 )
@@ -55,7 +55,7 @@ if TYPE_CHECKING:
     from participant.machine.outbox import Durability, OutboxEffect, OutboxEvent, Receipt
     from participant.runtime.base.clock import Cancellable, Clock
     from participant.runtime.base.tasks import TaskSet
-    from participant.runtime.shared.lease import LeaseKeeper
+    from participant.runtime.shared.lease import LeaseManager
     from participant.runtime.shared.roster import Roster
     from participant.sinks.base import Sink
     from protocol.control.rules import Clearance
@@ -115,12 +115,12 @@ class OutputDelivery(Part):
         clock: Clock,
         tasks: TaskSet,
         listener: DeliveryListener,
-        lease: LeaseKeeper,
+        lease: LeaseManager,
         changed: Callable[[], None] = lambda: None,
         delivered: Callable[[Sequence[bytes]], None] = lambda _: None,
         stands_in: bool = False,
     ) -> None:
-        self._stands_in = stands_in
+        self._is_recovery_worker = stands_in
         self._sinks = {sink.name: sink for sink in sinks}
         if len(self._sinks) < len(sinks):
             raise ConfigError("sinks", "two sinks have the same name")
@@ -238,7 +238,7 @@ class OutputDelivery(Part):
 
     def _keeps_outputs(self, host: AgentHost) -> bool:
         """Whether an agent's outputs wait for its next host: it does not run here, and one of its sinks is missing."""
-        passes_through = self._stands_in or host.lacks_code
+        passes_through = self._is_recovery_worker or host.lacks_code
         return passes_through and any(output.sink not in self._sinks for output in host.outputs.values())
 
     def restored(self, hosts: Sequence[AgentHost], *, epoch: int) -> None:
@@ -274,7 +274,7 @@ class OutputDelivery(Part):
     @property
     def delivering(self) -> bool:
         """Whether a delivery is in progress."""
-        return self._outbox.on_the_way > 0
+        return self._outbox.in_flight > 0
 
     def alerts(self) -> list[Alert]:
         """Return an alert for each sink that had a delivery with an unknown outcome in the last day."""
@@ -282,7 +282,7 @@ class OutputDelivery(Part):
             self._doubts = {sink: doubt for sink, doubt in self._doubts.items() if self._clock.now() < doubt[0]}
         return [alert for _, alert in self._doubts.values()]
 
-    def _note_doubt(self, output: Output, reason: str) -> None:
+    def _record_doubt(self, output: Output, reason: str) -> None:
         count = self._doubts[output.sink][1].count + 1 if output.sink in self._doubts else 1
         alert = Alert(kind=OUTPUT_IN_DOUBT, agent=output.agent, count=count, detail=f"sink {output.sink}: {reason}")
         self._doubts[output.sink] = self._clock.now() + _DOUBT_ALERT_NS, alert
@@ -313,15 +313,15 @@ class OutputDelivery(Part):
         if self._closed:
             return
         for effect in self._outbox.step(event, self._clock.now()):
-            self._carry_out(effect)
+            self._execute(effect)
 
-    def _carry_out(self, effect: OutboxEffect) -> None:
+    def _execute(self, effect: OutboxEffect) -> None:
         match effect:
             case HoldOutputs():
                 held = self._hosts[effect.agent].outputs
                 for number, output in enumerate(effect.outputs, effect.first):
                     held[number] = output
-            case LetGoOutputs():
+            case DiscardOutputs():
                 delivered_ids: list[bytes] = []
                 for agent, number in effect.outputs:
                     host = self._hosts.get(agent)
@@ -334,7 +334,7 @@ class OutputDelivery(Part):
                     self._spawn(effect)
                 else:
                     self._waiting.append(effect)
-            case TellDiverged():
+            case ReportDiverged():
                 output = effect.output
                 log.warning(
                     "agent %s: sink %s has another payload for output %s", output.agent, output.sink, output.id.hex()
@@ -346,9 +346,9 @@ class OutputDelivery(Part):
                     "agent %s: sink %s refuses output %s: %s", output.agent, output.sink, output.id.hex(), effect.reason
                 )
                 if effect.reason.startswith(IN_DOUBT):
-                    self._note_doubt(output, effect.reason)
+                    self._record_doubt(output, effect.reason)
                 self._listener.output_refused(output, effect.reason)
-            case TellSinkFailing():
+            case ReportSinkFailing():
                 log.warning("sink %s failed and will be retried: %s", effect.sink, effect.reason)
                 self._listener.sink_failing(effect.sink, effect.reason)
             case WantEpoch():
@@ -360,13 +360,13 @@ class OutputDelivery(Part):
             case SetOutboxTimer():
                 if self._timer is not None:
                     self._timer.cancel()
-                self._timer = self._clock.call_at(effect.at, self._time_came)
+                self._timer = self._clock.call_at(effect.at, self._on_timer)
             case EndFenced():
                 self._listener.sink_fenced(effect.reason)
             case _:
                 assert_never(effect)
 
-    def _time_came(self) -> None:
+    def _on_timer(self) -> None:
         self._timer = None
         self._step(OutboxTimerFired())
 
@@ -436,9 +436,9 @@ class TokenExpiry:
         self._waiting: dict[tuple[str, int, int], list[str]] = {}
         """(sink, incarnation, newest cut at the receipt) -> tokens."""
         self._count = self._cut = self._committed = 0
-        self._now: tuple[int, int, Ancestry] | None = None
+        self._latest: tuple[int, int, Ancestry] | None = None
         """The newest committed epoch, the horizon (before which no rollback can go), and the rollback history."""
-        self._told: dict[str, int] = {}
+        self._reported: dict[str, int] = {}
         """Sink -> the last horizon reported to it."""
         self._busy: set[str] = set()
         self._failing: set[str] = set()
@@ -459,31 +459,31 @@ class TokenExpiry:
 
     def advance(self, horizon: int | None, ancestry: Ancestry) -> None:
         """Report the newly committed epoch to the sinks. Without a horizon, all epochs and tokens are kept."""
-        self._now = None if horizon is None else (self._committed, horizon, ancestry)
+        self._latest = None if horizon is None else (self._committed, horizon, ancestry)
         # A rollback may have undone outputs of an earlier incarnation.
         self._drop([key for key in self._waiting if horizon is None or key[1] != ancestry.incarnation])
         for name in sorted(self._sinks.keys() - self._busy):
             self._busy.add(name)
-            self._tasks.spawn(self._tell(name), name=f"old tokens of {name}")
+            self._tasks.spawn(self._report(name), name=f"old tokens of {name}")
 
     async def close(self) -> None:
         """Report the final epoch's tokens. A short-lived program has no other epoch."""
         try:
             for name in sorted(self._busy | {key[0] for key in self._waiting}):
                 async with asyncio.timeout(_LAST_SECONDS):
-                    await self._tell(name)
+                    await self._report(name)
         except TimeoutError:
             log.info("a sink timed out at shutdown, so its newest deduplication tokens will never expire")
 
     def _drop(self, keys: list[tuple[str, int, int]]) -> None:
         self._count -= sum(len(self._waiting.pop(key, ())) for key in keys)
 
-    async def _tell(self, name: str) -> None:
+    async def _report(self, name: str) -> None:
         more = False
-        while self._now is not None:
-            epoch, horizon, ancestry = self._now
+        while self._latest is not None:
+            epoch, horizon, ancestry = self._latest
             keys = [key for key in self._waiting if key[:2] == (name, ancestry.incarnation) and key[2] < epoch]
-            if not (keys or more or horizon > self._told.get(name, 0)):
+            if not (keys or more or horizon > self._reported.get(name, 0)):
                 break
             tokens = [token for key in keys for token in self._waiting[key]]
             try:
@@ -494,6 +494,6 @@ class TokenExpiry:
                 self._failing.add(name)
                 break
             self._failing.discard(name)
-            self._told[name] = horizon
+            self._reported[name] = horizon
             self._drop(keys)
         self._busy.discard(name)

@@ -50,7 +50,7 @@ from participant.runtime.shared.lifetime import Lifetime
 from participant.runtime.shared.observer import observed
 from protocol.errors import FencedError, Refused
 from protocol.limits import FULL_DISK_RETRY_SECONDS
-from protocol.system.disk_space import start_with_room
+from protocol.system.disk_space import retry_startup
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -153,7 +153,7 @@ class Driver(Wiring):
         check = self.folder_check
         if check is not None and check.processes is not None:
             begin = check.processes.begin
-            await start_with_room(asyncio.sleep, lambda: asyncio.to_thread(begin), given_up)
+            await retry_startup(asyncio.sleep, lambda: asyncio.to_thread(begin), given_up)
         if self._original is not None:
             await asyncio.to_thread(self._original.begin)
         self.space.may_wait = not self.lifetime.ended.is_set()
@@ -189,9 +189,9 @@ class Driver(Wiring):
                 part.stop()
         self.lifetime.ended.set()
         self.replies.stop()
-        self.departure.look()
+        self.departure.notify()
         self._idle_news.set()
-        self._outputs_news.set()
+        self._outputs_changed.set()
         if last:
             self.events.end()
 
@@ -217,7 +217,7 @@ class Driver(Wiring):
             # The folder is closed last, because the parts check its ownership until they are closed.
             await asyncio.to_thread(self._folder.close)
 
-    async def give_way(self, error: SnapshotError) -> None:
+    async def close_for_restart(self, error: SnapshotError) -> None:
         """Close before the first session, so that another driver can take over. Remaining users get `error`."""
         self.lifetime = Lifetime(self.id)
         object.__setattr__(self.core, "lifetime", self.lifetime)  # nothing else may change what all parts share
@@ -293,9 +293,9 @@ class Driver(Wiring):
             # A handler's task may call this. The tick and its turns must not see the context variables of that task.
             self._loop.call_soon(self._tick, context=self._context)
 
-    def _waits_for_room(self) -> bool:
+    def _waits_for_disk_space(self) -> bool:
         """Whether turns must wait because the turn log cannot be written. Their records would fill the memory."""
-        if self.turn_log is None or not self.space.lacking:
+        if self.turn_log is None or not self.space.wait_reason:
             return False
         if self._room_timer is not None:
             self._room_timer.cancel()
@@ -307,8 +307,8 @@ class Driver(Wiring):
         if self.lifetime.closed:
             return
         try:
-            held = self._loop_watch.resting() or (self.input.log is not None and self.input.log.orders_ahead)
-            more = not held and not self._waits_for_room() and self.scheduler.run()
+            held = self._loop_watch.resting() or (self.input.log is not None and self.input.log.cancellations_pending)
+            more = not held and not self._waits_for_disk_space() and self.scheduler.run()
             machine = self.machine
             if self.turn_log is not None:
                 self.turn_log.tick(machine, self.output_delivery)
@@ -325,9 +325,9 @@ class Driver(Wiring):
                 raise
             return
         if self.activity.on:
-            self.activity.look()
-        if self.departure.waits:
-            self.departure.look()
+            self.activity.report()
+        if self.departure.in_progress:
+            self.departure.notify()
         if self._gil is not None:
             self._gil.pause_if_busy(more=more)
         if more:
@@ -362,8 +362,8 @@ class Driver(Wiring):
                 asked = True
                 reason = f"{self.id} leaves, and {self.output_delivery.waiting} outputs are to be released"
                 self.feed(EpochWanted(reason=reason))
-            self._outputs_news.clear()
-            await self._outputs_news.wait()
+            self._outputs_changed.clear()
+            await self._outputs_changed.wait()
 
     def statistics(self) -> dict[str, int]:
         counts = {
@@ -435,9 +435,9 @@ class Driver(Wiring):
 
     def _announce_epoch(self, effect: AnnounceEpoch) -> None:
         if effect.committed:
-            self.events.tell(EpochCommitted(epoch=effect.epoch, manifest=effect.manifest))
+            self.events.publish(EpochCommitted(epoch=effect.epoch, manifest=effect.manifest))
         else:
-            self.events.tell(EpochAborted(epoch=effect.epoch, reason=effect.reason))
+            self.events.publish(EpochAborted(epoch=effect.epoch, reason=effect.reason))
 
     def _announce_repeated(self, effect: AnnounceRepeated) -> None:
         message = effect.message[0]

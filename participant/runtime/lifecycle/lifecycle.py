@@ -20,7 +20,7 @@ from participant.config import ParticipantConfig
 from participant.runtime.api.ingress.measures import measures
 from participant.runtime.base.clock import Clock
 from participant.runtime.base.own_loop import OwnLoop
-from participant.runtime.cluster.control.durability import SecondStart, clusters_durability, has_log_of_turns
+from participant.runtime.cluster.control.durability import SecondStart, clusters_durability, has_turn_log
 from participant.runtime.lifecycle.driver import Driver
 from participant.runtime.lifecycle.folder_mode.open_folder import OpenFolder
 from participant.runtime.network.connection.client import Control
@@ -35,7 +35,7 @@ from protocol.errors import Refused, SnapshotError
 from protocol.ids import ParticipantId
 from protocol.limits import LEAVE_SECONDS
 from protocol.ports import Transport
-from protocol.system.disk_space import start_with_room
+from protocol.system.disk_space import retry_startup
 
 if TYPE_CHECKING:
     from contextlib import AbstractAsyncContextManager
@@ -46,7 +46,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("cleancut.participant")
 
 
-class Life:
+class Lifecycle:
     """Startup and shutdown for `participant.runtime.participant.Participant`, which adds the public API."""
 
     def __init__(
@@ -114,7 +114,7 @@ class Life:
             folder=self._folder,
             identity=lambda: (self._earlier or self._running()).core.cluster_identity(),  # noqa: PLW0108 - made later
         )
-        return await start_with_room(asyncio.sleep, opening, self._given_up)
+        return await retry_startup(asyncio.sleep, opening, self._given_up)
 
     async def _start(self) -> None:
         folder = self._open_folder
@@ -138,8 +138,8 @@ class Life:
             self._program.check_durability(mode)
             # What the program has given as an object cannot be opened twice.
             opens_again = self._wire is None and self._folder is None and isinstance(self.config.effects, str)
-            if opens_again and not alone and resources.folder is not None and not await has_log_of_turns(resources):
-                self._second_start = SecondStart(self._start_anew)
+            if opens_again and not alone and resources.folder is not None and not await has_turn_log(resources):
+                self._second_start = SecondStart(self._restart_with_other_durability)
         if self._is_real and self._wire is None and self.config.durability == "turn":
             from participant.runtime.lifecycle.previous_program import earlier_driver, hand_over_logged_agents
 
@@ -175,9 +175,9 @@ class Life:
         if self._open_database is not None and self._open_database.coordinator is not None:
             self._open_database.coordinator.add_metrics(driver.host_api.measure)
         if resources.shared_log is not None:
-            from participant.runtime.lifecycle.recovery_worker import StandIns
+            from participant.runtime.lifecycle.recovery_worker import RecoveryWorkers
 
-            await start_with_room(asyncio.sleep, StandIns(driver, resources).begin, self._given_up)
+            await retry_startup(asyncio.sleep, RecoveryWorkers(driver, resources).begin, self._given_up)
         await driver.start(self._given_up)
         if self._rejoin is not None:
             self._rejoin.started()
@@ -193,13 +193,15 @@ class Life:
     def _leaving(self) -> AbstractAsyncContextManager[None]:
         return nullcontext() if self._rejoin is None else self._rejoin.leaving()
 
-    async def _start_anew(self) -> None:
+    async def _restart_with_other_durability(self) -> None:
         """Replace the driver with one that uses the cluster's durability mode."""
         first = self._running()
         other = "epoch" if self.config.durability == "turn" else "turn"
         log.info("%s adopts the cluster's durability, %s", self.id, other)
         try:
-            await first.give_way(Refused("not-started", f"{self.id} has restarted with durability {other}: try again"))
+            await first.close_for_restart(
+                Refused("not-started", f"{self.id} has restarted with durability {other}: try again")
+            )
             self._program.check_durability(other)
             self.config = replace(self.config, durability=other)
             await self._start_driver(await self._open())
@@ -220,12 +222,12 @@ class Life:
         self._closed = True
         try:
             if leave and not self._signalled:
-                await self._end_in_order(driver)
+                await self._shut_down_gracefully(driver)
             await driver.input.finish()
         finally:
             await self._release()
 
-    async def _end_in_order(self, driver: Driver) -> None:
+    async def _shut_down_gracefully(self, driver: Driver) -> None:
         if self._open_folder is not None and self._open_folder.alone:
             await self._open_folder.leave(driver, LEAVE_SECONDS)
         elif not self._is_real or driver.machine.topology is None or self._lifetime.ended.is_set():
@@ -238,7 +240,7 @@ class Life:
                 )
         else:
             try:
-                await self._leave_if_there(LEAVE_SECONDS, after_signal=False)
+                await self._leave_if_registered(LEAVE_SECONDS, after_signal=False)
             except TimeoutError as error:
                 log.warning("%s", error)
             except SnapshotError:
@@ -256,12 +258,12 @@ class Life:
             if self._open_database is not None:
                 await self._open_database.close()
 
-    async def _leave_if_there(self, seconds: float, *, after_signal: bool = True) -> None:
+    async def _leave_if_registered(self, seconds: float, *, after_signal: bool = True) -> None:
         async with self._leaving():
             if self._driver is not None and self._driver.machine.session and not self._lifetime.ended.is_set():
                 self._signalled = True
                 driver = self._running()
-                driver.heartbeats.say_ending()
+                driver.heartbeats.report_shutdown()
                 # A pause of the leader or a database failover can hide the coordinators for many seconds.
                 patient = bool(self.config.database or self.config.log)
                 await driver.departure.hand_over(
@@ -270,7 +272,7 @@ class Life:
 
     async def _terminate(self) -> None:
         try:
-            await self._leave_if_there(LEAVE_SECONDS)
+            await self._leave_if_registered(LEAVE_SECONDS)
         finally:
             await self._close()
 

@@ -14,7 +14,7 @@ from participant.events import (
     TurnDiverged,
 )
 from participant.machine.events import EpochWanted, LogSynced, TurnCommitted
-from participant.runtime.execution.turns.calls import Surroundings
+from participant.runtime.execution.turns.calls import CallEnvironment
 from protocol.errors import FencedError, SnapshotError
 from protocol.system.uptime import read_clocks
 
@@ -111,10 +111,10 @@ class TurnOutcomes(_Listener):
             host.history.waits(host)
         log.warning("agent %s is parked: %s", outcome.agent, outcome.reason.removeprefix(f"agent {outcome.agent}: "))
         event = StepInDoubt if outcome.cause == "in-doubt" else TurnDiverged
-        self._events.tell(event(agent=outcome.agent, step=outcome.step, token=outcome.token, reason=outcome.reason))
+        self._events.publish(event(agent=outcome.agent, step=outcome.step, token=outcome.token, reason=outcome.reason))
 
 
-class CallSurroundings(_Listener, Surroundings):
+class CallSurroundings(_Listener, CallEnvironment):
     """Gives the call runner access to routing, the turn log, replies and reads."""
 
     def __init__(self, core: Core, *, replies: Replies, reads: Reads, turn_log: TurnLog | None) -> None:
@@ -126,14 +126,14 @@ class CallSurroundings(_Listener, Surroundings):
     def wall(self) -> int:
         return read_clocks().wall
 
-    def is_there(self, agent: str) -> bool:
+    def is_reachable(self, agent: str) -> bool:
         return self._core.machine.router.reaches(agent)
 
-    def no_way(self, agent: AgentId) -> str:
+    def routing_problem(self, agent: AgentId) -> str:
         me = self._core.id
         topology = self._core.machine.topology
         host = None if topology is None else topology.host_of(agent)
-        if topology is None or host in {None, me} or self._core.machine.router.is_away(agent):
+        if topology is None or host in {None, me} or self._core.machine.router.is_moving(agent):
             return ""
         if host in topology.targets_of(me) and host in topology.sources_of(me):
             return ""
@@ -160,7 +160,7 @@ class CallSurroundings(_Listener, Surroundings):
         return bool(self._reads.is_read(request.target, request.type, -request.version, message))
 
     def was_read(self, request: Envelope) -> None:
-        self._reads.told(request.target, request.type, is_read=True)
+        self._reads.record_host_answer(request.target, request.type, is_read=True)
 
     def takes_read(self, message: Envelope) -> bool:
         return self._reads.take(message)
@@ -173,7 +173,7 @@ class StepOutcomes(_Listener):
         self._events = events
 
     def question_asked(self, agent: str, token: str, question: object, expires_in: float | None) -> None:
-        self._events.tell(QuestionAsked(agent=agent, token=token, question=question, expires_in=expires_in))
+        self._events.publish(QuestionAsked(agent=agent, token=token, question=question, expires_in=expires_in))
 
     def step_settled(self, token: str) -> None:
         self._settled(token)
@@ -188,13 +188,13 @@ class DeliveryOutcomes(_Listener):
         self._events = events
 
     def output_refused(self, output: Output, reason: str) -> None:
-        self._events.tell(OutputRefused(output=output, reason=reason))
+        self._events.publish(OutputRefused(output=output, reason=reason))
 
     def output_diverged(self, output: Output) -> None:
-        self._events.tell(OutputDiverged(output=output))
+        self._events.publish(OutputDiverged(output=output))
 
     def sink_failing(self, sink: str, reason: str) -> None:
-        self._events.tell(SinkFailing(sink=sink, reason=reason))
+        self._events.publish(SinkFailing(sink=sink, reason=reason))
 
     def sink_fenced(self, reason: str) -> None:
         self._core.end(FencedError(reason))
@@ -237,7 +237,7 @@ class EpochOutcomes(_Listener):
             if self._turn_log is not None:
                 await self._turn_log.covered()
             if self._input_log is not None:
-                await self._input_log.noted(event.epoch)
+                await self._input_log.wait_cut_durable(event.epoch)
         except SnapshotError:
             return  # the log has reported its error itself, or the epoch is over
         self._core.feed(event)

@@ -63,7 +63,7 @@ async def earlier_driver(
     if before._replace(hosts=()) == current._replace(hosts=()) and {*before.hosts} <= {*current.hosts}:
         return None
     try:
-        earlier = _as_it_was(program, before, carries=resources.shared_log is not None)
+        earlier = _previous_program(program, before, carries=resources.shared_log is not None)
     except RecoveryError as error:
         log.warning("%s cannot restart with its previous agents: %s", config.id, error)
         return None
@@ -86,13 +86,13 @@ async def hand_over_logged_agents(driver: Driver) -> None:
         if driver.machine.resumption is not None:
             with suppress(TimeoutError):
                 async with asyncio.timeout(_LEAVE_SECONDS):
-                    await driver.departure.pass_on()
+                    await driver.departure.hand_over_without_running()
     finally:
         await driver.close()
     driver.restorer.forget()
 
 
-def _as_it_was(program: Program, before: Outline, *, carries: bool) -> Program:
+def _previous_program(program: Program, before: Outline, *, carries: bool) -> Program:
     """Rebuild the earlier program. A missing class raises `RecoveryError`, unless `carries` allows a placeholder."""
     hosts = {str(host.id): host for host in program.roster.declared}
     factories = {kind: cls for cls in program.classes for kind in cls.__cleancut_kinds__} | program.factories

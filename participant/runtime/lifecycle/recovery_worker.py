@@ -8,7 +8,7 @@ It needs no application code: agents that its host's classes cannot read are car
 (`participant.agents.persistence.carried`). The classes are tried first, because they can also replay turns whose
 initial state was too large to log.
 
-If it dies with its host, it is recovered like any other lost participant (`coordinator.leader.stand_ins`).
+If it dies with its host, it is recovered like any other lost participant (`coordinator.leader.recovery_workers`).
 """
 
 from __future__ import annotations
@@ -21,10 +21,10 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
-from participant.runtime.execution.turn_log import unbegun
+from participant.runtime.execution.turn_log import first_base
 from participant.runtime.lifecycle.driver import Driver
 from participant.runtime.persistence.disk.processes import NOTED
-from participant.runtime.persistence.epochs.beginning import BEGINNING_NAME, Beginning
+from participant.runtime.persistence.epochs.initial_state import BEGINNING_NAME, InitialState
 from participant.runtime.shared.event_stream import EventStream
 from participant.runtime.shared.lifetime import Lifetime
 from participant.runtime.shared.resources import open_resources
@@ -50,7 +50,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("cleancut.participant")
 
 
-class StandIns:
+class RecoveryWorkers:
     """The recovery workers of one host. They stop with its driver."""
 
     def __init__(self, host: Driver, resources: Resources) -> None:
@@ -63,16 +63,16 @@ class StandIns:
         host = self._host
         folder = self._resources.shared_log
         assert folder is not None, "the log is shared"
-        host.coordinators.stand_in = self._ordered
+        host.coordinators.stand_in = self._on_command
         await asyncio.to_thread(folder.replace, BEGINNING_NAME, host.restorer.beginning.encode())
 
-    def _ordered(self, command: StandIn) -> None:
+    def _on_command(self, command: StandIn) -> None:
         if (command.participant, command.lost) not in self._running:
             self._running.add((command.participant, command.lost))
             name = f"stand in for {command.participant}"
-            self._host.tasks.spawn(self._obey(command), name=name, context=contextvars.Context())
+            self._host.tasks.spawn(self._execute(command), name=name, context=contextvars.Context())
 
-    async def _obey(self, command: StandIn) -> None:
+    async def _execute(self, command: StandIn) -> None:
         host = self._host
         log.warning("%s is recovering the agents of lost participant %s from its log", host.id, command.participant)
         try:
@@ -111,10 +111,10 @@ class StandIns:
         effects = host.config.effects
         borrowed: Any = effects if isinstance(effects, str) else _BorrowedLedger(effects)
         config = replace(host.config, id=order.participant, targets=order.targets, effects=borrowed)
-        program = host.program.standing_in(host.id, order.agents, order.hosts, use_classes=use_classes)
+        program = host.program.for_recovery_worker(host.id, order.agents, order.hosts, use_classes=use_classes)
         # A log migrated from a disk has no saved initial state. As in a restart, the program's own is the default.
-        _begin_with(host.restorer.beginning, config, program, self._resources)
-        await stand_in(
+        _load_initial_state(host.restorer.beginning, config, program, self._resources)
+        await run_recovery_worker(
             order,
             config,
             program,
@@ -123,7 +123,7 @@ class StandIns:
         )
 
 
-async def stand_in(
+async def run_recovery_worker(
     command: StandIn,
     config: ParticipantConfig,
     program: Program,
@@ -141,7 +141,7 @@ async def stand_in(
     assert resources.folder is not None, "the log is shared"
     close: Callable[[], Awaitable[None]] = partial(asyncio.to_thread, resources.folder.close)
     try:
-        await _begin_as_it_did(command, config, program, resources)
+        await _restore_initial_state(command, config, program, resources)
         held = replace(resources, sinks=tuple(_HeldSink(sink.name) for sink in program.sinks))
         lifetime = Lifetime(config.id)
         driver = Driver(
@@ -150,15 +150,17 @@ async def stand_in(
         close = driver.close
         driver.scheduler.paused = True
         if isinstance(command.new, NewMember):
-            driver.membership.before_replay = partial(_begin_its_log, driver, resources.folder, command.new)
+            driver.membership.before_replay = partial(_initialize_log, driver, resources.folder, command.new)
         await driver.start(given_up=lambda: True)  # another host may reach the database
-        await driver.departure.pass_on()
+        await driver.departure.hand_over_without_running()
         lifetime.check()
     finally:
         await close()
 
 
-async def _begin_as_it_did(command: StandIn, config: ParticipantConfig, program: Program, resources: Resources) -> None:
+async def _restore_initial_state(
+    command: StandIn, config: ParticipantConfig, program: Program, resources: Resources
+) -> None:
     """Check that the log is the lost session's, and give the declared agents the state that they began with there."""
     folder = cast("DatabaseFolder", resources.folder)
     folder.session_max = max(command.lost + bool(command.new), command.newest)
@@ -166,24 +168,26 @@ async def _begin_as_it_did(command: StandIn, config: ParticipantConfig, program:
     if data is None:
         raise ConfigError("log", f"this database, or its schema, has no log of {command.participant}")
     await asyncio.to_thread(folder.highest)
-    _begin_with(Beginning.decode(data), config, program, resources)
+    _load_initial_state(InitialState.decode(data), config, program, resources)
 
 
-def _begin_with(beginning: Beginning, config: ParticipantConfig, program: Program, resources: Resources) -> None:
+def _load_initial_state(
+    beginning: InitialState, config: ParticipantConfig, program: Program, resources: Resources
+) -> None:
     allowed = allow_own_pickle() if config.allow_cloudpickle else None
     for host in program.roster.declared:
         if host.id in beginning.snapshots:
             beginning.load(host, now=resources.clock.now(), allowed=allowed)
 
 
-async def _begin_its_log(driver: Driver, folder: LocalFolder, new: NewMember) -> None:
+async def _initialize_log(driver: Driver, folder: LocalFolder, new: NewMember) -> None:
     assert driver.log is not None, "it is in the folder"
     turns = driver.log.turns
     inputs = driver.input.log
-    if inputs is not None and await asyncio.to_thread(unbegun.lacks_base, folder, turns, new):
-        await inputs.taken_over(unbegun.life_after(new))
+    if inputs is not None and await asyncio.to_thread(first_base.lacks_base, folder, turns, new):
+        await inputs.taken_over(first_base.fencing_writer(new))
         position = inputs.enters_after(None, None, new.ancestry)
-        await asyncio.to_thread(unbegun.write_first_base, folder, turns, new, driver.config.cluster, position)
+        await asyncio.to_thread(first_base.write_first_base, folder, turns, new, driver.config.cluster, position)
 
 
 class _HeldSink:

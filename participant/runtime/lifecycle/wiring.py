@@ -13,10 +13,10 @@ from abc import ABC, abstractmethod
 from functools import partial
 from typing import TYPE_CHECKING, cast
 
-from participant.effects.reach import NONE, covered_by_none
+from participant.effects.coverage import NONE, covered_by_none
 from participant.logs.inputs import digests_with
 from participant.machine.machine import ParticipantMachine
-from participant.runtime.api.calling.caller import OutsideCaller
+from participant.runtime.api.calling.caller import ExternalCaller
 from participant.runtime.api.ingress.backpressure import Backpressure
 from participant.runtime.api.ingress.host_api import HostApi
 from participant.runtime.api.ingress.input_gate import InputGate
@@ -68,12 +68,12 @@ from participant.runtime.network.connection.client import ControlClient
 from participant.runtime.network.connection.loop_watch import LoopWatch
 from participant.runtime.network.transports.peer_link import PeerLink
 from participant.runtime.network.transports.peer_watch import PeerWatch, Watched
-from participant.runtime.persistence.disk.original import Original
+from participant.runtime.persistence.disk.original import CopyDetector
 from participant.runtime.persistence.epochs.writer import EpochWriter
 from participant.runtime.shared.alerts import AlertCollector, disk_alerts
 from participant.runtime.shared.core import Core
 from participant.runtime.shared.event_stream import EventStream
-from participant.runtime.shared.lease import LeaseKeeper
+from participant.runtime.shared.lease import LeaseManager
 from participant.runtime.shared.lifetime import Lifetime
 from participant.runtime.shared.observer import observed_input
 from protocol.channels.frames import FrameCodec
@@ -108,7 +108,7 @@ class Wiring(ABC):
         events: EventStream,
         observer: Observer | None,
     ) -> None:
-        self._outputs_news = asyncio.Event()
+        self._outputs_changed = asyncio.Event()
         self.id = config.participant_id
         self.config = config
         self.program = program
@@ -179,12 +179,12 @@ class Wiring(ABC):
                 input_log=self.input.log,
                 effects=effects,
                 boot_id=boot_id,
-                say_alerts=lambda: self.heartbeats.say_who_waits(),
+                say_alerts=lambda: self.heartbeats.report_waiting(),
             )
         self._make_hosting(resources)
         self._make_control(resources, boot_id)
         path = None if folder is None else folder.path
-        self._original = None if path is None or observer is not None else Original(path, self.tasks)
+        self._original = None if path is None or observer is not None else CopyDetector(path, self.tasks)
         parts = (
             self.membership,  # first, since the agents start when it enters a topology
             self.lease,
@@ -218,23 +218,23 @@ class Wiring(ABC):
             self.retention,
             self.folder_check,
             self._original,
-            PeerWatch(self.id, wire, self.clock, self.heartbeats.say_who_waits) if isinstance(wire, Watched) else None,
+            PeerWatch(self.id, wire, self.clock, self.heartbeats.report_waiting) if isinstance(wire, Watched) else None,
             program.hooks,
         )
         self._parts: list[Part] = [part for part in parts if part is not None]
         """In the order in which they learn of agents, epochs and rollbacks. They are closed in the reverse order."""
         self.alerts.sources += (partial(disk_alerts, self.space), *(part.alerts for part in self._parts))
-        self.roster.on_files = partial(self._keep_files, resources)
+        self.roster.on_files = partial(self._add_workspace_service, resources)
         if any(hasattr(cls, "__cleancut_files__") for cls in program.classes):
-            self._keep_files(resources)
-        self.roster.serve(self._parts)
+            self._add_workspace_service(resources)
+        self.roster.subscribe(self._parts)
 
     def _awake(self, agent: str) -> None:
         self.roster.woken(agent)
-        self.replies.look_again(agent)
+        self.replies.recheck_callers(agent)
         self.release.woken(agent)
 
-    def _keep_files(self, resources: Resources) -> None:
+    def _add_workspace_service(self, resources: Resources) -> None:
         """Add the part for workspaces. The class of a factory's agents is known only when the first one comes."""
         from participant.runtime.workspaces.service import WorkspaceService
 
@@ -259,7 +259,7 @@ class Wiring(ABC):
     def _make_effects(self, resources: Resources) -> None:
         """Create the parts for external effects: steps and outputs."""
         core = self.core
-        self.lease = LeaseKeeper(core, control=self.control, store=resources.store, shared_log=resources.shared_log)
+        self.lease = LeaseManager(core, control=self.control, store=resources.store, shared_log=resources.shared_log)
         self.steps: StepRunner | None = None
         """None: there is no effect ledger."""
         self.gaps: GapWatch | None = None
@@ -279,7 +279,9 @@ class Wiring(ABC):
                 before_open=self._check_folder,
             )
             self.steps.extras.follow(lambda: self.machine.topology is not None)
-            self.gaps = GapWatch(core, self.steps, lambda: self.heartbeats.say_who_waits(), looks=self.observer is None)
+            self.gaps = GapWatch(
+                core, self.steps, lambda: self.heartbeats.report_waiting(), looks=self.observer is None
+            )
         self.output_delivery = OutputDelivery(
             resources.sinks,
             self.roster,
@@ -290,7 +292,7 @@ class Wiring(ABC):
             clock=self.clock,
             tasks=self.tasks,
             listener=DeliveryOutcomes(core, events=self.events),
-            changed=self._outputs_news.set,
+            changed=self._outputs_changed.set,
             delivered=self._outputs_delivered,
             stands_in=bool(self.program.stands_in),
             lease=self.lease,
@@ -298,7 +300,7 @@ class Wiring(ABC):
 
     async def _check_folder(self) -> None:
         """Check for a stale folder before an operator's request opens the effect ledger and erases the evidence."""
-        if self.folder_check is not None and self.machine.folder_lacks:
+        if self.folder_check is not None and self.machine.folder_lost_data:
             await self.folder_check.check(late=self.machine.returning)
 
     def _make_turns(self, resources: Resources, boot_id: str) -> None:
@@ -340,7 +342,7 @@ class Wiring(ABC):
             steps=self.steps,
             turn_log=self.turn_log,
             failed=lambda outcome: self.failures.turn_failed(outcome),
-            say_who_waits=lambda: self.heartbeats.say_who_waits(),
+            say_who_waits=lambda: self.heartbeats.report_waiting(),
             events=self.events,
             observer=self.observer,
         )
@@ -349,17 +351,17 @@ class Wiring(ABC):
         )
         if self.turn_log is not None:
             self.scheduler.log_turns = lambda turns: turn_log.turns(turns, self.machine)
-        self.history = Recorder(core, resources.store, self.turn_log, self.scheduler.troubled)
-        self.targets = TargetCheck(self.program, self.machine.router, self.scheduler.look_at)
+        self.history = Recorder(core, resources.store, self.turn_log, self.scheduler.needing_attention)
+        self.targets = TargetCheck(self.program, self.machine.router, self.scheduler.reschedule)
         self.held_messages = HeldMessages(self.program.versions, self.scheduler, self.clock)
         self.input = InputGate(
             core,
             program=self.program,
             backpressure=Backpressure(core, scheduler=self.scheduler, bytes_max=config.in_flight_bytes_max),
             turn_log=self.turn_log,
-            about=lambda agent, message: self.failures.about(agent, message),
+            about=lambda agent, message: self.failures.describe_dead_letter(agent, message),
             repeated=lambda agent, request: self.replies.repeated(agent, request, self.failures.retry_rejected),
-            taken=lambda: self.departure.look(),
+            taken=lambda: self.departure.notify(),
             wait_idle=self.wait_idle,
             deliver_here=observed_input(self.observer, self._deliver_here),
             config=config,
@@ -476,7 +478,7 @@ class Wiring(ABC):
             forgetting=self.forgetting,
             turn_log=turn_log,
             events=self.events,
-            say_who_waits=lambda: self.heartbeats.say_who_waits(),
+            say_who_waits=lambda: self.heartbeats.report_waiting(),
         )
         self.admission = Admission(core, program, resources, allow_cloudpickle=config.allow_cloudpickle)
         self.restorer = Restorer(
@@ -527,7 +529,7 @@ class Wiring(ABC):
         self.reads = gate.reads = Reads(
             core, program, scheduler, sleepers, store, allow_cloudpickle=config.allow_cloudpickle
         )
-        scheduler.calls.around = CallSurroundings(core, replies=self.replies, reads=self.reads, turn_log=turn_log)
+        scheduler.calls.environment = CallSurroundings(core, replies=self.replies, reads=self.reads, turn_log=turn_log)
 
     def _make_control(self, resources: Resources, boot_id: str) -> None:
         """Create the parts that serve the coordinators and clients."""
@@ -565,7 +567,7 @@ class Wiring(ABC):
         )
         self.streams = scheduler.calls.streams = Streams(core, self.peers, self.sleepers, boot_id)
         self.host_api = HostApi(core, resources, self.lease, gate, self.replies, self.streams, self.admission.unready)
-        self.caller = OutsideCaller(
+        self.caller = ExternalCaller(
             core, gate=gate, replies=self.replies, streams=self.streams, control=control, host_api=self.host_api
         )
         self.operator_answers = OperatorAnswers(
@@ -581,7 +583,7 @@ class Wiring(ABC):
             clock=self.clock,
         )
         self.operator_answers.records = self.history.unstored
-        self.alerts = AlertCollector(scheduler.troubled, self.machine, self.clock)
+        self.alerts = AlertCollector(scheduler.needing_attention, self.machine, self.clock)
         self.heartbeats: Heartbeats = Heartbeats(
             core,
             sleeping=self.sleeping,
@@ -632,7 +634,7 @@ class Wiring(ABC):
                 self.scheduler.resume(host.id)
 
     def _outputs_delivered(self, outputs: Sequence[bytes]) -> None:
-        self.departure.look()
+        self.departure.notify()
         if self.turn_log is not None and outputs:
             self.turn_log.delivered(outputs)
 

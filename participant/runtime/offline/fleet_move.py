@@ -8,9 +8,9 @@ import secrets
 from contextlib import aclosing, closing
 from typing import TYPE_CHECKING, Final
 
-from participant.effects.reach import IN_DATABASE, SHARED
-from participant.runtime.persistence.disk.folder import LocalFolder, elsewhere_of
-from participant.runtime.persistence.epochs.beginning import BEGINNING_NAME, Beginning
+from participant.effects.coverage import IN_DATABASE, SHARED
+from participant.runtime.persistence.disk.folder import LocalFolder, read_redirect
+from participant.runtime.persistence.epochs.initial_state import BEGINNING_NAME, InitialState
 from participant.runtime.persistence.folder_owner import owners_of
 from participant.runtime.persistence.postgres.database import OF_CLUSTER, Database
 from participant.runtime.persistence.postgres.folder import MOVING_NAME
@@ -28,7 +28,7 @@ _CLUSTER: Final = "cluster = split_part(%(log)s, '/', 1)"
 _FENCE: Final = (
     f"UPDATE cleancut_logs SET writer = 'move', commits = commits + 1 WHERE {OF_CLUSTER} AND writer NOT IN ('', 'move')"
 )
-_WHOLE: Final = f"""
+_COMPLETE_LOGS: Final = f"""
 SELECT split_part(log, '/', 2) FROM cleancut_logs WHERE {OF_CLUSTER} AND writer <> ''
 AND log NOT IN (SELECT log FROM cleancut_files WHERE name = '{MOVING_NAME}')"""
 _HAS_TABLES: Final = "SELECT to_regclass('cleancut_ledgers') IS NOT NULL"
@@ -55,7 +55,7 @@ def at_hand(paths: Collection[Path], cluster: str, identity: str, *urls: str) ->
     """Combine `held_in` over folders and databases. Also raises `Refused` if a log exists in two locations."""
     names = {name for url in urls if url for name in held_in(url, cluster, identity)}
     for path in paths:
-        if (redirect := elsewhere_of(path)) is None:
+        if (redirect := read_redirect(path)) is None:
             with closing(LocalFolder(path.parent, path.name)) as folder:
                 owners = owners_of(folder)
             if owners and identity not in owners:
@@ -91,7 +91,7 @@ def held_in(url: str, cluster: str, identity: str) -> set[str]:
             return set()
         if (owners := database.owners()[0]) and identity not in owners:
             raise Refused("exists", f"{database.where} has the logs of another cluster named {cluster}")
-        rows = database.run(f"{_WHOLE} UNION SELECT unnest(names) FROM cleancut_ledgers WHERE {_CLUSTER}")
+        rows = database.run(f"{_COMPLETE_LOGS} UNION SELECT unnest(names) FROM cleancut_ledgers WHERE {_CLUSTER}")
         return {name for (name,) in rows}
 
 
@@ -117,7 +117,7 @@ def move_rows(source: str, url: str, cluster: str, identities: Collection[str]) 
             # Logs from disks may have come first, and made a ledger.
             new.run(f"UPDATE cleancut_ledgers SET gap = %(gap)s WHERE {_CLUSTER} AND gap = ''", gap=gap)
             for ledger_name in names:
-                new.stand_for(ledger_name)
+                new.record_import(ledger_name)
         new.run(f"DELETE FROM cleancut_logs WHERE {OF_CLUSTER} AND writer = '' AND log <> %(log)s")
         _copy(old, new, "cleancut_logs", "log", OF_CLUSTER, size="0")
 
@@ -152,5 +152,5 @@ def leave_to_stand_ins(url: str, cluster: str) -> None:
         database.run(
             f"INSERT INTO cleancut_files SELECT log, '{BEGINNING_NAME}', %(data)b FROM cleancut_logs "
             f"WHERE {OF_CLUSTER} AND writer <> '' ON CONFLICT DO NOTHING",
-            data=Beginning({}, {}).encode(),
+            data=InitialState({}, {}).encode(),
         )

@@ -13,20 +13,20 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar, cast
 
 from participant.agents.hosting.host import decode_envelope
-from participant.agents.replay.history import rests
+from participant.agents.replay.history import is_dormant
 from participant.agents.steps.courses import errors_of_doubts
 from participant.agents.steps.interrupted import resumable_tools, retries_by_itself
+from participant.effects.documents import cursor, shown_effect, shown_question, standing
 from participant.effects.entries import Kind, State, plain_name
 from participant.effects.ledger import EffectLedger, decode_changes
-from participant.effects.shown import cursor, shown_effect, shown_question, standing
 from participant.logs import inputs
-from participant.logs.later_input import Sieve, cuts_in, later_inputs
+from participant.logs.later_input import InputFilter, cuts_in, later_inputs
 from participant.logs.parts import PartName
 from participant.logs.segment import CorruptLog
 from participant.logs.turns.history import agent_history
 from participant.logs.turns.records import EndedRecord, HistoryRecord, TurnRecord, decode_records, history_in
 from participant.runtime.offline.stored_rows import RowRecords, StoredRows
-from participant.runtime.persistence.disk.folder import OWNER_NAME, elsewhere_of, refuse_later, store_error
+from participant.runtime.persistence.disk.folder import OWNER_NAME, read_redirect, refuse_newer_format, store_error
 from participant.runtime.persistence.disk.log_files import LogFiles
 from participant.runtime.persistence.disk.old_logs import old_batches
 from participant.runtime.persistence.disk.turn_base import BASE_NAME
@@ -98,7 +98,7 @@ def participants_in(folder: L) -> list[L]:
 
 def is_here(participant: Logs) -> bool:
     """Whether this contains a participant's log, rather than a pointer to its new location."""
-    return participant.is_dir() and (isinstance(participant, StoredRows) or elsewhere_of(participant) is None)
+    return participant.is_dir() and (isinstance(participant, StoredRows) or read_redirect(participant) is None)
 
 
 def _folders_in(folder: Path) -> list[Path]:
@@ -130,7 +130,7 @@ def effects_page(
         for entry in entries:
             if entry.kind is not Kind.STEP or (agent and entry.agent != agent):
                 continue
-            status = "" if rests(entry) else standing(entry, entry.participant, (), {})
+            status = "" if is_dormant(entry) else standing(entry, entry.participant, (), {})
             if retries_by_itself(entry, resumable):
                 status = RETRYING
             if (in_doubt and status != IN_DOUBT) or (oldest is not None and cursor(entry) >= oldest):
@@ -308,7 +308,7 @@ def inputs_after(participant: Logs, position: int, rules: Sequence[LeftOut] = ()
         def records() -> Iterator[tuple[int, inputs.LogRecord]]:
             return inputs.numbered(files.batches(), files.where)
 
-        sieve = Sieve(rules, cuts_in(records, {rule.epoch for rule in rules}))
+        sieve = InputFilter(rules, cuts_in(records, {rule.epoch for rule in rules}))
         return [
             sieve.marked(number, (decode_envelope(record.envelope), record.envelope))[0]
             for number, record in records()
@@ -330,7 +330,7 @@ def logged_sinks(participant: Path) -> set[str]:
 
 def has_turn_log(participant: Path) -> bool:
     """Whether a participant's folder has a log of turns."""
-    return elsewhere_of(participant) is None and _has(participant, TURNS)
+    return read_redirect(participant) is None and _has(participant, TURNS)
 
 
 def _agents(files: _Records | RowRecords) -> dict[str, tuple[int, int]]:
@@ -381,14 +381,14 @@ def _files_in(folder: Path) -> dict[str, int]:
 
 
 def _folder_of(participant: Path, part: PartName) -> Path:
-    refuse_later(participant)
+    refuse_newer_format(participant)
     return participant / (LOG_NAME if (participant / LOG_NAME).is_dir() else OLD_LOG_NAMES[part])
 
 
 def _has(participant: Logs, part: PartName) -> bool:
     if isinstance(participant, StoredRows):
         return True
-    if (note := elsewhere_of(participant)) is not None:
+    if (note := read_redirect(participant)) is not None:
         raise StoreError("open", str(participant), note.sentence)
     folder = _folder_of(participant, part)
     if folder.name != LOG_NAME:

@@ -16,16 +16,16 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from participant.effects.ledger import Lasts
-from participant.effects.reach import SHARED
+from participant.effects.coverage import SHARED
+from participant.effects.ledger import RetentionClass
 from participant.logs.input_summary import SUMMARY_NAME
-from participant.logs.parts import Life, PartName, Stretch
+from participant.logs.parts import PartName, RecordRun, WriterId
 from participant.logs.recovery import LogIdentity
 from participant.logs.segment import CorruptLog
 from participant.runtime.offline.folder_reader import read_effects, whole_effects
 from participant.runtime.persistence.disk import processes
-from participant.runtime.persistence.disk.belonging import Belonging
-from participant.runtime.persistence.disk.folder import OWNER_NAME, Elsewhere, LocalFolder, elsewhere_of, store_error
+from participant.runtime.persistence.disk.cluster_ownership import ClusterOwnership
+from participant.runtime.persistence.disk.folder import OWNER_NAME, LocalFolder, LogRedirect, read_redirect, store_error
 from participant.runtime.persistence.disk.log_files import LogFiles
 from participant.runtime.persistence.disk.old_logs import joined, take_over_old_logs
 from participant.runtime.persistence.disk.turn_base import BASE_NAME
@@ -58,10 +58,10 @@ def move_folder(path: Path, url: str, cluster: str) -> dict[str, Any]:
     identity = LogIdentity(cluster, path.name)
     with ExitStack() as stack:
         old = stack.enter_context(closing(LocalFolder(path.parent, path.name)))
-        belonging = _one_of(earlier_owners(old) if elsewhere_of(path) else owners_of(old), cluster)
+        belonging = _one_of(earlier_owners(old) if read_redirect(path) else owners_of(old), cluster)
         new = DatabaseFolder(url, None, cluster=cluster, participant=path.name, belonging=belonging, moving=True)
         stack.callback(new.close)
-        redirect = elsewhere_of(path)
+        redirect = read_redirect(path)
         where = new.home.where
         counts: dict[str, int] = {}
         if redirect is None or new.get(MOVED_NAME) != redirect.move.encode() or new.has(MOVING_NAME):
@@ -75,24 +75,24 @@ def move_folder(path: Path, url: str, cluster: str) -> dict[str, Any]:
                 if any(map(old.has, OLD_LOG_NAMES)):
                     take_over_old_logs(old, identity, input_bytes_max=INPUT_LOG_BYTES_MAX, turn_base=BASE_NAME)
                 LogFiles(FolderFiles(path / LOG_NAME), identity).open()  # refuses the log of another cluster
-            life = (old.highest() or Life(0, 0)) if redirect is None else redirect.life
-            redirect = Elsewhere.of(where, move=secrets.token_hex(8), life=life, whole=False)
+            life = (old.highest() or WriterId(0, 0)) if redirect is None else redirect.life
+            redirect = LogRedirect.of(where, move=secrets.token_hex(8), life=life, whole=False)
             # Block starts from the destination, then fence the source, before anything is copied.
             new.replace(MOVING_NAME, b"")
             old.replace(OWNER_NAME, msgspec.json.encode(redirect))
             new.take_over(life)
             counts = _copy(old, new, identity)
-            if elsewhere_of(path) != redirect:
+            if read_redirect(path) != redirect:
                 raise Refused("in-use", f"a participant has started in {path} meanwhile: end it, and move again")
             new.replace(MOVED_NAME, redirect.move.encode())
             new.remove([MOVING_NAME])
-        old.replace(OWNER_NAME, msgspec.json.encode(Elsewhere.of(where, move=redirect.move, life=redirect.life)))
+        old.replace(OWNER_NAME, msgspec.json.encode(LogRedirect.of(where, move=redirect.move, life=redirect.life)))
         return {"from": str(path), "to": where, **counts}
 
 
-def _one_of(owners: Collection[str], cluster: str) -> Belonging | None:
+def _one_of(owners: Collection[str], cluster: str) -> ClusterOwnership | None:
     """Adopt the cluster identity that the source records, if it has one."""
-    return next((Belonging(cluster, owner, told=partial(str, owner)) for owner in owners), None)
+    return next((ClusterOwnership(cluster, owner, told=partial(str, owner)) for owner in owners), None)
 
 
 def _copy(old: LocalFolder, new: DatabaseFolder, identity: LogIdentity) -> dict[str, int]:
@@ -121,21 +121,21 @@ def _copy(old: LocalFolder, new: DatabaseFolder, identity: LogIdentity) -> dict[
 
         def is_spared(token: str) -> bool:
             if token in ledger.entries or view.archive is None:
-                return ledger.lasts(ledger.entries[token]) is Lasts.SPARED
+                return ledger.retention_class(ledger.entries[token]) is RetentionClass.SPARED
             return view.archive.is_spared(token)
 
         counts["steps"] = rows.add(view.all(), is_spared)
     if (named := old.get(f"{LOG_NAME}/{NAME_FILE}")) is not None:
         copy = old.get(COPY_FILE)
         name = f"{identity.participant}/{msgspec.json.decode(named)['id']}"
-        new.database.stand_for(name if copy is None else f"{name}.{copy.decode('ascii', 'replace')}")
+        new.database.record_import(name if copy is None else f"{name}.{copy.decode('ascii', 'replace')}")
     return counts
 
 
 def _copy_part(files: LogFiles, new: DatabaseFolder, part: PartName) -> int:
     extent = files.extent(part)
     # Epochs and the turn log's base refer to record numbers, so numbering must continue even if the log is empty.
-    new.home.write({part: Stretch(extent.next, 0, b"", anew=True)}, sync=True)
+    new.home.write({part: RecordRun(extent.next, 0, b"", anew=True)}, sync=True)
     for run in joined(files.read(part, extent.first - 1), MIB):
         new.home.write({part: run}, sync=True)
     return extent.next - extent.first
@@ -175,7 +175,7 @@ async def _move_redis(redis_url: str, database: Database, cluster: str) -> dict[
             if has_gap:
                 database.ledger_names()
                 database.note_gap()
-        database.stand_for(SHARED)
+        database.record_import(SHARED)
         for ledger in ledgers.values():
             await ledger.handed_over(where)
     return moved

@@ -7,7 +7,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any
 
 from participant.logs.turns.records import BegunRecord, ForgottenRecord
-from participant.runtime.cluster.operators.agent_list import put_away_row, quiet_row
+from participant.runtime.cluster.operators.agent_list import quiet_row, sleeping_turn_row
 from participant.runtime.offline.stored_dead_letters import logged_since_base
 from participant.snapshots.sleepers import is_forgotten
 from protocol.control.operator_requests import Page
@@ -38,7 +38,7 @@ def stored_agents(
                     waits = {
                         "stopped": snapshot.dead,
                         "dead_letters": snapshot.letters_count,
-                        **put_away_row(snapshot.waits),
+                        **sleeping_turn_row(snapshot.waits),
                     }
                     agents[snapshot.id] = quiet_row(snapshot.id, snapshot.state_version) | waits | {"participant": name}
     for name, record in logged:

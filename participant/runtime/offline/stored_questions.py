@@ -10,7 +10,7 @@ from contextlib import ExitStack
 from itertools import takewhile
 from typing import TYPE_CHECKING, Any
 
-from participant.effects.shown import shown_asleep
+from participant.effects.documents import shown_asleep
 from participant.runtime.offline.folder_reader import questions_page, whole_effects
 from protocol.control.operator_requests import Page, cursor_of, merged, page_of
 from protocol.epochs.packs import ChunkReader

@@ -16,11 +16,11 @@ from msgspec.structs import replace
 
 from participant.agents.hosting.cancelling import why_left_out
 from participant.agents.persistence.history import RECORD_BYTES_MAX, shortened, without_values
-from participant.agents.replay.history import decode_traits, mishaps_in
+from participant.agents.replay.history import decode_traits, failed_calls_in
 from participant.agents.steps.interrupted import resumable_tools, retries_by_itself
 from participant.agents.steps.rules import finished_of
+from participant.effects.coverage import is_shared
 from participant.effects.entries import Kind, State
-from participant.effects.reach import is_shared
 from participant.logs.turns import records as logged
 from participant.runtime.offline import folder_reader
 from participant.runtime.offline.stored_dead_letters import base_of
@@ -29,7 +29,7 @@ from protocol.calls import ANSWER_TYPE, CALL, CANCELLED, decode_answer
 from protocol.envelope import Envelope
 from protocol.epochs import contents, layers
 from protocol.epochs.course import IN_DOUBT, Course
-from protocol.epochs.journal import CANCEL, TRAIL, noted
+from protocol.epochs.journal import CANCEL, TRAIL, with_call_note
 from protocol.epochs.packs import ChunkReader
 from protocol.epochs.sleeper_files import record_in
 from protocol.epochs.stored import StoredEpoch, read_objects, read_outline, with_members
@@ -79,7 +79,7 @@ def add_open_turns(
         left_out: The rules by which restores have excluded input.
     """
     local = local_root(folder / LOCAL_NAME, cluster) if isinstance(folder, Path) else folder
-    work = _Work(store, origin)
+    work = _OpenTurns(store, origin)
     try:
         here = folder_reader.participants_in(local) if local and local.is_dir() else []
         work.read({logs.name: logs for logs in here if folder_reader.is_here(logs)}, epoch, incarnation, left_out)
@@ -112,7 +112,7 @@ def _ledger_is_elsewhere(store: ObjectStore, snapshot: str) -> bool:
     return is_shared(name) if name else first.data.startswith(layers.MAGIC)
 
 
-class _Work:
+class _OpenTurns:
     """Collects the messages of one task, or of all, and what is known of their turns."""
 
     def __init__(self, store: ObjectStore, origin: str) -> None:
@@ -160,7 +160,7 @@ class _Work:
                 if entry.kind is Kind.TRAIL:
                     self._pages[entry.message_id].append(entry)
                 elif entry.state is not State.RELEASED:
-                    self._entries[entry.had_by[-1].message_id].append(entry)
+                    self._entries[entry.assignments[-1].message_id].append(entry)
 
     def _add(self, messages: Iterable[Envelope], *, waiting: bool = True) -> None:
         for message in messages:
@@ -258,11 +258,11 @@ class _Work:
         steps = {(entry.kind.value, entry.name, entry.ordinal, entry.key): _step(entry, resumable) for entry in entries}
         for position, entry in self._journals.get(turn, {}).items():
             if entry.kind == CALL and entry.state == "open" and entry.key in self._answers:
-                steps[position] = step_of(noted(entry, answer=decode_answer(self._answers[entry.key])), {})
+                steps[position] = step_of(with_call_note(entry, answer=decode_answer(self._answers[entry.key])), {})
             elif entry.kind not in {TRAIL, CANCEL} and (entry.state == "done" or position not in steps):
                 steps[position] = step_of(entry, {})
         pages = *self._journals.get(turn, {}).values(), *map(finished_of, self._pages.get(turn, ()))
-        for position, seen in mishaps_in(pages).items():
+        for position, seen in failed_calls_in(pages).items():
             step = steps.get(position)
             if step and step.in_doubt and step.course and seen.course and seen.course.claim == step.course.claim:
                 steps[position] = replace(seen, state="open")  # The replay history has its error and attempt count.

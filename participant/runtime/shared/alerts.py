@@ -108,7 +108,7 @@ class MissingAgents:
 
 def disk_alerts(space: DiskSpace) -> Iterator[Alert]:
     """Yield an alert while writes are blocked by a full disk or an unavailable database."""
-    if reason := space.lacking:
+    if reason := space.wait_reason:
         yield Alert(kind=DATABASE_AWAY if reason.startswith("postgresql://") else DISK_FULL, detail=reason)
 
 

@@ -24,12 +24,12 @@ class EventStream:
 
     def __init__(self) -> None:
         self._listeners: list[_Listener] = []
-        self._kept: _Listener | None = None
+        self._buffered: _Listener | None = None
         self._ended = False
         self.lost = 0
         """How many events listeners have lost."""
 
-    def tell(self, event: ParticipantEvent) -> None:
+    def publish(self, event: ParticipantEvent) -> None:
         """Publish an event to all listeners."""
         for listener in tuple(self._listeners):
             if len(listener.waiting) >= EVENTS_WAITING_MAX:
@@ -45,7 +45,7 @@ class EventStream:
             listener.wake()
 
     @contextmanager
-    def kept(self) -> Iterator[None]:
+    def buffering(self) -> Iterator[None]:
         """Buffer the events published within this block for the next listener."""
         listener = _Listener()
         self._listeners.append(listener)
@@ -53,15 +53,15 @@ class EventStream:
             yield
         finally:
             self._listeners.remove(listener)
-            self._kept = listener
+            self._buffered = listener
 
     async def listen(self, *, kept: bool = True) -> AsyncGenerator[ParticipantEvent, None]:
         """Yield events until `end`. With `kept`, start with the buffered events; otherwise leave them buffered."""
         listener = _Listener()
-        if kept and self._kept is not None:
-            listener = self._kept
-            self._kept = None
-        listener.place = threading.get_ident(), asyncio.get_running_loop()
+        if kept and self._buffered is not None:
+            listener = self._buffered
+            self._buffered = None
+        listener.consumer = threading.get_ident(), asyncio.get_running_loop()
         self._listeners.append(listener)
         try:
             while True:
@@ -78,17 +78,17 @@ class EventStream:
 
 
 class _Listener:
-    __slots__ = ("awake", "place", "waiting")
+    __slots__ = ("awake", "consumer", "waiting")
 
     def __init__(self) -> None:
         self.waiting: deque[ParticipantEvent] = deque()
         self.awake = asyncio.Event()
-        self.place: tuple[int, asyncio.AbstractEventLoop] | None = None
+        self.consumer: tuple[int, asyncio.AbstractEventLoop] | None = None
         """The consumer's thread id and loop, or None before it starts listening."""
 
     def wake(self) -> None:
-        if self.place is None or self.place[0] == threading.get_ident():
+        if self.consumer is None or self.consumer[0] == threading.get_ident():
             self.awake.set()
         else:
             with suppress(RuntimeError):  # its loop is closed
-                self.place[1].call_soon_threadsafe(self.awake.set)
+                self.consumer[1].call_soon_threadsafe(self.awake.set)

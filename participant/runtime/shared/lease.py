@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Final
 from participant.machine.lease import EffectLease
 from participant.runtime.base.part import Part
 from participant.runtime.base.threads import in_thread
-from participant.runtime.shared.guard_link import GuardLink
+from participant.runtime.shared.revocations import RevocationCache
 from protocol.control.messages import LeaseRenewed, RenewLease
 from protocol.epochs.digests import FENCES_PREFIX, fence_key
 from protocol.errors import ObjectMissing, SnapshotError
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("cleancut.participant")
 
-_KEEP_SHARE: Final = 0.55
+_RENEWAL_FRACTION: Final = 0.55
 """While steps are running, the lease is renewed after this fraction of its duration."""
 _LEADER_SECONDS: Final = 0.25
 """How long to wait for the leader before reading the store."""
@@ -48,7 +48,7 @@ _CONFIRM_SECONDS: Final = 2.0
 """How long a client request waits for the store before it is redirected to the coordinators."""
 
 
-class LeaseKeeper(Part):
+class LeaseManager(Part):
     """Performs the I/O for one `EffectLease`."""
 
     def __init__(self, core: Core, *, control: Control, store: ObjectStore, shared_log: LocalFolder | None) -> None:
@@ -57,7 +57,7 @@ class LeaseKeeper(Part):
         self._store = store
         self._now = core.clock.now
         self.lease = EffectLease()
-        self.guard = GuardLink(core, control)
+        self.guard = RevocationCache(core, control)
         """The cache of revoked access tokens, which expires like a lease."""
         self.calls = 0
         """Number of step calls in progress.
@@ -68,12 +68,12 @@ class LeaseKeeper(Part):
         self._ticket = ""
         """Identifies the most recent handover of agents to this participant."""
         self._timer: asyncio.TimerHandle | None = None
-        self._news = asyncio.Event()
+        self._updated = asyncio.Event()
         self._renewing = self._reading = False
         self._waiting = 0
-        self._trouble = ""
+        self._store_error = ""
         """Why the store has not renewed the lease."""
-        self._said = ""
+        self._logged_reason = ""
         self._asked_at = self._read_at = -1
         self._leader_due: int | None = None
         """Deadline for the leader's response in `confirm`, or None if no request is outstanding."""
@@ -101,7 +101,7 @@ class LeaseKeeper(Part):
         self._waiting += 1
         try:
             while not self.use():
-                await self._news.wait()
+                await self._updated.wait()
         finally:
             self._waiting -= 1
 
@@ -111,7 +111,7 @@ class LeaseKeeper(Part):
             self._ask_leader(now)
             await self._until(lambda: self.lease.is_vouched(self._now()), _LEADER_SECONDS)
 
-    async def outwait_others(self, *, moved: bool) -> None:
+    async def wait_for_other_leases(self, *, moved: bool) -> None:
         """Wait until any previous host's lease has expired. See `EffectLease.others_left_ns`."""
         if left_ns := self.lease.others_left_ns(self._now(), moved=moved):
             await asyncio.sleep(left_ns / 1e9)
@@ -139,7 +139,7 @@ class LeaseKeeper(Part):
                 return True
             # Only a read that started after this request arrived proves ownership.
             if not self._reading and self._read_at < since:
-                self._begin_to_read()
+                self._start_fence_read()
             return not self._reading
 
         await self._until(has_outcome, _CONFIRM_SECONDS)
@@ -155,7 +155,7 @@ class LeaseKeeper(Part):
 
     # --- from the participant -----------------------------------------------------------------------------------------
 
-    def told(self, message: Registered | LeaseRenewed) -> None:
+    def on_leader_message(self, message: Registered | LeaseRenewed) -> None:
         """Apply the lease rule, and any renewal, from the current leader."""
         self.lease.rule = message.lease_rule
         self._leader_due = None
@@ -171,7 +171,7 @@ class LeaseKeeper(Part):
             self.lease.began(self._now(), self._core.machine.incarnation)
         if self._shared_log is not None and (member := effect.topology.member(self._core.id)) is not None:
             if member.resumed != self._ticket or (effect.first and effect.resumed):
-                self.lease.came(self._now())
+                self.lease.agents_taken_over(self._now())
             self._ticket = member.resumed
 
     def stop(self) -> None:
@@ -195,19 +195,19 @@ class LeaseKeeper(Part):
                 if self._control.send(request) and await self._until(self._is_fresh, _LEADER_SECONDS):
                     return
                 if not self._reading and not self._is_superseded():  # one at a time, since the store may hang
-                    self._begin_to_read()
+                    self._start_fence_read()
                 if await self._until(self._has_outcome, _STORE_SECONDS) and self._is_fresh():
                     return
                 self.lease.unanswered(self._now(), core.machine.incarnation)
                 self._changed()
                 if self._is_fresh() or not self._waiting:
                     return
-                self._say_why()
+                self._log_blocked()
         finally:
             self._renewing = False
             self.stop()
             if not core.lifetime.closed:
-                seconds = _KEEP_SHARE * self.lease.length_ns / 1e9
+                seconds = _RENEWAL_FRACTION * self.lease.length_ns / 1e9
                 self._timer = asyncio.get_running_loop().call_later(seconds, self._keep_for_calls)
 
     def _keep_for_calls(self) -> None:
@@ -229,12 +229,12 @@ class LeaseKeeper(Part):
         with suppress(TimeoutError):
             async with asyncio.timeout(seconds):
                 while not condition():
-                    await self._news.wait()
+                    await self._updated.wait()
         return condition()
 
-    def _begin_to_read(self) -> None:
+    def _start_fence_read(self) -> None:
         self._reading = True
-        self._trouble = "it does not answer"
+        self._store_error = "it does not answer"
         self._read_at = self._now()
         self._core.tasks.spawn(self._read_fence(), name="read the fence")
 
@@ -245,7 +245,7 @@ class LeaseKeeper(Part):
         try:
             raised = await in_thread(is_fenced, self._store, incarnation) or await self._is_replaced()
         except (SnapshotError, OSError) as error:
-            self._trouble = str(error)
+            self._store_error = str(error)
         else:
             self.lease.fence_read(asked_at, incarnation, raised=raised)
         self._reading = False
@@ -257,25 +257,25 @@ class LeaseKeeper(Part):
         return writer is not None and writer.session > self._core.machine.session
 
     def _changed(self) -> None:
-        if self._said and self.holds():
-            self._said = ""
+        if self._logged_reason and self.holds():
+            self._logged_reason = ""
             log.warning("%s has its lease again, so its steps resume", self._core.id)
-        self._news.set()
-        self._news.clear()
+        self._updated.set()
+        self._updated.clear()
 
-    def _say_why(self) -> None:
+    def _log_blocked(self) -> None:
         if self._is_superseded():
             reason = "the store shows that the cluster has rolled back, possibly without this participant"
             reason += "" if self._shared_log is None else "; or its log shows that another host has taken over"
         else:
             reason = "the store cannot be read, so its agents may have moved to another participant"
-        if reason != self._said:
-            self._said = reason
+        if reason != self._logged_reason:
+            self._logged_reason = reason
             log.warning(
                 "%s will not start non-repeatable steps until it reaches the coordinators: %s%s",
                 self._core.id,
                 reason,
-                "" if self._is_superseded() else f" ({self._trouble})",
+                "" if self._is_superseded() else f" ({self._store_error})",
             )
 
 

@@ -77,7 +77,9 @@ class Program:
                 raise ConfigError(
                     "allow_cloudpickle", f"{cls.__name__} keeps its state with cloudpickle; allow it explicitly"
                 )
-            hosted |= {old: partial(_made_as, factory, old) for old in cls.__cleancut_kinds__} | {cls.kind: factory}
+            hosted |= {old: partial(_create_with_kind, factory, old) for old in cls.__cleancut_kinds__} | {
+                cls.kind: factory
+            }
         if len(hosted) > HOSTED_KINDS_MAX:
             raise ConfigError(
                 "hosts", f"{len(hosted)} kinds given, but one participant can host at most {HOSTED_KINDS_MAX}"
@@ -127,7 +129,7 @@ class Program:
 
         return Outline(self.declared, self.hosted, None if targets is None else tuple(sorted(targets)))
 
-    def standing_in(
+    def for_recovery_worker(
         self, host: str, agents: Sequence[str], hosted: tuple[str, ...], *, use_classes: bool = True
     ) -> Program:
         """Build the program of a recovery worker, which replays a failed participant's log and hands over its agents.
@@ -142,7 +144,7 @@ class Program:
         def make(kind: str, name: str) -> Agent:
             agent = f"{kind}/{name}"
             if use_classes and agent in declared:
-                return _like(declared[agent])
+                return _clone(declared[agent])
             if use_classes and kind in self.factories:
                 return self.factories[kind](name)
             return MissingKind(agent)
@@ -226,7 +228,7 @@ class Program:
         return host
 
 
-def _like(agent: Agent) -> Agent:
+def _clone(agent: Agent) -> Agent:
     """Clone a declared agent with fresh state. Attributes are copied, since its constructor arguments are unknown."""
     clone = Agent.__new__(type(agent))
     vars(clone).update({name: value for name, value in vars(agent).items() if not name.startswith("_cc_")})
@@ -297,7 +299,7 @@ def agent_factories(
             raise ConfigError("takes", f"{cls!r} is not an agent class")
         factories[cls.kind] = cls
         # Agents created under one of the class's former kind names keep their ids.
-        factories.update({old: partial(_made_as, cls, old) for old in cls.__cleancut_kinds__[1:]})
+        factories.update({old: partial(_create_with_kind, cls, old) for old in cls.__cleancut_kinds__[1:]})
     return factories
 
 
@@ -324,7 +326,7 @@ def hosted_classes(hosts: object) -> dict[type[Agent], Callable[[str], Agent]]:
     return factories
 
 
-def _made_as(factory: Callable[[str], Agent], kind: str, name: str) -> Agent:
+def _create_with_kind(factory: Callable[[str], Agent], kind: str, name: str) -> Agent:
     return factory(f"{kind}/{name}")
 
 

@@ -17,10 +17,10 @@ from participant.logs.recovery import LogIdentity
 from participant.runtime.base.clock import LoopClock
 from participant.runtime.base.threads import in_thread
 from participant.runtime.network.connection.client import ControlClient
-from participant.runtime.persistence.disk.belonging import FOLDER_WAY_OUT, Belonging
+from participant.runtime.persistence.disk.cluster_ownership import FOLDER_REMEDY, ClusterOwnership
 from participant.runtime.persistence.disk.folder import LocalFolder
 from participant.runtime.persistence.disk.log import Log
-from participant.runtime.persistence.disk.log_files import home_in
+from participant.runtime.persistence.disk.log_files import log_files_in
 from participant.runtime.persistence.folder_owner import earlier_owners, owners_of
 from participant.runtime.persistence.ledgers.backend_extras import BackendExtras
 from protocol.errors import ConfigError, SnapshotError, StoreError
@@ -129,10 +129,12 @@ async def open_resources(
         wire = make_wire(config, keys, port)
     read_copy_identity = partial(_identity_in_copy, store)
     origin = "" if fork is None else fork.origin_cluster
-    belonging = Belonging(config.cluster, store_identity, told=identity, of_copy=read_copy_identity, origin=origin)
+    belonging = ClusterOwnership(
+        config.cluster, store_identity, told=identity, of_copy=read_copy_identity, origin=origin
+    )
     # Check that the folder belongs to this cluster, unless the coordinator's state is not persistent.
     persistent = getattr(control, "lasts", True)
-    folder, log, entered = await asyncio.to_thread(_look_into, folder, config, fork, belonging if persistent else None)
+    folder, log, entered = await asyncio.to_thread(_open_log, folder, config, fork, belonging if persistent else None)
     if fork is not None and fork.dry_run:
         from participant.sinks.dry_run import dry_run_sinks
 
@@ -159,17 +161,17 @@ async def open_resources(
     )
 
 
-def _look_into(
-    folder: LocalFolder | None, config: ParticipantConfig, fork: Fork | None, belonging: Belonging | None
+def _open_log(
+    folder: LocalFolder | None, config: ParticipantConfig, fork: Fork | None, belonging: ClusterOwnership | None
 ) -> tuple[LocalFolder | None, Log | None, int]:
     """Open the folder and its log, and read the highest incarnation that an earlier process entered. Blocks."""
     if config.log:
-        return _look_into_database(config, fork, belonging)
+        return _open_database_log(config, fork, belonging)
     folder = folder or open_folder(config, fork)
     if folder is None:
         return None, None, 0
     if belonging is not None and isinstance(folder, LocalFolder):
-        belonging.demand(owners_of(folder), "local", folder.path, FOLDER_WAY_OUT)
+        belonging.require_ours(owners_of(folder), "local", folder.path, FOLDER_REMEDY)
         folder.belonging = belonging
     last_writer = folder.highest()
     identity = LogIdentity(config.cluster, config.participant_id)
@@ -180,13 +182,13 @@ def _look_into(
         take_over_old_logs(folder, identity, input_bytes_max=config.input_log_bytes_max, turn_base=BASE_NAME)
     return (
         folder,
-        Log(home_in(folder, identity, config.input_log_bytes_max)),
+        Log(log_files_in(folder, identity, config.input_log_bytes_max)),
         0 if last_writer is None else last_writer.incarnation,
     )
 
 
-def _look_into_database(
-    config: ParticipantConfig, fork: Fork | None, belonging: Belonging | None
+def _open_database_log(
+    config: ParticipantConfig, fork: Fork | None, belonging: ClusterOwnership | None
 ) -> tuple[LocalFolder, Log, int]:
     from participant.runtime.persistence.postgres.folder import DatabaseFolder
 
@@ -202,7 +204,7 @@ def _look_into_database(
             raise ConfigError("database", error.problem) from None
         raise
     try:
-        folder.database.demand_ours(earlier_owners(folder))
+        folder.database.require_ours(earlier_owners(folder))
     except BaseException:
         folder.close()
         raise

@@ -31,7 +31,7 @@ class Roster:
         """The same hosts by id, including those that only hold a deleted agent's pending outputs."""
         self.notes = ShardNotes()
         """Metadata that the local shards keep about their agents."""
-        self._places = {host: index for index, host in enumerate(self.declared)}
+        self._declared_order = {host: index for index, host in enumerate(self.declared)}
         self._parts: Sequence[Part] = ()
         self.on_files: Callable[[], None] | None = None
         """Called before the components are notified of an agent with a workspace."""
@@ -45,7 +45,7 @@ class Roster:
         host = self.by_id.get(agent)
         return None if host is None or host.forgotten else host
 
-    def serve(self, parts: Sequence[Part]) -> None:
+    def subscribe(self, parts: Sequence[Part]) -> None:
         """Subscribe these components, and notify them in order of the current agents."""
         self._parts = parts
         self._announce(tuple(self.hosts))
@@ -60,8 +60,8 @@ class Roster:
     def add(self, hosts: Sequence[AgentHost]) -> None:
         """Add agents. Declared agents stay first, in declaration order."""
         self.hosts += hosts
-        if not self._places.keys().isdisjoint(hosts):
-            self.hosts.sort(key=lambda host: self._places.get(host, len(self._places)))
+        if not self._declared_order.keys().isdisjoint(hosts):
+            self.hosts.sort(key=lambda host: self._declared_order.get(host, len(self._declared_order)))
         self._announce(hosts)
 
     def remove(self, hosts: Sequence[AgentHost]) -> None:

@@ -18,7 +18,7 @@ from participant.runtime.base.threads import in_thread
 from participant.runtime.workspaces.children import this_process
 from participant.runtime.workspaces.claims import claim
 from participant.runtime.workspaces.folder import Folder
-from participant.runtime.workspaces.note import Note
+from participant.runtime.workspaces.note import FolderNote
 from participant.runtime.workspaces.tracker import ChangeTracker
 from participant.runtime.workspaces.tree_store import TreeStore
 from participant.runtime.workspaces.working_copy import WorkingCopy
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from participant.agents.hosting.files import AgentFiles
-    from participant.runtime.workspaces.site import Site
+    from participant.runtime.workspaces.site import WorkspaceEnvironment
     from participant.state.workspace import WorkspaceField
     from protocol.envelope import Envelope
 
@@ -45,7 +45,7 @@ _NO_LINKED_WORKTREE: Final = ("/.git", "!/.git/")
 class AgentFolders:
     """The workspace folders of one agent. Survives a rollback, because running steps do too."""
 
-    def __init__(self, site: Site, files: AgentFiles) -> None:
+    def __init__(self, site: WorkspaceEnvironment, files: AgentFiles) -> None:
         self.site = site
         self.files = files
         self.agent = files.host.id
@@ -168,7 +168,7 @@ class AgentFolders:
         on_error.callback(held.release)
         ignore = field.ignore if self.site.root() is None else (*_NO_LINKED_WORKTREE, *field.ignore)
         folder = Folder(self.path(name), self.store, ignore, field.bytes_max)
-        owner = Note(self.site.cluster(), self.files.host.lineage, "", "", process=this_process())
+        owner = FolderNote(self.site.cluster(), self.files.host.lineage, "", "", process=this_process())
         copy = WorkingCopy(name, folder, self.store, held, owner, self.site.heartbeat)
         copy.read_note()
         return ChangeTracker(copy, self.site.last_restore)

@@ -57,7 +57,7 @@ def not_by_agent(get: Get, folder: Path, before: Save, after: Save) -> set[bytes
         vanished -= {crc32(path) for path in _still_there(get, folder, before, is_unsaved)}
     exempt = hidden(get, before.tree, after)
     for path, old, new in changed_entries(get, before.tree, after.tree):
-        if new is not None and _lies_in(path, was_unsaved):
+        if new is not None and _is_under(path, was_unsaved):
             exempt.add(path)
         elif new is not None and (new.kind != "folder" or (new.name == GIT and old is None)):
             # `gzip .env` leaves no trace of where the content went, so any new file may have it.
@@ -71,18 +71,18 @@ def hidden(get: Get, before: str, after: Save) -> set[bytes]:
     """The paths that have left the tree, but not the folder."""
     unsaved = set(after.unsaved)
     changed = changed_entries(get, before, after.tree) if unsaved else ()
-    return {path for path, _, new in changed if new is None and _lies_in(path, unsaved)}
+    return {path for path, _, new in changed if new is None and _is_under(path, unsaved)}
 
 
 def _still_there(get: Get, folder: Path, before: Save, is_unsaved: set[int]) -> Iterable[bytes]:
     """The paths in folders that were saved, and now are ignored or skipped as a whole."""
     for path, entry in walk(get, Digest(before.tree)):
-        if entry.kind == "folder" and _lies_in(path, is_unsaved):
+        if entry.kind == "folder" and _is_under(path, is_unsaved):
             with suppress(OSError):
                 yield from (path + b"/" + name for name in os.listdir(bytes(folder) + b"/" + path))
 
 
-def _lies_in(path: bytes, unsaved: set[int]) -> bool:
+def _is_under(path: bytes, unsaved: set[int]) -> bool:
     return any(crc32(part) in unsaved for part in (path, *parents(path)))
 
 

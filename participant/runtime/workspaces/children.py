@@ -53,13 +53,13 @@ def ticks() -> int:
     return int(time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)) * os.sysconf("SC_CLK_TCK"))
 
 
-def outlast(folder: Path, process: str, since: int, *, end: bool) -> None:
+def wait_for_children(folder: Path, process: str, since: int, *, end: bool) -> None:
     """Wait for the children that `process` started in `folder` since the given `ticks`. `end` allows killing them."""
     if not process or process.partition("/")[0] != this_process().partition("/")[0]:
         return
     deadline = time.monotonic() + LEFT_PROGRAMS_SECONDS
     logged = set[int]()
-    while left := _left(folder, process, since):
+    while left := _leftover_processes(folder, process, since):
         for pid, name, certain in left:
             if end and certain:
                 with suppress(OSError):
@@ -78,7 +78,7 @@ def outlast(folder: Path, process: str, since: int, *, end: bool) -> None:
         time.sleep(0.02)
 
 
-def _left(folder: Path, process: str, since: int) -> list[tuple[int, str, bool]]:
+def _leftover_processes(folder: Path, process: str, since: int) -> list[tuple[int, str, bool]]:
     """Return (pid, name, certainly descends from `process`) for each leftover process, parents first."""
     running = {int(pid): info for pid in os.listdir("/proc") if pid.isdecimal() and (info := _process(pid))}
     young = {pid: info for pid, info in running.items() if info.began >= since}

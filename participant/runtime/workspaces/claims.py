@@ -76,7 +76,7 @@ def _homes() -> tuple[Path, ...]:
     return tuple(Path(os.path.realpath(user.pw_dir)) for user in users if user.pw_dir)
 
 
-def _never(path: Path) -> str:
+def _why_forbidden(path: Path) -> str:
     """Why no agent can have this folder; empty if one can."""
     if path == path.parent:
         return "is the root of the file system"
@@ -166,7 +166,7 @@ def claim(path: Path, owner: str, own: Iterable[Path] = (), *, shared: bool = Fa
     """
     new_claim = Claim(Path(os.path.realpath(path)), owner, shared=shared)
     with _guard:
-        why = _never(new_claim.path) or _overlap(new_claim.path, own) or _take(new_claim)
+        why = _why_forbidden(new_claim.path) or _overlap(new_claim.path, own) or _take(new_claim)
         if why:
             new_claim.release()
             raise ConfigError(_SETTING, f"{owner} cannot have {str(new_claim.path)!r}, which {why}: {_ADVICE}")
@@ -202,7 +202,7 @@ def _take(new_claim: Claim) -> str:
             if not folder.is_dir():
                 with suppress(FileExistsError):
                     folder.mkdir()
-            if lock is None and not _never(folder):
+            if lock is None and not _why_forbidden(folder):
                 lock = _locks[folder] = _Lock(folder, exclusive=is_own and not new_claim.shared)
         except BlockingIOError:
             return f"{'is or contains' if is_own else 'is inside'} the workspace of an agent in another process"

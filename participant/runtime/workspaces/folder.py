@@ -65,10 +65,10 @@ class Folder:
         """
         seen = self._seen
         with self._opened() as folder:
-            scan.look(folder, seen, self._rules)
+            scan.stat_folder(folder, seen, self._rules)
             scan.skip_largest(seen, self._bytes_max, "bytes")
             scan.skip_largest(seen, WORKSPACE_FILES_MAX, "files")
-            entry = seen.entry if seen.settled and seen.entry else scan.keep(folder, seen, self._blobs.put)
+            entry = seen.entry if seen.settled and seen.entry else scan.store_changes(folder, seen, self._blobs.put)
         self.skipped = {as_text(os.fsencode(path)): why for path, why in scan.skipped(seen)}
         return entry.digest
 
@@ -134,7 +134,7 @@ def last_change(path: Path, ignore: Sequence[str]) -> int:
     seen = scan.SeenFolder()
     folder = os.open(path, scan.AS_FOLDER)
     try:
-        scan.look(folder, seen, Rules.of(ignore))
+        scan.stat_folder(folder, seen, Rules.of(ignore))
         return max(os.fstat(folder).st_mtime_ns, scan.last_change(seen))
     finally:
         os.close(folder)

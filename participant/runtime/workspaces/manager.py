@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
     from participant.agents.context import Context
     from participant.agents.hosting.files import AgentFiles
-    from participant.runtime.workspaces.site import Site
+    from participant.runtime.workspaces.site import WorkspaceEnvironment
 
 log = logging.getLogger("cleancut.participant.files")
 
@@ -46,12 +46,12 @@ _Saved: TypeAlias = dict[str, tuple[str, list[ChangeSet]]]
 class WorkspaceManager:
     """Manages the workspaces of one agent. Survives a rollback, because running steps do too."""
 
-    def __init__(self, site: Site, files: AgentFiles) -> None:
+    def __init__(self, site: WorkspaceEnvironment, files: AgentFiles) -> None:
         self.folders = AgentFolders(site, files)
         self.steps = StepHooks(self.folders)
         self.undo = FileUndo(self.folders)
         self._agent = files.host.id
-        self._in_line: object = None
+        self._synced_generation: object = None
         """The `AgentFolders.generation` of the state that the folders were last synchronized with."""
         self._cleanup: asyncio.Task[None] | None = None
         self._saved: tuple[object, _Saved] = None, {}
@@ -77,8 +77,8 @@ class WorkspaceManager:
         return bool(self.folders.tasks or self.steps.tasks)
 
     @property
-    def _is_in_line(self) -> bool:
-        return self._in_line == self.folders.generation
+    def _is_synced(self) -> bool:
+        return self._synced_generation == self.folders.generation
 
     @property
     def _in_turn(self) -> bool:
@@ -100,7 +100,7 @@ class WorkspaceManager:
         return any(path.is_relative_to(self.folders.path(name)) for name in shared)
 
     def _path_for_code(self, name: str) -> Path | None:
-        unfetched = not self._is_in_line and isinstance(TURN_CONTEXT.get(), ReadContext)
+        unfetched = not self._is_synced and isinstance(TURN_CONTEXT.get(), ReadContext)
         return None if unfetched else self.folders.path(name)
 
     # --- between turns ------------------------------------------------------------------------------------------------
@@ -120,7 +120,7 @@ class WorkspaceManager:
 
     async def fetch(self) -> None:
         """Synchronize the folders with the agent's state, unless a running turn already does so."""
-        if not (self._in_turn or self._is_in_line or self.steps.tasks or self.files.host.migrating):
+        if not (self._in_turn or self._is_synced or self.steps.tasks or self.files.host.migrating):
             await self._begin(b"", b"")
 
     async def save_outside_edits(self) -> None:
@@ -133,7 +133,7 @@ class WorkspaceManager:
     async def _begin(self, turn: bytes, message: bytes, *, rests: bool = True) -> None:
         if self._cleanup is not None and not self._cleanup.done():
             await asyncio.wait({self._cleanup})
-        if not (self._left_clean and self._is_in_line):
+        if not (self._left_clean and self._is_synced):
             await self.steps.wait_for_leftovers()
         if not turn and self._in_turn:
             return  # it has begun meanwhile
@@ -144,7 +144,7 @@ class WorkspaceManager:
         await self.folders.for_all(
             lambda tracker: tracker.begin(trees[tracker.name], turn, message, open_turns, rests=rests)
         )
-        self._in_line = generation
+        self._synced_generation = generation
 
     # --- turns --------------------------------------------------------------------------------------------------------
 
@@ -179,7 +179,7 @@ class WorkspaceManager:
                 await self._turn(context, handle)
 
         # A cancellation must reach the handler at one of its own waits.
-        run_of(context).order.paused = not is_empty_hook
+        run_of(context).sequencer.paused = not is_empty_hook
         return Handler(handler.name, run)
 
     def _turn_follows(self) -> bool:
@@ -188,7 +188,7 @@ class WorkspaceManager:
     def _start_handler(self, context: Context) -> None:
         self.files.at_start = {name: tracker.copy.tree for name, tracker in self.folders.trackers.items()}
         self.files.change_sets = {}
-        cancellation = run_of(context).order
+        cancellation = run_of(context).sequencer
         cancellation.paused = False
         cancellation.changed()
 
@@ -209,7 +209,7 @@ class WorkspaceManager:
 
     async def _turn(self, context: Context, handle: Callable[[], Awaitable[None]]) -> None:
         files = self.files
-        cancellation = run_of(context).order
+        cancellation = run_of(context).sequencer
         task = cast("asyncio.Task[None]", asyncio.current_task())
         await self._begin(context.turn_id, bytes(context.message_id), rests=False)
         self.steps.new_turn(enabled=True)
@@ -236,7 +236,7 @@ class WorkspaceManager:
 
         def ended(_: object) -> None:
             commit_failed = any(files.cells[name].committed != tree for name, (tree, _) in saved.items())
-            if commit_failed and files.host.turn is None and self._is_in_line:
+            if commit_failed and files.host.turn is None and self._is_synced:
                 self._cleanup = self.folders.spawn(self._clean_up(None, parks=False))
 
         task.add_done_callback(ended)
@@ -261,7 +261,7 @@ class WorkspaceManager:
         """Make a `Context.commit` if the turn has been idle since the last save. Otherwise return a task that saves."""
         saved_at, saved = self._saved
         self._saved = None, {}
-        now = context.run, run_of(context).order.begun, context.cancelled
+        now = context.run, run_of(context).sequencer.calls_started, context.cancelled
 
         async def save() -> None:
             self._saved = now, await self._save(last=False)

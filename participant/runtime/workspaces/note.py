@@ -33,7 +33,7 @@ _HEARTBEAT_SECONDS: Final = 0.25
 _HEARTBEAT_SLACK_NS: Final = 1_000_000_000
 
 
-class Gap(NamedTuple):
+class JournalGap(NamedTuple):
     """An exclusive range of journal numbers that a shared folder lacks, because those saves were on another disk."""
 
     base: str
@@ -42,12 +42,12 @@ class Gap(NamedTuple):
     before: int
 
 
-def newest_gap(*gaps: Gap | None) -> Gap | None:
+def newest_gap(*gaps: JournalGap | None) -> JournalGap | None:
     """Return the gap that starts last, if any."""
     return max(filter(None, gaps), key=lambda gap: gap.after, default=None)
 
 
-class Note(msgspec.Struct, frozen=True, omit_defaults=True):
+class FolderNote(msgspec.Struct, frozen=True, omit_defaults=True):
     """A workspace folder's metadata. A shared folder has that of the agent that used it last."""
 
     cluster: str
@@ -77,35 +77,35 @@ class Note(msgspec.Struct, frozen=True, omit_defaults=True):
     """When the last save started, in nanoseconds since 1970. 0 in data format 4."""
     unsaved: tuple[int, ...] = ()
     """Checksums of the first `UNSAVED_MAX` paths that the last save ignored or skipped."""
-    fetched: Gap | None = None
+    fetched: JournalGap | None = None
     """Only if shared: from the newest tree that came from another worker to the first number given here."""
-    resumed: Gap | None = None
+    resumed: JournalGap | None = None
     """Only if shared: from the last save of the previous process to the first save of `process`."""
     rewound: bool = False
     """The turn is being replayed up to a step that may be in doubt, so its handler only repeats earlier writes."""
     origin: int = 0
     """See `FileChange.origin`."""
 
-    def gap_at(self, number: int) -> Gap | None:
+    def gap_at(self, number: int) -> JournalGap | None:
         """The gap with this number, unless a newer save has been fetched already."""
         if self.fetched and number <= self.fetched.after:
             return None
         return newest_gap(*(gap for gap in (self.fetched, self.resumed) if gap and gap.after < number < gap.before))
 
 
-def read_note(folder: Path) -> Note | None:
+def read_note(folder: Path) -> FolderNote | None:
     """The note of a folder, if it has one that can be read."""
     with suppress(AttributeError, OSError, ValueError, msgspec.MsgspecError):
-        return msgspec.msgpack.decode(os.getxattr(folder, _ATTRIBUTE), type=Note)
+        return msgspec.msgpack.decode(os.getxattr(folder, _ATTRIBUTE), type=FolderNote)
     with suppress(OSError, ValueError, msgspec.MsgspecError):
-        inode, note = msgspec.msgpack.decode(_beside(folder).read_bytes(), type=tuple[int, Note])
+        inode, note = msgspec.msgpack.decode(_beside(folder).read_bytes(), type=tuple[int, FolderNote])
         # A folder that was deleted and recreated may reuse its inode number.
         if inode == folder.stat().st_ino and any(folder.iterdir()):
             return note
     return None
 
 
-def write_note(folder: Path, note: Note, *, durably: bool) -> None:
+def write_note(folder: Path, note: FolderNote, *, durably: bool) -> None:
     """Replace the note. Raises `OSError`."""
     try:
         os.setxattr(folder, _ATTRIBUTE, msgspec.msgpack.encode(note))

@@ -13,11 +13,13 @@ from protocol.errors import ConfigError
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping
 
-    from participant.runtime.workspaces.site import Site
+    from participant.runtime.workspaces.site import WorkspaceEnvironment
     from participant.state.workspace import WorkspaceField
 
 
-def edited_agents(site: Site, fields: Mapping[str, list[WorkspaceField]], awake: Iterable[str]) -> Iterator[str]:
+def edited_agents(
+    site: WorkspaceEnvironment, fields: Mapping[str, list[WorkspaceField]], awake: Iterable[str]
+) -> Iterator[str]:
     """Yield the agents whose workspaces someone else may have edited.
 
     The candidates are the `awake` agents, and the owners recorded in workspace folders on this disk.
@@ -38,7 +40,7 @@ def edited_agents(site: Site, fields: Mapping[str, list[WorkspaceField]], awake:
             yield agent
 
 
-def _is_edited(site: Site, agent: str, field: WorkspaceField) -> bool:
+def _is_edited(site: WorkspaceEnvironment, agent: str, field: WorkspaceField) -> bool:
     try:
         path = site.folder(agent, field)
         note = read_note(path)

@@ -1,7 +1,7 @@
 """Detects changes in a workspace folder, and stores the new content as blobs.
 
-`look` collects each file's *mark*: its mode, size, mtime, ctime and inode. It reads only ``.gitignore`` files and git's
-index, so oversized files are skipped unread. `keep` then reads the files whose marks have changed.
+`stat_folder` collects each file's *mark*: its mode, size, mtime, ctime and inode. It reads only ``.gitignore`` files
+and git's index, so oversized files are skipped unread. `store_changes` then reads the files whose marks have changed.
 
 Two writes within one tick of the file system's clock leave the same mark. So a mark is trusted (*settled*) only if the
 file was read at least one tick after the mark was first seen. Until then the file is read on every save. No two clocks
@@ -84,7 +84,7 @@ class SeenFolder(msgspec.Struct):
     settled: bool = False
 
 
-def look(folder: int, seen: SeenFolder, rules: Rules, prefix: str = "") -> None:
+def stat_folder(folder: int, seen: SeenFolder, rules: Rules, prefix: str = "") -> None:
     """Bring `seen` up to date with the open `folder`, whose path within the workspace is `prefix`."""
     marks = {}
     for name in os.listdir(folder):
@@ -111,7 +111,7 @@ def look(folder: int, seen: SeenFolder, rules: Rules, prefix: str = "") -> None:
         if marks.pop(HALF_WRITTEN, None):
             with suppress(OSError):
                 os.unlink(HALF_WRITTEN, dir_fd=folder)
-        _sort_out(seen, marks, rules, prefix)
+        _classify(seen, marks, rules, prefix)
     seen.size = seen.file_bytes
     seen.count = len(seen.files)
     for name, inner in list(seen.folders.items()):
@@ -121,7 +121,7 @@ def look(folder: int, seen: SeenFolder, rules: Rules, prefix: str = "") -> None:
         try:
             opened = os.open(name, AS_FOLDER, dir_fd=folder)
             try:
-                look(opened, inner, rules, f"{prefix}{name}/")
+                stat_folder(opened, inner, rules, f"{prefix}{name}/")
             finally:
                 os.close(opened)
         except OSError as error:
@@ -145,7 +145,7 @@ def _ignore_file(folder: int, prefix: str) -> bytes:
     return data
 
 
-def _sort_out(seen: SeenFolder, marks: dict[str, Mark], rules: Rules, prefix: str) -> None:
+def _classify(seen: SeenFolder, marks: dict[str, Mark], rules: Rules, prefix: str) -> None:
     files = {}
     folders = {}
     skipped = {}
@@ -238,18 +238,18 @@ def skip_largest(seen: SeenFolder, limit: int, unit: Literal["bytes", "files"]) 
         shrink(seen, limit)
 
 
-def keep(folder: int, seen: SeenFolder, put: Put, own_name: str = "") -> TreeEntry:
-    """Store what `look` has found to be new, and return the folder's entry."""
+def store_changes(folder: int, seen: SeenFolder, put: Put, own_name: str = "") -> TreeEntry:
+    """Store what `stat_folder` has found to be new, and return the folder's entry."""
     for name, file in [item for item in seen.files.items() if not item[1].settled]:
         if file.mark[1] >= _WORTH_A_TICK_BYTES:
             time.sleep(min(_TICK_SECONDS, max(0, file.tick_ends - time.monotonic())))
         settled = time.monotonic() >= file.tick_ends
-        file.entry = (_keep_link if stat.S_ISLNK(file.mark[0]) else _keep_file)(folder, seen, name, put)
+        file.entry = (_store_link if stat.S_ISLNK(file.mark[0]) else _store_file)(folder, seen, name, put)
         file.settled = settled and file.entry is not None
     for name, inner in [item for item in seen.folders.items() if not item[1].settled]:
         if (opened := _open(folder, seen, name, AS_FOLDER)) is not None:
             try:
-                keep(opened, inner, put, name)
+                store_changes(opened, inner, put, name)
             finally:
                 os.close(opened)
     within: list[SeenFile | SeenFolder] = [*seen.files.values(), *seen.folders.values()]
@@ -268,7 +268,7 @@ def _open(folder: int, seen: SeenFolder, name: str, flags: int) -> int | None:
         return None
 
 
-def _keep_link(folder: int, seen: SeenFolder, name: str, put: Put) -> TreeEntry | None:
+def _store_link(folder: int, seen: SeenFolder, name: str, put: Put) -> TreeEntry | None:
     try:
         target = os.readlink(os.fsencode(name), dir_fd=folder)
     except OSError as error:
@@ -278,7 +278,7 @@ def _keep_link(folder: int, seen: SeenFolder, name: str, put: Put) -> TreeEntry 
     return TreeEntry(os.fsencode(name), "link", len(target), write_bytes(put, target))
 
 
-def _keep_file(folder: int, seen: SeenFolder, name: str, put: Put) -> TreeEntry | None:
+def _store_file(folder: int, seen: SeenFolder, name: str, put: Put) -> TreeEntry | None:
     if (file := _open(folder, seen, name, _AS_FILE)) is None:
         return None
     try:

@@ -27,7 +27,7 @@ from participant.runtime.workspaces.note import read_note, remove_note
 from participant.runtime.workspaces.outside_edits import edited_agents
 from participant.runtime.workspaces.pages import Pages
 from participant.runtime.workspaces.scan import OVER_LIMIT
-from participant.runtime.workspaces.site import Site
+from participant.runtime.workspaces.site import WorkspaceEnvironment
 from participant.runtime.workspaces.tree_store import LOST
 from participant.snapshots.packing import ChunkWriter
 from participant.snapshots.shelving import ShelfPool
@@ -71,7 +71,7 @@ def root_for(config: ParticipantConfig) -> Path | None:
     return None if config.local is None else Path(config.local, FORKS_FOLDER, config.cluster, f"{config.id}.workspaces")
 
 
-class WorkspaceService(Site, Part):
+class WorkspaceService(WorkspaceEnvironment, Part):
     """The workspaces of one participant. `simulated`: it runs in the simulator."""
 
     def __init__(
@@ -102,7 +102,7 @@ class WorkspaceService(Site, Part):
             self.own = tuple(path.parent if (path.parent / LOCK_NAME).exists() else path for path in paths)
         elif not self.is_trial:
             log.warning("%s is a fork, and has its own copies of the workspaces in %s", core.cluster, self.root())
-        self._stands_in = bool(program.stands_in)
+        self._is_recovery_worker = bool(program.stands_in)
         self._make = program.make
         self._fields: dict[str, list[WorkspaceField]] = {}
         for cls in program.classes:
@@ -173,13 +173,13 @@ class WorkspaceService(Site, Part):
 
     def removed(self, hosts: Sequence[AgentHost]) -> None:
         for host in hosts:
-            self._let_go(host.id)
+            self._release_when_idle(host.id)
 
-    def _let_go(self, agent: str) -> None:
+    def _release_when_idle(self, agent: str) -> None:
         manager = self._managers.get(agent)
         if manager is not None and self._core.roster.get(agent) is None:
             if manager.busy:
-                self._core.clock.call_at(self._core.clock.now() + 100_000_000, partial(self._let_go, agent))
+                self._core.clock.call_at(self._core.clock.now() + 100_000_000, partial(self._release_when_idle, agent))
             else:
                 self._update_alert(manager)
                 self._managers.pop(agent).release()
@@ -205,7 +205,7 @@ class WorkspaceService(Site, Part):
 
     async def save_outside_edits(self, agents: Container[str] | None = None) -> list[str]:
         """Save what others have changed in the folders of these agents, or of all. Returns what has failed."""
-        if self._stands_in or self.is_trial:
+        if self._is_recovery_worker or self.is_trial:
             return []
         failures = []
         edited = edited_agents(self, dict(self._fields), list(self._managers))
@@ -248,7 +248,7 @@ class WorkspaceService(Site, Part):
                         log.warning("agent %s is forgotten. Its folder %s stays until you delete it", agent, path)
 
     def entered(self, effect: EnterTopology) -> None:
-        if self._incarnation != self._core.machine.incarnation and not self._stands_in:
+        if self._incarnation != self._core.machine.incarnation and not self._is_recovery_worker:
             self._incarnation = self._core.machine.incarnation
             self._core.tasks.spawn(self._wake_undone(self._incarnation, self._retention.base), name="put files back")
 
@@ -266,9 +266,9 @@ class WorkspaceService(Site, Part):
             ancestry = self._core.machine.ancestry
             if ancestry is not None and any(skipped.epoch >= base for skipped in ancestry.left_out):
                 for agent in sorted(agents, key=lambda agent_id: agent_id in self._managers):
-                    await self._undo_unbegun(agent, incarnation)
+                    await self._revert_uncreated(agent, incarnation)
 
-    async def _undo_unbegun(self, agent: str, incarnation: int) -> None:
+    async def _revert_uncreated(self, agent: str, incarnation: int) -> None:
         """Revert the folders of an agent created after the restored epoch.
 
         If the restore skipped the input that created it, the agent never runs a turn that would do this.
@@ -278,12 +278,12 @@ class WorkspaceService(Site, Part):
             here = incarnation == self._incarnation and agent in self._core.machine.router.shards
             return here and self._core.roster.get(agent) is None and agent not in self._sleepers.asleep
 
-        while is_unbegun() and agent in self._managers:  # noqa: ASYNC110 - `_let_go` waits so for its undone steps, too
+        while is_unbegun() and agent in self._managers:  # noqa: ASYNC110 - `_release_when_idle` waits so for its undone steps, too
             await asyncio.sleep(0.1)
         if is_unbegun() and (files := self._make(agent, new=True).files) is not None:
             manager = self._managers[agent] = WorkspaceManager(self, files)
             await manager.follow_rollback()
-            self._let_go(agent)
+            self._release_when_idle(agent)
 
     def halt(self) -> None:
         self.unused.difference_update(*(pages for _, pages in self._forgotten))

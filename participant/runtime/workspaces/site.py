@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from protocol.system.files import Files
 
 
-class Site:
+class WorkspaceEnvironment:
     """The base environment, for trial runs: it uses a temporary folder and never opens the real workspaces.
 
     `WorkspaceService` overrides it for a running participant.

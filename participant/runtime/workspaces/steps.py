@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 import msgspec
 from blake3 import blake3
 
-from participant.agents.steps.arguments import respelled
+from participant.agents.steps.arguments import replace_text
 from participant.agents.steps.nested import InnerContext, top_of
 from participant.agents.steps.rules import NotDone, StepCall, finished_of
 from participant.effects.entries import intent_digest, plain_name
@@ -142,7 +142,7 @@ class StepHooks:
             return
         if not self._may_write(call):
             await self._begin_wait(context, _wait_place(context, call.position))
-        elif run_of(top_of(context)).has_past:
+        elif run_of(top_of(context)).has_records:
             step = self._step(context, call, "")
             recorded = self._recorded_places(context, call)
             if step.place not in recorded:
@@ -159,7 +159,7 @@ class StepHooks:
     def respell(self, call: Call) -> None:
         """Make the arguments of a step or question compare equal wherever the folders are."""
         for name, path in self._folders.paths.items():
-            if (declared := respelled(call.declared, str(path), f"<workspace {name}>")) is not call.declared:
+            if (declared := replace_text(call.declared, str(path), f"<workspace {name}>")) is not call.declared:
                 call.declared = declared
                 call.intent = intent_digest(declared)
 

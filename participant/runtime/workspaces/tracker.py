@@ -52,7 +52,7 @@ class Step(msgspec.Struct, frozen=True):
     """The places of its enclosing steps."""
 
 
-class _Run(msgspec.Struct):
+class _RunState(msgspec.Struct):
     """What is remembered of one run of a turn, up to its next commit. All numbers are those of journal entries."""
 
     start: int = 0
@@ -83,7 +83,7 @@ class ChangeTracker:
         self.name = copy.name
         self._store = copy.store
         self._committed = ""
-        self._run = _Run()
+        self._run = _RunState()
         self._running: dict[bytes, Step] = {}
 
     def in_use(self) -> list[str]:
@@ -139,7 +139,7 @@ class ChangeTracker:
             self.copy.write_note(rewound=False)
 
     def _new_run(self) -> None:
-        self._run = _Run(start=self._store.count, section=self._store.count)
+        self._run = _RunState(start=self._store.count, section=self._store.count)
 
     def _checkpoint(self, kind: str, committed: str, open_turn: bytes = b"") -> None:
         checkpoint = self.copy.journal.checkpoint(committed, open_turn)
@@ -267,7 +267,7 @@ class ChangeTracker:
 
     # --- calling steps ------------------------------------------------------------------------------------------------
 
-    def _beside(self, step: Step) -> list[Step]:
+    def _concurrent_steps(self, step: Step) -> list[Step]:
         return [other for place, other in self._running.items() if place != step.place and place not in step.around]
 
     def call(self, step: Step, *, has_retries: bool) -> None:
@@ -354,7 +354,7 @@ class ChangeTracker:
         copy = self.copy
         start = self._run.first_attempt[step.place]
         others = (change for change in copy.journal.after(start) if change.place != step.place)
-        if self._beside(step) or any(change.kind in journal.STEP_ENDS or change.copies for change in others):
+        if self._concurrent_steps(step) or any(change.kind in journal.STEP_ENDS or change.copies for change in others):
             return
         copy.wait_for_programs()
         self._revert([*filter(journal.by_agent, copy.journal.after(start))], "a step's next attempt")
@@ -380,7 +380,7 @@ class ChangeTracker:
         """
         copy = self.copy
         self._stop(step)
-        beside = [other for other in self._beside(step) if other.place not in waiting and error is None]
+        beside = [other for other in self._concurrent_steps(step) if other.place not in waiting and error is None]
         has_changes = self._record_end(step, STEP if error is None else FAILED, beside)
         self._run.passed.add(PARKED)
         steps = list(copy.note.steps)
@@ -492,14 +492,14 @@ class ChangeTracker:
         run = self._run
         self.wake()
         changes = [change for change in changes if self._is_missing(change)]
-        if self._beside(step) and not changes:
+        if self._concurrent_steps(step) and not changes:
             return True
         if copy.shared:
             self._end_section(step.place)
         else:
             copy.save_own_changes()
         target = copy.tree
-        if not self._beside(step):
+        if not self._concurrent_steps(step):
             repeated = filter(journal.by_agent, copy.journal.after(run.section))
             target = merge.revert(self._store, [(change.before, change.after) for change in repeated], target).tree
         why = ""

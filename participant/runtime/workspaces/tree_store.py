@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Final
 from msgspec.structs import replace
 
 from participant.runtime.workspaces.pages import Head
-from participant.snapshots.shelving import staying
+from participant.snapshots.shelving import reusable_shelves
 from protocol.epochs.manifest import EditedPath, Files
 from protocol.epochs.packs import ChunkReader
 from protocol.epochs.shelves import Shelves, spans
@@ -34,9 +34,9 @@ from protocol.trees.nodes import blobs, is_node, nodes
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
-    from participant.agents.hosting.files import Wanted
+    from participant.agents.hosting.files import RequiredFiles
     from participant.runtime.workspaces.pages import Page, Pages
-    from participant.runtime.workspaces.site import Site
+    from participant.runtime.workspaces.site import WorkspaceEnvironment
     from participant.snapshots.shelving import ShelfPool
     from protocol.epochs.manifest import FileChange, Replaced
     from protocol.trees.nodes import Get
@@ -61,7 +61,7 @@ class TreeStore:
         writing: Called before each page is written.
     """
 
-    def __init__(self, agent: str, site: Site, pages: Pages, writing: Callable[[], None]) -> None:
+    def __init__(self, agent: str, site: WorkspaceEnvironment, pages: Pages, writing: Callable[[], None]) -> None:
         self.agent = agent
         self.stored = Files()
         """The agent's part of its last epoch. Any thread may set it."""
@@ -78,7 +78,7 @@ class TreeStore:
         self._unused = site.unused
         self._lock = threading.RLock()
         self._heads: dict[Page, Head] | None = None
-        self._places: dict[Digest, tuple[Page, int, int]] = {}
+        self._locations: dict[Digest, tuple[Page, int, int]] = {}
         self._page = lru_cache(_PAGES_KEPT)(pages.blobs)
         self._shelves = Shelves(ChunkReader(site.store), ())
         self._nodes: dict[Digest, bytes] = {}
@@ -113,7 +113,7 @@ class TreeStore:
             if (heads := self._heads) is not None:
                 for page in pages:
                     heads.pop(page, None)
-                self._places = {name: place for name, place in self._places.items() if place[0] in heads}
+                self._locations = {name: place for name, place in self._locations.items() if place[0] in heads}
                 self._list_changes()
 
     def _read(self) -> None:
@@ -121,14 +121,14 @@ class TreeStore:
         for page in self._pages.of(self.agent):
             try:
                 if page not in self._unused:
-                    heads[page] = self._placed(page, self._pages.head(page))
+                    heads[page] = self._index_page(page, self._pages.head(page))
             except ObjectCorrupt as error:
                 log.warning("agent %s continues without part of its saved workspace data: %s", self.agent, error)
         self._heads = heads
         self._list_changes()
 
-    def _placed(self, page: Page, head: Head) -> Head:
-        self._places.update((name, (page, start, end)) for name, start, end in spans(head.blobs))
+    def _index_page(self, page: Page, head: Head) -> Head:
+        self._locations.update((name, (page, start, end)) for name, start, end in spans(head.blobs))
         return replace(head, blobs=[])
 
     def _list_changes(self) -> None:
@@ -177,12 +177,12 @@ class TreeStore:
     def get(self, name: Digest) -> bytes:
         """A blob. Raises one of `LOST`, or any other `StoreError`."""
         data = self._nodes.get(name) or self._new.get(name)
-        if data is None and name in self._places:
-            page, start, end = self._places[name]
+        if data is None and name in self._locations:
+            page, start, end = self._locations[name]
             try:
                 data = self._page(page)[start:end]
             except ObjectCorrupt:
-                self._places = {digest: place for digest, place in self._places.items() if place[0] != page}
+                self._locations = {digest: place for digest, place in self._locations.items() if place[0] != page}
                 if name not in self._stored().places:
                     raise
         if data is None:
@@ -235,7 +235,7 @@ class TreeStore:
             self._next.edits += [edit for edit in self._restorable_edits() if edit not in in_pages]
             known = {change for page in (self._heads or {}).values() for change in page.changes}
             self._next.changes += [change for change in self.stored.changes if change not in known]
-        if head.after not in self._places and head.after not in self._new:
+        if head.after not in self._locations and head.after not in self._new:
             with suppress(*LOST):
                 for name in nodes(self.get, Digest(head.after)):
                     self._add(name, self.get(name))
@@ -272,18 +272,20 @@ class TreeStore:
             assert self._heads is not None, "it is open"
             self._writing()
             for page, written in self._pages.add(head, self._new).items():
-                self._heads[page] = self._placed(page, written)
+                self._heads[page] = self._index_page(page, written)
             self._next = Head(self.agent)
             self._new = {}
             self._new_bytes = 0
 
     # --- epochs -------------------------------------------------------------------------------------------------------
 
-    def plan(self, wanted: Wanted, in_use: Iterable[str], base: Files, pool: ShelfPool) -> tuple[Files, list[Digest]]:
+    def plan(
+        self, wanted: RequiredFiles, in_use: Iterable[str], base: Files, pool: ShelfPool
+    ) -> tuple[Files, list[Digest]]:
         """Return the agent's epoch record, reusing shelves from `base` and `pool`, and the blobs still to upload.
 
         Raises:
-            ObjectCorrupt: A blob of one of `Wanted.trees` is lost.
+            ObjectCorrupt: A blob of one of `RequiredFiles.trees` is lost.
         """
         changes = self._changes_for(wanted)
         edited = self._with_outside_edits(wanted)
@@ -298,7 +300,7 @@ class TreeStore:
             self._safe = self._safe and self._safe & old.places.keys()
         else:
             needed = self._needed(trees, wanted.trees.values())
-            shelves = tuple(staying(old, needed))
+            shelves = tuple(reusable_shelves(old, needed))
             shelved = {name for shelf in shelves for name in old.index(shelf)}
             for shelf, names in pool.covering(needed.keys() - shelved, self.size_of):
                 shelves += (shelf,)
@@ -319,10 +321,10 @@ class TreeStore:
 
     def size_of(self, name: Digest) -> int:
         """The size of a blob that a page has; 0 for others."""
-        _, start, end = self._places.get(name, (None, 0, 0))
+        _, start, end = self._locations.get(name, (None, 0, 0))
         return end - start
 
-    def _changes_for(self, wanted: Wanted) -> list[FileChange]:
+    def _changes_for(self, wanted: RequiredFiles) -> list[FileChange]:
         """What another worker needs to continue: the journals from their checkpoints, and those of open messages."""
         changes: set[FileChange] = set()
         if wanted.fields is None:
@@ -336,7 +338,7 @@ class TreeStore:
                 changes.update(journal.by_message[message])
         return sorted(changes, key=lambda change: change.number)
 
-    def _with_outside_edits(self, wanted: Wanted) -> dict[str, str]:
+    def _with_outside_edits(self, wanted: RequiredFiles) -> dict[str, str]:
         edited = {}
         for field, committed in wanted.trees.items():
             if (checkpoint := self.journal(field).checkpoint(committed)) is None:
@@ -361,7 +363,7 @@ class TreeStore:
             try:
                 for name in blobs(self.get, Digest(tree), seen):
                     own.append(name)
-                    if name not in stored and name not in self._places:
+                    if name not in stored and name not in self._locations:
                         self.get(name)
             except LOST:
                 if tree in must:

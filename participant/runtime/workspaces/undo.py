@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from protocol.undo.records import Trees
 
 
-class Loan(NamedTuple):
+class CopyRequest(NamedTuple):
     """A request to include trees in an epoch after `epoch`, so that another agent can copy them from the store."""
 
     trees: frozenset[str]
@@ -46,7 +46,7 @@ class FileUndo:
 
     def __init__(self, folders: AgentFolders) -> None:
         self._folders = folders
-        self.loans: list[Loan] = []
+        self.loans: list[CopyRequest] = []
         self.unavailable: Exception | None = None
         """Why the folders could not be opened for the running command."""
 
@@ -95,7 +95,7 @@ class FileUndo:
         wanted = frozenset(trees) - {""}
         stored = self._folders.files.stored
         if not wanted <= set(stored.kept):
-            loan = Loan(wanted, site.epoch(), asyncio.get_running_loop().create_future())
+            loan = CopyRequest(wanted, site.epoch(), asyncio.get_running_loop().create_future())
             self.loans.append(loan)
             site.want_epoch(f"the files of {self._folders.agent} are copied")
             stored = await loan.stored

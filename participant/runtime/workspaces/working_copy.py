@@ -22,7 +22,15 @@ from msgspec.structs import replace
 
 from participant.runtime.workspaces import attribution, children
 from participant.runtime.workspaces.folder import Save
-from participant.runtime.workspaces.note import UNSAVED_MAX, Gap, Note, down_since, newest_gap, read_note, write_note
+from participant.runtime.workspaces.note import (
+    UNSAVED_MAX,
+    FolderNote,
+    JournalGap,
+    down_since,
+    newest_gap,
+    read_note,
+    write_note,
+)
 from participant.runtime.workspaces.tree_store import LOST
 from participant.state.warn_once import warn_once
 from protocol.epochs.manifest import FileChange, Replaced
@@ -69,7 +77,7 @@ class WorkingCopy:
     """The folder of one field of one agent. `owner` is a note with the cluster, the agent and the process."""
 
     def __init__(
-        self, name: str, folder: Folder, store: TreeStore, claim: Claim, owner: Note, heartbeat: Heartbeat
+        self, name: str, folder: Folder, store: TreeStore, claim: Claim, owner: FolderNote, heartbeat: Heartbeat
     ) -> None:
         self.name = name
         self.folder = folder
@@ -187,7 +195,7 @@ class WorkingCopy:
     def _last_edit(self) -> int:
         return max((edit.number for edit in self.store.edits if edit.field == self.name), default=0)
 
-    def _write(self, note: Note, *, durably: bool) -> None:
+    def _write(self, note: FolderNote, *, durably: bool) -> None:
         # The journal must be durable before the note refers to it.
         self.store.flush()
         path = self.folder.path
@@ -298,11 +306,11 @@ class WorkingCopy:
         if note.steps and not note.rests and not self.claim.folder_has_running_steps():
             since = min(ticks for _, ticks, _ in note.steps)
             repeatable = all(repeatable for _, _, repeatable in note.steps)
-            children.outlast(self.folder.path, note.process, since, end=repeatable)
+            children.wait_for_children(self.folder.path, note.process, since, end=repeatable)
 
     # --- attaching ----------------------------------------------------------------------------------------------------
 
-    def read_note(self) -> Note | None:
+    def read_note(self) -> FolderNote | None:
         """The folder's note, if it is of this cluster. Raises `ConfigError` if the folder is another agent's."""
         on_disk = read_note(self.folder.path)
         if on_disk is None or on_disk.cluster != self._owner.cluster:
@@ -346,7 +354,7 @@ class WorkingCopy:
             self._adopt()
             if self.shared:  # other agents may have saved files that this one does not know
                 base = EMPTY if present == EMPTY else ""
-                self.note = replace(self.note, fetched=Gap(base, 0, self.record(OUTSIDE).number))
+                self.note = replace(self.note, fetched=JournalGap(base, 0, self.record(OUTSIDE).number))
         elif on_disk is None or is_behind:
             self._catch_up(_common_base(self.note.tree, self.note.number, head), head)
         elif gap and gap.base:
@@ -363,7 +371,9 @@ class WorkingCopy:
         else:
             self._attribute_by_note()
         if self.shared and on_disk and on_disk.number and on_disk.process != self._owner.process:
-            self.note = replace(self.note, resumed=Gap(on_disk.tree, on_disk.number, self.record(OUTSIDE).number))
+            self.note = replace(
+                self.note, resumed=JournalGap(on_disk.tree, on_disk.number, self.record(OUTSIDE).number)
+            )
         self._synced = self.tree
         self.note = replace(self.note, process=self._owner.process, steps=(), since=(), begun_from=())
 
@@ -400,7 +410,10 @@ class WorkingCopy:
         self.record(OUTSIDE)  # so that later edits are not reported
 
     def _catch_up(self, base: str, head: FileChange, gap_end: int = 0) -> None:
-        """Write what the journal has, and the folder does not. `gap_end` is that of the `Gap` with `head`, if any."""
+        """Write what the journal has, and the folder does not.
+
+        `gap_end` is that of the `JournalGap` with `head`, if any.
+        """
         note = self.note
         present = self._scanned.tree
         self.store.secure(self.tree)
@@ -429,7 +442,7 @@ class WorkingCopy:
         if self.shared:
             self.note = replace(self.note, origin=min(note.origin, head.origin))
             arrival = self.record(OUTSIDE)
-            self.note = replace(self.note, fetched=Gap(head.after, head.number, gap_end or arrival.number))
+            self.note = replace(self.note, fetched=JournalGap(head.after, head.number, gap_end or arrival.number))
         self._record_outside()
 
     def _attribute_by_note(self) -> None:

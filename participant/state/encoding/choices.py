@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
     from participant.state.encoding.records import Make
 
-_MISFIT: Final = (ValueError, TypeError, AttributeError, msgspec.ValidationError)
+_DECODE_ERRORS: Final = (ValueError, TypeError, AttributeError, msgspec.ValidationError)
 
 
 class _Member:
@@ -52,7 +52,7 @@ class _Member:
         return type(plain) is not dict or (self._required <= plain.keys() and self.agrees(plain))
 
 
-def meant_by(value: Any, info: Choice) -> list[shape.Type]:
+def likely_members(value: Any, info: Choice) -> list[shape.Type]:
     """Return the members that a rejected value was probably meant to be, for the error message."""
     members = list(map(_Member, info.types))
     own = [member.info for member in members if member.cls is type(value)]
@@ -82,7 +82,7 @@ def reader_of(info: Choice, maker: Callable[[shape.Type], Make]) -> Make:
                 continue
             try:
                 value = make(plain)
-            except _MISFIT as error:
+            except _DECODE_ERRORS as error:
                 why = f" (as {member.name}: {error})" if member.cls or hasattr(member.info, "fields") else why
                 continue
             if member.cls is None and not candidates and type(value) is type(plain) and value == plain:
@@ -114,7 +114,7 @@ def _is_model(info: shape.Type) -> bool:
     return isinstance(info, shape.CustomType) and is_pydantic(info.cls)
 
 
-class Namers:
+class Taggers:
     """Builds functions that return a value with class name tags added for the encoder, without modifying the original.
 
     A part that does not match its declared type is left untagged, for the round-trip check to reject.
@@ -207,14 +207,14 @@ class Namers:
             if type(value) in classes:
                 member, inner = classes[type(value)]
                 return _with_name(member, inner(value))
-            if is_plain(value) and (self._trusting or _gives(read, value, value)):
+            if is_plain(value) and (self._trusting or _decodes_to(read, value, value)):
                 return value
             for member, inner, make in members:
                 if member.cls is None and member.may_read(value):
-                    with contextlib.suppress(*_MISFIT, NotImplementedError):
+                    with contextlib.suppress(*_DECODE_ERRORS, NotImplementedError):
                         plain = inner(value)
-                        if _gives(make, self._copied(plain), value):
-                            bare = _gives(read, self._copied(plain), value)
+                        if _decodes_to(make, self._copied(plain), value):
+                            bare = _decodes_to(read, self._copied(plain), value)
                             return plain if bare else {TYPE: member.name, VALUE: plain}
             for base in type(value).__mro__:
                 if base in classes and is_pydantic(base):
@@ -233,10 +233,10 @@ def _changed(value: Any, parts: list[Any]) -> Any:
     return value if all(map(is_, value, parts)) else parts
 
 
-def _gives(read: Make, plain: Any, value: Any) -> bool:
+def _decodes_to(read: Make, plain: Any, value: Any) -> bool:
     try:
         return difference(value, read(plain), "", []) is None
-    except _MISFIT:
+    except _DECODE_ERRORS:
         return False
 
 

@@ -1,8 +1,9 @@
 """Checks that a value survives encoding and decoding unchanged (a round trip). No I/O.
 
-The fast path, `sure_of`, checks every value that is set or sent. It accepts a value only if each part has exactly the
-type that decoding would produce. Other values are encoded, decoded and compared with `difference`, by both type and
-content. ``==`` is too lax: it equates True with 1, a Counter with a dict, and 9:00 in Berlin with 8:00 in London.
+The fast path, `fast_check_for`, checks every value that is set or sent. It accepts a value only if each part has
+exactly the type that decoding would produce. Other values are encoded, decoded and compared with `difference`, by both
+type and content. ``==`` is too lax: it equates True with 1, a Counter with a dict, and 9:00 in Berlin with 8:00 in
+London.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ from protocol.values.moments import same_zone, with_zone_info
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
-    Sure: TypeAlias = Callable[[Any], bool]
+    FastCheck: TypeAlias = Callable[[Any], bool]
 
 NONE: Final = type(None)
 SCALARS: Final = frozenset({NONE, bool, int, float, str, bytes})
@@ -52,7 +53,7 @@ LEAVES: Final[dict[type, type]] = {
     shape.DecimalType: decimal.Decimal,
 }
 """The Python class for each of msgspec's leaf type descriptions."""
-_LOOKED_AT: Final = (shape.FloatType, shape.DateTimeType, shape.TimeType)
+_VALUE_DEPENDENT: Final = (shape.FloatType, shape.DateTimeType, shape.TimeType)
 """Leaf types that need more than a type check: some values do not round-trip, or other types may substitute."""
 
 
@@ -70,7 +71,7 @@ def class_of_option(info: shape.Type) -> type | None:
 # --- fast path --------------------------------------------------------------------------------------------------------
 
 
-def sure_of(info: shape.Type) -> Sure:
+def fast_check_for(info: shape.Type) -> FastCheck:
     """Return a predicate that is true only for values of this type that are certain to round-trip.
 
     The predicate may raise for a value of another type, which counts as False. It runs for every message, so its source
@@ -88,7 +89,7 @@ class _Source:
         self._functions: dict[int, str] = {}
         """Function names by the ``id`` of their type description, to support recursive types."""
 
-    def function(self, info: shape.Type) -> Sure:
+    def function(self, info: shape.Type) -> FastCheck:
         """The function for a type."""
         return self._names[self._function(info)]  # type: ignore[no-any-return]
 
@@ -157,9 +158,11 @@ class _Source:
             case shape.CustomType() if is_protobuf(info.cls):
                 return f"type({part}) is {self._name(info.cls)}"
             case shape.CustomType():
-                from participant.state.encoding.model_fields import sure_of_model
+                from participant.state.encoding.model_fields import fast_check_for_model
 
-                return f"(type({part}) is {self._name(info.cls)} and {self._name(sure_of_model(info.cls))}({part}))"
+                return (
+                    f"(type({part}) is {self._name(info.cls)} and {self._name(fast_check_for_model(info.cls))}({part}))"
+                )
             case _:
                 return "False"
 
@@ -180,7 +183,7 @@ class _Source:
     def _union(self, info: shape.UnionType, part: str) -> str:
         """Accept a union only if msgpack's own types distinguish its members, unlike ``Decimal | float``."""
         others = [option for option in info.types if not isinstance(option, shape.NoneType)]
-        if len(others) > 1 and not all(isinstance(option, _TOLD_APART) for option in others):
+        if len(others) > 1 and not all(isinstance(option, _DISTINGUISHABLE) for option in others):
             return "False"
         return f"({part} is None or {' or '.join(self._of(option, part) for option in others)})"
 
@@ -199,7 +202,7 @@ class _Source:
         return f"type(v) is {self._name(cls)}{fields}"
 
 
-_TOLD_APART: Final = (
+_DISTINGUISHABLE: Final = (
     shape.BoolType,
     shape.IntType,
     shape.FloatType,
@@ -222,7 +225,7 @@ def exact_types(info: shape.Type) -> frozenset[type] | None:
             return frozenset().union(*(types for types in both if types is not None))
         return None
     cls = LEAVES.get(type(info))
-    return None if cls is None or isinstance(info, _LOOKED_AT) or _constrained(info) else frozenset({cls})
+    return None if cls is None or isinstance(info, _VALUE_DEPENDENT) or _constrained(info) else frozenset({cls})
 
 
 def _constrained(info: shape.Type) -> bool:
@@ -352,7 +355,9 @@ def _parts(value: Any, copy: Any, path: str) -> Iterator[tuple[Any, Any, str]] |
     if isinstance(value, msgspec.Struct):
         return _attributes(value, copy, value.__struct_fields__, path)
     if dataclasses.is_dataclass(value):
-        return _attributes(value, copy, [field.name for field in dataclasses.fields(value)] + _others(value), path)
+        return _attributes(
+            value, copy, [field.name for field in dataclasses.fields(value)] + _extra_attributes(value), path
+        )
     if hasattr(value, "__pydantic_fields_set__"):
         return _model(value, copy, path)
     return None
@@ -369,7 +374,7 @@ NOT_SET: Final = object()
 """Sentinel for a missing attribute."""
 
 
-def _others(value: Any) -> list[str]:  # noqa: ANN401 - a dataclass's instance
+def _extra_attributes(value: Any) -> list[str]:  # noqa: ANN401 - a dataclass's instance
     """Return the public attributes that were assigned to a dataclass instance but are not fields."""
     fields = value.__dataclass_fields__
     cls = type(value)

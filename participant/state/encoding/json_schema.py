@@ -52,7 +52,7 @@ def json_schema(schema: Schema) -> dict[str, Any] | None:
         return None
 
 
-def misfit(error: Exception, what: str, schema: Schema) -> str:
+def explain_invalid(error: Exception, what: str, schema: Schema) -> str:
     """Turn a validation error into a sentence such as "Amount must be a whole number." `what` names the root value."""
     problem, at, where = str(error).rpartition(" - at `$")
     problem, path = (problem, re.findall(r"[^.\[\]`]+", where)) if at else (where, [])

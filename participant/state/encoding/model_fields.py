@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, NamedTuple, Protocol, U
 from participant.state.encoding.exact import difference
 
 if TYPE_CHECKING:
-    from participant.state.encoding.exact import Sure
+    from participant.state.encoding.exact import FastCheck
 
 
 class FieldCodec(Protocol):
@@ -37,14 +37,14 @@ def codecs_of(cls: Any) -> dict[str, FieldCodec | None]:  # noqa: ANN401 - a mod
 
 
 @lru_cache(1024)
-def sure_of_model(cls: Any) -> Sure:  # noqa: ANN401 - a model's class
+def fast_check_for_model(cls: Any) -> FastCheck:  # noqa: ANN401 - a model's class
     """Return the fast round-trip check for a model class. It fails for models with hooks or extra attributes."""
-    checks: list[tuple[str, Sure]] | None = None  # built lazily, since a model may be recursive
+    checks: list[tuple[str, FastCheck]] | None = None  # built lazily, since a model may be recursive
 
     def sure(model: Any) -> bool:  # noqa: ANN401 - any value
         nonlocal checks
         if checks is None:
-            checks = _sures(cls)
+            checks = _field_checks(cls)
         values = model.__dict__
         return (
             type(model) is cls
@@ -56,14 +56,16 @@ def sure_of_model(cls: Any) -> Sure:  # noqa: ANN401 - a model's class
     return sure
 
 
-def _sures(cls: Any) -> list[tuple[str, Sure]]:  # noqa: ANN401 - a model's class
+def _field_checks(cls: Any) -> list[tuple[str, FastCheck]]:  # noqa: ANN401 - a model's class
     from participant.state.encoding.schema import Schema
 
-    runs_code = has_post_init(cls) or fields_of_values(cls)
+    runs_code = has_post_init(cls) or enum_value_fields(cls)
     return [
         (
             name,
-            _never if runs_code or cls.model_fields[name].exclude or not isinstance(codec, Schema) else codec.is_sure,
+            _never
+            if runs_code or cls.model_fields[name].exclude or not isinstance(codec, Schema)
+            else codec.passes_fast_check,
         )
         for name, codec in codecs_of(cls).items()
     ]
@@ -80,14 +82,14 @@ def has_post_init(cls: type) -> bool:
 
 
 @lru_cache(1024)
-def fields_of_values(cls: Any) -> frozenset[str]:  # noqa: ANN401 - a model's class
+def enum_value_fields(cls: Any) -> frozenset[str]:  # noqa: ANN401 - a model's class
     """Return the enum fields under ``use_enum_values``. They hold a raw value if validated, and a member otherwise."""
     if not cls.model_config.get("use_enum_values"):
         return frozenset()
     return frozenset(name for name, field in cls.model_fields.items() if _holds_enum(field.annotation))
 
 
-def comes_back(codec: FieldCodec, value: Any) -> bool:  # noqa: ANN401 - any value
+def round_trips(codec: FieldCodec, value: Any) -> bool:  # noqa: ANN401 - any value
     """Whether a value is the same after it was written and read."""
     from participant.state.encoding.schema import copy_of_plain
 
@@ -171,7 +173,7 @@ class _Choice(NamedTuple):
         if hasattr(value, "__pydantic_fields_set__") and name in self.models:
             return {**model_out(value), TYPE: name}
         for name, codec in self._others(value):
-            if comes_back(codec, value):
+            if round_trips(codec, value):
                 plain = codec.to_plain(value)
                 return plain if type(value) is type(self._again(plain)) else {TYPE: name, VALUE: plain}
         raise TypeError(f"{name} is not one of the declared types")

@@ -14,7 +14,7 @@ from functools import lru_cache
 from typing import Any, Final
 
 from participant.state.encoding.exact import is_plain
-from participant.state.encoding.model_fields import TYPE, codecs_of, comes_back, fields_of_values, has_post_init
+from participant.state.encoding.model_fields import TYPE, codecs_of, enum_value_fields, has_post_init, round_trips
 
 UNSET: Final = "__unset__"
 """Names of the fields that were not given when the model was made: ``exclude_unset`` leaves them out."""
@@ -40,7 +40,7 @@ def model_out(model: Any) -> dict[str, Any]:  # noqa: ANN401 - a pydantic model
     for name, value in model.__dict__.items():
         codec = codecs.get(name)
         if codec is not None:
-            if not cls.model_fields[name].exclude or comes_back(codec, value):
+            if not cls.model_fields[name].exclude or round_trips(codec, value):
                 plain[name] = codec.to_plain(value)
         elif name in codecs:
             custom_fields.add(name)
@@ -50,7 +50,7 @@ def model_out(model: Any) -> dict[str, Any]:  # noqa: ANN401 - a pydantic model
     unset = [name for name in codecs if name not in model.__pydantic_fields_set__]
     if unset:
         plain[UNSET] = unset
-    may_be_values = fields_of_values(cls)
+    may_be_values = enum_value_fields(cls)
     if may_be_values:
         plain[VALUES] = [name for name in codecs if name in may_be_values and is_plain(model.__dict__.get(name))]
     private = {name: value for name, value in (model.__pydantic_private__ or {}).items() if is_plain(value)}
@@ -82,16 +82,16 @@ def class_in(cls: Any, plain: dict[str, Any]) -> Any:  # noqa: ANN401 - a model'
 def model_in(cls: Any, plain: Any) -> Any:  # noqa: ANN401 - a model's class, what was decoded
     """Rebuild a model from decoded data. Propagates validation errors."""
     if not isinstance(plain, dict):
-        return _released(cls, plain)
+        return _validate_legacy(cls, plain)
     cls = class_in(cls, plain)
     if _is_for_validation(cls, plain):
         return _validated_by_name(cls, plain)
     if not MARKS.isdisjoint(plain):
-        return _as_it_was(cls, plain)
+        return _rebuild(cls, plain)
     try:
-        return _as_it_was(cls, plain)
+        return _rebuild(cls, plain)
     except (ValueError, TypeError, AttributeError):
-        return _released(cls, plain)
+        return _validate_legacy(cls, plain)
 
 
 def _is_for_validation(cls: Any, plain: dict[str, Any]) -> bool:  # noqa: ANN401 - a model's class
@@ -134,20 +134,20 @@ def _validated_by_name(cls: Any, plain: dict[str, Any]) -> Any:  # noqa: ANN401 
         if codec is not None and name in given:
             with contextlib.suppress(ValueError, TypeError, AttributeError):  # old format: leave it to validation
                 given[name] = codec.from_plain(given[name])
-    model = _released(cls, given)
+    model = _validate_legacy(cls, given)
     model.__pydantic_fields_set__.difference_update(plain.get(UNSET, ()))
     if model.__pydantic_private__ is not None:
         model.__pydantic_private__.update(plain.get(PRIVATE, {}))
     return model
 
 
-def _as_it_was(cls: Any, plain: dict[str, Any]) -> Any:  # noqa: ANN401 - a model's class, and a model
+def _rebuild(cls: Any, plain: dict[str, Any]) -> Any:  # noqa: ANN401 - a model's class, and a model
     """Rebuild a model exactly as saved, validating only the fields that no codec can decode."""
     codecs = codecs_of(cls)
     unset = set(plain.get(UNSET, ()))
     values: dict[str, Any] = {}
     to_validate: list[str] = []
-    may_be_values = fields_of_values(cls)
+    may_be_values = enum_value_fields(cls)
     as_values = plain.get(VALUES, ())
     for name, codec in codecs.items():
         if name in as_values:
@@ -166,7 +166,7 @@ def _as_it_was(cls: Any, plain: dict[str, Any]) -> Any:  # noqa: ANN401 - a mode
         else:
             raise ValueError(f"{cls.__name__} needs {name}, which was not saved")
     if to_validate:
-        validated = _released(cls, {**values, **{name: plain[name] for name in to_validate}})
+        validated = _validate_legacy(cls, {**values, **{name: plain[name] for name in to_validate}})
         values = {name: getattr(validated, name) if name in to_validate else values[name] for name in codecs}
     kept = {*to_validate, *as_values}
     extra = None
@@ -208,7 +208,7 @@ def _as_it_was(cls: Any, plain: dict[str, Any]) -> Any:  # noqa: ANN401 - a mode
     return model
 
 
-def _released(cls: Any, plain: Any) -> Any:  # noqa: ANN401 - as `model_in`
+def _validate_legacy(cls: Any, plain: Any) -> Any:  # noqa: ANN401 - as `model_in`
     """Validate data keyed by field name, as written by older releases and migrations."""
     try:
         return cls.model_validate(plain, by_alias=True, by_name=True)

@@ -205,14 +205,14 @@ class Makers:
                 return record
             record = _instance(cls, values)
             if runs_code(cls):
-                self._put_back(
+                self._restore_fields(
                     record, values, lambda name: makers[name](given[name]) if name in given else values[name]
                 )
             return record
 
         return make
 
-    def _put_back(self, record: Any, values: dict[str, Any], again: Callable[[str], Any]) -> None:  # noqa: ANN401
+    def _restore_fields(self, record: Any, values: dict[str, Any], again: Callable[[str], Any]) -> None:  # noqa: ANN401
         """Run ``__post_init__`` for its non-field attributes, and revert its changes to fields.
 
         Args:

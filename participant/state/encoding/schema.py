@@ -27,7 +27,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 import msgspec
 import msgspec.inspect
 
-from participant.state.encoding.choices import Namers, meant_by, unchanged
+from participant.state.encoding.choices import Taggers, likely_members, unchanged
 from participant.state.encoding.describing import described, native
 from participant.state.encoding.exact import (
     LEAVES,
@@ -36,10 +36,10 @@ from participant.state.encoding.exact import (
     Difference,
     class_of_option,
     difference,
+    fast_check_for,
     may_become,
     record_class,
     step_into,
-    sure_of,
 )
 from participant.state.encoding.from_json import converted, json_decoder, parsed, validated
 from participant.state.encoding.message_id import PrintedId
@@ -219,9 +219,9 @@ class Schema:
             if not self._has_choices:
                 self._native = msgspec.msgpack.Decoder(self.declared, dec_hook=_hook_in, ext_hook=arrays.read).decode
             maker = Makers(_convert, encode if self._has_choices else ENCODER.encode).of
-            self.to_plain = to_plain = Namers(maker, copy_of_plain).of(self.info)
+            self.to_plain = to_plain = Taggers(maker, copy_of_plain).of(self.info)
             """Prepares a value for the encoder, adding class name tags where the declared type is ambiguous."""
-            self.to_compare = Namers(maker, copy_of_plain, trusting=True).of(self.info)
+            self.to_compare = Taggers(maker, copy_of_plain, trusting=True).of(self.info)
             """Like `to_plain` with fewer checks, for change detection."""
         except (TypeError, NameError) as error:
             is_value = type(declared) in {int, float, bool, list, dict}
@@ -243,7 +243,7 @@ class Schema:
         self._from_json: Callable[[bytes], Any] | None = None
         self.has_records = survey.records > 0
         self._encode = arrays.encoded if arrays.library_of(self.declared) else ENCODER.encode
-        self._sure = sure_of(self.info)
+        self._sure = fast_check_for(self.info)
         self._make = maker(self.info) if needs_maker(self.info) else None
         self.write: Callable[[Any], bytes] = encode if survey.moments or survey.loose else ENCODER.encode
         """Encodes a value that has already been checked."""
@@ -325,7 +325,7 @@ class Schema:
             ValueError: It does not fit the type, or has a misspelt field.
         """
         plain = _decode_plain(data)
-        self._pass_over(plain, None)
+        self._report_unknown(plain, None)
         if self._has_choices:
             return Makers(_validated, encode, new=True).of(self.info)(plain)
         return _validated(plain, self.declared)
@@ -347,13 +347,13 @@ class Schema:
         Raises:
             ValueError: It is not JSON, does not fit the type, or has a misspelt field.
         """
-        self._pass_over(msgspec.json.decode(text), ignored)
+        self._report_unknown(msgspec.json.decode(text), ignored)
         if self._has_choices:
             return Makers(converted, encode, new=True).of(self.info)(parsed(text))
         self._from_json = self._from_json or json_decoder(self.declared, has_models=self._has_models)
         return self._from_json(text)
 
-    def _pass_over(self, plain: Any, ignored: list[str] | None) -> None:  # noqa: ANN401 - plain data
+    def _report_unknown(self, plain: Any, ignored: list[str] | None) -> None:  # noqa: ANN401 - plain data
         """Report unknown fields. Reject a likely misspelling, since a default would silently replace its value."""
         if not (unknown := unknown_fields(plain, self.info)):
             return
@@ -425,7 +425,7 @@ class Schema:
         """Return a (check, encoder) fast path, if any. When both succeed, only the size limit remains to check."""
         return (self._sure, self._encode) if self.plain is None and self._depth_known else None
 
-    def is_sure(self, value: Any) -> bool:  # noqa: ANN401 - of the declared type
+    def passes_fast_check(self, value: Any) -> bool:  # noqa: ANN401 - of the declared type
         """Whether a type check alone proves that the value round-trips. If not, its encoding may be ambiguous."""
         try:
             return self._sure(value)
@@ -438,7 +438,7 @@ class Schema:
             data = encode(self.to_plain(value))
             mismatch = difference(value, self.decode(data), path, converted)
         except Exception as error:  # noqa: BLE001 - as above
-            problem = _Walk(agent).look(value, self.info, path, 0)
+            problem = _Walk(agent).check(value, self.info, path, 0)
             raise problem or Unsavable(agent, path, type_name(value), describe(error)) from None
         if mismatch is not None:
             raise Unsavable(agent, mismatch.path, type_name(mismatch.value), _lost(mismatch.value, mismatch.copy))
@@ -447,7 +447,7 @@ class Schema:
             _, part, copy = converted[0]
             warn_once(f"a {type_name(part)} in a {self.shown} is saved, but comes back as {type_name(copy)}", self)
         if not self._depth_known and len(data) > NESTING_MAX and not depth_is_legal(value):
-            raise _Walk(agent).look(value, self.info, path, 0) or Unsavable(
+            raise _Walk(agent).check(value, self.info, path, 0) or Unsavable(
                 agent, path, type_name(value), f"it is nested more than {NESTING_MAX} levels deep"
             )
         return check_size(data, len(data), agent, path)
@@ -595,26 +595,26 @@ class _Walk:
         self._agent = agent
         self._above: list[int] = []
 
-    def look(self, value: Any, info: msgspec.inspect.Type, path: str, depth: int) -> Unsavable | None:  # noqa: ANN401
+    def check(self, value: Any, info: msgspec.inspect.Type, path: str, depth: int) -> Unsavable | None:  # noqa: ANN401
         """The first unsavable part of `value` in its own order, or None."""
         if isinstance(info, msgspec.inspect.Metadata):
-            return self.look(value, info.type, path, depth)
+            return self.check(value, info.type, path, depth)
         if isinstance(info, msgspec.inspect.UnionType):
-            return self._look_union(value, info, path, depth)
+            return self._check_union(value, info, path, depth)
         if depth > NESTING_MAX:
             return self._bad(value, path, f"it is nested more than {NESTING_MAX} levels deep")
         if id(value) in self._above:
             return self._bad(value, path, "it contains itself")
         self._above.append(id(value))
         try:
-            return self._look_inside(value, info, path, depth)
+            return self._check_inside(value, info, path, depth)
         finally:
             self._above.pop()
 
     def _bad(self, value: object, path: str, problem: str) -> Unsavable:
         return Unsavable(self._agent, path, type_name(value), problem)
 
-    def _look_union(
+    def _check_union(
         self,
         value: Any,  # noqa: ANN401 - anything a user put there
         info: msgspec.inspect.UnionType,
@@ -624,19 +624,19 @@ class _Walk:
         options = info.types
         if isinstance(info, Choice):
             with contextlib.suppress(Exception):
-                Namers(Makers(_convert, encode).of, copy_of_plain).of(info)(value)
+                Taggers(Makers(_convert, encode).of, copy_of_plain).of(info)(value)
                 if not any(class_of_option(option) is type(value) for option in options):
                     return None
-            options = tuple(meant_by(value, info))
+            options = tuple(likely_members(value, info))
             if not options:
                 return self._bad(value, path, f"it is none of {listed(list(map(name_of, info.types)))}{_advice(value)}")
-        problems = [self.look(value, option, path, depth) for option in options]
+        problems = [self.check(value, option, path, depth) for option in options]
         failures = [problem for problem in problems if problem is not None]
         if len(failures) < len(problems):
             return None
         return max(failures, key=lambda problem: len(problem.path))
 
-    def _look_inside(
+    def _check_inside(
         self,
         value: Any,  # noqa: ANN401 - anything a user put there
         info: msgspec.inspect.Type,
@@ -653,44 +653,44 @@ class _Walk:
         any_type = msgspec.inspect.AnyType()
         if isinstance(info, msgspec.inspect.AnyType):
             if isinstance(value, list):
-                return self._look_items(value, any_type, path, depth)
+                return self._check_items(value, any_type, path, depth)
             if isinstance(value, dict):
-                return self._look_dict(value, any_type, any_type, path, depth)
-            return self._look_leaf(value, Any, path)
+                return self._check_dict(value, any_type, any_type, path, depth)
+            return self._check_leaf(value, Any, path)
         match info:
             case msgspec.inspect.ListType() | msgspec.inspect.VarTupleType():
-                return self._look_items(value, info.item_type, path, depth)
+                return self._check_items(value, info.item_type, path, depth)
             case msgspec.inspect.SetType() | msgspec.inspect.FrozenSetType():
-                return self._look_items(value, info.item_type, path, depth)
+                return self._check_items(value, info.item_type, path, depth)
             case msgspec.inspect.TupleType():
                 if len(value) != len(info.item_types):
                     return self._bad(value, path, f"the declared tuple has {len(info.item_types)} items")
                 pairs = zip(value, info.item_types, strict=True)
                 return self._first(
-                    self.look(item, kind, f"{path}[{index}]", depth + 1) for index, (item, kind) in enumerate(pairs)
+                    self.check(item, kind, f"{path}[{index}]", depth + 1) for index, (item, kind) in enumerate(pairs)
                 )
             case msgspec.inspect.DictType():
-                return self._look_dict(value, info.key_type, info.value_type, path, depth)
+                return self._check_dict(value, info.key_type, info.value_type, path, depth)
             case msgspec.inspect.TypedDictType():
                 fields = {field.name: field.type for field in info.fields}
                 unknown = [key for key in value if key not in fields]
                 if unknown:
                     return self._bad(value, step_into(path, unknown[0]), "the declared TypedDict has no such key")
                 return self._first(
-                    self.look(item, fields[key], step_into(path, key), depth + 1) for key, item in value.items()
+                    self.check(item, fields[key], step_into(path, key), depth + 1) for key, item in value.items()
                 )
             case msgspec.inspect.StructType() | msgspec.inspect.DataclassType() | msgspec.inspect.NamedTupleType():
                 return self._first(
-                    self.look(getattr(value, field.name, None), field.type, f"{path}.{field.name}", depth + 1)
+                    self.check(getattr(value, field.name, None), field.type, f"{path}.{field.name}", depth + 1)
                     for field in info.fields
                 )
             case _:
-                return self._look_leaf(value, _leaf_type(info), path)
+                return self._check_leaf(value, _leaf_type(info), path)
 
-    def _look_items(self, value: Any, item: msgspec.inspect.Type, path: str, depth: int) -> Unsavable | None:  # noqa: ANN401
-        return self._first(self.look(part, item, f"{path}[{index}]", depth + 1) for index, part in enumerate(value))
+    def _check_items(self, value: Any, item: msgspec.inspect.Type, path: str, depth: int) -> Unsavable | None:  # noqa: ANN401
+        return self._first(self.check(part, item, f"{path}[{index}]", depth + 1) for index, part in enumerate(value))
 
-    def _look_dict(
+    def _check_dict(
         self,
         value: dict[Any, Any],
         key_type: msgspec.inspect.Type,
@@ -700,7 +700,7 @@ class _Walk:
     ) -> Unsavable | None:
         for key, item in value.items():
             inner = step_into(path, key)
-            problem = self.look(key, key_type, f"key {inner}", depth + 1) or self.look(
+            problem = self.check(key, key_type, f"key {inner}", depth + 1) or self.check(
                 item, value_type, inner, depth + 1
             )
             if problem is not None:
@@ -711,7 +711,7 @@ class _Walk:
     def _first(problems: Iterator[Unsavable | None]) -> Unsavable | None:
         return next((problem for problem in problems if problem is not None), None)
 
-    def _look_leaf(self, value: Any, declared: Any, path: str) -> Unsavable | None:  # noqa: ANN401
+    def _check_leaf(self, value: Any, declared: Any, path: str) -> Unsavable | None:  # noqa: ANN401
         if type(value) is int and not INT_MIN <= value <= INT_MAX:
             return self._bad(value, path, "it does not fit into 64 bits")
         try:

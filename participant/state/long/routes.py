@@ -14,7 +14,7 @@ import msgspec
 import msgspec.inspect as shape
 
 from participant.state.encoding.exact import record_class, runs_code
-from participant.state.encoding.model_fields import codecs_of, fields_of_values, has_post_init
+from participant.state.encoding.model_fields import codecs_of, enum_value_fields, has_post_init
 from participant.state.encoding.models import is_pydantic
 from participant.state.encoding.records import declared_type
 from participant.state.encoding.schema import Schema
@@ -120,7 +120,7 @@ def _step(info: shape.Type, key: object) -> tuple[type, Any, shape.Type] | None:
     if isinstance(info, shape.CustomType) and is_pydantic(info.cls) and isinstance(key, str):
         model: Any = info.cls
         codecs = codecs_of(model)
-        plain = None not in codecs.values() and not (has_post_init(model) or fields_of_values(model))
+        plain = None not in codecs.values() and not (has_post_init(model) or enum_value_fields(model))
         if plain and isinstance(codec := codecs.get(key), Schema) and not model.model_fields[key].exclude:
             return model, key, codec.info
     if isinstance(info, shape.TypedDictType | shape.StructType | shape.DataclassType):

@@ -113,13 +113,13 @@ class LongCell(ObjectCell):
 
     def apply(self) -> None:
         if self._long.parts or self._next.parts:
-            self._let_go_if_kept(items=False)
+            self._discard_if_retained(items=False)
             self.live = MISSING
         super().apply()
         self._long = self._next
         self._next = _SHORT
 
-    def go_on_with(self, value: Any) -> None:  # noqa: ANN401 - of the declared type
+    def continue_with(self, value: Any) -> None:  # noqa: ANN401 - of the declared type
         """Keep using the working copy that ``ctx.commit()`` has just committed."""
         for route, runs in self._long.parts.values():
             runs.borrow(route.follow(value))

@@ -21,11 +21,11 @@ from participant.agents.messaging.messages import RESERVED_PREFIX
 from participant.agents.restoration import Restoration
 from participant.agents.scheduling.class_schedules import is_replaced
 from participant.agents.scheduling.timers import is_tick
+from participant.effects.coverage import NONE, is_shared
 from participant.effects.entries import Kind, plain_name
-from participant.effects.reach import NONE, is_shared
 from participant.runtime.cluster.hosting.trial import try_state
 from participant.runtime.workspaces.manager import WorkspaceManager
-from participant.runtime.workspaces.site import Site
+from participant.runtime.workspaces.site import WorkspaceEnvironment
 from participant.snapshots.loading import read_agent
 from participant.snapshots.sleepers import form_of, is_forgotten
 from participant.state.fields import CutClock
@@ -50,7 +50,7 @@ if TYPE_CHECKING:
     from protocol.epochs.manifest import AgentSnapshot, Manifest
     from protocol.ports import ObjectStore
 
-_TOGETHER: Final = 256
+_BATCH_SIZE: Final = 256
 """Number of agents whose turns are replayed concurrently."""
 
 
@@ -78,19 +78,19 @@ class EpochTrial:
         self._program = program
         self._allowed = allowed
         self._report = report
-        self._site = Site(store)
+        self._site = WorkspaceEnvironment(store)
         self._stored = StoredEpoch(store, manifest, sleepers=False)
         self._reader = EpochReader(store, manifest, samples=True)
         self._manifest = manifest
         self._classes = {kind: cls for cls in program.classes for kind in cls.__cleancut_kinds__}
         self._entries: defaultdict[str, list[Entry]] = defaultdict(list)
-        self._at_hand = {NONE, *ledgers}
+        self._available_ledgers = {NONE, *ledgers}
         newest = manifest.incarnation
         self._unread: set[str] = set()
         """Agents with waiting messages whose effect ledger is not available."""
         for entry in chain.from_iterable(ledger.after(manifest.epoch) for ledger in ledgers.values()):
-            self._entries[entry.had_by[-1].agent].append(entry)
-            newest = max(newest, entry.closed_in, entry.had_by[-1].incarnation)
+            self._entries[entry.assignments[-1].agent].append(entry)
+            newest = max(newest, entry.closed_in, entry.assignments[-1].incarnation)
         # The turns run as after a rollback to this epoch.
         self._ancestry = Ancestry(
             incarnation=newest + 1,
@@ -119,22 +119,22 @@ class EpochTrial:
                     self._report.add("warning" if allow_unclaimed else "problem", record.id, f"--app lacks it: {hint}")
                 elif (host := self._try(record, name, on_demand=on_demand)) is not None:
                     hosts.append(host)
-                if len(hosts) == _TOGETHER:
+                if len(hosts) == _BATCH_SIZE:
                     await self._rehearse(hosts, seconds)
-            for message in self._on_their_way(name):
+            for message in self._in_flight(name):
                 self._try_message(message, "an in-flight message")
         await self._rehearse(hosts, seconds)
 
-    def name_undone(self, epoch: int) -> None:
+    def report_undone(self, epoch: int) -> None:
         """Report turns that a crash undid and that `run` could not check, because their message was undone too."""
         for agent, entries in self._entries.items():
             for entry in entries:
-                position = entry.had_by[-1]
+                position = entry.assignments[-1]
                 if entry.kind is Kind.STEP and position.after >= epoch and position.message_id not in self._turns:
                     what = f"a turn that the crash has undone, with the step {plain_name(entry.name)}"
                     self._report.add("untried", agent, f"{what}: run the old code, then shut it down gracefully")
 
-    def _on_their_way(self, participant: str) -> Iterator[Envelope]:
+    def _in_flight(self, participant: str) -> Iterator[Envelope]:
         yield from self._reader.unrouted(participant)
         for channel in self._reader.incoming(participant):
             yield from self._reader.channel(channel.source, participant) if channel.chunks else ()
@@ -162,7 +162,10 @@ class EpochTrial:
                 return None
             migrates = tried.outcome == "untried"
         names = self._stored.without_sleepers(participant).ledger or participant, *record.ledgers
-        if mailbox and {"" if is_shared(name) else re.split("[/@]", name)[0] for name in names} - self._at_hand:
+        if (
+            mailbox
+            and {"" if is_shared(name) else re.split("[/@]", name)[0] for name in names} - self._available_ledgers
+        ):
             self._unread.add(record.id)
         open_turns = self._open_turns(record, saved, mailbox) if all(readable) else set()
         first = not on_demand or form_of(record) not in self._begun
@@ -211,7 +214,7 @@ class EpochTrial:
 
         Of the turns after the cut, only the first started from this state, so only it can be replayed.
         """
-        entries = [entry.had_by[-1] for entry in self._entries.get(record.id, ())]
+        entries = [entry.assignments[-1] for entry in self._entries.get(record.id, ())]
         begun = {item.message_id for item in saved.journal} | {item.message_id for item in saved.questions}
         begun.update(position.message_id for position in entries if position.after < self._manifest.epoch)
         messages = [
@@ -236,8 +239,8 @@ class EpochTrial:
         def is_kept(message: Envelope) -> bool:
             return message.id in open_turns or not message.version or message.type in {MIGRATION_TYPE, START_TYPE}
 
-        host.descend(record.was or record.id)
-        host.unheard = {}
+        host.set_lineage(record.was or record.id)
+        host.unreachable_ledgers = {}
         host.load(
             saved.fields,
             state_version=record.state_version,
@@ -255,7 +258,7 @@ class EpochTrial:
         restoration = describe_restore(
             host=participant, running=record.running, waiting=record.mailbox_count, timers=record.timers_count
         )
-        host.come_back(identity_of(self._ancestry, self._manifest.cluster), restoration, ())
+        host.finish_restore(identity_of(self._ancestry, self._manifest.cluster), restoration, ())
         # Schedule warnings are already logged. Remove the timers so that none fires during the replay.
         host.timers = []
         host.timer_keys = None

@@ -17,7 +17,7 @@ from participant.effects.entries import plain_name
 from participant.runtime.base.clock import LoopClock
 from participant.runtime.base.tasks import TaskSet
 from participant.runtime.execution.steps.runner import StepRunner
-from participant.runtime.execution.turns.calls import Surroundings
+from participant.runtime.execution.turns.calls import CallEnvironment
 from participant.runtime.execution.turns.scheduler import TurnScheduler
 from participant.runtime.shared.user_code.hooks import Hooks
 from protocol.envelope import MIGRATION_TYPE
@@ -39,10 +39,10 @@ if TYPE_CHECKING:
     from protocol.epochs.manifest import Manifest
     from protocol.restore.ancestry import Ancestry
 
-_LOOK_SECONDS: Final = 0.01
-_LOOKS_AT_REST: Final = 5
+_POLL_SECONDS: Final = 0.01
+_IDLE_POLLS: Final = 5
 """A turn that is idle for this many consecutive polls is considered blocked."""
-_LOOKS_BEYOND: Final = 100
+_EXTRA_POLLS: Final = 100
 """Polls for which to watch a turn that is past its records and still running its own code."""
 
 
@@ -67,7 +67,7 @@ class _AnySink:
         return True
 
 
-class _AtTheCut(Surroundings):
+class _AtTheCut(CallEnvironment):
     """Continues wall time from the epoch's cut. Otherwise all open calls of an old epoch would time out."""
 
     def __init__(self, clock: LoopClock, cut: int) -> None:
@@ -119,7 +119,7 @@ class Rehearsal:
             hooks=Hooks([self._no_steps]),
         )
         self._scheduler = TurnScheduler(clock=clock, listener=self, tasks=self._tasks, steps=self._steps)
-        self._scheduler.calls.around = _AtTheCut(clock, manifest.started_at)
+        self._scheduler.calls.environment = _AtTheCut(clock, manifest.started_at)
         self._scheduler.forget_agent = self._pass
         for host in hosts:
             host.sinks = _AnySink()
@@ -138,10 +138,10 @@ class Rehearsal:
         scheduler.start()
         try:
             while pending:
-                await asyncio.sleep(_LOOK_SECONDS)
+                await asyncio.sleep(_POLL_SECONDS)
                 if self._crash is not None:
                     raise self._crash
-                working = scheduler.at_work().difference(self._no_steps.reached)
+                working = scheduler.working_agents().difference(self._no_steps.reached)
                 late = loop.time() > deadline
                 for host, (idle_polls, extra_polls) in list(pending.items()):
                     unseen = self._unseen(host)
@@ -151,10 +151,8 @@ class Rehearsal:
                     pending[host] = next_idle, next_extra
                     if host.dead or not any(message.id in self._attempts for message, _ in host.unhandled()):
                         del pending[host]
-                    elif (
-                        late or (idle and idle_polls >= _LOOKS_AT_REST) or (not unseen and extra_polls >= _LOOKS_BEYOND)
-                    ):
-                        self._stands_still(host, unseen, seconds if late else 0)
+                    elif late or (idle and idle_polls >= _IDLE_POLLS) or (not unseen and extra_polls >= _EXTRA_POLLS):
+                        self._report_blocked(host, unseen, seconds if late else 0)
                         del pending[host]
         finally:
             scheduler.stop()
@@ -179,17 +177,17 @@ class Rehearsal:
 
     def _unseen_records(self, host: AgentHost, context: Context) -> str:
         run = cast("Run | None", context.run)
-        if run is None or run.order.trail is None:
+        if run is None or run.sequencer.history is None:
             recorded = host.journals.get(context.turn_id) or (host.undone and host.undone.of_turn(context.turn_id))
             return "the records of its open turn" if recorded else ""
         for call in self._no_steps.reached.get(host.id, ()):
             if call.again or call.inside in run.have_run:
                 return f"what is recorded inside of the step {plain_name(call.name)}"
-        for kind, name, *_ in run.matcher.left:
+        for kind, name, *_ in run.matcher.unmatched:
             return f"its open turn has not reached the recorded {kind} {plain_name(name)}"
         return "the rest of its open turn's records" if run.is_behind() else ""
 
-    def _stands_still(self, host: AgentHost, unseen: str, seconds: float) -> None:
+    def _report_blocked(self, host: AgentHost, unseen: str, seconds: float) -> None:
         host.dead = True
         reached = self._no_steps.reached.get(host.id)
         if reached and not unseen and host.id in self._unread:

@@ -14,7 +14,7 @@ import msgspec
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-_WAYS_OUT: Final = frozenset(
+_BLOCKED_EVENTS: Final = frozenset(
     {
         "socket.connect",
         "socket.sendto",
@@ -106,7 +106,7 @@ def _watch() -> None:
     """Python cannot remove an audit hook, so there is one for all checks."""
 
     def refuse(event: str, _arguments: tuple[Any, ...]) -> None:
-        if _sealed and event in _WAYS_OUT and not _reads_the_store():
+        if _sealed and event in _BLOCKED_EVENTS and not _reads_the_store():
             _sealed[-1].refused += 1
             _sealed[-1].add("untried", "", f"the code attempted external access outside a step ({event})")
             raise PermissionError(f"cleancut check blocks network access and subprocesses ({event})")

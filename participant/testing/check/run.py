@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from participant.agents.agent import Agent
 from participant.runtime.offline.folder_reader import has_turn_log, logged_sinks, participants_in
 from participant.runtime.participant import Participant
-from participant.runtime.persistence.disk.folder import elsewhere_of
+from participant.runtime.persistence.disk.folder import read_redirect
 from participant.runtime.shared.program import Program
 from participant.sinks.memory import MemorySink
 from participant.state.encoding.serializers import allow_own_pickle
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from protocol.ports import ObjectStore
     from protocol.restore.last_program import LastProgram
 
-_LOOK_SECONDS: Final = 0.02
+_POLL_SECONDS: Final = 0.02
 _START_SECONDS: Final = 600.0
 """Timeout for replaying the log and taking the final epoch."""
 
@@ -97,7 +97,7 @@ class Check(NamedTuple):
         if newest := epoch if failure else newest_epoch(store):
             trial = self._try(program, store, newest, local, report)
             if not (logs or failure):
-                trial.name_undone(epoch)
+                trial.report_undone(epoch)
         if failure and not any(finding.level == "problem" and finding.text in failure for finding in report.findings):
             report.failed("", f"the program could not resume from its folder: {failure.replace(str(folder), 'it')}", 0)
         return report
@@ -115,7 +115,7 @@ class Check(NamedTuple):
     def _try(self, program: Program, store: ObjectStore, epoch: int, local: Path | None, report: Report) -> EpochTrial:
         manifest = read_outline(store, epoch)
         folders = participants_in(local) if local is not None and local.is_dir() else []
-        ledgers = {path.name: in_folder(path) for path in folders if elsewhere_of(path) is None}
+        ledgers = {path.name: in_folder(path) for path in folders if read_redirect(path) is None}
         if self.effects is not None:
             ledgers[""] = at_server(self.effects, manifest.cluster, manifest.identity or manifest.cluster)
         allowed = allow_own_pickle() if self.allow_cloudpickle else None
@@ -134,7 +134,7 @@ async def _start_and_leave(participant: Participant, report: Report) -> str:
 
     task: asyncio.Task[Any] = asyncio.ensure_future(life())
     while not (task.done() or report.errors):
-        await asyncio.wait({task}, timeout=_LOOK_SECONDS)
+        await asyncio.wait({task}, timeout=_POLL_SECONDS)
     task.cancel()
     try:
         await task

@@ -43,7 +43,7 @@ class ClientProcess(Process):
         if not task.cancelled() and (error := task.exception()) is not None:
             self.loop.fail(error)
 
-    def again_and_again(self, visit: Callable[[], Coroutine[Any, Any, None]], pause_ns: int = SECOND) -> None:
+    def repeat(self, visit: Callable[[], Coroutine[Any, Any, None]], pause_ns: int = SECOND) -> None:
         """Start `visit` at random intervals, `pause_ns` apart on average, until the fault phase ends."""
 
         def start_next() -> None:
@@ -62,7 +62,7 @@ class Clients(ClientProcess):
         addresses = [f"{name}:1" for name in cluster.log.names]
         issued = cluster.wall(self.name) // MS - DAY_MS
         named = token_of(cluster.keys, new_grant(cluster.name, "shop", "client", issued, 365 * DAY_MS))
-        self._straight = Client(coordinators=addresses, token=cluster.keys.token("operator"))
+        self._operator_client = Client(coordinators=addresses, token=cluster.keys.token("operator"))
         self._others = (
             Client(coordinators=addresses[::-1], token=named),
             Client(coordinators=addresses, token=named, direct=False),
@@ -70,16 +70,16 @@ class Clients(ClientProcess):
 
     def any(self) -> Client:
         """Pick a client at random. A partitioned host cannot check named tokens, so only one client can use it."""
-        return self.random.pick((self._straight, self._straight, *self._others))
+        return self.random.pick((self._operator_client, self._operator_client, *self._others))
 
     def incarnation(self) -> int:
         """Return the incarnation shared by the ledger and all live processes, or 0 if they differ (in a rollback)."""
         cluster = self.cluster
-        lives = (*cluster.lives.values(), *cluster.frozen, *cluster.fleet.beside)
+        lives = (*cluster.lives.values(), *cluster.frozen, *cluster.fleet.duplicates)
         newest = cluster.oracles.history.incarnation
         return newest if all(life.ghost.incarnation == newest for life in lives if life.alive) else 0
 
     async def close(self) -> None:
         """Close all clients."""
-        for client in (self._straight, *self._others):
+        for client in (self._operator_client, *self._others):
             await client.close()

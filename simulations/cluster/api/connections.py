@@ -16,8 +16,8 @@ import aiohttp
 from aiohttp.client_proto import ResponseHandler
 
 from participant.runtime.api.calling.connectors import GradualConnector
-from simulations.cluster.participant import ParticipantLife
-from simulations.oracles.delivery.requests import RequestJudge
+from simulations.cluster.participant import ParticipantProcess
+from simulations.oracles.delivery.requests import RequestOracle
 from simulations.world.event_queue import MS, SECOND
 from simulations.world.prng import log_uniform, stream
 
@@ -29,19 +29,19 @@ if TYPE_CHECKING:
 
     from simulations.cluster.api.clients import ClientProcess
     from simulations.cluster.cluster import SimulatedCluster
-    from simulations.cluster.coordinator import CoordinatorLife
+    from simulations.cluster.coordinator import CoordinatorProcess
 
-    Endpoint: TypeAlias = ParticipantLife | CoordinatorLife | ClientProcess
+    Endpoint: TypeAlias = ParticipantProcess | CoordinatorProcess | ClientProcess
 
 _SILENCE_NS_MAX: Final = 20 * SECOND
 """Longer than the clients wait for a host or a coordinator."""
 _LOOPBACK: Final = ("127.0.0.1", 1)
 
 
-class End(asyncio.Transport):
+class ConnectionEnd(asyncio.Transport):
     """One end of a connection. Until a protocol is attached, it also acts as the server's accepted socket."""
 
-    peer: End
+    peer: ConnectionEnd
 
     def __init__(self, connections: Connections, process: Endpoint, number: int, *, serves: bool) -> None:
         super().__init__({"sockname": _LOOPBACK, "peername": _LOOPBACK})
@@ -76,7 +76,8 @@ class End(asyncio.Transport):
         if self._closing or not data:
             return
         if self._answered is not None:
-            answered, self._answered = self._answered, None
+            answered = self._answered
+            self._answered = None
             answered(bytes(data))
         if not self.broken:
             self._connections.carry(self, bytes(data))
@@ -107,8 +108,9 @@ class End(asyncio.Transport):
 
     def send(self, item: bytes | ConnectionError, after_ns: int = 0) -> None:
         """Schedule the arrival of data or an error at the peer."""
-        connections, peer = self._connections, self.peer
-        at = self._last = max(self._last + 1, self.process.now + connections.travel() + after_ns)
+        connections = self._connections
+        peer = self.peer
+        at = self._last = max(self._last + 1, self.process.now + connections.latency_ns() + after_ns)
         self.process.world.at(
             at, connections.random, peer.process.enter, peer.process.loop.call_soon, peer.arrived, item
         )
@@ -127,7 +129,7 @@ class End(asyncio.Transport):
     def arrived(self, item: bytes | ConnectionError) -> None:
         """Receive data or an error from the peer. Incoming requests are also shown to the request oracle."""
         if self.serves and isinstance(item, bytes) and not self._closing:
-            self._answered = self._connections.judge.arrived(self.process, item) or self._answered
+            self._answered = self._connections.oracle.arrived(self.process, item) or self._answered
         self._inbox.append(item)
         self._deliver()
 
@@ -155,7 +157,7 @@ class Connections:
     def __init__(self, cluster: SimulatedCluster) -> None:
         self._cluster = cluster
         self.random = stream(cluster.options.seed, "http")
-        self.judge = RequestJudge(cluster)
+        self.oracle = RequestOracle(cluster)
         self._breaks = self.random.pick((0, 30, 100, 200))
         """Probability, per 1,000, that a write breaks its connection."""
         self._number = 0
@@ -166,16 +168,17 @@ class Connections:
         for connector in self.connectors:
             connector.abandon()
 
-    def travel(self) -> int:
+    def latency_ns(self) -> int:
         """Return a random one-way latency in nanoseconds."""
         options = self._cluster.options
         return options.latency_ns + self.random.below(options.jitter_ns + 1)
 
-    def carry(self, end: End, data: bytes) -> None:
+    def carry(self, end: ConnectionEnd, data: bytes) -> None:
         """Deliver bytes to the peer, or break the connection."""
-        cluster, random = self._cluster, self.random
+        cluster = self._cluster
+        random = self.random
         spared = cluster.healing or any(getattr(side.process, "spared", False) for side in (end, end.peer))
-        if self._are_apart(end.process, end.peer.process):
+        if self._are_partitioned(end.process, end.peer.process):
             cluster.probes.hit("http.partitioned")
             end.reset(log_uniform(random, 100 * MS, _SILENCE_NS_MAX))
         elif not spared and random.chance(self._breaks, 1000):
@@ -186,10 +189,10 @@ class Connections:
         else:
             end.send(data)
 
-    def _are_apart(self, one: Endpoint, other: Endpoint) -> bool:
+    def _are_partitioned(self, one: Endpoint, other: Endpoint) -> bool:
         """Whether a partition separates two processes. External clients reach everyone, even a host declared lost."""
         cluster = self._cluster
-        hosts = [process.place for process in (one, other) if isinstance(process, ParticipantLife)]
+        hosts = [process.place for process in (one, other) if isinstance(process, ParticipantProcess)]
         coordinators = [process.name for process in (one, other) if process.name in cluster.log.names]
         if len(coordinators) == 2:
             return any(cluster.log.isolated.get(name) for name in coordinators)
@@ -197,7 +200,7 @@ class Connections:
             return False
         return any(cluster.control_blocked(place, "".join(coordinators)) for place in hosts)
 
-    async def connect(self, name: str) -> End:
+    async def connect(self, name: str) -> ConnectionEnd:
         """Connect the currently executing process to the server `name`. Across a partition, this hangs.
 
         Raises:
@@ -205,28 +208,29 @@ class Connections:
         """
         cluster = self._cluster
         client = cast("Endpoint", cluster.acting)
-        await asyncio.sleep(2 * self.travel() / SECOND)
+        await asyncio.sleep(2 * self.latency_ns() / SECOND)
         server = cluster.log.lives.get(name) or cluster.network.lives.get(name)
-        if server is not None and self._are_apart(client, server):
+        if server is not None and self._are_partitioned(client, server):
             await client.loop.create_future()
         if server is None or not server.alive or not _listens(server):
             cluster.probes.hit("http.refused")
             raise ConnectionRefusedError(errno.ECONNREFUSED, "Connection refused")
         self._number += 1
-        near, far = End(self, client, self._number, serves=False), End(self, server, self._number, serves=True)
+        near = ConnectionEnd(self, client, self._number, serves=False)
+        far = ConnectionEnd(self, server, self._number, serves=True)
         near.peer, far.peer = far, near
         server.enter(_accept, server, far)
         return near
 
 
-def _listens(server: ParticipantLife | CoordinatorLife) -> bool:
-    if isinstance(server, ParticipantLife):
+def _listens(server: ParticipantProcess | CoordinatorProcess) -> bool:
+    if isinstance(server, ParticipantProcess):
         return server.driver is not None and not server.driver.lifetime.closed
     return not server.stopping
 
 
-def _accept(server: ParticipantLife | CoordinatorLife, end: End) -> None:
-    if isinstance(server, ParticipantLife):
+def _accept(server: ParticipantProcess | CoordinatorProcess, end: ConnectionEnd) -> None:
+    if isinstance(server, ParticipantProcess):
         assert server.driver is not None, "it listens"
         serve = server.driver.host_api._serve  # noqa: SLF001 - what a transport with a port is given
         server.run(serve(cast("socket.socket", end), tls=False), name="new connection")

@@ -26,8 +26,8 @@ from simulations.world.event_queue import SECOND
 
 if TYPE_CHECKING:
     from coordinator.ledger import Result
-    from simulations.cluster.api.connections import End
-    from simulations.cluster.coordinator import CoordinatorLife
+    from simulations.cluster.api.connections import ConnectionEnd
+    from simulations.cluster.coordinator import CoordinatorProcess
 
 
 class _Group:
@@ -35,8 +35,10 @@ class _Group:
 
     is_ready = True
 
-    def __init__(self, life: CoordinatorLife, changes: Changes) -> None:
-        self._life, self._log, self._changes = life, life.cluster.log, changes
+    def __init__(self, life: CoordinatorProcess, changes: Changes) -> None:
+        self._life = life
+        self._log = life.cluster.log
+        self._changes = changes
         self.members = Members(seats={name: Seat(raft=f"{name}:2", http=f"{name}:1") for name in self._log.names})
 
     @property
@@ -52,7 +54,8 @@ class _Group:
         return {"applied": self._life.applied, "peers": peers}
 
     async def barrier(self, timeout: float) -> None:
-        life, log = self._life, self._log
+        life = self._life
+        log = self._log
         await asyncio.sleep(2 * life.cluster.options.latency_ns / SECOND)
         led = log.leader is not None and log.healthy(log.leader) and log.healthy(life)
         committed = len(log.entries)
@@ -63,8 +66,9 @@ class _Group:
 class SimulatedService(Service):
     """Overrides only startup and shutdown, because the production versions open files and ports."""
 
-    def __init__(self, life: CoordinatorLife) -> None:
-        cluster, self._life = life.cluster, life
+    def __init__(self, life: CoordinatorProcess) -> None:
+        cluster = life.cluster
+        self._life = life
         self.config = CoordinatorConfig(
             id=CoordinatorId(life.name),
             cluster=cluster.name,
@@ -74,15 +78,20 @@ class SimulatedService(Service):
             secret_file=Path("/simulated/secret"),
             allow_plain_http=True,
         )
-        self.clock, self.boot_id = ProcessClock(life), f"{life.name}.{life.number}"
-        self.keys, self.store, self.ledger, self.driver = cluster.keys, life.store, life.ledger, life.driver
+        self.clock = ProcessClock(life)
+        self.boot_id = f"{life.name}.{life.number}"
+        self.keys = cluster.keys
+        self.store = life.store
+        self.ledger = life.ledger
+        self.driver = life.driver
         self.events, self.changes = EventLog(self.boot_id), Changes()
         self.group = cast("Any", _Group(life, self.changes))
         self.listener = cast("Any", SimpleNamespace(turned_away=0))
         self.forward = LeaderClient(life.name, lambda: self.leader_url, seconds_max=60.0)
         self._admission = cast("Any", SimpleNamespace(waiting=""))
-        self._historian = LedgerEvents(self.ledger, self.events, level_max=logging.DEBUG)
-        self._ended, self._ending = asyncio.Event(), False
+        self._ledger_events = LedgerEvents(self.ledger, self.events, level_max=logging.DEBUG)
+        self._ended = asyncio.Event()
+        self._ending = False
         self.replica_changed()
         self._runner = web.AppRunner(
             build_app(self), access_log=None, keepalive_timeout=IDLE_SECONDS_MAX, shutdown_timeout=1.0
@@ -91,15 +100,15 @@ class SimulatedService(Service):
 
     def entry_applied(self, text: str, result: Result) -> None:
         """Publish the API events for an applied log entry."""
-        self._historian.applied(text, result, old=not self._caught_up)
+        self._ledger_events.applied(text, result, old=not self._caught_up)
         self.replica_changed()
 
     def replica_changed(self) -> None:
         """Wake the requests that wait for the ledger."""
-        self._caught_up = self._life.applied >= self._life.found
+        self._caught_up = self._life.applied >= self._life.entries_at_start
         self.changes.changed()
 
-    async def accept(self, end: End) -> None:
+    async def accept(self, end: ConnectionEnd) -> None:
         """Serve a new connection."""
         await self._set_up
         if self._runner.server is None:

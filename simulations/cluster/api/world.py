@@ -1,6 +1,6 @@
 """Adds the HTTP API to a simulated cluster, and patches its code to use virtual time, randomness and connections.
 
-Two external processes call the API: `Clients` sends the workload's customer requests, and `Onlooker` reads the
+Two external processes call the API: `Clients` sends the workload's customer requests, and `MonitoringClient` reads the
 monitoring endpoints.
 """
 
@@ -18,7 +18,7 @@ import aiohttp
 from coordinator.runtime.http.plain_posts import PlainPosts
 from simulations.cluster.api.clients import Clients
 from simulations.cluster.api.connections import ClientConnector, Connections, Connector
-from simulations.cluster.api.onlooker import Onlooker
+from simulations.cluster.api.monitor import MonitoringClient
 from simulations.cluster.api.service import SimulatedService
 from simulations.cluster.limits import SeededNames
 from simulations.world.event_queue import SECOND
@@ -28,9 +28,9 @@ if TYPE_CHECKING:
     from collections.abc import Coroutine
     from contextlib import ExitStack
 
-    from simulations.cluster.api.connections import End, Endpoint
+    from simulations.cluster.api.connections import ConnectionEnd, Endpoint
     from simulations.cluster.cluster import SimulatedCluster
-    from simulations.cluster.coordinator import CoordinatorLife
+    from simulations.cluster.coordinator import CoordinatorProcess
 
 _ROUTES: Final = ("agents", "alerts", "app", "dead_letters", "health", "hosts", "operator_requests", "views")
 _USERS_OF: Final = {
@@ -78,25 +78,26 @@ class ApiWorld:
         self._cluster = cluster
         self.connections = Connections(cluster)
         self.clients = Clients(cluster)
-        self.onlooker = Onlooker(cluster, self.connections.judge.tokens)
+        self.monitor = MonitoringClient(cluster, self.connections.oracle.tokens)
 
     def boot(self) -> None:
         """Start the workload's customers and the monitoring client."""
         self._cluster.workload.use_api(self)
-        self.onlooker.again_and_again(self.onlooker.look, SECOND // 2)
+        self.monitor.repeat(self.monitor.send_random_request, SECOND // 2)
 
     @staticmethod
-    def service(life: CoordinatorLife) -> SimulatedService:
+    def service(life: CoordinatorProcess) -> SimulatedService:
         """Create the API service for a starting coordinator."""
         return SimulatedService(life)
 
-    def demand_answers(self) -> None:
+    def check_requests_complete(self) -> None:
         """Run the fault-free cluster until every customer request has completed.
 
         Raises:
             LivenessViolation: A request hangs beyond its timeout (P10).
         """
-        world, clients = self._cluster.world, self.clients
+        world = self._cluster.world
+        clients = self.clients
         if not world.run(world.now + _END_NS, until=lambda: not clients.unfinished):
             raise LivenessViolation("P10", f"{len(clients.unfinished)} customers wait beyond their time limits")
         clients.enter(clients.run, clients.close())
@@ -133,13 +134,14 @@ class ApiWorld:
             stack.callback(setattr, throttled, "filters", throttled.filters)
             throttled.filters = []  # the rate limiter uses the real clock
         for logger in map(logging.getLogger, ("cleancut.api", "aiohttp.server")):
-            logger.addFilter(self._no_defect)
-            stack.callback(logger.removeFilter, self._no_defect)
+            logger.addFilter(self._fail_on_handler_error)
+            stack.callback(logger.removeFilter, self._fail_on_handler_error)
         stack.callback(self.connections.abandon)
 
-    def _no_defect(self, record: logging.LogRecord) -> bool:
+    def _fail_on_handler_error(self, record: logging.LogRecord) -> bool:
         """Log filter that fails the run when a request handler raises. The server itself would only log the error."""
-        error, process = record.exc_info and record.exc_info[1], cast("Endpoint | None", self._cluster.acting)
+        error = record.exc_info and record.exc_info[1]
+        process = cast("Endpoint | None", self._cluster.acting)
         if error and record.levelno >= logging.ERROR and process is not None and process.alive:
             process.loop.fail(error)
         return not error
@@ -154,4 +156,4 @@ class _NumberedPosts(PlainPosts):
     """Hashes by connection number: a host closes connections in set order, which must be deterministic."""
 
     def __hash__(self) -> int:
-        return cast("End", self.transport).number
+        return cast("ConnectionEnd", self.transport).number

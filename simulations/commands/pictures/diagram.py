@@ -248,13 +248,15 @@ class _Picture:
     # --- arrows and the cut -------------------------------------------------------------------------------------------
 
     def _arrow(self, arrow: Arrow) -> str:
-        x1, y1 = self.x(arrow.put), float(self.lanes[arrow.source])
+        x1 = self.x(arrow.put)
+        y1 = float(self.lanes[arrow.source])
         y2 = float(self.lanes[arrow.target])
         role = arrow.role
         if arrow.arrived is None:
             # Nobody received it, so it ends between the lines, and beyond the cut if the cut has it in flight.
             beyond = max((x for x, _ in self._cut_points()), default=0.0) if arrow.role == "flight" else 0.0
-            x2, y2 = max(x1, beyond) + 46.0, y1 + 0.6 * (y2 - y1)
+            x2 = max(x1, beyond) + 46.0
+            y2 = y1 + 0.6 * (y2 - y1)
             role += " lost"
         else:
             x2 = self.x(arrow.arrived)
@@ -294,7 +296,8 @@ class _Picture:
                 yield f'<text class="count mid" x="{x:.1f}" y="{y + 4:.0f}">{count}</text>'
 
     def _mark(self, mark: Mark) -> str:
-        x, y = self.x(mark.at), self.lanes[mark.who]
+        x = self.x(mark.at)
+        y = self.lanes[mark.who]
         match mark.kind:
             case "cut":
                 shape = f'<circle class="cut" cx="{x:.1f}" cy="{y}" r="7"/>'
@@ -366,11 +369,13 @@ class _Picture:
         for key, drawing, label in LEGEND:
             if key not in roles and key not in kinds:
                 continue
-            x, y = 20 + column * 290, self.legend_y + row * 24
+            x = 20 + column * 290
+            y = self.legend_y + row * 24
             yield f'<g transform="translate({x} {y})">{drawing}<text x="44" y="4">{text(label)}</text></g>'
             row += 1
             if row == 3:
-                column, row = column + 1, 0
+                column = column + 1
+                row = 0
 
 
 def _stack(scene: Scene, picture: _Picture) -> tuple[list[tuple[Span, int]], int]:

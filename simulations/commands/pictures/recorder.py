@@ -14,7 +14,7 @@ from simulations.world.trace import Trace
 
 if TYPE_CHECKING:
     from simulations.cluster.cluster import SimulatedCluster
-    from simulations.oracles.ghost import GhostCut, Stream
+    from simulations.oracles.ground_truth import RecordedCut, Stream
 
 ENDED: Final = ("committed", "aborted")
 
@@ -64,7 +64,7 @@ class Recorder(Trace):
         self.markers: dict[tuple[int, int, int], MarkerSeen] = {}
         """Markers by epoch and the sessions of both ends."""
         self.epochs: dict[int, EpochSeen] = {}
-        self.cuts: dict[int, dict[str, GhostCut]] = {}
+        self.cuts: dict[int, dict[str, RecordedCut]] = {}
         """Epoch -> participant -> its cut."""
         self.orders: dict[tuple[int, str], int] = {}
         """(epoch, participant) -> when the command to start the epoch arrived."""
@@ -204,7 +204,7 @@ class _StampedHistory(list[Any]):
         super().__init__()
         self._recorder = recorder
 
-    def append(self, entry: Any) -> None:  # noqa: ANN401 - as `GhostLog.history`
+    def append(self, entry: Any) -> None:  # noqa: ANN401 - as `GroundTruth.history`
         """Append the entry and pass it to the recorder."""
         super().append(entry)
         kind, _, stream, _, count = entry

@@ -1,6 +1,6 @@
 """Selects what the diagram of a recorded run shows: the epoch, the time window around its cut, and the messages.
 
-A `Stream` is one channel between two process instances. A `GhostCut` is the simulator's ground truth about a
+A `Stream` is one channel between two process instances. A `RecordedCut` is the simulator's ground truth about a
 participant's cut, including how many messages it had sent and received on each stream.
 """
 
@@ -17,7 +17,7 @@ from simulations.world.event_queue import MS
 if TYPE_CHECKING:
     from simulations.commands.pictures.recorder import EpochSeen, Recorder
     from simulations.options import Fault, Options
-    from simulations.oracles.ghost import GhostCut, Stream
+    from simulations.oracles.ground_truth import RecordedCut, Stream
     from simulations.run import Outcome
 
 ARROWS_MAX: Final = 400
@@ -49,10 +49,10 @@ def scene_of(
     Raises:
         NothingToShow: The run has no such epoch or window.
     """
-    return _Choice(recorder, outcome, epoch, begin, end).scene()
+    return _SceneBuilder(recorder, outcome, epoch, begin, end).scene()
 
 
-class _Choice:
+class _SceneBuilder:
     def __init__(
         self, recorder: Recorder, outcome: Outcome, epoch: int | None, begin: int | None, end: int | None
     ) -> None:
@@ -60,7 +60,7 @@ class _Choice:
         self.outcome = outcome
         self.options: Options = recorder.cluster.options
         self.epoch = self._choose(epoch)
-        self.cuts: dict[str, GhostCut] = recorder.cuts.get(self.epoch.number, {}) if self.epoch is not None else {}
+        self.cuts: dict[str, RecordedCut] = recorder.cuts.get(self.epoch.number, {}) if self.epoch is not None else {}
         self.flights = {stream: range(*self._between(stream)) for stream in recorder.times}
         self.begin, self.end = self._window()
         self.begin = self.begin if begin is None else begin
@@ -110,7 +110,8 @@ class _Choice:
         ]
         if not inner:
             inner = list(log.values())
-        begin, end = min(inner), max(inner)
+        begin = min(inner)
+        end = max(inner)
         reach = max(MS, end - begin)
         if "started" in log:
             begin = max(begin - reach, min(begin, log["started"]))
@@ -333,7 +334,7 @@ class _Choice:
             ends_at = min(at + fault.for_ns, max(at, self.options.faults_ns)) if lasts else at
             if at > self.end or ends_at < self.begin:
                 continue
-            title = f"{_fault_words(fault)}\n{_ms(at)}" + (f" to {_ms(ends_at)}" if lasts else "")
+            title = f"{_fault_label(fault)}\n{_ms(at)}" + (f" to {_ms(ends_at)}" if lasts else "")
             if fault.kind == "pause":
                 ends = [moment for moment, event, _ in self.recorder.lives.get(fault.who, []) if event != "Started"]
                 ends_at = min([ends_at, *(moment for moment in ends if moment >= at)])
@@ -343,13 +344,14 @@ class _Choice:
                 affected = [fault.who] if fault.kind == "partition" else [fault.who, fault.other]
                 spans += [Span(who=who, begin=at, end=ends_at, kind="partition", title=title) for who in affected]
             if fault.kind not in _SHOWN_OTHERWISE:
-                spans.append(Span(who="", begin=at, end=ends_at, kind="fault", title=title, label=_fault_words(fault)))
+                spans.append(Span(who="", begin=at, end=ends_at, kind="fault", title=title, label=_fault_label(fault)))
         return spans
 
 
-def _positions(cuts: dict[str, GhostCut], stream: Stream) -> tuple[int, int]:
+def _positions(cuts: dict[str, RecordedCut], stream: Stream) -> tuple[int, int]:
     """Return the stream's sent and received counts at the cut, or (0, 0) if it is not a channel of the cut."""
-    source, target = cuts.get(stream.source), cuts.get(stream.target)
+    source = cuts.get(stream.source)
+    target = cuts.get(stream.target)
     if source is None or target is None:
         return 0, 0
     if (source.session, target.session) != (stream.source_session, stream.target_session):
@@ -375,7 +377,7 @@ def _times(put: int, arrived: int | None, otherwise: str = "the run had") -> str
     return f"put {_ms(put)}, arrived {_ms(arrived)}, {(arrived - put) / 1e6:.3f} ms on the way"
 
 
-def _fault_words(fault: Fault) -> str:
+def _fault_label(fault: Fault) -> str:
     ends = " → ".join(name for name in (fault.who, fault.other) if name)
     return " ".join(word for word in (fault.kind, ends, fault.point) if word)
 

@@ -76,9 +76,10 @@ class Broker:
     """The broker's configuration and active fault, which survive its restarts."""
 
     def __init__(self, network: Network) -> None:
-        self.random, self.probes = network.random, network.probes
+        self.random = network.random
+        self.probes = network.probes
         self.limit = self.random.pick((4_000, 30_000, 4 * MIB))
-        self.beyond = self.random.pick(("named", "dropped", "disconnected"))
+        self.oversize_policy = self.random.pick(("named", "dropped", "disconnected"))
         """Policy for oversized messages: announce the limit (``named``), drop them silently, or disconnect."""
         self.trouble = ""
         """The active fault: ``lossy``, or an operation that is denied (``subscribe``, ``publish``, ``read``)."""
@@ -99,19 +100,21 @@ class _Session(_Packets):
         self._broker.subscribers.pop(self, None)
 
     def received(self, packet: _Packet) -> None:
-        broker, kind = self._broker, packet.kind
-        denied, target = broker.trouble == kind, packet.topic.rpartition("/")[2]
+        broker = self._broker
+        kind = packet.kind
+        denied = broker.trouble == kind
+        target = packet.topic.rpartition("/")[2]
         if packet.number:
             self.send(_Packet(kind, packet.number, denied=denied))
         if denied:
             broker.probes.hit("mqtt.denied")
         elif kind == "connect":
-            self.send(_Packet(kind, broker.limit if broker.beyond == "named" else 0))
+            self.send(_Packet(kind, broker.limit if broker.oversize_policy == "named" else 0))
         elif kind == "subscribe":
             broker.subscribers[self] = target
         elif kind == "publish" and len(packet.topic) + len(packet.payload) > broker.limit:
             broker.probes.hit("mqtt.too_large")
-            if broker.beyond != "dropped":
+            if broker.oversize_policy != "dropped":
                 self.stream.abort()
         elif kind == "publish":
             for session in [subscriber for subscriber, name in broker.subscribers.items() if name == target]:
@@ -127,11 +130,12 @@ class _Paho(_Packets):
 
     def __init__(self, host: Host, callbacks: Any) -> None:  # noqa: ANN401 - the real client, which has aiomqtt's callbacks
         super().__init__()
-        self._host, self._callbacks = host, callbacks
+        self._host = host
+        self._callbacks = callbacks
         self.on_disconnect = callbacks.on_disconnect
         self._number = 0
         self._unwritten: list[int] = []
-        self._leaves = False
+        self._disconnecting = False
 
     @property
     def _in_packet(self) -> dict[str, int]:
@@ -146,7 +150,7 @@ class _Paho(_Packets):
         self.send(_Packet("connect"))
 
     def disconnect(self) -> int:
-        self._leaves = True
+        self._disconnecting = True
         if hasattr(self, "stream"):
             self.stream.close()
         return 0
@@ -176,10 +180,11 @@ class _Paho(_Packets):
 
     def connection_lost(self, exc: Exception | None) -> None:
         if self.on_disconnect is not None:
-            self.on_disconnect(self, None, None, _GRANTED if self._leaves else _LOST, None)
+            self.on_disconnect(self, None, None, _GRANTED if self._disconnecting else _LOST, None)
 
     def received(self, packet: _Packet) -> None:
-        callbacks, code = self._callbacks, _DENIED if packet.denied else _GRANTED
+        callbacks = self._callbacks
+        code = _DENIED if packet.denied else _GRANTED
         match packet.kind:
             case "connect":
                 callbacks.on_connect(self, None, None, code, SimpleNamespace(MaximumPacketSize=packet.number))

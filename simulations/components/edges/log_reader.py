@@ -22,7 +22,7 @@ import msgspec
 
 from participant.effects.entries import Entry, Kind
 from participant.effects.ledger import Put, encode_change
-from participant.logs.parts import Life, PartName, Stretch
+from participant.logs.parts import PartName, RecordRun, WriterId
 from participant.logs.recovery import LogIdentity
 from participant.logs.turns.records import TurnRecord, encode_record
 from participant.runtime.offline import folder_reader
@@ -49,7 +49,7 @@ JUMPS_MAX: Final = folder_reader.TRIES // 2
 """Maximum jumps per read. The reader is allowed to give up if every one of its attempts is disturbed."""
 
 
-class _Moment(NamedTuple):
+class _FolderState(NamedTuple):
     """The folder between two of the writer's system calls, and what had been acknowledged by then."""
 
     files: dict[str, tuple[int, bytes]]
@@ -68,7 +68,7 @@ class _Writer(SimulatedFiles):
 
     def __init__(self, random: Prng) -> None:
         super().__init__(random)
-        self.moments: list[_Moment] = []
+        self.moments: list[_FolderState] = []
         self._inodes: dict[str, int] = {}
         self._turns = self._steps = 0
         self._drops = False
@@ -76,27 +76,31 @@ class _Writer(SimulatedFiles):
 
     def write_log(self) -> None:
         """Write records, randomly dropping old turns and inputs, and rewriting all steps as compaction does."""
-        random, written = self._prng, dict.fromkeys(PartName, 0)
+        random = self._prng
+        written = dict.fromkeys(PartName, 0)
         sizes = {"segment_bytes": random.pick((1, 1, 600)), "input_bytes": random.pick((16, 16, 4_000, 1 << 20))}
         log = LogFiles(self, LogIdentity("simulated", "p1"), now=lambda: 1, **sizes)  # type: ignore[arg-type]  # numbers
-        log.begin(Life(1, 1))
+        log.begin(WriterId(1, 1))
         for _ in range(WRITES):
-            turns, steps, compact = self._turns + random.between(1, 2), self._steps + 1, random.chance(1, 8)
+            turns = self._turns + random.between(1, 2)
+            steps = self._steps + 1
+            compact = random.chance(1, 8)
             records = {
                 PartName.TURNS: [_turn(number) for number in range(self._turns + 1, turns + 1)],
                 PartName.EFFECTS: [_step(number) for number in range(1 if compact else steps, steps + 1)],
                 PartName.INPUTS: [b"\xa5input"] * random.between(1, 2),
             }
             runs = {
-                part: Stretch(written[part] + 1, len(batch), b"".join(batch), compact and part is PartName.EFFECTS)
+                part: RecordRun(written[part] + 1, len(batch), b"".join(batch), compact and part is PartName.EFFECTS)
                 for part, batch in records.items()
             }
             self._drops = False
             log.write(runs, sync=True)
             written = {part: written[part] + len(records[part]) for part in PartName}
-            self._turns, self._steps = turns, steps
+            self._turns = turns
+            self._steps = steps
             self._drops = random.chance(1, 4)
-            self._note()
+            self._capture()
             for _ in range(random.between(1, 8) if self._drops else 0):
                 part = random.pick((PartName.TURNS, PartName.TURNS, PartName.INPUTS))
                 self._kept[part] = min(written[part], self._kept[part] + log_uniform(random, 1, 4))
@@ -106,32 +110,32 @@ class _Writer(SimulatedFiles):
         """The file gets the lowest free inode, as in ext4."""
         super().create(name, data)
         self._inodes[name] = next(inode for inode in count(1) if inode not in self._inodes.values())
-        self._note()
+        self._capture()
 
     def append(self, name: str, data: bytes, at: int | None = None) -> None:
         """A reader may see only the beginning of a write."""
         cut = self._prng.below(len(data))
         for piece in (data[:cut], data[cut:]):
             super().append(name, piece, at)
-            self._note()
+            self._capture()
 
     def rename(self, name: str, to: str) -> None:
         """This frees the inode of the file that had the name."""
         super().rename(name, to)
         self._inodes[to] = self._inodes.pop(name)
-        self._note()
+        self._capture()
 
     def remove(self, names: Iterable[str]) -> None:
         """Remove each file with a separate system call."""
         for name in names:
             super().remove([name])
             self._inodes.pop(name, None)
-            self._note()
+            self._capture()
 
-    def _note(self) -> None:
+    def _capture(self) -> None:
         files = {name: (self._inodes[name], self.read(name)) for name in self.names()}
         if self._turns:
-            self.moments.append(_Moment(files, self._turns, self._steps, self._kept[PartName.TURNS], self._drops))
+            self.moments.append(_FolderState(files, self._turns, self._steps, self._kept[PartName.TURNS], self._drops))
 
 
 def _turn(number: int) -> bytes:
@@ -152,27 +156,29 @@ class _Reading:
 
     where = f"/simulated/p1/{LOG_NAME}"
 
-    def __init__(self, moments: list[_Moment], random: Prng, probes: Probes) -> None:
-        self._moments, self._random, self._probes = moments, random, probes
+    def __init__(self, moments: list[_FolderState], random: Prng, probes: Probes) -> None:
+        self._moments = moments
+        self._random = random
+        self._probes = probes
         self._at = random.pick(
             [index for index, moment in enumerate(moments) if moment.drops or not random.below(4)] or [0]
         )
-        self._one_of = {call: random.pick((3, 10, 100)) for call in ("list", "head", "read")}
+        self._jump_odds = {call: random.pick((3, 10, 100)) for call in ("list", "head", "read")}
         """One in this many calls of each type is preceded by a jump. Otherwise the frequent head reads get them all."""
-        self._far = random.pick((2, 4, 32))
+        self._jump_max = random.pick((2, 4, 32))
         self.began = moments[self._at]
         self.calls = self.jumps = 0
 
     @property
-    def now(self) -> _Moment:
+    def now(self) -> _FolderState:
         """The folder's current state."""
         return self._moments[self._at]
 
     def _files(self, call: str) -> dict[str, tuple[int, bytes]]:
         self.calls += 1
-        if self.jumps < JUMPS_MAX and self._random.chance(1, self._one_of[call]):
+        if self.jumps < JUMPS_MAX and self._random.chance(1, self._jump_odds[call]):
             self.jumps += 1
-            self._at = min(len(self._moments) - 1, self._at + self._random.between(1, self._far))
+            self._at = min(len(self._moments) - 1, self._at + self._random.between(1, self._jump_max))
         return self.now.files
 
     def names(self) -> list[str]:
@@ -230,7 +236,7 @@ def read_beside_writer(seed: int, trace: Trace, probes: Probes) -> None:
 
 def _read(read: Callable[[_Path, _Reading], str], reading: _Reading) -> str:
     """Perform one read. Return a description of what is wrong with it, or "" if it is correct."""
-    stubs: dict[str, Any] = dict.fromkeys(("elsewhere_of", "refuse_later"), lambda _: None)
+    stubs: dict[str, Any] = dict.fromkeys(("read_redirect", "refuse_newer_format"), lambda _: None)
     with patch.multiple(folder_reader, FolderFiles=lambda _: reading, os=reading, **stubs):
         try:
             return read(_Path(reading.where).parent, reading)
@@ -243,7 +249,7 @@ def _read_history(folder: Any, reading: _Reading) -> str:  # noqa: ANN401 - stan
     numbers = [turn["number"] for turn in document["turns"]]
     if numbers != [turn["outputs"][0]["payload"] for turn in document["turns"]]:
         return f"turns {numbers} come with the contents of others"
-    return _lacks("turns", numbers, reading.now.kept_from, reading.began.turns)
+    return _check_range("turns", numbers, reading.now.kept_from, reading.began.turns)
 
 
 def _read_agents(folder: Any, reading: _Reading) -> str:  # noqa: ANN401 - as above
@@ -252,15 +258,15 @@ def _read_agents(folder: Any, reading: _Reading) -> str:  # noqa: ANN401 - as ab
         for agent in folder_reader.logged_agents(folder)
         for number in range(agent["last_turn_at_ms"] - agent["turns"] + 1, agent["last_turn_at_ms"] + 1)
     ]
-    return _lacks("counted turns", numbers, reading.now.kept_from, reading.began.turns)
+    return _check_range("counted turns", numbers, reading.now.kept_from, reading.began.turns)
 
 
 def _read_effects(folder: Any, reading: _Reading) -> str:  # noqa: ANN401 - as above
     numbers = [effect["ordinal"] for effect in folder_reader.effects_page(folder)["effects"]]
-    return _lacks("steps", numbers[::-1], 1, reading.began.steps)
+    return _check_range("steps", numbers[::-1], 1, reading.began.steps)
 
 
-def _lacks(label: str, numbers: list[int], first: int, last: int) -> str:
+def _check_range(label: str, numbers: list[int], first: int, last: int) -> str:
     """Return an error description unless the numbers are consecutive and cover `first` to `last`."""
     if (
         numbers

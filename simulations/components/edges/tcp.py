@@ -34,7 +34,9 @@ class Network:
     """The listening hosts, and the latency and bandwidth of the links."""
 
     def __init__(self, world: World, random: Prng, probes: Probes) -> None:
-        self.world, self.random, self.probes = world, random, probes
+        self.world = world
+        self.random = random
+        self.probes = probes
         self.latency_ns = log_uniform(random, 50 * US, 20 * MS)
         self.byte_ns = random.pick((1, 10, 500))
         self.window = random.pick((16_384, 131_072))
@@ -48,7 +50,8 @@ class Network:
         if to not in self.listeners or host.killed:
             raise ConnectionRefusedError(errno.ECONNREFUSED, "Connection refused")
         server, protocol = self.listeners[to]
-        own, other = Socket(host), Socket(server)
+        own = Socket(host)
+        other = Socket(server)
         own.other, other.other = other, own
         server.loop.call_soon(lambda: other.attach(protocol()))
         return own
@@ -117,11 +120,12 @@ class Socket(asyncio.Transport):
 
     def __init__(self, host: Host) -> None:
         super().__init__()
-        self._host, self._network = host, host.network
+        self._host = host
+        self._network = host.network
         self._protocol: Any = None
         self._unsent = bytearray()
         self._unread: deque[bytes] = deque()
-        self._room = host.network.window
+        self._window_left = host.network.window
         self._high = 65_536
         self._last_at = 0
         self._full = self._paused = self._due = self._closing = self._closed = False
@@ -132,7 +136,7 @@ class Socket(asyncio.Transport):
     @property
     def busy(self) -> bool:
         """Whether bytes sent from this socket are still in transit."""
-        return self._room < self._network.window and not self.half_open and not self.other._closed
+        return self._window_left < self._network.window and not self.half_open and not self.other._closed
 
     def attach(self, protocol: asyncio.BaseProtocol) -> None:
         """Start delivering this socket's events to the protocol."""
@@ -195,11 +199,11 @@ class Socket(asyncio.Transport):
 
     def _flush(self) -> None:
         random = self._network.random
-        while self._unsent and self._room:
-            size = min(len(self._unsent), self._room)
+        while self._unsent and self._window_left:
+            size = min(len(self._unsent), self._window_left)
             if random.chance(1, 3):
                 size = log_uniform(random, 1, size)
-            self._room -= size
+            self._window_left -= size
             self._send(bytes(self._unsent[:size]))
             del self._unsent[:size]
         if not self._unsent and self._closing:
@@ -248,7 +252,7 @@ class Socket(asyncio.Transport):
         while self._unread and self._unread[0] and self._network.random.chance(1, 2):
             data += self._unread.popleft()
         other = self.other
-        other._room += len(data)
+        other._window_left += len(data)
         if other._unsent:
             other._host.loop.call_soon(other._flush)
         if isinstance(self._protocol, asyncio.BufferedProtocol):

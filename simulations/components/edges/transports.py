@@ -55,12 +55,12 @@ FAULTS: Final = ("cut", "half-open", "partition", "pause", "crash", "stop")
 BROKER_FAULTS: Final = ("lossy", "subscribe", "publish", "read")
 
 
-class _End(Host):
+class _Endpoint(Host):
     """An endpoint: a process that runs one transport and receives its callbacks."""
 
-    def __init__(self, scenario: _Act, name: str) -> None:
+    def __init__(self, scenario: _Scenario, name: str) -> None:
         super().__init__(scenario.network, name, 20 * US)
-        self._act = scenario
+        self._scenario = scenario
         self.wire: SimulatedMqtt | websocket.WebSocketTransport = (
             SimulatedMqtt(self, CLUSTER)
             if scenario.broker
@@ -72,7 +72,7 @@ class _End(Host):
         self.watch = PeerWatch(name, self.wire, clock, lambda: scenario.probes.hit("transport.peer_silent"))
         self.peers = {peer: f"ws://{peer}:{PORT}" for peer in scenario.names if peer != name}
         self.connected: dict[str, bool] = {}
-        self.owed: dict[bytes, str] = {}
+        self.undelivered: dict[bytes, str] = {}
         """Sent frames that have not arrived yet -> their target."""
         self.received: list[bytes] = []
         self.ends = asyncio.Event()
@@ -95,40 +95,40 @@ class _End(Host):
     def _ran(self, main: asyncio.Future[None]) -> None:
         main.result()
         self.kill()
-        self._act.start_later(self)
+        self._scenario.start_later(self)
 
     def kill(self) -> None:
         super().kill()
         self.loop.call_soon(self.ends.set)
 
     def send(self, peer: str, frame: bytes) -> None:
-        self.owed[frame] = peer
+        self.undelivered[frame] = peer
         if not self.ends.is_set() and self.wire.send(peer, frame):
-            self._act.on_their_way[peer, frame] += 1
+            self._scenario.in_transit[peer, frame] += 1
 
     def _resend(self, to: str = "") -> None:
-        for frame, peer in list(self.owed.items()):
+        for frame, peer in list(self.undelivered.items()):
             if to in ("", peer):
                 self.send(peer, frame)
         if not to and not self.ends.is_set():
             self.loop.call_later(RESEND_NS / SECOND, self._resend)
 
     def frame_received(self, frame: bytes) -> None:
-        scenario = self._act
+        scenario = self._scenario
         self._note("Received", f"{len(frame)} bytes", frame[-16:])
-        scenario.on_their_way[self.name, frame] -= 1
-        if scenario.on_their_way[self.name, frame] < 0:
+        scenario.in_transit[self.name, frame] -= 1
+        if scenario.in_transit[self.name, frame] < 0:
             self.loop.fail(Violation("I6", f"{self.name} received an unsent or duplicate frame: {frame[:96]!r}"))
-        if len(frame) > large_frames.WHOLE_BYTES_MAX or (scenario.broker and len(frame) > scenario.broker.limit):
+        if len(frame) > large_frames.UNFRAGMENTED_BYTES_MAX or (scenario.broker and len(frame) > scenario.broker.limit):
             scenario.probes.hit("transport.pieces_joined")
         self.received.append(frame)
         for end in scenario.ends.values():
-            end.owed.pop(frame, None)
+            end.undelivered.pop(frame, None)
 
     def peer_connected(self, peer: str) -> None:
         self._note("Connected", peer)
         if self.connected.get(peer) is False:
-            self._act.probes.hit("mqtt.connected_again" if self._act.broker else "websocket.connected_again")
+            self._scenario.probes.hit("mqtt.connected_again" if self._scenario.broker else "websocket.connected_again")
         self.connected[peer] = True
         self.loop.call_soon(self._resend, peer)
 
@@ -141,20 +141,21 @@ class _End(Host):
             self.world.trace.note(self.now, self.name, event, detail, mark)
 
 
-class _Act(logging.Handler):
+class _Scenario(logging.Handler):
     """One scenario: the endpoints, their faults and the checks. As a log handler, it fails on any logged error."""
 
     def __init__(self, seed: int, trace: Trace, probes: Probes, *, broker: bool) -> None:
         super().__init__()
-        self.world, self.probes = World(trace, steps_max=500_000), probes
+        self.world = World(trace, steps_max=500_000)
+        self.probes = probes
         self.random = stream(seed, "transports")
         self.network = Network(self.world, stream(seed, "tcp"), probes)
         self.broker = Broker(self.network) if broker else None
         self.names = ["p1", "p2", "p3"][: self.random.between(2, 3)]
         self.hosts: list[Host] = []
         """All processes, including terminated ones."""
-        self.ends: dict[str, _End] = {}
-        self.on_their_way: Counter[tuple[str, bytes]] = Counter()
+        self.ends: dict[str, _Endpoint] = {}
+        self.in_transit: Counter[tuple[str, bytes]] = Counter()
         self._codec = FrameCodec(CLUSTER, KEYS)
         self._bytes = Random(seed)  # noqa: S311 - not a secret
         self._frames = 0
@@ -175,7 +176,7 @@ class _Act(logging.Handler):
             self.hosts.append(Host(self.network, name, self.random.pick((20 * US, 2 * MS))))
             self.broker.run_on(self.hosts[-1])
         else:
-            self.ends[name] = _End(self, name)
+            self.ends[name] = _Endpoint(self, name)
             self.hosts.append(self.ends[name])
 
     def start_later(self, host: Host) -> None:
@@ -188,13 +189,15 @@ class _Act(logging.Handler):
         return self._codec.encode(**numbers, first=self._frames, source=source, target=target, body=body)
 
     def _send(self, source: str, target: str, size: int) -> bytes:
-        end, frame = self.ends[source], self._frame(source, target, size)
-        end.owed[frame] = target
+        end = self.ends[source]
+        frame = self._frame(source, target, size)
+        end.undelivered[frame] = target
         end.loop.call_soon(end.send, target, frame)
         return frame
 
     def with_faults(self) -> None:
-        random, machines = self.random, [*([BROKER] if self.broker else []), *self.names]
+        random = self.random
+        machines = [*([BROKER] if self.broker else []), *self.names]
         for name in machines:
             self.start(name)
         largest = 80_000 if self.broker or random.chance(3, 4) else 1_200_000
@@ -204,7 +207,8 @@ class _Act(logging.Handler):
             size = log_uniform(random, 5, 80_000) if number else largest
             self.world.at(random.below(FAULTS_NS), random, self._send, source, target, size)
         for _ in range(random.between(1, 6)):
-            kind, at = random.pick(FAULTS + BROKER_FAULTS if self.broker else FAULTS), random.below(FAULTS_NS)
+            kind = random.pick(FAULTS + BROKER_FAULTS if self.broker else FAULTS)
+            at = random.below(FAULTS_NS)
             until = min(FAULTS_NS, at + random.pick((10 * MS, SECOND, 12 * SECOND)))
             name = random.pick(machines)
             self.world.at(at, random, self._fault, kind, name, until)
@@ -232,7 +236,7 @@ class _Act(logging.Handler):
         elif kind in BROKER_FAULTS and self.broker:
             self.broker.trouble = kind
             self.world.at(until, self.random, setattr, self.broker, "trouble", "")
-        elif not isinstance(host, _End):
+        elif not isinstance(host, _Endpoint):
             host.kill()
             self.start_later(host)
         elif kind == "crash":
@@ -247,24 +251,24 @@ class _Act(logging.Handler):
                 raise LivenessViolation(invariant, f"after {within_ns // SECOND} s without faults, {text}")
             self.world.run(self.world.now + 100 * MS)
 
-    def _unwell(self) -> str:
+    def _find_problem(self) -> str:
         for name, end in self.ends.items():
             if end.killed or end.ends.is_set():
                 return f"{name} does not run"
             if disconnected := [peer for peer in end.peers if not end.connected.get(peer)]:
                 return f"{name} is not connected to {disconnected[0]}"
-            for frame, peer in end.owed.items():
+            for frame, peer in end.undelivered.items():
                 return f"a frame of {len(frame)} bytes from {name} has not reached {peer}"
             for alert in end.watch.alerts():
                 return alert.detail
         return "bytes still flow" if any(socket.busy for host in self.hosts for socket in host.sockets) else ""
 
     def healed(self) -> None:
-        self._demand("L2", HEALED_NS, self._unwell)
+        self._demand("L2", HEALED_NS, self._find_problem)
         for name, end in self.ends.items():  # a half-open connection shows only when it is used
             for peer in end.peers:
                 self._send(name, peer, 100)
-        self._demand("L2", HEALED_NS, self._unwell)
+        self._demand("L2", HEALED_NS, self._find_problem)
         self._demand("L7", HEALED_NS, self._left_open)
 
     def _left_open(self) -> str:
@@ -289,7 +293,7 @@ class _Act(logging.Handler):
         self._demand("L9", CLOSED_NS, lambda: "" if sender.killed else f"{sender.name} has not closed")
         self._demand("L7", SECOND, lambda: "".join(f"{task.get_name()} is left" for task in sender.loop.tasks()[:1]))
         with suppress(LivenessViolation):
-            self._demand("I40", CLOSED_NS, lambda: "frames are owed" * bool(sender.owed))
+            self._demand("I40", CLOSED_NS, lambda: "frames are owed" * bool(sender.undelivered))
         received = list(dict.fromkeys(frame for frame in receiver.received[before:] if frame in last))
         if received != last:
             numbers = [last.index(frame) + 1 for frame in received]
@@ -297,7 +301,8 @@ class _Act(logging.Handler):
 
     def unwind(self) -> None:
         """Let all tasks finish, so that the interpreter does not warn about pending ones."""
-        self._over, self._restarts = True, False
+        self._over = True
+        self._restarts = False
         for host in self.hosts:
             host.kill()
         with suppress(Exception):  # the scenario's outcome is already decided
@@ -316,7 +321,8 @@ def carry_frames(seed: int, trace: Trace, probes: Probes, *, broker: bool) -> No
     Raises:
         Violation: I6, I40, L2, L7 or L9.
     """
-    scenario, logger = _Act(seed, trace, probes, broker=broker), logging.getLogger("cleancut")
+    scenario = _Scenario(seed, trace, probes, broker=broker)
+    logger = logging.getLogger("cleancut")
     with ExitStack() as stack:
         for owner, name, value in (
             (logger, "handlers", [scenario]),

@@ -56,11 +56,13 @@ class ChangingWorld(World):
         key = min(a, b), max(a, b)
         if key in self._cut or a not in self.members or b not in self.members:
             return
-        membership_a, membership_b = self.members[a].raft.membership, self.members[b].raft.membership
+        membership_a = self.members[a].raft.membership
+        membership_b = self.members[b].raft.membership
         if not self._links.get(key):
             if b not in membership_a.peers and a not in membership_b.peers:
                 return
-            self._hello[a, b], self._hello[b, a] = membership_a.current.version, membership_b.current.version
+            self._hello[a, b] = membership_a.current.version
+            self._hello[b, a] = membership_b.current.version
         super().link(a, b, up=membership_a.admits(b, self._hello[b, a]) and membership_b.admits(a, self._hello[a, b]))
 
     def change(self, leader: str, name: str, *, add: bool) -> str:
@@ -103,7 +105,8 @@ class ChangingWorld(World):
         leaders = [name for name, member in self.members.items() if member.raft._isLeader()]  # noqa: SLF001
         if not leaders:
             return
-        leader, name = self.prng.pick(leaders), self.prng.pick(self.names)
+        leader = self.prng.pick(leaders)
+        name = self.prng.pick(self.names)
         raft = self.members[leader].raft
         before = raft.membership.current
         # Changes that come too early are the dangerous ones.
@@ -122,7 +125,9 @@ class ChangingWorld(World):
                     self.link(leader, other, up=False)
 
     def _make(self, name: str) -> GuardedMember:
-        names, disk, join = sorted({*self.founders, name}), self._disks[name], name in self._newcomers
+        names = sorted({*self.founders, name})
+        disk = self._disks[name]
+        join = name in self._newcomers
         entries = self.options.compact_entries
         return GuardedMember(name, names, self._post, disk, lambda: self.now, entries, join=join)
 

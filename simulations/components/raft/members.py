@@ -203,7 +203,8 @@ class GuardedMember:
         self._answers.clear()
 
     def _send_queue(self) -> None:
-        outgoing, self._outgoing = self._outgoing, []
+        outgoing = self._outgoing
+        self._outgoing = []
         for target, frame in outgoing:
             if target in self._up:
                 self._post(self.name, target, frame)

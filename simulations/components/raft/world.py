@@ -320,7 +320,7 @@ class World:
         spare = len(self.members) - doomed > len(self.names) // 2 + 1
         if draw < options.crashes:
             if spare:
-                self._hurt(self.prng.pick(sorted(self.members)))
+                self._inject_crash(self.prng.pick(sorted(self.members)))
             return True
         draw -= options.crashes
         if draw < options.restarts:
@@ -335,7 +335,7 @@ class World:
             return True
         return False
 
-    def _hurt(self, name: str) -> None:
+    def _inject_crash(self, name: str) -> None:
         disk = self._disks[name]
         if self.options.guarded and self.prng.chance(1, 2):
             disk.die_at = disk.operations + self.prng.between(1, 8)
@@ -371,14 +371,17 @@ def last(member: SimulatedMember) -> int:
 def simulated_library(world: World) -> Iterator[None]:
     """A context in which the library uses the world's clock and random numbers."""
     module = pysyncobj.syncobj
-    real_clock, real_random, disabled = module.monotonicTime, module.random, logging.root.manager.disable
+    real_clock = module.monotonicTime
+    real_random = module.random
+    disabled = logging.root.manager.disable
     module.monotonicTime = lambda: world.now
     module.random = Prng(world.outcome.seed ^ 0x5EED)
     logging.disable(logging.CRITICAL)
     try:
         yield
     finally:
-        module.monotonicTime, module.random = real_clock, real_random
+        module.monotonicTime = real_clock
+        module.random = real_random
         logging.disable(disabled)
 
 
@@ -393,7 +396,7 @@ def run_schedule(seed: int, options: Options) -> Outcome:
             world.close()
 
 
-def _trouble_a_minority(world: World) -> None:
+def _disrupt_minority(world: World) -> None:
     """Temporarily block, partition or crash a minority of followers, and check that the term does not change."""
     prng = world.prng
     while not world.settled():
@@ -405,7 +408,8 @@ def _trouble_a_minority(world: World) -> None:
         followers = [name for name in world.names if name != leader]
         faults = []
         for _ in range(world.options.size // 2):
-            name, fault = prng.pick(followers), prng.pick(("deaf", "deaf to the leader", "cut off", "down"))
+            name = prng.pick(followers)
+            fault = prng.pick(("deaf", "deaf to the leader", "cut off", "down"))
             followers.remove(name)
             faults.append(f"{name} was {fault}")
             others = [leader] if fault == "deaf to the leader" else [peer for peer in world.names if peer != name]
@@ -432,7 +436,7 @@ def _trouble_a_minority(world: World) -> None:
 def _run_phases(world: World) -> Outcome:
     options = world.options
     if options.bad_minority:
-        _trouble_a_minority(world)
+        _disrupt_minority(world)
     for step in range(world.prng.between(options.steps_min, options.steps_max)):
         world.step(submit=True, faults=True)
         if step % 20 == 0:

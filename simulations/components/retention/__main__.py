@@ -33,7 +33,9 @@ def sweep(seeds: str, jobs: int, bug: str | None) -> None:
     first, _, last = seeds.partition("..")
     if not (first.isdecimal() and (last or first).isdecimal()):
         raise click.BadParameter("expected FIRST..LAST, or one number", param_hint="--seeds")
-    numbers, counts, failed = range(int(first), int(last or first) + 1), Counter[str](), 0
+    numbers = range(int(first), int(last or first) + 1)
+    counts = Counter[str]()
+    failed = 0
     with ProcessPoolExecutor(jobs) as pool:
         for outcome in pool.map(partial(runs.run_seed, bug=bug or ""), numbers, chunksize=50):
             counts += outcome.counts

@@ -53,7 +53,7 @@ class Bucket(StoreView):
         offset = self._random.below(len(data))
         return self._random.pick((None, data[:offset], data[:offset] + bytes([data[offset] ^ 1]) + data[offset + 1 :]))
 
-    def spoiled(self, key: str) -> StoreView:
+    def corrupted(self, key: str) -> StoreView:
         """Return a view in which one object has a flipped bit, is truncated, or is swapped for another."""
         data = self.objects[key]
         offset = self._random.below(len(data))

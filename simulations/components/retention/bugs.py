@@ -24,7 +24,7 @@ from simulations.world.storage.log_disk import SimulatedFiles
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from protocol.epochs.walk import Named
+    from protocol.epochs.walk import ObjectRef
 
 
 def _as_far_as_readable(walk: Any) -> Any:  # noqa: ANN401 - the patched function
@@ -39,7 +39,7 @@ def _as_far_as_readable(walk: Any) -> Any:  # noqa: ANN401 - the patched functio
     return careless
 
 
-def _without(skipped: Callable[[Named], object]) -> Any:  # noqa: ANN401 - makes the patched function
+def _without(skipped: Callable[[ObjectRef], object]) -> Any:  # noqa: ANN401 - makes the patched function
     """Make an epoch traversal omit the objects that match `skipped`."""
     return lambda walk: lambda *args, **kwargs: filterfalse(skipped, walk(*args, **kwargs))
 
@@ -56,15 +56,15 @@ def _named_first(create: Any) -> Any:  # noqa: ANN401 - the patched method
 
 def _synced_again(sync: Any) -> Any:  # noqa: ANN401 - the patched method
     """Retry a failed fsync without rewriting the data."""
-    return lambda self, name: self.space.anew(self.where, lambda: sync(self, name))
+    return lambda self, name: self.space.retry_write(self.where, lambda: sync(self, name))
 
 
 BUGS: Final[dict[str, tuple[object, str, Any]]] = {
     "pack-without-epoch": (packs.PackBuilder, "__init__", lambda real: lambda self, *_, **__: real(self)),
-    "uploads-not-awaited": (Collector, "_uploads_go_on", lambda _: lambda self, through: False),
+    "uploads-not-awaited": (Collector, "_uploads_pending", lambda _: lambda self, through: False),
     "stuck-epoch-awaited": (
         Collector,
-        "_uploads_go_on",
+        "_uploads_pending",
         lambda _: lambda self, through: self._context.ledger.state.ended_through < through,
     ),
     "sealed-epoch-unmarked": (
@@ -85,7 +85,7 @@ BUGS: Final[dict[str, tuple[object, str, Any]]] = {
         _without(lambda named: named.key.startswith("snapshots/") and not named.participant),
     ),
     "layers-unmarked": (
-        walk._Unfolded,  # noqa: SLF001
+        walk._MergedLayers,  # noqa: SLF001
         "move_to",
         lambda real: lambda self, objects: real(self, objects) if len(objects) == 1 else {},
     ),
@@ -96,7 +96,7 @@ BUGS: Final[dict[str, tuple[object, str, Any]]] = {
     "failed-segment-continued": (LogFiles, "_attempt", lambda _: LogFiles._write),  # noqa: SLF001
     "drop-takes-all-parts": (
         LogFiles,
-        "_write_again",
+        "_compact",
         lambda real: lambda self, spans, starts: real(self, spans, [max(starts)] * len(starts)),
     ),
     "unsynced-batch-called-synced": (

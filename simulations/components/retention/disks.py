@@ -1,6 +1,6 @@
 """Crash-consistency checks of the filesystem store and the log, under I/O errors and power loss.
 
-The log has several parts (turns, effects and inputs), each with its own record numbers. A `Stretch` is a run of one
+The log has several parts (turns, effects and inputs), each with its own record numbers. A `RecordRun` is a run of one
 part's records; with ``anew`` it replaces all earlier ones. Failed checks raise `Violation` with the invariant's id.
 """
 
@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from participant.logs.parts import Life, PartName, Stretch
+from participant.logs.parts import PartName, RecordRun, WriterId
 from participant.logs.recovery import LogIdentity
 from participant.logs.segment import CorruptLog
 from participant.runtime.persistence.disk.log_files import LogFiles
@@ -34,7 +34,8 @@ _IDENTITY = LogIdentity("sim", "p1")
 
 def publish(random: Prng) -> None:
     """Check I13: throughout a put or repack, a reader sees a complete object or none, even after a power cut."""
-    disk, key = SimulatedDisk(), "packs/aa/one"
+    disk = SimulatedDisk()
+    key = "packs/aa/one"
     store = FilesystemStore("/store", ClusterName("sim"), system=disk)
     store.check_openable(writable=True)
     allowed: set[bytes | None] = {None}
@@ -58,7 +59,7 @@ class _History:
     """A model of the log: the batches written, in order, and which records may be missing."""
 
     def __init__(self) -> None:
-        self.batches: list[dict[PartName, Stretch]] = []
+        self.batches: list[dict[PartName, RecordRun]] = []
         self.durable = self.written = 0
         """`durable` batches survive a power loss; `written` batches survive a process crash."""
         self.needed = dict.fromkeys(PartName, 0)
@@ -83,13 +84,13 @@ class _History:
             for part in PartName
         }
         for count in range(self.written, len(self.batches) + 1):
-            if all(self._fits(part, count, found[part], backend.extent(part).next) for part in PartName):
+            if all(self._matches(part, count, found[part], backend.extent(part).next) for part in PartName):
                 del self.batches[count:]
                 self.durable = self.written = count
                 return
         raise Violation(invariant, f"{self.written} batches were promised, but records are missing or different")
 
-    def _fits(self, part: PartName, count: int, found: dict[int, bytes], end: int) -> bool:
+    def _matches(self, part: PartName, count: int, found: dict[int, bytes], end: int) -> bool:
         records = self.records(part, count)
         needed = {number for number in records if number >= self.needed[part]}
         return end == max(records, default=0) + 1 and found.items() <= records.items() and needed <= found.keys()
@@ -98,13 +99,15 @@ class _History:
 def log(random: Prng, counts: Counter[str]) -> None:
     """Check that a log returns every acknowledged, undropped record (I17), even after a failed fsync (I18)."""
     files = SimulatedFiles(random)
-    files.space.may_wait, files.space.pause_seconds = True, 0
-    history, invariant = _History(), "I17"
+    files.space.may_wait = True
+    files.space.pause_seconds = 0
+    history = _History()
+    invariant = "I17"
     for session in range(1, 6):
         size = random.pick((500, 2_000, 50_000))
         backend = LogFiles(files, _IDENTITY, segment_bytes=size, input_bytes=random.pick((4_000, 1 << 20)), now=int)
         try:
-            backend.begin(Life(1, session))
+            backend.begin(WriterId(1, session))
             history.check(backend, invariant)
         except CorruptLog as error:
             raise Violation(invariant, f"nothing has damaged the log, but: {error}") from error
@@ -113,13 +116,16 @@ def log(random: Prng, counts: Counter[str]) -> None:
         with suppress(ProcessDied):
             while True:
                 if random.chance(1, 8):
-                    files.fail_next_sync, invariant = random.pick(_FAULTS), "I18"
+                    files.fail_next_sync = random.pick(_FAULTS)
+                    invariant = "I18"
                     counts["failed fsyncs"] += 1
                 elif random.chance(1, 8):
                     files.fail_next_append = random.pick(_FAULTS)
                 operation = _drop if random.chance(1, 4) else _write
                 operation(backend, history, random)
-        files.die_at, files.fail_next_sync, files.fail_next_append = None, 0, 0
+        files.die_at = None
+        files.fail_next_sync = 0
+        files.fail_next_append = 0
         if invariant == "I18" or random.chance(2, 3):
             history.written = history.durable
             if random.chance(4, 5):
@@ -130,7 +136,7 @@ def _write(backend: LogFiles, history: _History, random: Prng) -> None:
     runs = {}
     for part in [part for part in PartName if random.chance(1, 2)]:
         data = msgspec.msgpack.encode(f"{random.below(1 << 30)} " * random.between(1, 60))
-        runs[part] = Stretch(max(history.records(part), default=0) + 1, 1, data, anew=random.chance(1, 12))
+        runs[part] = RecordRun(max(history.records(part), default=0) + 1, 1, data, anew=random.chance(1, 12))
     history.batches.append(runs)
     sync = random.chance(2, 3)
     backend.write(runs, sync=sync)

@@ -48,7 +48,7 @@ class LeaderProcess:
         """Advance the collector's state machine, and execute its effects."""
         world = self._world
         if self._leads and self.alive and world.now >= self._wakes_at:
-            self.collector.keep(Instant(world.now))
+            self.collector.reconcile(Instant(world.now))
             for due in self.collector.next_instant():
                 if world.leader is self and not world.now < self._timer <= due:
                     self._timer = due
@@ -57,7 +57,7 @@ class LeaderProcess:
             if isinstance(effect, RunJob):
                 world.spawn(self._run(effect))
                 if isinstance(effect.job, Delete | Repack):
-                    world.tempt(self)
+                    world.maybe_depose(self)
             elif isinstance(effect, Propose):
                 world.spawn(self._propose(effect.command))
             elif isinstance(effect, Answer):
@@ -91,7 +91,7 @@ class LeaderProcess:
         yield 10 * world.delay()
         result = parse_result(world.ledger.apply(encode_command(command, at=world.now)))
         world.counts[f"retire: {result.get('code', 'done')}"] += 1
-        world.judge.retired()
+        world.oracle.retired()
         yield from self._pause()
         self._context.proposals.applied(command.id)
         if result.get("code") == "stale-term":

@@ -8,7 +8,7 @@ from protocol.epochs import packs
 from protocol.system import disk_space
 from simulations.components.retention import disks
 from simulations.components.retention.bugs import BUGS
-from simulations.components.retention.judge import HOUR
+from simulations.components.retention.oracle import HOUR
 from simulations.components.retention.world import StorageWorld
 from simulations.world.patcher import Patcher
 from simulations.world.prng import stream
@@ -42,7 +42,8 @@ class Day(NamedTuple):
 
 def run_seed(seed: int, bug: str = "") -> Outcome:
     """Run one seed, optionally with the mutant named by `bug`."""
-    patcher, world = Patcher(), StorageWorld(seed)
+    patcher = Patcher()
+    world = StorageWorld(seed)
     disk_space.log.disabled = True
     try:
         if seed % 2:
@@ -68,13 +69,14 @@ def run_seed(seed: int, bug: str = "") -> Outcome:
 def month(epochs_a_day: int) -> Iterator[Day]:
     """Thirty days with the default rules and some faults. Raises `Violation`."""
     world = StorageWorld(0, soak_interval=24 * HOUR // epochs_a_day)
-    ledger, objects = world.ledger, world.bucket.objects
+    ledger = world.ledger
+    objects = world.bucket.objects
     for _ in range(30):
         world.run(epochs_a_day)
-        world.judge.demand_few(100)
+        world.oracle.check_epoch_count(100)
         yield Day(
             ledger.state.epoch,
-            len(world.judge.parts),
+            len(world.oracle.parts),
             len(objects),
             sum(map(len, objects.values())),
             len(ledger.dump()),

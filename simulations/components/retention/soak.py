@@ -31,7 +31,8 @@ _GROWTH_MAX: Final = 1.25
 
 async def soak(folder: Path, seconds: float, report: Callable[[str], None]) -> list[str]:
     """Run the soak test in an empty folder, and return the problems found."""
-    cluster, peaks = LocalCluster(folder, name="soak"), []
+    cluster = LocalCluster(folder, name="soak")
+    peaks = []
     cluster.prepare({"interval_ms": 100, "pause_ms": 0, "durability": "turn"})
     try:
         await cluster.start_coordinators()

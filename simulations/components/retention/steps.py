@@ -24,7 +24,8 @@ _PER_EPOCH = 500
 
 
 def _entry(number: int) -> Entry:
-    agent, message = f"buyer/{number % 100}", number.to_bytes(16)
+    agent = f"buyer/{number % 100}"
+    message = number.to_bytes(16)
     key = message if number % 10 == 0 else b""
     token = effect_token(ClusterIdentity("shop"), agent, message, Kind.STEP, "charge", 0, key)
     return Entry(
@@ -53,7 +54,8 @@ def _size(folder: Path) -> int:
 
 async def run(folder: Path, count: int, say: Callable[[str], None]) -> None:
     """Print what each phase costs. Raises `Violation`."""
-    effects, fence = LocalEffects(LocalFolder(folder, "p1"), cluster="shop", participant="p1"), FencingToken("p1", 1, 1)
+    effects = LocalEffects(LocalFolder(folder, "p1"), cluster="shop", participant="p1")
+    fence = FencingToken("p1", 1, 1)
     since = time.process_time()
 
     def report(phase: str) -> None:

@@ -27,8 +27,8 @@ from protocol.epochs.packs import ChunkReader
 from protocol.errors import StoreError
 from protocol.keys import ClusterKeys
 from simulations.components.retention.bucket import Bucket
-from simulations.components.retention.judge import HOUR, Judge
 from simulations.components.retention.leaders import LeaderProcess
+from simulations.components.retention.oracle import HOUR, RetentionOracle
 from simulations.components.retention.writers import Writer
 from simulations.world.prng import stream
 from simulations.world.violations import LivenessViolation, Violation
@@ -75,7 +75,7 @@ class StorageWorld:
         self.bucket.faults = 1 if self._soaks else random.pick((0, 5, 30))
         self._reader = ChunkReader(self.bucket.true)
         """Caches pack indexes for the entire run, so that repacking can make them stale."""
-        self.judge = Judge(self.ledger, self.bucket.objects)
+        self.oracle = RetentionOracle(self.ledger, self.bucket.objects)
         self.leader = LeaderProcess(self)
         self.apply(commands.IdentifyCommand(identity="0" * 32))
         self.apply(commands.ConfigureCommand(policy=PolicySettings(max_concurrent=random.pick((1, 3)))))
@@ -125,7 +125,7 @@ class StorageWorld:
 
     def _changed(self, key: str) -> None:
         self.counts["repacks" if key in self.bucket.objects else "deletes"] += 1
-        self.judge.changed(key)
+        self.oracle.changed(key)
 
     # --- phases -------------------------------------------------------------------------------------------------------
 
@@ -140,27 +140,28 @@ class StorageWorld:
 
     def finish(self) -> None:
         """End all faults, and check that garbage is collected, on request or automatically, even in a full store."""
-        self._faulty, self.bucket.faults = False, 0
+        self._faulty = False
+        self.bucket.faults = 0
         self._wait(max(0, self._late_until - self.now) + 2 * self.interval)
         self.run(2)
         if self._random.chance(1, 4):
             self.spawn(self._epoch(fills=True))
             self.apply(commands.RetainCommand(rules=Retention(keep_last=2, keep_hourly=0, keep_daily=0)))
             self._wait(self.pace.period_ns + self.interval)
-            self.judge.demand_few(0)
+            self.oracle.check_epoch_count(0)
             self.bucket.full = False
             self._wait(self.interval)
         if self._random.chance(1, 2):
             self._wait(self.pace.period_ns + self.interval)
         else:
             self._collect_by_hand()
-        self.judge.demand_clean()
-        epoch = self._random.pick(list(self.judge.parts))
-        if not self.judge.reads_right(epoch, self.bucket.true):
+        self.oracle.check_no_garbage()
+        epoch = self._random.pick(list(self.oracle.parts))
+        if not self.oracle.reads_right(epoch, self.bucket.true):
             raise Violation("I14", f"epoch {epoch} is kept, and cannot be read")
         for _ in range(3):
-            spoiled = self.bucket.spoiled(self._random.pick(sorted(self.judge.keys[epoch])))
-            self.counts["damage noticed"] += not self.judge.reads_right(epoch, spoiled)
+            spoiled = self.bucket.corrupted(self._random.pick(sorted(self.oracle.keys[epoch])))
+            self.counts["damage noticed"] += not self.oracle.reads_right(epoch, spoiled)
 
     def _collect_by_hand(self) -> None:
         self._wait(self.interval // 7)  # no round begins or runs at such a moment
@@ -171,7 +172,8 @@ class StorageWorld:
         self._wait(self.interval // 20)
         if "real" not in self.answers:
             raise LivenessViolation("L9", "a request for a collection gets no answer")
-        predicted, after = self.answers["dry"], self.bucket.objects
+        predicted = self.answers["dry"]
+        after = self.bucket.objects
         freed = {key: lost for key, data in before.items() if (lost := len(data) - len(after.get(key, b"")))}
         if freed != predicted["objects"] | predicted["repacked"]:
             raise Violation("I15", f"the dry run predicted {predicted}, but the collection freed {freed}")
@@ -184,7 +186,8 @@ class StorageWorld:
         if not started["ok"]:
             return
         record = state.epochs[started["epoch"]]
-        layered, idle = record.epoch >= self._layered_from, self._random.chance(1, 5)
+        layered = record.epoch >= self._layered_from
+        idle = self._random.chance(1, 5)
         cuts = [writer.cut(record.epoch, layered=layered, idle=idle) for writer in self._writers]
         self.counts["repeated snapshots"] += sum(not objects for _, objects in cuts)
         self.counts["snapshots on layers"] += sum(len(part.objects) > 1 for part, _ in cuts)
@@ -212,7 +215,8 @@ class StorageWorld:
         return True
 
     def _commit(self, record: EpochRecord, parts: list[Part]) -> Iterator[int]:
-        epoch, incarnation = record.epoch, record.incarnation
+        epoch = record.epoch
+        incarnation = record.incarnation
         rows = tuple(
             ManifestMember(participant=writer.name, session=writer.session, snapshot=part.snapshot, agents=())
             for writer, part in zip(self._writers, parts, strict=True)
@@ -242,7 +246,8 @@ class StorageWorld:
             packs=(),
             merkle_root=digest(b""),
         )
-        layered, previous = epoch >= self._layered_from, self.ledger.state.sealed_manifest
+        layered = epoch >= self._layered_from
+        previous = self.ledger.state.sealed_manifest
         data = sign_outline(manifest, _KEYS) if layered else encode_manifest(manifest)
         own = {snapshot_key(digest(table)): table} if layered and (table := member_table(rows)) else {}
         self.counts["member tables"] += len(own)
@@ -252,12 +257,12 @@ class StorageWorld:
                 self.leader.step()
                 yield self.interval // 3
             self.apply(commands.CommitCommand(epoch=epoch, manifest=digest(data)))
-            self.judge.committed(epoch, parts, own)
+            self.oracle.committed(epoch, parts, own)
             self._reader.pack(parts[0].refs[-1].pack)
 
     # --- faults and the operator --------------------------------------------------------------------------------------
 
-    def tempt(self, leader: LeaderProcess) -> None:
+    def maybe_depose(self, leader: LeaderProcess) -> None:
         """Randomly replace a leader that is about to modify the store, which is the worst moment to lose it."""
         if self._faulty and leader is self.leader and self._random.chance(1, 200 if self._soaks else 8):
             self.after(self.delay(), self._new_leader)
@@ -275,18 +280,19 @@ class StorageWorld:
         return max(1, self.ledger.state.epoch - self._random.below(7))
 
     def _roll_back(self) -> None:
-        state, epoch = self.ledger.state, self._some_epoch()
+        state = self.ledger.state
+        epoch = self._some_epoch()
         command = commands.RollbackCommand(
             incarnation=state.incarnation + 1, epoch=epoch, membership=state.membership, cause="", automatic=False
         )
         if self.apply(command)["ok"]:
             self.counts["rollbacks"] += 1
-            self.judge.demand_whole(epoch, "I14")
+            self.oracle.check_intact(epoch, "I14")
             self.spawn(self._restore(epoch, state.incarnation))
             self.leader.step()
 
     def _restore(self, epoch: int, incarnation: int) -> Iterator[int]:
-        parts = self.judge.parts[epoch]
+        parts = self.oracle.parts[epoch]
         for writer, part in zip(self._writers, parts, strict=True):
             writer.restore(epoch, part)
         for ref in reversed([ref for part in parts for ref in part.refs]):
@@ -307,7 +313,7 @@ class StorageWorld:
         epoch = self._some_epoch()
         self.apply(commands.UnpinCommand(name="kept"))
         if self.apply(commands.PinCommand(epoch=epoch, name="kept"))["ok"]:
-            self.judge.demand_whole(epoch, "I14")
+            self.oracle.check_intact(epoch, "I14")
 
     def _new_rules(self) -> None:
         pick = self._random.pick
@@ -319,7 +325,7 @@ class StorageWorld:
         )
         if not self._soaks:
             self.apply(commands.RetainCommand(rules=rules))
-            self.leader.collector.look_soon()
+            self.leader.collector.collect_soon()
             self.leader.step()
 
     def _fill(self) -> None:

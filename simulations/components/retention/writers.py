@@ -52,26 +52,28 @@ class Writer:
         self.open: dict[int, int] = {}
         """Open epoch -> the one that it builds on."""
         self._random = random
-        self._values = [self._draw(index) for index in range(random.pick((5, 9, 9)))]
-        self._heard = 0
+        self._values = [self._random_value(index) for index in range(random.pick((5, 9, 9)))]
+        self._last_committed = 0
         self._part = Part("", (), ())
 
     @property
     def base(self) -> int:
-        return min([self._heard, *self.open.values()])
+        return min([self._last_committed, *self.open.values()])
 
-    def _draw(self, index: int) -> bytes:
+    def _random_value(self, index: int) -> bytes:
         return blake3(f"{self.name} {index} {self._random.below(2)}".encode()).digest(60)
 
     def cut(self, epoch: int, *, layered: bool, idle: bool) -> tuple[Part, dict[str, bytes]]:
         """Change some values. Returns the part, and its new objects."""
         for _ in range(0 if idle else self._random.pick((0, 2, 2, 15))):
             index = self._random.below(1 + self._random.below(len(self._values)))
-            self._values[index] = self._draw(index)
-        self.open[epoch] = self._heard
+            self._values[index] = self._random_value(index)
+        self.open[epoch] = self._last_committed
         if self._part.table.layers and self._part.values == tuple(self._values):
             return self._part, {}
-        known, builder, objects = {ref.digest: ref for ref in self._part.refs}, PackBuilder(epoch), {}
+        known = {ref.digest: ref for ref in self._part.refs}
+        builder = PackBuilder(epoch)
+        objects = {}
         names = [digest(value) for value in self._values]
         for name, value in zip(names, self._values, strict=True):
             if name not in known:
@@ -99,27 +101,29 @@ class Writer:
         if not layered:
             data = encode_local_snapshot(snapshot)
             return Part(digest(data), tuple(self._values), refs), objects | {snapshot_key(digest(data)): data}
-        records, table = {agent.id: Record(msgspec.msgpack.encode(agent)) for agent in agents}, self._part.table
-        table = _at_once(
+        records = {agent.id: Record(msgspec.msgpack.encode(agent)) for agent in agents}
+        table = self._part.table
+        table = _run_to_completion(
             table.changed({agent: new for agent, new in records.items() if new != table.get(agent)}, epoch)
         )
         head = Head(msgspec.structs.replace(snapshot, agents=(), format=LAYERED), names_digest(records))
-        written = _at_once(write_objects(head, table))
+        written = _run_to_completion(write_objects(head, table))
         objects.update((snapshot_key(name), data) for name, data in written.new.items())
         return Part(written.name, tuple(self._values), refs, table), objects
 
     def ended(self, epoch: int, committed: Part | None) -> None:
         """Handle the end of an epoch. `committed` is None if it aborted or the notification was lost."""
-        if self.open.pop(epoch, None) is not None and committed and epoch > self._heard:
-            self._heard, self._part = epoch, committed
+        if self.open.pop(epoch, None) is not None and committed and epoch > self._last_committed:
+            self._last_committed = epoch
+            self._part = committed
 
     def restore(self, epoch: int, part: Part) -> None:
         """Roll back to an epoch. Later epochs reference its chunks, as they would for sleeping agents."""
         self.open.clear()
-        self._heard, self._part, self._values = epoch, part._replace(table=Table()), list(part.values)
+        self._last_committed, self._part, self._values = epoch, part._replace(table=Table()), list(part.values)
 
 
-def _at_once(steps: Generator[None, None, _T]) -> _T:
+def _run_to_completion(steps: Generator[None, None, _T]) -> _T:
     try:
         while True:
             next(steps)

@@ -14,8 +14,8 @@ from simulations.components.strategies.machines.base import (
     Handled,
     Machine,
     Plan,
-    Remains,
     State,
+    SurvivingState,
     Synced,
     send,
 )
@@ -46,7 +46,7 @@ class _OrphanTaken(Uncoordinated):
         return [len(history) - 1 for history in states]
 
 
-def _one_older(remains: Sequence[Remains]) -> list[Remains]:
+def _one_older(remains: Sequence[SurvivingState]) -> list[SurvivingState]:
     """Hide the failed participant's newest checkpoint, unless it is the only one."""
     return [
         node if node.memory else node._replace(checkpoints=node.checkpoints[:-1] or node.checkpoints)
@@ -56,13 +56,13 @@ def _one_older(remains: Sequence[Remains]) -> list[Remains]:
 
 class _LineTooOld(Uncoordinated):
     @classmethod
-    def recover(cls, remains: Sequence[Remains]) -> Plan:
+    def recover(cls, remains: Sequence[SurvivingState]) -> Plan:
         return super().recover(_one_older(remains))
 
 
 class _EpochTooOld(Aligned):
     @classmethod
-    def recover(cls, remains: Sequence[Remains]) -> Plan:
+    def recover(cls, remains: Sequence[SurvivingState]) -> Plan:
         return super().recover(_one_older(remains))
 
 
@@ -73,13 +73,13 @@ class _NeverBlocks(Aligned):
 
 class _ChannelsDropped(ChandyLamport):
     @classmethod
-    def recover(cls, remains: Sequence[Remains]) -> Plan:
+    def recover(cls, remains: Sequence[SurvivingState]) -> Plan:
         return super().recover(remains)._replace(messages=[])
 
 
 class _ResentTwice(Logged):
     @classmethod
-    def recover(cls, remains: Sequence[Remains]) -> Plan:
+    def recover(cls, remains: Sequence[SurvivingState]) -> Plan:
         line, messages = super().recover(remains)
         return Plan(line, messages + messages[-1:])
 
@@ -93,7 +93,7 @@ class _SentBeforeSync(Logged):
 
 class _ReplayedBackwards(Logged):
     @classmethod
-    def recover(cls, remains: Sequence[Remains]) -> Plan:
+    def recover(cls, remains: Sequence[SurvivingState]) -> Plan:
         return super().recover([node._replace(log=node.log[::-1]) for node in remains])
 
 

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Final
 import click
 
 from coordinator.cli.arguments.by_time import by_time
-from coordinator.cli.arguments.parameter_types import DURATION, EPOCH, SIZE, named
-from coordinator.cli.arguments.settings import Session, looks_at_cluster
+from coordinator.cli.arguments.parameter_types import DURATION, EPOCH, SIZE, is_savepoint_name
+from coordinator.cli.arguments.settings import Session, pass_session
 from coordinator.cli.display.output import note, print_json, print_table, say
 from coordinator.cli.display.progress import epoch_progress
 from coordinator.cli.sources.stored_epoch import reads_a_store
@@ -95,7 +95,7 @@ def _runs_seeds(function: Callable[..., None]) -> Callable[..., None]:
 @click.option("--svg", type=_FILE, help="Write the plot to this file.")
 @click.option("--html", type=_FILE, help="Write a report with advice, plot and tables to this file.")
 @click.option("--mutant", default="", help="Inject this known bug into its strategy, such as orphan-taken.")
-@looks_at_cluster
+@pass_session
 def strategies_command(
     session: Session,
     *,
@@ -144,7 +144,9 @@ def strategies_command(
         if change is None:
             notes.append("Epochs show only a value's last change, so a real log may be larger. --change sets the size.")
     else:
-        traffic, seconds, notes = workload(pattern or "bank", participants or 4), 10, []
+        traffic = workload(pattern or "bank", participants or 4)
+        seconds = 10
+        notes = []
     traffic = traffic.changed(state=state, change=change, turn=turn / 1000 if turn else None)
     _check_load(traffic)
     comparison = Comparison(Setup(traffic, max(_INTERVAL_MS_MIN, interval or seconds * 1000) / 1000, mtbf / 1000))
@@ -165,7 +167,7 @@ def _observe(session: Session, store: str | None, cluster: str | None, last: int
     from simulations.components.strategies.from_store import observe
 
     opened = session.open_store(store, cluster)
-    return observe(opened, present(opened, number_of(session, last) if named(last) and not store else last))
+    return observe(opened, present(opened, number_of(session, last) if is_savepoint_name(last) and not store else last))
 
 
 def _check_load(traffic: Traffic) -> None:
@@ -235,7 +237,8 @@ def literature_command(*, seeds: range, jobs: int | None, dask: str | None, as_j
     comparisons = {load: Comparison(literature.dataflow(load), literature.CHECKMATE) for load in literature.HOT_SHARES}
     for comparison in comparisons.values():
         _run(comparison, seeds, jobs, dask, "", as_json=as_json)
-    verdicts, intervals = list(literature.verdicts(comparisons)), list(literature.intervals())
+    verdicts = list(literature.verdicts(comparisons))
+    intervals = list(literature.intervals())
     if as_json:
         print_json(
             {"checkmate": [row._asdict() for row in verdicts], "intervals": [row._asdict() for row in intervals]}

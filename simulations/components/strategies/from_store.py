@@ -63,7 +63,8 @@ class _Sums:
         self.sampled_bytes = 0
 
     def add(self, before: _Epoch, after: _Epoch) -> None:
-        old, new = before.outline, after.outline
+        old = before.outline
+        new = after.outline
         seconds = (new.started_at - old.started_at) / 1e9
         if (old.incarnation, old.topology) != (new.incarnation, new.topology) or seconds <= 0:
             return  # the channels' sequence numbers may have restarted

@@ -49,7 +49,8 @@ def dataflow(load: str) -> Setup:
 
     Under skew a share of all jobs goes to one worker of the middle stage, beside its part of the rest.
     """
-    rate, hot = 0.5 / TURN_SECONDS, HOT_SHARES[load]
+    rate = 0.5 / TURN_SECONDS
+    hot = HOT_SHARES[load]
     shares = [(1 - hot) / _WORKERS + hot * (who == 0) for who in range(_WORKERS)]
     rates = [*[rate] * _WORKERS, *(rate * _WORKERS * share for share in shares), *[rate] * _WORKERS]
     flows = []
@@ -96,7 +97,8 @@ def run_time(interval: float, cost: float, mtbf: float) -> float:
 
 def exact_interval(cost: float, mtbf: float) -> float:
     """The interval with the least `run_time`: the root of its derivative, by bisection."""
-    low, high = 0.0, mtbf
+    low = 0.0
+    high = mtbf
     for _ in range(60):
         middle = (low + high) / 2
         if 1 - middle / mtbf > math.exp(-(middle + cost) / mtbf):
@@ -122,7 +124,9 @@ class Intervals(NamedTuple):
 def intervals() -> Iterator[Intervals]:
     """Young's formula, and Daly's as the policy ``adaptive`` has it, against the exact optimum."""
     for cost, mtbf, published in _INTERVALS:
-        exact, first, higher = exact_interval(cost, mtbf), math.sqrt(2 * cost * mtbf), daly(cost, mtbf)
+        exact = exact_interval(cost, mtbf)
+        first = math.sqrt(2 * cost * mtbf)
+        higher = daly(cost, mtbf)
         excess = [
             max(0, run_time(interval, cost, mtbf) / run_time(exact, cost, mtbf) - 1) for interval in (first, higher)
         ]

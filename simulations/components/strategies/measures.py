@@ -76,7 +76,8 @@ class Measures(NamedTuple):
         """Add a run."""
         for mine, theirs in ((self.overhead, other.overhead), (self.losses, other.losses)):
             for metric in fields(mine):
-                total, more = getattr(mine, metric.name), getattr(theirs, metric.name)
+                total = getattr(mine, metric.name)
+                more = getattr(theirs, metric.name)
                 # Sums of multiples of a power of two are exact, so they do not depend on the order of seeds.
                 total += round(more * 2**20) / 2**20 if isinstance(more, float) else more
                 setattr(mine, metric.name, total)

@@ -53,7 +53,7 @@ class Node:
         self.machine = world.strategy(me, world.topology, self.checkpoints[0])
         self.down_until = 0.0
         self.store_free_at = 0.0
-        self._life = 0
+        self._generation = 0
         self._queues: dict[int, deque[Message]] = {}
         """Waiting messages by source. No queue is empty. The message of the running turn is still there."""
         self._blocked: set[int] = set()
@@ -67,10 +67,10 @@ class Node:
 
     def later(self, at: float, action: Callable[..., None], *arguments: object) -> None:
         """Schedule an action, which is dropped if the participant rolls back first."""
-        self._world.at(at, self._if_alive, self._life, action, arguments)
+        self._world.at(at, self._if_alive, self._generation, action, arguments)
 
     def _if_alive(self, generation: int, action: Callable[..., None], arguments: tuple[object, ...]) -> None:
-        if generation == self._life:
+        if generation == self._generation:
             action(*arguments)
             self.work()
 
@@ -79,7 +79,7 @@ class Node:
         if isinstance(item, Message):
             self._queues.setdefault(item.source, deque()).append(item)
         if item.source != OUTSIDE:
-            self.tell(Arrived(item))
+            self.dispatch(Arrived(item))
 
     def work(self) -> None:
         """Start a turn if none is running. The oldest job goes first, so redone work keeps its pattern."""
@@ -98,25 +98,27 @@ class Node:
             self.later(self._busy_until, self._end_turn, self._turns_begun)
 
     def _end_turn(self, turn: int) -> None:
-        world, message = self._world, self._running
+        world = self._world
+        message = self._running
         if message is None or turn != self._turns_begun:
             return
         if world.now < self._busy_until:  # a pause has extended the turn
             self.later(self._busy_until, self._end_turn, turn)
             return
-        self.tell(Delivering(message))
+        self.dispatch(Delivering(message))
         self._running = None
         self._queues[message.source].popleft()
         if not self._queues[message.source]:
             del self._queues[message.source]
-        hops, hop = world.script.jobs[message.job].hops, message.hop + 1
+        hops = world.script.jobs[message.job].hops
+        hop = message.hop + 1
         target = hops[hop].who if hop < len(hops) else None
         self.state = state = self.state.after(message, target)
         world.handled(message, state.digest)
         sends = None if target is None else Message(self.me, target, state.sent[target], message.job, hop, state.digest)
-        self.tell(Handled(message, sends))
+        self.dispatch(Handled(message, sends))
 
-    def tell(self, event: Event) -> None:
+    def dispatch(self, event: Event) -> None:
         """Give the machine an event, and carry out its effects."""
         world = self._world
         for effect in self.machine.step(event, world.now):
@@ -157,7 +159,8 @@ class Node:
         return seconds
 
     def _store(self, effect: Store) -> None:
-        costs, now = self._costs, self._world.now
+        costs = self._costs
+        now = self._world.now
         size = costs.checkpoint_bytes + self._changed_bytes + len(effect.messages) * self._message_bytes
         encoded_at = now + self._write(size)
         self.store_free_at = max(encoded_at, self.store_free_at) + costs.store + size / costs.stored_per_second
@@ -178,20 +181,22 @@ class Node:
         self.later(self._world.now + seconds, self._synced, len(self._unsynced))
 
     def _synced(self, count: int) -> None:
-        turns, self._unsynced = self._unsynced[:count], self._unsynced[count:]
+        turns = self._unsynced[:count]
+        self._unsynced = self._unsynced[count:]
         self.log += turns
         for turn in turns:
-            self.tell(Synced(turn))
+            self.dispatch(Synced(turn))
         if self._unsynced:
             self._sync()
 
     # --- recovery ---------------------------------------------------------------------------------------------------
 
-    def go_back(self, restore: Restore) -> float:
+    def roll_back(self, restore: Restore) -> float:
         """Roll back to this state, and return how long it takes to load."""
-        world, costs = self._world, self._costs
+        world = self._world
+        costs = self._costs
         checkpoint, self.state = restore
-        self._life += 1
+        self._generation += 1
         self.checkpoints = [stored for stored in self.checkpoints if stored.number <= checkpoint.number]
         self.machine = world.strategy(self.me, world.topology, checkpoint)
         self.writing.clear()
@@ -213,10 +218,12 @@ class Node:
 
     def resume(self, at: float) -> None:
         """Resume at this time, after recovery has refilled the channels. Abandon a turn whose message is gone."""
-        world, running = self._world, self._running
+        world = self._world
+        running = self._running
         paused_until = max(world.now, self.down_until)
         if running is not None and running not in self._queues.get(running.source, ()):
-            self._running, self._busy_until = None, paused_until
+            self._running = None
+            self._busy_until = paused_until
         if at > paused_until:
             world.losses.seconds += at - paused_until
             self._busy_until = at + max(0, self._busy_until - paused_until)

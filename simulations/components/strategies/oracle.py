@@ -30,19 +30,21 @@ class Oracle:
 
     def __init__(self, participants: int) -> None:
         self.turns: list[list[Turn]] = [[] for _ in range(participants)]
-        self._places: dict[tuple[int, int], tuple[int, int]] = {}
+        self._positions: dict[tuple[int, int], tuple[int, int]] = {}
         """Job and hop -> participant, and its position before that turn."""
 
     def handled(self, message: Message, digest: int) -> None:
         """Record a turn. Its message must be new, and must come from a turn that has not been undone."""
-        job, hop, who = message.job, message.hop, message.target
-        if (job, hop) in self._places:
+        job = message.job
+        hop = message.hop
+        who = message.target
+        if (job, hop) in self._positions:
             raise Violation("doubled", f"p{who} handles message {hop} of job {job} twice")
         if hop:
-            cause = self._places.get((job, hop - 1))
+            cause = self._positions.get((job, hop - 1))
             if cause is None or self.turns[cause[0]][cause[1]].digest != message.value:
                 raise Violation("orphan", f"p{who} handles message {hop} of job {job}, whose sending was undone")
-        self._places[job, hop] = (who, len(self.turns[who]))
+        self._positions[job, hop] = (who, len(self.turns[who]))
         self.turns[who].append(Turn(job, hop, digest))
 
     def present(self) -> list[int]:
@@ -64,7 +66,7 @@ class Oracle:
             if limit < line[who]:
                 position = choices[who][bisect_right(choices[who], limit) - 1]
                 for job, hop, _ in self.turns[who][position : line[who]]:
-                    if receipt := self._places.get((job, hop + 1)):
+                    if receipt := self._positions.get((job, hop + 1)):
                         waiting.append(receipt)
                 line[who] = position
 
@@ -73,7 +75,7 @@ class Oracle:
         line = [state.turns for state in states]
         undone = [turn for turns, position in zip(self.turns, line, strict=True) for turn in turns[position:]]
         for job, hop, _ in undone:
-            receipt = self._places.get((job, hop + 1))
+            receipt = self._positions.get((job, hop + 1))
             if receipt and receipt[1] < line[receipt[0]]:
                 raise Violation(
                     "orphan", f"on the line {line} p{receipt[0]} has message {hop + 1} of job {job}, which is not sent"
@@ -87,7 +89,7 @@ class Oracle:
                     "wrong-state", f"the restored state of p{who} differs from its state after {state.turns} turns"
                 )
         for job, hop, _ in undone:
-            del self._places[job, hop]
+            del self._positions[job, hop]
         return undone
 
     def check_useful(self, checkpoints: Sequence[Sequence[int]]) -> None:
@@ -105,5 +107,5 @@ class Oracle:
         """At the end each job must have had all its turns."""
         for job, length in enumerate(lengths):
             for hop in range(length):
-                if (job, hop) not in self._places:
+                if (job, hop) not in self._positions:
                     raise Violation("lost", f"message {hop} of job {job} is never handled")

@@ -21,7 +21,7 @@ from simulations.components.strategies.machines.base import (
 )
 from simulations.components.strategies.machines.catalog import STRATEGIES
 from simulations.components.strategies.report.plot import svg, text
-from simulations.components.strategies.script import Costs, Script, Setup, draw_script
+from simulations.components.strategies.script import Costs, Script, Setup, generate_script
 from simulations.components.strategies.traffic import Flow, Member, Traffic
 from simulations.components.strategies.world import World
 
@@ -111,7 +111,7 @@ class _Drawn(World):
         super().handled(message, digest)
         self._handled[message] = self._x(self.now)
 
-    def _judge(self, plan: Plan, failed: int) -> set[tuple[int, int]]:
+    def _check_plan(self, plan: Plan, failed: int) -> set[tuple[int, int]]:
         now = self._x(self.now)
         for message, begin in self._sent.items():
             name, role = ("sent again", "flight") if message in plan.messages else ("message", "message")
@@ -126,12 +126,12 @@ class _Drawn(World):
         path = "L".join(f"{x} {_y(who) - 14}v28" for who, x in enumerate(line))
         self._add("recovery line", f'<path class="cutline" d="M{path}"/>')
         self._mark("failure", failed)
-        return super()._judge(plan, failed)
+        return super()._check_plan(plan, failed)
 
 
 def pictures() -> Iterator[tuple[str, str]]:
     """The name of each strategy, and its SVG."""
-    script = draw_script(_SETUP, _SEED)
+    script = generate_script(_SETUP, _SEED)
     for name, strategy in STRATEGIES.items():
         world = _Drawn(script._replace(failures=script.failures[:1]), strategy)
         title = f"{name}: the failure undoes {world.run().losses.turns.quantile(1):.0f} turns"

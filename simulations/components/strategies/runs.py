@@ -10,7 +10,7 @@ from typing import NamedTuple
 from simulations.components.strategies.bugs import BUGS
 from simulations.components.strategies.machines.catalog import STRATEGIES
 from simulations.components.strategies.measures import Losses, Measures, Overhead
-from simulations.components.strategies.script import Setup, draw_script
+from simulations.components.strategies.script import Setup, generate_script
 from simulations.components.strategies.world import World
 from simulations.world.violations import Violation
 
@@ -26,7 +26,7 @@ class Finding(NamedTuple):
 
 def run_seed(setup: Setup, names: Sequence[str], seed: int, mutant: str = "") -> dict[str, Measures] | Finding:
     """Run these strategies through the script of one seed."""
-    script = draw_script(setup, seed)
+    script = generate_script(setup, seed)
     measures = {}
     for name in names:
         strategy = BUGS[mutant] if mutant and BUGS[mutant].__base__ is STRATEGIES[name] else STRATEGIES[name]

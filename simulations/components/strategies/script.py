@@ -84,10 +84,11 @@ class Script(NamedTuple):
     """When checkpoints are due, for each participant. A coordinator uses those of the first one."""
 
 
-def draw_script(setup: Setup, seed: int) -> Script:
+def generate_script(setup: Setup, seed: int) -> Script:
     """Jobs and failures are Poisson processes. Timers begin at any phase and vary by a tenth."""
     count = len(setup.traffic.members)
-    random, at = stream(seed, "failures"), _CALM_INTERVALS * setup.interval
+    random = stream(seed, "failures")
+    at = _CALM_INTERVALS * setup.interval
     failures = []
     for _ in range(FAILURES):
         at += _exponential(random, setup.simulated_mtbf)
@@ -100,11 +101,12 @@ def draw_script(setup: Setup, seed: int) -> Script:
         while times[-1] < end:
             times.append(times[-1] + setup.interval * (0.9 + 0.2 * random.random()))
         timers.append(times)
-    return Script(_draw_jobs(setup, stream(seed, "jobs"), end), failures, timers)
+    return Script(_generate_jobs(setup, stream(seed, "jobs"), end), failures, timers)
 
 
-def _draw_jobs(setup: Setup, random: Prng, end: float) -> list[Job]:
-    members, batch = setup.traffic.members, setup.batch
+def _generate_jobs(setup: Setup, random: Prng, end: float) -> list[Job]:
+    members = setup.traffic.members
+    batch = setup.batch
     targets = setup.traffic.topology().targets
     inputs = [member.rate for member in members]
     rates: list[list[float]] = [[] for _ in members]

@@ -91,7 +91,8 @@ def workload(name: str, count: int) -> Traffic:
             groups = [[who, who + 1] for who in range(0, count - 1, 2)]
             groups[-1] += [count - 1] * (count % 2)
             flows = [Flow(group[at - 1], who, 0.18) for group in groups for at, who in enumerate(group)]
-            members, size = [Member(member.name, 0.2, 2) for member in members], 2000
+            members = [Member(member.name, 0.2, 2) for member in members]
+            size = 2000
         case _:
             raise ValueError(f"there is no workload {name!r}")
     return Traffic(name, tuple(members), tuple(flows), size)

@@ -19,7 +19,7 @@ from simulations.components.strategies.machines.base import (
     Marker,
     Message,
     Plan,
-    Remains,
+    SurvivingState,
 )
 from simulations.components.strategies.measures import Losses, Measures, Overhead
 from simulations.components.strategies.node import Node
@@ -129,7 +129,7 @@ class World:
 
     def _timer(self, node: Node) -> None:
         if not node.writing and node.down_until <= self.now:
-            node.tell(Due())
+            node.dispatch(Due())
 
     def _start_epoch(self) -> None:
         if self._parts_missing or any(node.down_until > self.now for node in self.nodes):
@@ -140,7 +140,7 @@ class World:
         for node in self.nodes:
             # Start commands have different delays, so that a marker can arrive first.
             delay = self.setup.costs.network * (0.5 + 1.5 * ((node.me + self._epoch) % 3) / 2)
-            node.later(self.now + delay, node.tell, Due(self._epoch))
+            node.later(self.now + delay, node.dispatch, Due(self._epoch))
 
     def stored(self, began: float) -> None:
         """A checkpoint has become durable."""
@@ -165,10 +165,10 @@ class World:
                 node.checkpoints += node.writing
                 node.writing.clear()
                 planned_at = max(planned_at, node.store_free_at)
-            remains.append(Remains(tuple(node.checkpoints), tuple(node.log), memory))
+            remains.append(SurvivingState(tuple(node.checkpoints), tuple(node.log), memory))
         plan = self.strategy.recover(remains)
-        undone = self._judge(plan, failed)
-        self._carry_out(plan, planned_at)
+        undone = self._check_plan(plan, failed)
+        self._execute_plan(plan, planned_at)
         self._recoveries.append(_Recovery(self.now, max(node.down_until for node in self.nodes), undone))
         self._end_recoveries()
 
@@ -185,7 +185,7 @@ class World:
             [[*positions.values(), *([] if who == failed else [present[who]])] for who, positions in enumerate(stored)]
         )
 
-    def _judge(self, plan: Plan, failed: int) -> set[tuple[int, int]]:
+    def _check_plan(self, plan: Plan, failed: int) -> set[tuple[int, int]]:
         """Check and measure a recovery plan. Return (job, hop) of the turns that it undoes."""
         states = [plan.line[node.me].state if node.me in plan.line else node.state for node in self.nodes]
         undone = self.oracle.roll_back(states, self._newest_line(failed))
@@ -202,11 +202,11 @@ class World:
         )
         return {(job, hop) for job, hop, _ in undone}
 
-    def _carry_out(self, plan: Plan, planned_at: float) -> None:
+    def _execute_plan(self, plan: Plan, planned_at: float) -> None:
         ready = [self.now if self.strategy.logs else planned_at] * len(self.nodes)
         for who, restore in plan.line.items():
             self._rollbacks[who] += 1
-            ready[who] = planned_at + self.nodes[who].go_back(restore)
+            ready[who] = planned_at + self.nodes[who].roll_back(restore)
             for target in self.topology.targets[who]:
                 self.nodes[target].empty_channel(who)
         for message in plan.messages:

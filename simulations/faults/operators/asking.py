@@ -1,6 +1,6 @@
 """The ``ask`` fault: an operator sends a request just as a process passes a failpoint, to provoke races.
 
-`Fault.other` is one of `REQUESTS`, which are sent directly, or of `WISHES`, which are goals that
+`Fault.other` is one of `REQUESTS`, which are sent directly, or of `GOALS`, which are goals that
 `simulations.faults.operators.operator` retries. `Fault.rate` is a random number that picks the request's arguments.
 `simulations.oracles.refusals` checks the response.
 """
@@ -20,7 +20,7 @@ from coordinator.leader.events import (
     UnpinRequested,
 )
 from simulations.faults.operators.operator import REASON
-from simulations.faults.operators.requests import Wish
+from simulations.faults.operators.requests import Goal
 from simulations.options import Fault
 from simulations.world.event_queue import MS, SECOND
 from simulations.world.prng import stream
@@ -28,7 +28,7 @@ from simulations.world.prng import stream
 if TYPE_CHECKING:
     from coordinator.leader.events import Effect, Event
     from simulations.cluster.cluster import SimulatedCluster
-    from simulations.cluster.coordinator import CoordinatorLife
+    from simulations.cluster.coordinator import CoordinatorProcess
     from simulations.faults.injection import Injector
     from simulations.options import Run
     from simulations.oracles.refusals import Request
@@ -38,11 +38,11 @@ ASKS_ONE_OF: Final = 2
 PATIENCE_NS: Final = 3 * SECOND
 """Timeout of an epoch trigger. The API uses the same for a request that does not wait for its epoch."""
 REQUESTS: Final = ("restore", "trigger", "abort", "pin", "unpin", "forget")
-WISHES: Final = ("move", "swap", "back", "wrong")
+GOALS: Final = ("move", "swap", "back", "wrong")
 _ENTRIES: Final = ("register", "mark-lost", "topology", "adopt", "suspend", "resume", "retire")
 ENTRY_POINTS: Final = tuple(f"entry.{kind}.{step}" for kind in _ENTRIES for step in ("proposed", "applied"))
 """Simulator-only failpoints at ledger entries that change membership or retention."""
-_COMES_AND_GOES: Final = ENTRY_POINTS[:6]
+_MEMBERSHIP_POINTS: Final = ENTRY_POINTS[:6]
 _RACES: Final = (
     *(("seal.before_propose", "restore"),) * 4,
     ("seal.before_propose", "abort"),
@@ -69,20 +69,20 @@ def add_asks(run: Run) -> None:
         point for point in (*POINTS, *RECOVERY_POINTS, *ENTRY_POINTS) if not point.startswith(("journal.", "file."))
     ]
     # During a name swap, it would be ambiguous which agent a customer's order is for.
-    goals = [goal for goal in WISHES if options.elsewhere and (goal, options.workload) != ("swap", "orders")]
+    goals = [goal for goal in GOALS if options.elsewhere and (goal, options.workload) != ("swap", "orders")]
     requests = ("restore", "restore", "trigger", *REQUESTS, *goals)
     asks = [(random.between(SECOND // 2, options.faults_ns // 2), *random.pick(_RACES)) for _ in range(2)]
     asks += [(random.below(options.faults_ns), random.pick(points), random.pick(requests)) for _ in range(3)]
     causes = [max(0, fault.at_ns - 1) for fault in run.faults if fault.kind in _CAUSES]
     # Time 0 is included because all participants join at startup.
-    asks += [(at, random.pick(_COMES_AND_GOES), random.pick(requests)) for at in (0, *causes[:3])]
+    asks += [(at, random.pick(_MEMBERSHIP_POINTS), random.pick(requests)) for at in (0, *causes[:3])]
     run.faults += [
         Fault(kind="ask", at_ns=at, point=point, other=request, rate=random.below(1000)) for at, point, request in asks
     ]
     run.faults.sort(key=lambda fault: (fault.at_ns, fault.kind))
 
 
-def pass_entry_points(life: CoordinatorLife, event: Event, effects: tuple[Effect, ...]) -> None:
+def pass_entry_points(life: CoordinatorProcess, event: Event, effects: tuple[Effect, ...]) -> None:
     """Pass the `ENTRY_POINTS` of one step of a coordinator's machine."""
     if type(event) is CommandApplied and life.machine.leading:
         kind = life.cluster.log.commands[life.applied - 1]["kind"]
@@ -103,14 +103,14 @@ def ask(cluster: SimulatedCluster, fault: Fault, injector: Injector) -> bool:
         if cluster.healing or life is None or not life.alive:
             return
         injector.count("ask")
-        if fault.other in WISHES:
-            cluster.operator.wants(Wish(kind=fault.other, variant=fault.rate))
+        if fault.other in GOALS:
+            cluster.operator.add_goal(Goal(kind=fault.other, variant=fault.rate))
         else:
             life.enter(life.feed, _request(cluster, fault, name))
-        cluster.operator.hurry(life)  # also retries the goals that were waiting for this participant
+        cluster.operator.advance_goals(life)  # also retries the goals that were waiting for this participant
 
-    if fault.other not in WISHES or cluster.options.elsewhere:
-        if fault.other in ("restore", *WISHES) and fault.rate % 4:
+    if fault.other not in GOALS or cluster.options.elsewhere:
+        if fault.other in ("restore", *GOALS) and fault.rate % 4:
             _mistype(cluster, name)
         random = stream(cluster.options.seed, name)
         # The log may reorder entries that are proposed together, so wait until the first one is well on its way.
@@ -129,7 +129,7 @@ def _mistype(cluster: SimulatedCluster, name: str) -> None:
         request = RestoreRequested(
             request=f"{name}-mistyped", epoch=None, reason=name, renames=(("no/such", "no/other"),)
         )
-        cluster.operator.asked[name] = (Wish(kind="wrong"), request)
+        cluster.operator.asked[name] = (Goal(kind="wrong"), request)
         leader.enter(leader.feed, request)
 
 

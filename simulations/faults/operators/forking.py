@@ -19,16 +19,16 @@ from protocol.keys import ClusterKeys
 from protocol.offline.verify import verify_epoch
 from protocol.restore.forks import make_fork
 from protocol.storage import ensure_format
-from simulations.cluster.demands import demand_nothing_left
+from simulations.cluster.driver_checks import check_no_leaks
 from simulations.oracles.liveness import (
-    commits_at_work,
     demand_all_members,
     demand_commits,
     demand_ends,
     demand_quiet,
+    must_commit_under_load,
 )
 from simulations.world.event_queue import SECOND
-from simulations.world.storage.object_store import minted
+from simulations.world.storage.object_store import seeded_identity
 from simulations.world.storage.store_view import OpenMemory
 from simulations.world.violations import Violation
 
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from simulations.cluster.cluster import SimulatedCluster
     from simulations.options import Options
     from simulations.oracles.cuts.membership import StartedWith
-    from simulations.oracles.ghost import GhostCut
+    from simulations.oracles.ground_truth import RecordedCut
 
 FORK_NAME: Final = ClusterName("forked")
 FORK_SECRET: Final = b"another secret, for forks in simulations"
@@ -50,19 +50,21 @@ class Forked(NamedTuple):
     fork: Fork
     objects: dict[str, bytes]
     started: StartedWith
-    cuts: dict[tuple[int, int], GhostCut]
+    cuts: dict[tuple[int, int], RecordedCut]
     total: int | None
     """The workload's conserved total in that epoch, or None if it was not checked (I5)."""
     identity: str = ""
     """The original cluster's identity, if the epoch was recorded outside the simulator and has no ground truth."""
 
-    def plant(self, cluster: SimulatedCluster) -> None:
+    def initialize_oracles(self, cluster: SimulatedCluster) -> None:
         """Initialize the fork's oracles with its first epoch."""
-        history, epoch = cluster.oracles.history, self.fork.epoch
+        history = cluster.oracles.history
+        epoch = self.fork.epoch
         manifest = self.objects[manifest_key(Epoch(epoch))]
         history.incarnation = self.fork.incarnation
         history.committed = history.recoverable = epoch
-        history.states[epoch], history.started[epoch] = "committed", self.started
+        history.states[epoch] = "committed"
+        history.started[epoch] = self.started
         history.manifests[epoch], history.sealed[epoch] = manifest, digest(manifest)
         cluster.ghost.cuts.update(self.cuts)
         if self.total is not None:
@@ -75,18 +77,19 @@ def take_fork(cluster: SimulatedCluster) -> Forked | None:
     Raises:
         Violation: I37.
     """
-    epochs = cluster.operator.there()
+    epochs = cluster.operator.restorable_epochs()
     if not epochs:
         return None
-    epoch, source = epochs[-1], cluster.store.objects
+    epoch = epochs[-1]
+    source = cluster.store.objects
     keys = ClusterKeys.from_secret(FORK_SECRET)
     target = OpenMemory(FORK_NAME)
-    identity = ensure_format(target, FORK_NAME, mint=lambda: minted(cluster.options.seed, FORK_NAME))
+    identity = ensure_format(target, FORK_NAME, mint=lambda: seeded_identity(cluster.options.seed, FORK_NAME))
     before = _fingerprint(cluster)
     try:
         report = make_fork(source, epoch, cluster.keys, target, FORK_NAME, keys, identity=identity)
     except (ObjectCorrupt, ObjectMissing):
-        if cluster.store.spoiled.meant:
+        if cluster.store.spoiled.originals:
             return None  # the epoch is damaged, so there is no fork
         raise
     again = make_fork(source, epoch, cluster.keys, target, FORK_NAME, keys, identity=identity)
@@ -97,7 +100,8 @@ def take_fork(cluster: SimulatedCluster) -> Forked | None:
     verification = verify_epoch(target, epoch, keys)
     if not verification.ok:
         raise Violation("I37", f"the fork of epoch {epoch} fails verification: {verification.findings[0]}")
-    history, ghost = cluster.oracles.history, cluster.ghost
+    history = cluster.oracles.history
+    ghost = cluster.ghost
     started = history.started[epoch]
     names = target.keys()
     objects = {key: target.find(key) or b"" for key in names}
@@ -138,14 +142,14 @@ def run_fork(cluster: SimulatedCluster) -> None:
     cluster.heal()
     demand_all_members(cluster)
     demand_ends(cluster)
-    if commits_at_work(cluster):
+    if must_commit_under_load(cluster):
         demand_commits(cluster, 1)
     cluster.world.run(cluster.world.now + AT_WORK_NS)
     cluster.workload.switch.on = False
     demand_quiet(cluster)
     demand_commits(cluster, 1)
-    demand_nothing_left(cluster)
-    touched = cluster.workload.touched()
+    check_no_leaks(cluster)
+    touched = cluster.workload.external_requests()
     if touched:
         raise Violation("I37", f"a dry-run fork had {len(touched)} external effects; the first: {touched[0]}")
     if not cluster.ghost.rollbacks.count:

@@ -1,6 +1,6 @@
 """A simulated operator, who restores the cluster, moves, renames and abandons agents, and sometimes makes mistakes.
 
-A fault (`simulations.faults.injection`) gives the operator a goal (`Wish`). The operator retries it until the leader
+A fault (`simulations.faults.injection`) gives the operator a goal (`Goal`). The operator retries it until the leader
 executes it, rejects it permanently, or it becomes obsolete. `simulations.oracles.refusals` checks each rejection.
 
 Each request has a unique reason string, by which `simulations.oracles.recovery.placement` matches it to its rollback.
@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 from coordinator.leader.events import RestoreRequested
 from protocol.ids import Instant
 from simulations.options import PATIENT_NS
-from simulations.oracles.stored.rot import was_spoiled
+from simulations.oracles.stored.corruption import was_corrupted
 from simulations.world.event_queue import MS, SECOND
 from simulations.world.names import first_of
 from simulations.world.prng import sample, stream
@@ -22,12 +22,12 @@ from simulations.world.violations import Violation
 if TYPE_CHECKING:
     from coordinator.ledger import Ledger
     from simulations.cluster.cluster import SimulatedCluster
-    from simulations.cluster.coordinator import CoordinatorLife
-    from simulations.faults.operators.requests import Wish
+    from simulations.cluster.coordinator import CoordinatorProcess
+    from simulations.faults.operators.requests import Goal
 
-LOOK_NS: Final = SECOND
+POLL_NS: Final = SECOND
 """Minimum polling interval for a cluster with a manual recovery policy."""
-WISH_NS: Final = 300 * MS
+GOAL_POLL_NS: Final = 300 * MS
 PATIENCE_NS: Final = 8 * SECOND
 """A request without an answer is repeated after this long."""
 TRIES_MAX: Final = 6
@@ -35,7 +35,7 @@ REASON: Final = "an operator wants it so"
 """The reason given in requests that do not belong to a goal."""
 NEEDED: Final = ("rename", "give-up")
 """Goals that are kept after the fault phase, because the cluster may wait forever without them."""
-_FOR_GOOD: Final = ("bad-map", "not-committed", "unknown", "corrupt")
+_PERMANENT_ERRORS: Final = ("bad-map", "not-committed", "unknown", "corrupt")
 
 
 class Operator:
@@ -44,10 +44,10 @@ class Operator:
     def __init__(self, cluster: SimulatedCluster) -> None:
         self._cluster = cluster
         self._random = stream(cluster.options.seed, "operator")
-        self._mind = stream(cluster.options.seed, "operator's wishes")
-        self._wishes: list[Wish] = []
+        self._goal_random = stream(cluster.options.seed, "operator's wishes")
+        self._goals: list[Goal] = []
         self._number = 0
-        self.asked: dict[str, tuple[Wish, RestoreRequested]] = {}
+        self.asked: dict[str, tuple[Goal, RestoreRequested]] = {}
         """Requests by reason."""
         self.asked_for: dict[int, None] = {}
         """Epochs that were asked for by number."""
@@ -56,31 +56,32 @@ class Operator:
 
     def boot(self) -> None:
         """Start polling the cluster."""
-        options, world = self._cluster.options, self._cluster.world
+        options = self._cluster.options
+        world = self._cluster.world
         if options.by_hand or options.refuse:
-            world.after(LOOK_NS, self._random, self._look, 1)
+            world.after(POLL_NS, self._random, self._poll, 1)
         if options.elsewhere:
-            world.after(WISH_NS, self._mind, self._look_at_wishes)
+            world.after(GOAL_POLL_NS, self._goal_random, self._poll_goals)
 
-    def wants(self, goal: Wish) -> None:
+    def add_goal(self, goal: Goal) -> None:
         """Add a goal."""
-        self._wishes.append(goal)
+        self._goals.append(goal)
 
-    def hurry(self, leader: CoordinatorLife) -> None:
+    def advance_goals(self, leader: CoordinatorProcess) -> None:
         """Advance all goals now, without waiting for the next poll."""
         if leader.machine.leading:
-            for goal in list(self._wishes):
-                self._look_at(goal, leader)
+            for goal in list(self._goals):
+                self._advance(goal, leader)
 
     def heal(self) -> None:
         """Drop the goals that are not needed for progress, at the end of the fault phase."""
-        self._wishes = [goal for goal in self._wishes if goal.kind in NEEDED]
+        self._goals = [goal for goal in self._goals if goal.kind in NEEDED]
 
     def gives_up(self, name: str) -> bool:
         """Whether a participant's agents are still to be abandoned."""
-        return any(goal.kind == "give-up" and goal.who == name for goal in self._wishes)
+        return any(goal.kind == "give-up" and goal.who == name for goal in self._goals)
 
-    def asked_by(self, cause: str) -> tuple[Wish, RestoreRequested] | None:
+    def asked_by(self, cause: str) -> tuple[Goal, RestoreRequested] | None:
         """Return the goal and request behind a rollback with this cause, or None."""
         return self.asked.get(cause.partition(";")[0])
 
@@ -90,7 +91,7 @@ class Operator:
 
     # --- a manual policy ----------------------------------------------------------------------------------------------
 
-    def _look(self, number: int) -> None:
+    def _poll(self, number: int) -> None:
         """Ask for a rollback if a participant is lost, or if a rollback has failed."""
         cluster = self._cluster
         leader = cluster.log.leader
@@ -102,34 +103,34 @@ class Operator:
                 epoch = self._choice(ledger)
                 if cluster.options.by_hand or epoch is not None:
                     cluster.probes.hit("restore.by_hand")
-                    renames = () if epoch is None else self._map(ledger, epoch)
+                    renames = () if epoch is None else self._renames_since(ledger, epoch)
                     request = RestoreRequested(request=f"restore-{number}", epoch=epoch, reason=REASON, renames=renames)
                     self._ask(leader, request)
-        pause = LOOK_NS + self._random.below(2 * LOOK_NS)
-        cluster.world.after(pause, self._random, self._look, number + 1)
+        pause = POLL_NS + self._random.below(2 * POLL_NS)
+        cluster.world.after(pause, self._random, self._poll, number + 1)
 
-    def there(self) -> list[int]:
+    def restorable_epochs(self) -> list[int]:
         """Return the committed epochs that are intact, retained, and not abandoned by a rollback."""
         history = self._cluster.oracles.history
         return [
             number
             for number, state in history.states.items()
             if state == "committed"
-            and number not in history.given_up
-            and not was_spoiled(self._cluster, number)
+            and number not in history.rolled_back_epochs
+            and not was_corrupted(self._cluster, number)
             and number not in self._cluster.oracles.collection.retired
         ]
 
     def _with_input(self) -> list[int]:
         """Return the restorable epochs whose later input still exists. After a disk loss, older ones are refused."""
-        epochs = self.there()
+        epochs = self.restorable_epochs()
         return epochs[max(0, sum(number <= self.disk_lost_in for number in epochs) - 1) :]
 
     def _choice(self, ledger: Ledger) -> int | None:
         """Choose the epoch to restore: usually None, which means the newest, and sometimes an older one."""
         cluster = self._cluster
         if cluster.options.refuse and ledger.lineage.recovery_epoch:
-            epochs = self.there()
+            epochs = self.restorable_epochs()
             if ledger.lineage.recovery_epoch not in epochs and epochs:
                 cluster.probes.hit("restore.named_for_refusal")
                 return self._named(epochs[-1])
@@ -145,35 +146,37 @@ class Operator:
         self.asked_for[epoch] = None
         return epoch
 
-    def _ask(self, leader: CoordinatorLife, request: RestoreRequested) -> None:
+    def _ask(self, leader: CoordinatorProcess, request: RestoreRequested) -> None:
         leader.enter(leader.feed, request)
 
     # --- goals --------------------------------------------------------------------------------------------------------
 
-    def _look_at_wishes(self) -> None:
+    def _poll_goals(self) -> None:
         cluster = self._cluster
         leader = cluster.log.leader
         if leader is not None and leader.alive and leader.machine.leading:
-            self.hurry(leader)
-            if self._waits_in_vain(leader):
+            self.advance_goals(leader)
+            if self._waits_for_takeover(leader):
                 self._ask(
                     leader, RestoreRequested(request=f"restore-at-{cluster.world.now}", epoch=None, reason=REASON)
                 )
-        cluster.world.after(WISH_NS + self._mind.below(2 * WISH_NS), self._mind, self._look_at_wishes)
+        cluster.world.after(
+            GOAL_POLL_NS + self._goal_random.below(2 * GOAL_POLL_NS), self._goal_random, self._poll_goals
+        )
 
-    def _waits_in_vain(self, leader: CoordinatorLife) -> bool:
+    def _waits_for_takeover(self, leader: CoordinatorProcess) -> bool:
         """Whether a rollback is legitimately waiting for a one-hour `takeover_after`.
 
         The operator ends only this wait. Ending any other would hide a liveness bug.
         """
         cluster = self._cluster
-        if not (cluster.healing and cluster.have_left and cluster.options.takeover_ns >= PATIENT_NS) or self._wishes:
+        if not (cluster.healing and cluster.have_left and cluster.options.takeover_ns >= PATIENT_NS) or self._goals:
             return False
         all_live = all(record.live for record in leader.ledger.participants.all())
         waits = all_live and "no host for" in leader.machine.live(Instant(leader.now)).recovery()[1]
         return waits and cluster.placements.is_stranded(leader.ledger)
 
-    def _look_at(self, goal: Wish, leader: CoordinatorLife) -> None:
+    def _advance(self, goal: Goal, leader: CoordinatorProcess) -> None:
         cluster = self._cluster
         if goal.request is not None:
             answer = cluster.answers.get(goal.request.request)
@@ -183,7 +186,7 @@ class Operator:
                 goal.request = None
             return
         if goal.tries >= TRIES_MAX and goal.kind not in NEEDED:
-            self._wishes.remove(goal)
+            self._goals.remove(goal)
             return
         fields = self._fields(goal, leader.ledger)
         if fields is None:
@@ -195,7 +198,7 @@ class Operator:
         self.asked[reason] = (goal, request)
         self._ask(leader, request)
 
-    def _answered(self, goal: Wish, request: RestoreRequested, answer: dict[str, Any]) -> None:
+    def _answered(self, goal: Goal, request: RestoreRequested, answer: dict[str, Any]) -> None:
         """Handle the leader's response: complete the goal, drop it, or keep it for a retry."""
         probe = self._cluster.probes.hit
         goal.request = None
@@ -203,7 +206,7 @@ class Operator:
             if goal.kind == "wrong":
                 raise Violation("I36", f"the invalid request {request} was accepted: {answer}")
             probe(f"operator.{goal.kind}")
-            self._wishes.remove(goal)
+            self._goals.remove(goal)
             return
         code = answer["code"]
         if goal.kind == "wrong" and code in {"bad-map", "not-placed"}:
@@ -211,17 +214,17 @@ class Operator:
             if not any(name in answer["sentence"] for name in named):
                 raise Violation("I36", f"{request} was refused without naming the culprit: {answer['sentence']}")
             probe("operator.refused_by_name")
-        if code in _FOR_GOOD or goal.kind == "wrong":
+        if code in _PERMANENT_ERRORS or goal.kind == "wrong":
             probe(f"operator.refused_{code}")
             # A participant that was lost when the map was made may be back, and host an agent that the map renames.
-            if goal.kind not in NEEDED or (code == "bad-map" and self._is_as_it_was(request)):
-                self._wishes.remove(goal)
+            if goal.kind not in NEEDED or (code == "bad-map" and self._renames_unchanged(request)):
+                self._goals.remove(goal)
 
-    def _is_as_it_was(self, request: RestoreRequested) -> bool:
+    def _renames_unchanged(self, request: RestoreRequested) -> bool:
         leader = self._cluster.log.leader
-        return leader is not None and self._map(leader.ledger, request.epoch or 0) == request.renames
+        return leader is not None and self._renames_since(leader.ledger, request.epoch or 0) == request.renames
 
-    def _fields(self, goal: Wish, ledger: Ledger) -> dict[str, Any] | None:
+    def _fields(self, goal: Goal, ledger: Ledger) -> dict[str, Any] | None:
         """Return the request fields for a goal, or None if it must wait or has been dropped as obsolete."""
         match goal.kind:
             case "move" | "spread":
@@ -236,12 +239,12 @@ class Operator:
                 epochs = self._with_input()[-2:]
                 if not epochs:
                     return None
-                epoch = self._named(self._mind.pick(epochs))
-                return {"epoch": epoch, "renames": self._map(ledger, epoch)}
+                epoch = self._named(self._goal_random.pick(epochs))
+                return {"epoch": epoch, "renames": self._renames_since(ledger, epoch)}
             case _:
                 return self._wrong(goal, ledger)
 
-    def _moves(self, goal: Wish, ledger: Ledger) -> dict[str, Any] | None:
+    def _moves(self, goal: Goal, ledger: Ledger) -> dict[str, Any] | None:
         live = [record.id for record in ledger.participants.all() if record.live]
         agents = [agent for member in ledger.state.topology.members for agent in member.agents]
         if not agents or len(live) < 2:
@@ -251,7 +254,9 @@ class Operator:
                 return None
             targets = {agent: live[index % len(live)] for index, agent in enumerate(sorted(agents))}
         else:
-            targets = {agent: self._mind.pick(live) for agent in sample(self._mind, agents, 1 + goal.variant % 3)}
+            targets = {
+                agent: self._goal_random.pick(live) for agent in sample(self._goal_random, agents, 1 + goal.variant % 3)
+            }
         moves = tuple(
             (agent, name)
             for agent, name in sorted(targets.items())
@@ -262,36 +267,37 @@ class Operator:
     def _swap(self, ledger: Ledger) -> dict[str, Any] | None:
         agents = sorted(agent for member in ledger.state.topology.members for agent in member.agents)
         kinds = [agent.partition("/")[0] for agent in agents]
-        kind = self._mind.pick(kinds) if kinds else ""
-        chosen = sample(self._mind, [agent for agent in agents if agent.partition("/")[0] == kind], 2)
+        kind = self._goal_random.pick(kinds) if kinds else ""
+        chosen = sample(self._goal_random, [agent for agent in agents if agent.partition("/")[0] == kind], 2)
         if len(chosen) < 2:
             return None
         first, second = chosen
-        renames = {**dict(self._map(ledger, ledger.lineage.recovery_epoch)), first: second, second: first}
+        renames = {**dict(self._renames_since(ledger, ledger.lineage.recovery_epoch)), first: second, second: first}
         return {"renames": tuple(sorted(renames.items()))}
 
-    def _renames(self, goal: Wish, ledger: Ledger) -> dict[str, Any] | None:
+    def _renames(self, goal: Goal, ledger: Ledger) -> dict[str, Any] | None:
         record = ledger.state.participants.get(goal.who)
         if record is None or not record.live:
             return None
         declared = self._cluster.workload.names.declared
         if any(declared(first_of(agent)) != agent for agent in record.declared):
             return None  # the old process is still registered, or its names have changed again
-        epochs, epoch = self.there(), ledger.lineage.recovery_epoch
+        epochs = self.restorable_epochs()
+        epoch = ledger.lineage.recovery_epoch
         if epoch and epoch not in epochs:
             if not epochs:
                 return None
             epoch = epochs[-1]
-        renames = self._map(ledger, epoch)
+        renames = self._renames_since(ledger, epoch)
         # A swap that is still under way may give another agent of the epoch the name that the program has dropped.
         under_way = None if ledger.state.incarnation_begun else ledger.state.rollback
         swapped = {first_of(new) for _, new in under_way.renames if new not in record.agents} if under_way else set()
         if not any(new in record.agents for _, new in renames) and swapped.isdisjoint(map(first_of, record.agents)):
-            self._wishes.remove(goal)  # the agents have come back in another way
+            self._goals.remove(goal)  # the agents have come back in another way
             return None
         return {"epoch": self._named(epoch), "renames": renames}
 
-    def _map(self, ledger: Ledger, epoch: int) -> tuple[tuple[str, str], ...]:
+    def _renames_since(self, ledger: Ledger, epoch: int) -> tuple[tuple[str, str], ...]:
         """Return (old, new) names of all agents renamed since an epoch. A restore request must list all of them."""
         if not self._cluster.options.elsewhere:
             return ()
@@ -310,20 +316,20 @@ class Operator:
                 renames[old[0]] = new
         return tuple(sorted(renames.items()))
 
-    def _given_up(self, goal: Wish, ledger: Ledger) -> dict[str, Any] | None:
+    def _given_up(self, goal: Goal, ledger: Ledger) -> dict[str, Any] | None:
         if goal.who not in self._cluster.absent:
-            self._wishes.remove(goal)  # it is back
+            self._goals.remove(goal)  # it is back
             return None
         if all(member.id != goal.who for member in ledger.participants.lost_members()):
             return None
         return {"allow_unclaimed": True}
 
-    def _wrong(self, goal: Wish, ledger: Ledger) -> dict[str, Any] | None:
+    def _wrong(self, goal: Goal, ledger: Ledger) -> dict[str, Any] | None:
         """A request that must always be refused."""
         agents = [agent for member in ledger.state.topology.members for agent in member.agents]
         if len(agents) < 2:
             return None
-        first, second = sample(self._mind, agents, 2)
+        first, second = sample(self._goal_random, agents, 2)
         match goal.variant % 5:
             case 0:
                 return {"renames": ((first, first),)}
@@ -336,7 +342,7 @@ class Operator:
                 started = self._cluster.oracles.history.started
                 held = [
                     {agent for hosted in started[epoch].agents.values() for agent in hosted}
-                    for epoch in self.there()[-3:]
+                    for epoch in self.restorable_epochs()[-3:]
                 ]
                 return (
                     {"renames": ((first, second),)}

@@ -15,7 +15,7 @@ ELSEWHERE_ONLY: Final = (*TAKING_ONLY, "give-up", "go-back", "rename", "swap", "
 
 
 @dataclass(kw_only=True)
-class Wish:
+class Goal:
     """A change that the operator keeps requesting until it is done.
 
     `who` is the affected participant, `variant` a random number that picks the details, and `request` the pending

@@ -16,8 +16,8 @@ from simulations.faults.scenarios import checks
 from simulations.faults.scenarios.long_call import long_call_plan
 from simulations.options import Fault, Options, Run
 from simulations.oracles.liveness import demand_all_members, demand_commits, demand_ends, demand_quiet
-from simulations.oracles.stored.rot import check_rot
-from simulations.run import calm_collector
+from simulations.oracles.stored.corruption import check_corruption
+from simulations.run import deferred_gc
 from simulations.workloads.catalog import workload_of
 from simulations.world.event_queue import MS, SECOND, US
 from simulations.world.trace import Trace
@@ -54,7 +54,7 @@ def play(scenario: Scenario) -> None:
         cluster = SimulatedCluster(run.options, Trace(), workload_of if plan is None else plan.workload)
         injector = Injector(cluster)
         try:
-            with calm_collector(), cluster.surroundings():
+            with deferred_gc(), cluster.patched_environment():
                 _play(scenario, run, cluster, injector)
         finally:
             cluster.workload.close()
@@ -73,11 +73,11 @@ def _play(scenario: Scenario, run: Run, cluster: SimulatedCluster, injector: Inj
     if scenario.check is not checks.recording_limit:
         demand_commits(cluster, 2)
     cluster.workload.switch.on = False
-    if cluster.workload.comes_to_rest:
+    if cluster.workload.becomes_idle:
         demand_quiet(cluster)
         demand_commits(cluster, 1)
-    check_rot(cluster)
-    cluster.workload.judge_end(cluster)
+    check_corruption(cluster)
+    cluster.workload.check_final_state(cluster)
 
 
 def _options(seed: int, **changes: object) -> Options:
@@ -209,7 +209,7 @@ SCENARIOS: Final[dict[str, Scenario]] = {
                 ],
             ),
         ),
-        check=checks.comings_and_goings,
+        check=checks.membership_changes,
     ),
     "D15": Scenario(
         what="Wall clocks jump an hour back and forth in the middle of epochs: numbers grow, durations stay right.",
@@ -257,7 +257,7 @@ SCENARIOS: Final[dict[str, Scenario]] = {
                 )
             )
         ),
-        check=checks.forsaken,
+        check=checks.abandoned_epoch,
     ),
     "sealed-asleep": Scenario(
         what="A paused leader resumes after its sealed epoch was abandoned: the store rejects its manifest.",
@@ -268,7 +268,7 @@ SCENARIOS: Final[dict[str, Scenario]] = {
             )
             for index, disk in enumerate((False, True))
         ),
-        check=checks.forsaken_behind_a_sleeper,
+        check=checks.abandoned_with_paused_leader,
     ),
     "sealed-awake": Scenario(
         what="A paused leader stores its manifest before its successor abandons the epoch: the epoch commits.",

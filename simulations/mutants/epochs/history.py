@@ -39,7 +39,7 @@ def awaited_for_ever(patcher: Patcher) -> None:
     """No epoch commits while the store refuses the history."""
 
     async def planted(self: Recorder, epoch: int, _give_up: Callable[[], int]) -> None:
-        await self._comes(self._cuts.get(epoch, (0, 0)), 3600)
+        await self._wait_uploaded(self._cuts.get(epoch, (0, 0)), 3600)
 
     patcher.method(Recorder, "wait_stored", lambda _: planted)
 
@@ -67,7 +67,7 @@ def _resolved_as_run(patcher: Patcher) -> None:
 
 
 def _earlier_claim_ignored(patcher: Patcher) -> None:
-    patcher.method(attempts, "meet", lambda _: lambda course, _entry: setattr(course, "exact", True))
+    patcher.method(attempts, "merge_claim", lambda _: lambda course, _entry: setattr(course, "exact", True))
 
 
 def _wait_not_noted(patcher: Patcher) -> None:

@@ -34,7 +34,9 @@ def _without_cut(patcher: Patcher) -> None:
 
 def _without_end(patcher: Patcher) -> None:
     patcher.method(
-        later_input.Sieve, "rule_for", lambda find: lambda self, at, given: find(self, at, replace(given, taken_in=0))
+        later_input.InputFilter,
+        "rule_for",
+        lambda find: lambda self, at, given: find(self, at, replace(given, taken_in=0)),
     )
 
 

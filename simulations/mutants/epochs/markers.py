@@ -42,12 +42,12 @@ def word_early(patcher: Patcher) -> None:
 
     def make(tell: Any) -> Any:  # noqa: ANN401 - the patched method
         def mutated(self: MarkedChannels, member: str, targets: Any) -> Any:  # noqa: ANN401 - mirrors the patched method
-            self._untold &= {member}
+            self._unreported &= {member}
             return tell(self, member, targets)
 
         return mutated
 
-    patcher.method(MarkedChannels, "tell", make)
+    patcher.method(MarkedChannels, "report", make)
 
 
 def overlap_forgets(patcher: Patcher) -> None:

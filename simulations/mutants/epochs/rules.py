@@ -16,7 +16,8 @@ def restored_outputs_leave(patcher: Patcher) -> None:
 
     def make(step: Any) -> Any:  # noqa: ANN401 - the patched method
         def mutated(self: Any, event: Any, now: int) -> Any:  # noqa: ANN401 - mirrors the patched method
-            clearance, restored = self._clearance, isinstance(event, OutputsRestored)
+            clearance = self._clearance
+            restored = isinstance(event, OutputsRestored)
             self._clearance = None if restored else clearance
             effects = step(self, event, now)
             self._clearance = clearance if restored else self._clearance

@@ -319,7 +319,7 @@ def commit_before_manifest(patcher: Patcher) -> None:
 
         return eager
 
-    patcher.method(Epochs, "_keep_sealed", make)
+    patcher.method(Epochs, "_advance_sealed", make)
 
 
 def told_at_seal(patcher: Patcher) -> None:
@@ -338,7 +338,7 @@ def told_at_seal(patcher: Patcher) -> None:
 
         return early
 
-    patcher.method(Epochs, "_tell_sealed", make)
+    patcher.method(Epochs, "_send_sealed", make)
 
 
 def sealed_aborted(patcher: Patcher) -> None:
@@ -388,7 +388,8 @@ def join_open(patcher: Patcher) -> None:
     def make(keep: Any) -> Any:  # noqa: ANN401 - the patched method
         def mutated(self: Any, now: Any) -> None:  # noqa: ANN401 - mirrors the patched method
             epochs = vars(self._context.ledger.epochs)
-            open_epochs, epochs["_open"] = epochs["_open"], []
+            open_epochs = epochs["_open"]
+            epochs["_open"] = []
             try:
                 keep(self, now)
             finally:
@@ -397,7 +398,7 @@ def join_open(patcher: Patcher) -> None:
         return mutated
 
     patcher.method(Epochs, "refuse_while_open", lambda _: lambda _self: None)
-    patcher.method(Members, "keep_topology", make)
+    patcher.method(Members, "reconcile_topology", make)
 
 
 def maker_matters(patcher: Patcher) -> None:

@@ -90,17 +90,17 @@ def packs_unread(patcher: Patcher) -> None:
 
 def listing_believed(patcher: Patcher) -> None:
     """An epoch that is missing from a stale listing is reported as lost."""
-    from protocol.offline.verify import _Run, committed_epochs
+    from protocol.offline.verify import _EpochVerification, committed_epochs
 
     def make(check: Any) -> Any:  # noqa: ANN401 - the patched method
-        def mutated(self: _Run) -> None:
+        def mutated(self: _EpochVerification) -> None:
             if self._epoch not in committed_epochs(self._store):
-                self._into.add("missing", "no listing names this epoch", key=self._key)
+                self._findings.add("missing", "no listing names this epoch", key=self._key)
             check(self)
 
         return mutated
 
-    patcher.method(_Run, "check", make)
+    patcher.method(_EpochVerification, "check", make)
 
 
 def damage_stays(patcher: Patcher) -> None:
@@ -145,7 +145,7 @@ def scrub_needs_commits(patcher: Patcher) -> None:
     """The scrub runs only after commits, so never in an idle cluster."""
     from participant.runtime.cluster.hosting.scrubber import Scrubber
 
-    patcher.method(Scrubber, "look", lambda _: lambda self: None)
+    patcher.method(Scrubber, "poll", lambda _: lambda self: None)
 
 
 def damaged_pack_kept(patcher: Patcher) -> None:
@@ -198,4 +198,4 @@ def sealed_for_ever(patcher: Patcher) -> None:
     """A sealed epoch whose snapshots are lost is never abandoned."""
     import coordinator.leader.progress as progress
 
-    patcher.method(progress, "FORSAKE_AFTER_NS", lambda _: 10**18)
+    patcher.method(progress, "ABANDON_AFTER_NS", lambda _: 10**18)

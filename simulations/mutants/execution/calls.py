@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from participant.agents.calls.circles import Prober
-from participant.agents.calls.journal import Places
+from participant.agents.calls.deadlocks import Prober
+from participant.agents.calls.journal import RequestIds
 from participant.runtime.api.ingress.reads import Reads
 from participant.runtime.api.ingress.replies import Replies
 from participant.runtime.execution.turn_log.log import TurnLog
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 def asked_again(patcher: Patcher) -> None:
     """A re-executed turn sends its requests again."""
-    patcher.method(Places, "_first", lambda _: lambda self, identities: None)
+    patcher.method(RequestIds, "_first", lambda _: lambda self, identities: None)
 
 
 def not_restored(patcher: Patcher) -> None:
@@ -46,17 +46,17 @@ def read_taken_as_input(patcher: Patcher) -> None:
 
         return guessing
 
-    patcher.method(Reads, "asked", make)
+    patcher.method(Reads, "serve_request", make)
 
 
 def failure_untold(patcher: Patcher) -> None:
     """The caller does not learn of a dead letter."""
-    patcher.method(CallRunner, "given_up", lambda _: lambda self, host, letter: None)
+    patcher.method(CallRunner, "dead_lettered", lambda _: lambda self, host, letter: None)
 
 
 def circle_unseen(patcher: Patcher) -> None:
     """A cycle of calls is not detected."""
-    patcher.method(Prober, "pass_on", lambda _: lambda self, probe, waits: [])
+    patcher.method(Prober, "forward", lambda _: lambda self, probe, waits: [])
 
 
 def reply_early(patcher: Patcher) -> None:

@@ -11,18 +11,18 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from participant.agents.calls import journal
-from participant.agents.hosting.cancelling import work_of
+from participant.agents.hosting.cancelling import cancellable_messages
 from participant.agents.hosting.host import AgentHost
 from participant.effects.entries import State
 from participant.effects.undone import UndoneEffects
 from participant.runtime.api.ingress import input_log
 from participant.runtime.api.ingress.input_log import InputLog
 from participant.runtime.execution.replay.run import Run
-from participant.runtime.execution.steps import beside
+from participant.runtime.execution.steps import parking_delay
 from participant.runtime.execution.steps.questions import Questions
 from participant.runtime.execution.steps.running import RunningSteps
 from participant.runtime.execution.turns.calls import CallRunner
-from participant.runtime.execution.turns.cancelling import Cancelling
+from participant.runtime.execution.turns.cancelling import Canceller
 from protocol.epochs.journal import CANCEL
 
 if TYPE_CHECKING:
@@ -53,12 +53,12 @@ def order_hits_what_runs(patcher: Patcher) -> None:
     def make(take: Callable[..., None]) -> Callable[..., None]:
         def mutated(host: AgentHost, request: Envelope) -> None:
             take(host, request)
-            current = [(message.id, 0) for message in work_of(host)[:1]]
+            current = [(message.id, 0) for message in cancellable_messages(host)[:1]]
             take(host, msgspec.structs.replace(request, body=msgspec.msgpack.encode(current)))
 
         return mutated
 
-    patcher.method(journal, "take_order", make)
+    patcher.method(journal, "apply_cancellation", make)
 
 
 def turns_before_orders(patcher: Patcher) -> None:
@@ -68,7 +68,7 @@ def turns_before_orders(patcher: Patcher) -> None:
         input_log, "asyncio", lambda real: SimpleNamespace(**vars(real) | {"sleep": lambda _: real.sleep(0.1)})
     )
     patcher.method(input_log, "REPLAYED_AT_ONCE", lambda _: 1)
-    patcher.method(InputLog, "orders_ahead", lambda _: False)
+    patcher.method(InputLog, "cancellations_pending", lambda _: False)
 
 
 def mark_not_restored(patcher: Patcher) -> None:
@@ -90,7 +90,7 @@ def nothing_held_back(patcher: Patcher) -> None:
 
 def never_tidied_up(patcher: Patcher) -> None:
     """A cancelled message is dropped without cleanup although its turn has run steps."""
-    patcher.method(Cancelling, "has_run", lambda _: lambda self, host, message: False)
+    patcher.method(Canceller, "has_run", lambda _: lambda self, host, message: False)
 
 
 def calls_go_on(patcher: Patcher) -> None:
@@ -141,4 +141,4 @@ def steps_outrun_the_cancellation(patcher: Patcher) -> None:
 
 def parking_cuts_tools_off(patcher: Patcher) -> None:
     """A step in doubt parks its turn in the middle of another tool."""
-    patcher.method(beside, "_tool_at_work", lambda _: lambda top: "")
+    patcher.method(parking_delay, "_running_tool", lambda _: lambda top: "")

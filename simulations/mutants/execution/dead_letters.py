@@ -63,7 +63,7 @@ def letters_not_restored(patcher: Patcher) -> None:
 
 def letter_not_kept(patcher: Patcher) -> None:
     """A dead letter is reported, and its agent does not keep it."""
-    patcher.method(letters, "put_aside", lambda _: lambda agent, letter: None)
+    patcher.method(letters, "store_dead_letter", lambda _: lambda agent, letter: None)
 
 
 def retried_letter_stays(patcher: Patcher) -> None:
@@ -89,7 +89,7 @@ def decision_durable_at_once(patcher: Patcher) -> None:
 
 def failed_step_stays(patcher: Patcher) -> None:
     """A retry gets the recorded failure of its step."""
-    patcher.method(turns, "give_up", lambda _: lambda journal, error: None)
+    patcher.method(turns, "reset_failed_steps", lambda _: lambda journal, error: None)
 
 
 def finished_steps_anew(patcher: Patcher) -> None:
@@ -99,4 +99,4 @@ def finished_steps_anew(patcher: Patcher) -> None:
         for step in [step for step in journal.values() if step.kind == "step"]:
             failed_steps.next_round(journal, step)
 
-    patcher.method(turns, "give_up", lambda _: give_up)
+    patcher.method(turns, "reset_failed_steps", lambda _: give_up)

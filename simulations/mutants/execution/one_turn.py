@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any
 from participant.effects import undone
 from participant.runtime.execution.replay import run
 from participant.runtime.execution.replay.attempt import Attempt
-from participant.runtime.execution.replay.strands import Strands
-from participant.runtime.execution.turns.cancelling import Cancelling
+from participant.runtime.execution.replay.children import Children
+from participant.runtime.execution.turns.cancelling import Canceller
 
 if TYPE_CHECKING:
     from simulations.world.patcher import Patcher
@@ -23,7 +23,7 @@ def objects_equal(patcher: Patcher) -> None:
 
 def strands_go_on(patcher: Patcher) -> None:
     """A cancellation reaches only the handler's own task."""
-    patcher.method(Strands, "cancelled", lambda _: lambda self: None)
+    patcher.method(Children, "cancelled", lambda _: lambda self: None)
 
 
 def parked_handler_waits(patcher: Patcher) -> None:
@@ -41,9 +41,9 @@ def tidying_unknown(patcher: Patcher) -> None:
 
         return forgetful
 
-    patcher.method(Cancelling, "interrupt", interrupt)
+    patcher.method(Canceller, "interrupt", interrupt)
 
 
 def errors_kept(patcher: Patcher) -> None:
     """A failed attempt keeps caught errors on which nothing depends."""
-    patcher.method(Attempt, "has_no_result", lambda _: lambda self, step, of, number, error: self.rests(number))
+    patcher.method(Attempt, "record_no_result", lambda _: lambda self, step, of, number, error: self.pin(number))

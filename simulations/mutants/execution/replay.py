@@ -14,15 +14,15 @@ from typing import TYPE_CHECKING, Any
 from participant.agents.calls import retry_point
 from participant.agents.context import Context
 from participant.agents.hosting.turn import Turn
-from participant.agents.replay.history import Trail
+from participant.agents.replay.history import ReplayHistory
 from participant.agents.replay.lanes import Lane
 from participant.agents.steps import inputs
 from participant.agents.steps.inputs import Inputs
 from participant.agents.steps.matching import Matcher
 from participant.effects.entries import State
 from participant.runtime.execution.replay import guesses
-from participant.runtime.execution.replay.order import Order
 from participant.runtime.execution.replay.run import Run
+from participant.runtime.execution.replay.sequencer import Sequencer
 from participant.runtime.execution.steps.questions import Questions
 from participant.runtime.execution.steps.runner import StepRunner
 from participant.runtime.execution.turns.scheduler import TurnScheduler
@@ -40,9 +40,9 @@ def ends_as_they_come(patcher: Patcher) -> None:
     """Replay delivers recorded outcomes in any order."""
 
     def hand_out(original: Any) -> Any:
-        return lambda self, trail: self._give_new([*self._ready.values()]) if self._ready else original(self, trail)
+        return lambda self, trail: self._deliver_new([*self._ready.values()]) if self._ready else original(self, trail)
 
-    patcher.method(Order, "_hand_out", hand_out)
+    patcher.method(Sequencer, "_advance", hand_out)
 
 
 def matched_by_number(patcher: Patcher) -> None:
@@ -54,13 +54,15 @@ def matched_by_number(patcher: Patcher) -> None:
 
 def guessed_place_kept(patcher: Patcher) -> None:
     """An abandoned step keeps the recorded position of its fallback."""
-    patcher.method(Matcher, "give_back", lambda _: lambda self, call, has_begun: None)
+    patcher.method(Matcher, "release_guess", lambda _: lambda self, call, has_begun: None)
 
 
 def any_pause_ends(patcher: Patcher) -> None:
     """A sleep that lost its race ends during replay while another task catches up."""
     patcher.method(
-        Order, "_when_stuck", lambda stuck: lambda self, *args, **kwargs: stuck(self, *args, **{**kwargs, "only": None})
+        Sequencer,
+        "_when_stuck",
+        lambda stuck: lambda self, *args, **kwargs: stuck(self, *args, **{**kwargs, "only": None}),
     )
 
 
@@ -111,7 +113,7 @@ def new_prompt_diverges(patcher: Patcher) -> None:
 
 def time_read_anew(patcher: Patcher) -> None:
     """`ctx.now` reads the clock again during replay."""
-    patcher.method(Trail, "time", lambda _: lambda self, of, first: first)
+    patcher.method(ReplayHistory, "time", lambda _: lambda self, of, first: first)
 
 
 def chance_by_attempt(patcher: Patcher) -> None:
@@ -204,7 +206,7 @@ def new_call_dismisses_record(patcher: Patcher) -> None:
 
 def retry_keeps_rejected_state(patcher: Patcher) -> None:
     """A retried call starts from the state that its rejection committed."""
-    patcher.method(retry_point, "way_back", lambda _: lambda *_arguments, **_keywords: {})
+    patcher.method(retry_point, "reverse_changes", lambda _: lambda *_arguments, **_keywords: {})
 
 
 def retry_point_not_saved(patcher: Patcher) -> None:

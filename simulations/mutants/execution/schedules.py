@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from participant.agents.scheduling import class_schedules
-from participant.runtime.execution.sleep.schedules import Behind
+from participant.runtime.execution.sleep.schedules import OutdatedSchedules
 
 if TYPE_CHECKING:
     from simulations.world.patcher import Patcher
@@ -18,4 +18,4 @@ def schedule_stays(patcher: Patcher) -> None:
 
 def filed_schedule_stays(patcher: Patcher) -> None:
     """Sleeping agents indexed on disk are not woken for new schedules."""
-    patcher.method(Behind, "note_files", lambda _: lambda self, new, all_: None)
+    patcher.method(OutdatedSchedules, "check_files", lambda _: lambda self, new, all_: None)

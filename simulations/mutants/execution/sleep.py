@@ -17,7 +17,7 @@ from participant.runtime.execution.turn_log.log import TurnLog
 from participant.runtime.persistence.epochs import loader
 from participant.snapshots import filed
 from participant.snapshots.capture import Capturer
-from participant.snapshots.filed import Filed
+from participant.snapshots.filed import SleeperIndex
 from protocol.epochs.sleeper_files import is_tombstone
 
 if TYPE_CHECKING:
@@ -28,14 +28,14 @@ def sleeps_unsaved(patcher: Patcher) -> None:
     """An agent falls asleep with unsaved changes."""
 
     def rest(self: Any, host: Any) -> bool:  # noqa: ANN401 - mirrors the patched method
-        return host.id in self._saved and not self._let_go(host.id)
+        return host.id in self._saved and not self._drop_host(host.id)
 
-    patcher.method(Capturer, "rest", lambda _: rest)
+    patcher.method(Capturer, "try_evict", lambda _: rest)
 
 
 def oversleeps(patcher: Patcher) -> None:
     """No timer wakes an agent."""
-    patcher.method(Sleepers, "_ring", lambda _: lambda self: None)
+    patcher.method(Sleepers, "_wake_due", lambda _: lambda self: None)
 
 
 def wakes_without_timers(patcher: Patcher) -> None:
@@ -60,12 +60,12 @@ def forget_unlogged(patcher: Patcher) -> None:
 
 def forget_drops_mail(patcher: Patcher) -> None:
     """Messages queued after an agent's last turn are deleted with it."""
-    patcher.method(forgetting, "left_to_next", lambda _: lambda host: [])
+    patcher.method(forgetting, "inherited_messages", lambda _: lambda host: [])
 
 
 def forget_keeps_own(patcher: Patcher) -> None:
     """A deleted agent's messages to itself recreate it."""
-    patcher.method(forgetting, "left_to_next", lambda _: lambda host: list(host.unhandled()))
+    patcher.method(forgetting, "inherited_messages", lambda _: lambda host: list(host.unhandled()))
 
 
 def begins_with_old_ids(patcher: Patcher) -> None:
@@ -75,7 +75,7 @@ def begins_with_old_ids(patcher: Patcher) -> None:
 
 def filed_without_tombstone(patcher: Patcher) -> None:
     """A deleted agent's on-disk record gets no tombstone."""
-    patcher.method(Filed, "hide", lambda hide: lambda self, agent: hide(self, agent) and False)
+    patcher.method(SleeperIndex, "hide", lambda hide: lambda self, agent: hide(self, agent) and False)
 
 
 def file_drops_tombstones(patcher: Patcher) -> None:
@@ -91,12 +91,12 @@ def file_drops_tombstones(patcher: Patcher) -> None:
 
 def filed_oversleeps(patcher: Patcher) -> None:
     """Only the first timer of an index page wakes its agent."""
-    patcher.method(Filed, "take_due", lambda take: lambda self, now: take(self, now + 10**9)[:1])
+    patcher.method(SleeperIndex, "take_due", lambda take: lambda self, now: take(self, now + 10**9)[:1])
 
 
 def files_keep_shards(patcher: Patcher) -> None:
     """A host keeps the on-disk records of shards that have moved."""
-    patcher.method(Filed, "drop", lambda _: lambda self, gone: [])
+    patcher.method(SleeperIndex, "drop", lambda _: lambda self, gone: [])
 
 
 def collects_filed(patcher: Patcher) -> None:

@@ -75,7 +75,7 @@ def reported_unlogged(patcher: Patcher) -> None:
         pass
 
     patcher.method(TurnLog, "covered", make)
-    patcher.method(InputLog, "noted", lambda _: unnoted)  # its record comes after the turns, in the same log
+    patcher.method(InputLog, "wait_cut_durable", lambda _: unnoted)  # its record comes after the turns, in the same log
 
 
 def beginning_unlogged(patcher: Patcher) -> None:
@@ -96,7 +96,7 @@ def holes_passed_over(patcher: Patcher) -> None:
 
         return blind
 
-    patcher.method(LogFiles, "_look_at", look)
+    patcher.method(LogFiles, "_scan_segments", look)
     patcher.method(LogFiles, "_runs", lambda _: lambda self, span, contents, part: contents.runs[part])
 
 
@@ -158,7 +158,8 @@ def believed_unsynced(patcher: Patcher) -> None:
 
     def make(begin: Any) -> Any:
         def trusting(self: Any, life: Any) -> None:
-            files, self._files = self._files, NoSync(self._files)
+            files = self._files
+            self._files = NoSync(self._files)
             try:
                 begin(self, life)
             finally:
@@ -201,7 +202,8 @@ def twins_input_unread(patcher: Patcher) -> None:
 
     def make(recover: Any) -> Any:
         async def deaf(self: Any) -> Any:
-            input_log, self._input_log = self._input_log, None
+            input_log = self._input_log
+            self._input_log = None
             try:
                 return await recover(self)
             finally:
@@ -227,7 +229,7 @@ def own_agents_only(patcher: Patcher) -> None:
 
         return mutated
 
-    patcher.method(Registration, "_goes_on", make)
+    patcher.method(Registration, "_resumption", make)
 
 
 def step_begun_unsynced(patcher: Patcher) -> None:
@@ -237,7 +239,7 @@ def step_begun_unsynced(patcher: Patcher) -> None:
     async def hasty(self: LogPart, *records: bytes) -> None:
         await self.wait_written(self.append(*records, start=False))
 
-    patcher.method(LogPart, "keep", lambda _: hasty)
+    patcher.method(LogPart, "append_durably", lambda _: hasty)
 
 
 def input_acknowledged_on_entering(patcher: Patcher) -> None:
@@ -269,4 +271,4 @@ def migrated_first(patcher: Patcher) -> None:
 
 def unfit_is_damaged(patcher: Patcher) -> None:
     """A log that is incompatible with the code is discarded as corrupt."""
-    patcher.method(log, "_is_of_the_code", lambda _: lambda error: False)
+    patcher.method(log, "_is_incompatibility", lambda _: lambda error: False)

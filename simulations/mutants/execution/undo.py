@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING
 
 from participant.agents.undo import handlers
 from participant.agents.undo.effects import UndoneTasks
-from participant.agents.undo.keeper import Keeper
-from participant.agents.undo.past import Goal, Past
-from protocol.undo.domino import Domino
+from participant.agents.undo.manager import UndoManager
+from participant.agents.undo.stack import UndoStack, UndoTarget
+from protocol.undo.cascade import Cascade
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -31,7 +31,7 @@ async def _nobody(*_: object) -> list[object]:
     return []
 
 
-_ORDER = handlers._Order  # noqa: SLF001 - bugs are planted inside
+_ORDER = handlers._CommandTurn  # noqa: SLF001 - bugs are planted inside
 
 BUGS = {
     "undo-goes-alone": ("an undo does not reach downstream agents", _instead(_ORDER, "_pass_on", _nobody)),
@@ -41,15 +41,15 @@ BUGS = {
     ),
     "undo-takes-others-work": (
         "an undo reverts an agent's unrelated later work",
-        _instead(Domino, "_tie_those_that_went_on", _nothing),
+        _instead(Cascade, "_tie_agents_with_later_work", _nothing),
     ),
-    "undo-loses-messages": ("a message is undone but its send is not", _instead(Domino, "_tie_senders", _nothing)),
-    "undo-leaves-timers": ("the timer of an undone input fires", _instead(Keeper, "timers", lambda *_: {})),
+    "undo-loses-messages": ("a message is undone but its send is not", _instead(Cascade, "_tie_senders", _nothing)),
+    "undo-leaves-timers": ("the timer of an undone input fires", _instead(UndoManager, "timers", lambda *_: {})),
     "undo-pays-again": (
         "the input that replaces an undone one pays again",
         _instead(UndoneTasks, "task_begins", _nothing),
     ),
-    "undo-timer-pays-again": ("a restored timer pays again", _instead(Goal, "timer_tasks", lambda _: [])),
-    "undo-misses-hooks": ("changes made by on_restored are not recorded", _instead(Past, "add_hook", _nothing)),
+    "undo-timer-pays-again": ("a restored timer pays again", _instead(UndoTarget, "timer_tasks", lambda _: [])),
+    "undo-misses-hooks": ("changes made by on_restored are not recorded", _instead(UndoStack, "add_hook", _nothing)),
 }
 """Mutant name -> (description, patch)."""

@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING, Any
 from participant.agents.hosting.turn import Turn
 from participant.agents.steps.nested import InnerContext
 from participant.runtime.execution.sleep import waker
-from participant.runtime.execution.steps.resting import RestingEntries
+from participant.runtime.execution.steps.dormant_entries import DormantEntries
 from participant.runtime.execution.steps.runner import StepRunner
-from participant.runtime.execution.turns import only_waiting
+from participant.runtime.execution.turns import suspension
 from participant.runtime.execution.turns.calls import CallRunner
 from participant.snapshots import agents
 from protocol.epochs import turn_index
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 def put_away_in_tool(patcher: Patcher) -> None:
     """A turn is suspended inside a step that must not be interrupted."""
-    patcher.method(only_waiting, "may_be_cut_off", lambda _: lambda step: True)
+    patcher.method(suspension, "may_be_interrupted", lambda _: lambda step: True)
 
 
 def answer_overslept(patcher: Patcher) -> None:
@@ -34,12 +34,12 @@ def answer_stays_closed(patcher: Patcher) -> None:
     async def reopen(_self: Any, _entry: Any) -> None:  # noqa: ANN401 - mirrors the patched method
         return
 
-    patcher.method(RestingEntries, "reopen", lambda _: reopen)
+    patcher.method(DormantEntries, "reopen", lambda _: reopen)
 
 
 def wait_without_end(patcher: Patcher) -> None:
     """A sleeping turn's deadline is not saved."""
-    patcher.method(only_waiting, "SleepingTurn", lambda make: lambda **kwargs: make(**kwargs | {"until": None}))
+    patcher.method(suspension, "SleepingTurn", lambda make: lambda **kwargs: make(**kwargs | {"until": None}))
 
 
 def wakes_without_journal(patcher: Patcher) -> None:
@@ -52,8 +52,10 @@ def answer_before_journal(patcher: Patcher) -> None:
 
     def early(take: Any) -> Any:  # noqa: ANN401 - mirrors the patched method
         def taken(self: Any, host: Any, count: int) -> Any:  # noqa: ANN401 - mirrors the patched method
-            stored, host.stored = host.stored, None
-            size, host.stored = take(self, host, count), stored
+            stored = host.stored
+            host.stored = None
+            size = take(self, host, count)
+            host.stored = stored
             return size
 
         return taken

@@ -21,7 +21,7 @@ def new_field_ignored(patcher: Patcher) -> None:
 
 def catalogs_not_sent(patcher: Patcher) -> None:
     """The leader tells no worker what the others can read."""
-    patcher.method(Members, "keep_catalogs", lambda _: lambda self: None)
+    patcher.method(Members, "broadcast_catalogs", lambda _: lambda self: None)
 
 
 def undone_release_forgotten(patcher: Patcher) -> None:

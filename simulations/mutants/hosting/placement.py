@@ -28,7 +28,7 @@ def two_hosts(patcher: Patcher) -> None:
 
         return mutated
 
-    patcher.method(Adoptions, "carry_out", make)
+    patcher.method(Adoptions, "apply", make)
 
 
 def left_on_the_way(patcher: Patcher) -> None:
@@ -79,7 +79,7 @@ def given_is_lost(patcher: Patcher) -> None:
     """A restarted host loses the agents that it had adopted."""
     from coordinator.ledger.registration import Registration
 
-    patcher.method(Registration, "_has_again", lambda _: lambda _self, _known, _command: ())
+    patcher.method(Registration, "_regained_agents", lambda _: lambda _self, _known, _command: ())
 
 
 def given_up_unasked(patcher: Patcher) -> None:
@@ -96,14 +96,16 @@ def begun_as_before(patcher: Patcher) -> None:
     """An abandoned agent restarts with its old identity."""
     from coordinator.ledger.rollbacks import Rollbacks
 
-    patcher.method(Rollbacks, "_note_over", lambda _: lambda _self, _command: None)
+    patcher.method(Rollbacks, "_reseed_freed_names", lambda _: lambda _self, _command: None)
 
 
 def behind_its_sender(patcher: Patcher) -> None:
     """Unrouted messages go to the lost host's successor instead of moving with their sender."""
     from participant.runtime.persistence.epochs import sources
 
-    patcher.method(sources, "goes_on_here", lambda _: lambda held, _me, _senders, *, heir: list(held) if heir else [])
+    patcher.method(
+        sources, "messages_to_forward", lambda _: lambda held, _me, _senders, *, heir: list(held) if heir else []
+    )
 
 
 def policy_ignored(patcher: Patcher) -> None:
@@ -114,7 +116,7 @@ def policy_ignored(patcher: Patcher) -> None:
 
 def input_of_two_hosts(patcher: Patcher) -> None:
     """Input that an agent received through another host is delivered again."""
-    from participant.logs.inputs import HadInputs
+    from participant.logs.inputs import ReceivedInputs
 
     def make(add: Any) -> Any:  # noqa: ANN401 - the patched method
         def mutated(self: Any, message: Any) -> bool:  # noqa: ANN401 - mirrors the patched method
@@ -123,14 +125,14 @@ def input_of_two_hosts(patcher: Patcher) -> None:
 
         return mutated
 
-    patcher.method(HadInputs, "add", make)
+    patcher.method(ReceivedInputs, "add", make)
 
 
 def input_had_forgotten(patcher: Patcher) -> None:
     """A cut does not record which inputs its agents have received."""
-    from participant.logs.inputs import HadInputs
+    from participant.logs.inputs import ReceivedInputs
 
-    patcher.method(HadInputs, "blocks", lambda _: lambda _self: ())
+    patcher.method(ReceivedInputs, "blocks", lambda _: lambda _self: ())
 
 
 def input_stays_away(patcher: Patcher) -> None:
@@ -153,9 +155,9 @@ def input_misnamed(patcher: Patcher) -> None:
     """Replayed input goes to the agent that now has its target's old name."""
     from protocol.restore.ancestry import Ancestry
 
-    patcher.method(Ancestry, "called", lambda _: lambda _self, agent, _incarnation: agent)
+    patcher.method(Ancestry, "current_name", lambda _: lambda _self, agent, _incarnation: agent)
 
 
 def migrations_untried(patcher: Patcher) -> None:
     """A host gets shards although its migration raises for all their agents."""
-    patcher.method(compatibility, "unfit_kinds", lambda _: lambda tried: {})
+    patcher.method(compatibility, "incompatible_kinds", lambda _: lambda tried: {})

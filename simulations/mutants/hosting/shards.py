@@ -26,7 +26,7 @@ def not_drained(patcher: Patcher) -> None:
 
         return mutated
 
-    patcher.method(Handovers, "_go_on_releasing", make)
+    patcher.method(Handovers, "_advance_release", make)
 
 
 def sent_by_both(patcher: Patcher) -> None:
@@ -59,6 +59,6 @@ def begins_without_doubt(patcher: Patcher) -> None:
 
 def begins_without_undone(patcher: Patcher) -> None:
     """An agent that is recreated after a rollback ignores the steps of its undone turns."""
-    from participant.runtime.execution.steps.places import Places
+    from participant.runtime.execution.steps.token_lookup import TokenLookup
 
-    patcher.method(Places, "add_host", lambda _: lambda _self, _host: None)
+    patcher.method(TokenLookup, "add_host", lambda _: lambda _self, _host: None)

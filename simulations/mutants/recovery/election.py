@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from coordinator.election import Election, Found
+from coordinator.election import Election, PollResult
 from coordinator.runtime.database.group import RowGroup
 from coordinator.runtime.database.rows import LedgerRows
-from participant.runtime.network.connection.in_database import LeaderNews
+from participant.runtime.network.connection.in_database import LeaderUpdates
 from protocol.limits import LEAD_NS
 from simulations.world.storage.ledger_tables import LedgerTables
 
@@ -49,14 +49,14 @@ def taken_early(patcher: Patcher) -> None:
     """A follower waits for half of the lease."""
     patcher.method(
         Election,
-        "looked",
+        "polled",
         lambda look: lambda self, found, asked_at, now: look(self, found, asked_at, now - LEAD_NS // 2),
     )
 
 
 def gap_ignored(patcher: Patcher) -> None:
     """A lagging follower skips compacted entries without loading the ledger snapshot."""
-    patcher.method(Found, "continues", lambda _: lambda self, last, chain: True)
+    patcher.method(PollResult, "continues", lambda _: lambda self, last, chain: True)
 
 
 def rows_kept(patcher: Patcher) -> None:
@@ -66,7 +66,7 @@ def rows_kept(patcher: Patcher) -> None:
 
 def stays_with_leader(patcher: Patcher) -> None:
     """A worker never switches to a new leader."""
-    patcher.method(LeaderNews, "tell", lambda tell: lambda self, news: self.last.leader or tell(self, news))
+    patcher.method(LeaderUpdates, "tell", lambda tell: lambda self, news: self.last.leader or tell(self, news))
 
 
 def never_stands_back(patcher: Patcher) -> None:

@@ -7,11 +7,11 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
-from coordinator.leader.stand_ins import StandIns
+from coordinator.leader.recovery_workers import RecoveryWorkers
 from coordinator.ledger import registration
 from coordinator.ledger.records import ParticipantRecord
-from coordinator.vigil import Vigil
-from participant.runtime.execution.turn_log import unbegun
+from coordinator.outage_detector import OutageDetector
+from participant.runtime.execution.turn_log import first_base
 from participant.runtime.persistence.ledgers.postgres_ledger import PostgresEffects
 from participant.runtime.persistence.postgres.database import Database
 from protocol.errors import FencedError
@@ -30,7 +30,7 @@ RESTORES: Final = tuple(Fault(kind="restore-in-step", at_ns=at * SECOND, for_ns=
 
 def not_awaited(patcher: Patcher) -> None:
     """A rollback abandons a lost host while its recovery worker is starting."""
-    patcher.method(StandIns, "expected", lambda _: lambda self, participant: False)
+    patcher.method(RecoveryWorkers, "expected", lambda _: lambda self, participant: False)
 
 
 def never_ordered(patcher: Patcher) -> None:
@@ -40,17 +40,17 @@ def never_ordered(patcher: Patcher) -> None:
 
 def log_not_begun(patcher: Patcher) -> None:
     """Losing a worker before its log is initialized causes a rollback."""
-    patcher.method(StandIns, "_as_new", lambda _: lambda self, record: None)
+    patcher.method(RecoveryWorkers, "_as_new", lambda _: lambda self, record: None)
 
 
 def log_begun_twice(patcher: Patcher) -> None:
     """A recovery worker reinitializes a log that has turns."""
-    patcher.method(unbegun, "lacks_base", lambda _: lambda *_: True)
+    patcher.method(first_base, "lacks_base", lambda _: lambda *_: True)
 
 
 def outage_unseen(patcher: Patcher) -> None:
     """A follower mistakes a database outage for a failure of the leader's worker."""
-    patcher.method(Vigil, "saw", lambda saw: lambda *args, ours, failed: saw(*args, ours=ours, failed=False))
+    patcher.method(OutageDetector, "saw", lambda saw: lambda *args, ours, failed: saw(*args, ours=ours, failed=False))
 
 
 def writer_unchecked(patcher: Patcher) -> None:

@@ -19,7 +19,7 @@ def not_handed_over(patcher: Patcher) -> None:
 
     patcher.method(
         AgentHost,
-        "come_back",
+        "finish_restore",
         lambda come_back: lambda self, cluster, what, _flying, **kwargs: come_back(self, cluster, what, (), **kwargs),
     )
 
@@ -33,7 +33,7 @@ def handed_over_twice(patcher: Patcher) -> None:
             self, cluster, what, [*flying, *flying], **kwargs
         )
 
-    patcher.method(AgentHost, "come_back", make)
+    patcher.method(AgentHost, "finish_restore", make)
 
 
 def timers_lost(patcher: Patcher) -> None:

@@ -20,14 +20,19 @@ def claim_after_call(patcher: Patcher) -> None:
         del perform
 
         async def eager(self: Any, context: Any, _do: Any, _facts: Any, step: Any) -> Any:  # noqa: ANN401 - mirrors the patched method
-            ledger, agent, call, token = self._ledger, step.agent, step.call, step.token
+            ledger = self._ledger
+            agent = step.agent
+            call = step.call
+            token = step.token
             known = await ledger.ask(lambda: ledger.backend.entry(token))
             if known is not None and known.ended:
                 return Known(known)
             value: object = None
             while True:
                 try:
-                    value = await self._limited(call, call.function, call.arguments, self._keywords(call, token))
+                    value = await self._call_with_timeout(
+                        call, call.function, call.arguments, self._keywords(call, token)
+                    )
                     break
                 except Exception:  # noqa: BLE001 - the bank's failures: it tries again
                     await self._pause(step, 50_000_000)
@@ -90,7 +95,7 @@ def identity_is_the_name(patcher: Patcher) -> None:
     """Clusters with the same name get the same identity."""
     import simulations.world.storage.object_store as stores
 
-    patcher.method(stores, "minted", lambda minted: lambda seed, cluster: minted(0 * seed, cluster))
+    patcher.method(stores, "seeded_identity", lambda minted: lambda seed, cluster: minted(0 * seed, cluster))
 
 
 def undone_at_own_place(patcher: Patcher) -> None:
@@ -113,7 +118,7 @@ def undone_of_any_arguments(patcher: Patcher) -> None:
 
     def make(match: Any) -> Any:  # noqa: ANN401 - the patched method
         def mutated(self: Any, wanted: Any, *, again: bool) -> Any:  # noqa: ANN401 - mirrors the patched method
-            found = [entry for entry in self._left.values() if entry.name == wanted.name and entry.ended]
+            found = [entry for entry in self._unassigned.values() if entry.name == wanted.name and entry.ended]
             return (found[0], "") if found and again else match(self, wanted, again=again)
 
         return mutated
@@ -171,7 +176,7 @@ def acknowledged_at_once(patcher: Patcher) -> None:
         return hasty
 
     patcher.method(LogPart, "wait_durable", make)
-    patcher.method(LogPart, "keep", keep)
+    patcher.method(LogPart, "append_durably", keep)
 
 
 def released_at_emit(patcher: Patcher) -> None:
@@ -237,7 +242,7 @@ def input_not_replayed(patcher: Patcher) -> None:
         del replay
 
         async def nothing(self: Any, ticket: int) -> int:  # noqa: ANN401 - mirrors the patched method
-            self._demand(ticket)
+            self._check_ticket(ticket)
             self.position = self._log.next - 1
             return 0
 
@@ -252,7 +257,8 @@ def owner_unchecked(patcher: Patcher) -> None:
 
     def make(write: Any) -> Any:  # noqa: ANN401 - the patched method
         def trusting(self: Any, runs: Any, *, sync: bool) -> None:  # noqa: ANN401 - mirrors the patched method
-            owner, self._owner = self._owner, None
+            owner = self._owner
+            self._owner = None
             try:
                 write(self, runs, sync=sync)
             finally:

@@ -25,7 +25,7 @@ def repeated_despite_messages(patcher: Patcher) -> None:
 
 def never_repeated(patcher: Patcher) -> None:
     """An idle participant writes a snapshot in each epoch."""
-    patcher.method(capture, "still_holds", lambda _: lambda old, new, *, timed: False)
+    patcher.method(capture, "is_reusable", lambda _: lambda old, new, *, timed: False)
 
 
 def timers_do_not_age(patcher: Patcher) -> None:
@@ -50,12 +50,12 @@ def table_not_stored(patcher: Patcher) -> None:
 
 def head_believed(patcher: Patcher) -> None:
     """The leader trusts a session's first report without reading its snapshot."""
-    patcher.method(KnownObjects, "_is_believed", lambda _: lambda self, member: True)
+    patcher.method(KnownObjects, "_is_trusted", lambda _: lambda self, member: True)
 
 
 def head_forgotten(patcher: Patcher) -> None:
     """The leader rereads unchanged snapshots in every epoch."""
-    patcher.method(KnownObjects, "_is_believed", lambda _: lambda self, member: False)
+    patcher.method(KnownObjects, "_is_trusted", lambda _: lambda self, member: False)
 
 
 def busy_overlooked(patcher: Patcher) -> None:

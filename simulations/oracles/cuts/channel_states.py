@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from simulations.oracles.delivery.dead_letters import Failed
+from simulations.oracles.delivery.dead_letters import FailureState
 from simulations.world.violations import Violation
 
 if TYPE_CHECKING:
@@ -21,19 +21,19 @@ if TYPE_CHECKING:
     from protocol.envelope import Envelope
     from protocol.epochs.manifest import Manifest
     from protocol.offline.reader import EpochReader
-    from simulations.oracles.ghost import GhostCut, GhostLog
+    from simulations.oracles.ground_truth import GroundTruth, RecordedCut
     from simulations.world.state_forms import StateForms
 
 _encode = msgspec.msgpack.encode
 
 
-def cuts_of(ghost: GhostLog, manifest: Manifest) -> dict[str, GhostCut]:
+def cuts_of(ghost: GroundTruth, manifest: Manifest) -> dict[str, RecordedCut]:
     """Participant -> its cut of the manifest's epoch, from the ground truth.
 
     Raises:
         Violation: A member named there never recorded.
     """
-    cuts: dict[str, GhostCut] = {}
+    cuts: dict[str, RecordedCut] = {}
     for member in manifest.members:
         cut = ghost.cuts.get((member.session, manifest.epoch))
         if cut is None:
@@ -45,7 +45,7 @@ def cuts_of(ghost: GhostLog, manifest: Manifest) -> dict[str, GhostCut]:
     return cuts
 
 
-def check_channel_states(ghost: GhostLog, reader: EpochReader, forms: StateForms) -> int:
+def check_channel_states(ghost: GroundTruth, reader: EpochReader, forms: StateForms) -> int:
     """Check one manifest.
 
     Returns:
@@ -94,7 +94,9 @@ def check_channel_states(ghost: GhostLog, reader: EpochReader, forms: StateForms
                     f"epoch {epoch}, {agent}: {state.fields} stored, "
                     f"{msgspec.msgpack.decode(expected_state)} at the cut",
                 )
-            cut.failed[agent].check(f"epoch {epoch}, {agent}", Failed(tuple(reader.dead_letters(agent)), state.dead))
+            cut.failed[agent].check(
+                f"epoch {epoch}, {agent}", FailureState(tuple(reader.dead_letters(agent)), state.dead)
+            )
             if _bytes(reader.mailbox(agent)) != cut.mailboxes[agent]:
                 raise Violation("I26", f"epoch {epoch}, {agent}: the stored mailbox is not the one of the cut")
             if len(reader.timers(agent)) != len(cut.timers[agent]):

@@ -14,7 +14,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from simulations.oracles.cuts.channel_states import cuts_of
-from simulations.oracles.cuts.reachability import beginning
+from simulations.oracles.cuts.reachability import opening_share
 from simulations.world.violations import Violation
 
 if TYPE_CHECKING:
@@ -28,7 +28,9 @@ def check_conservation(cluster: SimulatedCluster, reader: EpochReader) -> None:
     Raises:
         Violation: I5.
     """
-    workload, ghost, manifest = cluster.workload, cluster.ghost, reader.manifest
+    workload = cluster.workload
+    ghost = cluster.ghost
+    manifest = reader.manifest
     # Streams name their ends by lineage: the first of the sessions that continue from one turn log.
     lineages = {ghost.turns.line(member.session, manifest.incarnation) for member in manifest.members}
     total = 0
@@ -40,7 +42,7 @@ def check_conservation(cluster: SimulatedCluster, reader: EpochReader) -> None:
     expected = 0
     for member in manifest.members:
         total += sum(map(workload.carried, reader.unrouted(member.participant)))
-        expected += beginning(cluster, ghost.lives[member.session])
+        expected += opening_share(cluster, ghost.processes[member.session])
     for cut in cuts_of(ghost, manifest).values():
         for stream, count in cut.sent.items():
             if stream.target_session not in lineages:

@@ -12,12 +12,13 @@ from simulations.world.violations import Violation
 
 if TYPE_CHECKING:
     from protocol.control.messages import AwaitMarkers
-    from simulations.cluster.participant import ParticipantLife
+    from simulations.cluster.participant import ParticipantProcess
 
 
-def check_idle(process: ParticipantLife, message: AwaitMarkers) -> None:
+def check_idle(process: ParticipantProcess, message: AwaitMarkers) -> None:
     """Check each incoming channel that the leader's message omits and thereby declares idle."""
-    cuts, topology = process.cluster.ghost.cuts, process.machine.topology
+    cuts = process.cluster.ghost.cuts
+    topology = process.machine.topology
     own_cut = cuts.get((message.session, message.epoch))
     if own_cut is None or topology is None or own_cut.topology != topology.version or process.ghost.superseded:
         return

@@ -21,7 +21,7 @@ from simulations.world.violations import Violation
 if TYPE_CHECKING:
     from protocol.offline.reader import EpochReader
     from simulations.cluster.cluster import SimulatedCluster
-    from simulations.oracles.ghost import GhostLife, Stream
+    from simulations.oracles.ground_truth import ProcessRecord, Stream
 
 
 def check_reachable(cluster: SimulatedCluster, reader: EpochReader) -> None:
@@ -30,7 +30,8 @@ def check_reachable(cluster: SimulatedCluster, reader: EpochReader) -> None:
     Raises:
         Violation: I4.
     """
-    manifest, workload = reader.manifest, cluster.workload
+    manifest = reader.manifest
+    workload = cluster.workload
     epoch = manifest.epoch
     lineage_of = {
         member.session: cluster.ghost.turns.line(member.session, manifest.incarnation) for member in manifest.members
@@ -38,9 +39,9 @@ def check_reachable(cluster: SimulatedCluster, reader: EpochReader) -> None:
     members = {lineage_of[member.session]: member.participant for member in manifest.members}
     sent: dict[Stream, int] = {}
     received: dict[Stream, int] = {}
-    processes = cluster.ghost.lives
+    processes = cluster.ghost.processes
     balances = {
-        lineage_of[member.session]: beginning(cluster, processes[member.session]) for member in manifest.members
+        lineage_of[member.session]: opening_share(cluster, processes[member.session]) for member in manifest.members
     }
     cut: set[int] = set()
     post_cut_events: list[tuple[str, Stream, int, int]] = []
@@ -64,9 +65,13 @@ def check_reachable(cluster: SimulatedCluster, reader: EpochReader) -> None:
         _apply(epoch, kind, stream, first, count, sent, received, "after the cut")
 
 
-def beginning(cluster: SimulatedCluster, process: GhostLife) -> int:
+def opening_share(cluster: SimulatedCluster, process: ProcessRecord) -> int:
     """Return a process's opening share of the conserved total, plus that of agents handed over to it since."""
-    return cluster.workload.share(process.name) if process.opening is None else process.opening + process.arrived
+    return (
+        cluster.workload.share(process.name)
+        if process.opening_share is None
+        else process.opening_share + process.arrived
+    )
 
 
 def _apply(
@@ -99,7 +104,8 @@ def _compare(
     sent: dict[Stream, int],
     received: dict[Stream, int],
 ) -> None:
-    manifest, workload = reader.manifest, cluster.workload
+    manifest = reader.manifest
+    workload = cluster.workload
     lineages = {participant: lineage for lineage, participant in members.items()}
     for channel in manifest.channels:
         stream = cluster.ghost.stream(

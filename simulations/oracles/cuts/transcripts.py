@@ -29,7 +29,7 @@ class Side(NamedTuple):
     """This side has to speak next."""
 
 
-class OnItsWay(NamedTuple):
+class Utterance(NamedTuple):
     """An utterance in flight."""
 
     to: str
@@ -37,7 +37,9 @@ class OnItsWay(NamedTuple):
     text: str
 
 
-def check_talk(epoch: int, name: str, one: Side, other: Side, on_its_way: Sequence[OnItsWay], *, turns: bool) -> None:
+def check_conversation(
+    epoch: int, name: str, one: Side, other: Side, on_its_way: Sequence[Utterance], *, turns: bool
+) -> None:
     """Check one conversation at one cut.
 
     Args:

@@ -12,10 +12,10 @@ from simulations.world.violations import Violation
 
 if TYPE_CHECKING:
     from protocol.epochs.manifest import Manifest
-    from simulations.oracles.ghost import GhostLog
+    from simulations.oracles.ground_truth import GroundTruth
 
 
-def check_vector_clocks(ghost: GhostLog, manifest: Manifest) -> None:
+def check_vector_clocks(ghost: GroundTruth, manifest: Manifest) -> None:
     """Check one manifest.
 
     Raises:
@@ -24,7 +24,8 @@ def check_vector_clocks(ghost: GhostLog, manifest: Manifest) -> None:
     cuts = cuts_of(ghost, manifest)
     for name, cut in cuts.items():
         for other, other_cut in cuts.items():
-            observed, recorded = cut.clock.get(other_cut.line, 0), other_cut.clock.get(other_cut.line, 0)
+            observed = cut.clock.get(other_cut.line, 0)
+            recorded = other_cut.clock.get(other_cut.line, 0)
             if observed > recorded:
                 raise Violation(
                     "I3",

@@ -27,7 +27,7 @@ ANSWERED_NS: Final = 40 * SECOND
 """Several times the longest pause between two probes."""
 
 
-class CallJudge:
+class CallOracle:
     """Checks the calls of one run.
 
     Args:
@@ -38,7 +38,7 @@ class CallJudge:
     def __init__(self, *, agents: int, logged: bool) -> None:
         self._agents = agents
         self._logged = logged
-        self._noted: list[Violation] = []
+        self._deferred: list[Violation] = []
         self._saved: set[tuple[str, int]] = set()
         """Every (request name, number) that any epoch has stored."""
         self._replies: dict[tuple[int, str], int] = {}
@@ -47,12 +47,12 @@ class CallJudge:
     def expect(self, holds: bool, otherwise: str, invariant: str = "I44") -> None:  # noqa: FBT001 - as assert
         """Record a violation for later. Raising it inside a handler would only fail that turn."""
         if not holds:
-            self._noted.append(Violation(invariant, otherwise))
+            self._deferred.append(Violation(invariant, otherwise))
 
-    def raise_noted(self) -> None:
+    def raise_deferred(self) -> None:
         """Raise the first violation that was recorded."""
-        if self._noted:
-            raise self._noted[0]
+        if self._deferred:
+            raise self._deferred[0]
 
     def replied(self, incarnation: int, token: str, outcome: Outcome) -> None:
         """Check the outcome of an external call."""
@@ -95,7 +95,7 @@ class CallJudge:
             self.expect(not unknown, f"{where}: nobody has given the answers {unknown}")
             if not given_up:
                 self._check_open(cluster, reader, where)
-        self.raise_noted()
+        self.raise_deferred()
 
     def _check_open(self, cluster: SimulatedCluster, reader: EpochReader, where: str) -> None:
         in_flight = Counter(
@@ -105,7 +105,8 @@ class CallJudge:
         for agent in reader.agents():
             for entry in (entry for entry in reader.journal(agent) if entry.kind == CALL):
                 cluster.probes.hit("call.in_cut")
-                expected, actual = int(decode_note(entry.result).answer is None), in_flight[entry.key]
+                expected = int(decode_note(entry.result).answer is None)
+                actual = in_flight[entry.key]
                 self.expect(
                     actual == expected, f"{where}: a call of {agent} has {actual} messages on the way, not {expected}"
                 )

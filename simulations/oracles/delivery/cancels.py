@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 BEGUN: Final = "begun"
 DONE: Final = "done"
-TIDIED: Final = "tidied"
+CLEANED_UP: Final = "tidied"
 
 
 class Booking(IntEnum):
@@ -47,7 +47,7 @@ class Job:
     tidies: bool
     commits: bool
     acknowledged: bool = False
-    meant: bool = False
+    targeted: bool = False
     """A cancellation request may have targeted it."""
     hit: bool = False
     """A cancellation request matched it and was acknowledged."""
@@ -68,7 +68,7 @@ class JobRun:
     """The run has reached a non-repeatable tool whose outcome is unknown."""
 
 
-class CancelJudge:
+class CancelOracle:
     """Checks the cancellations of one run."""
 
     def __init__(self, cluster: SimulatedCluster) -> None:
@@ -82,18 +82,18 @@ class CancelJudge:
         """Write into the trace."""
         self._cluster.trace.note(self._cluster.world.now, "cancels", kind, text)
 
-    def may_mean(self, agent: str) -> list[Job]:
+    def target_all(self, agent: str) -> list[Job]:
         """Record a request that names no job, and so may cancel any of the agent's. Return the newly targeted jobs."""
-        untargeted = [job for job in self.jobs.values() if job.agent == agent and not job.meant]
+        untargeted = [job for job in self.jobs.values() if job.agent == agent and not job.targeted]
         for job in untargeted:
-            job.meant = True
+            job.targeted = True
         return untargeted
 
     def hit(self, name: str) -> None:
         """Record that an acknowledged cancellation matched this job."""
         self.note("Hit", name)
         self._cluster.probes.hit("cancel.hit")
-        self.jobs[name].meant = self.jobs[name].hit = True
+        self.jobs[name].targeted = self.jobs[name].hit = True
 
     def begins(self, name: str) -> JobRun:
         """Record the start of a handler run."""
@@ -107,7 +107,7 @@ class CancelJudge:
         """Check that a cancellation seen by a handler was requested."""
         self.note("Cancelled", run.name)
         run.cancelled = True
-        self.expect(self.jobs[run.name].meant, f"{run.name} is cancelled, but no request targeted it")
+        self.expect(self.jobs[run.name].targeted, f"{run.name} is cancelled, but no request targeted it")
 
     def check_knowledge(self, run: JobRun) -> None:
         """Before cleanup, check that the handler knows about the effects that its job has had."""
@@ -134,16 +134,17 @@ class CancelJudge:
             Violation: I47.
         """
         for name, job in self.jobs.items():
-            outcome, problem = ends.get(name), ""
+            outcome = ends.get(name)
+            problem = ""
             if job.hit and outcome == DONE:
                 problem = "was cancelled, and is done"
-            elif job.acknowledged and not job.meant and outcome != DONE:
+            elif job.acknowledged and not job.targeted and outcome != DONE:
                 problem = "is not done, although it was never cancelled"
             elif job.tidies and f"book {name}" in self._tokens and outcome in {None, BEGUN}:
                 problem = "has booked, and is cancelled without its refund"
             elif job.commits and f"book {name}" in self._tokens and outcome is None:
                 problem = "has lost what it had committed"
-            elif (f"refund {name}" in self._tokens) != (outcome == TIDIED):
+            elif (f"refund {name}" in self._tokens) != (outcome == CLEANED_UP):
                 problem = f"has ended as {outcome}, which does not fit its refunds"
             if problem:
                 raise Violation("I47", f"{name} {problem}")

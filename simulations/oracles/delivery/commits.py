@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from simulations.cluster.cluster import SimulatedCluster
 
 
-class CommitJudge:
+class CommitOracle:
     """Checks the states, commit counts and message ids that handlers observe in one run."""
 
     def __init__(self, cluster: SimulatedCluster) -> None:

@@ -1,7 +1,7 @@
 """Checks retries and dead letters in the `failing` workload.
 
 No failed message may disappear (invariant I41), and an operator's decision that was reported as durable must survive
-(I42). Other oracles use `Failed` to check that epochs, rollbacks and logs restore the same dead letters.
+(I42). Other oracles use `FailureState` to check that epochs, rollbacks and logs restore the same dead letters.
 """
 
 from __future__ import annotations
@@ -25,24 +25,24 @@ if TYPE_CHECKING:
     from protocol.epochs.dead_letters import Letter
     from protocol.offline.reader import EpochReader
     from simulations.cluster.cluster import SimulatedCluster
-    from simulations.cluster.participant import ParticipantLife
+    from simulations.cluster.participant import ParticipantProcess
 
-MENDED_NS: Final = 120 * SECOND
+RECOVERED_NS: Final = 120 * SECOND
 """Twice the longest backoff of the default failure policy."""
 
 
-class Failed(NamedTuple):
+class FailureState(NamedTuple):
     """An agent's dead letters, and whether it has stopped."""
 
     letters: tuple[Letter, ...] = ()
     stopped: bool = False
 
     @classmethod
-    def of(cls, host: AgentHost) -> Failed:
+    def of(cls, host: AgentHost) -> FailureState:
         """Capture an agent's current dead letters and stopped flag."""
         return cls(host.letters.all(), host.dead)
 
-    def renamed(self, renames: Mapping[str, str]) -> Failed:
+    def renamed(self, renames: Mapping[str, str]) -> FailureState:
         """Return the expected value after a rollback that renames agents."""
         replace = msgspec.structs.replace
 
@@ -50,9 +50,11 @@ class Failed(NamedTuple):
             source, target = (renames.get(name, name) for name in (message.source, message.target))
             return replace(message, source=source, target=target)
 
-        return Failed(tuple(replace(letter, message=called(letter.message)) for letter in self.letters), self.stopped)
+        return FailureState(
+            tuple(replace(letter, message=called(letter.message)) for letter in self.letters), self.stopped
+        )
 
-    def check(self, where: str, found: Failed) -> None:
+    def check(self, where: str, found: FailureState) -> None:
         """Raise a violation of I41 if the actual value differs from this one."""
         if found.stopped != self.stopped:
             raise Violation("I41", f"{where}: stopped is {found.stopped}, and was {self.stopped}")
@@ -61,7 +63,7 @@ class Failed(NamedTuple):
             raise Violation("I41", f"{where}: {counts}, or their contents differ")
 
 
-class FailureJudge:
+class FailureOracle:
     """The oracle's state for one run.
 
     Args:
@@ -72,7 +74,7 @@ class FailureJudge:
     def __init__(self, job: type[Any], *, unordered: str) -> None:
         self._job = job
         self._unordered = unordered
-        self._noted: list[Violation] = []
+        self._deferred: list[Violation] = []
         """Violations to raise later. Raising them inside a handler would only fail that turn."""
         self._attempts: dict[tuple[int, int, bytes], int] = {}
         """Session, incarnation and message -> when its last attempt began."""
@@ -81,15 +83,16 @@ class FailureJudge:
         self._promised: set[tuple[int, Letter]] = set()
         """(incarnation, dead letter) for each decision that was reported as durable."""
 
-    def raise_noted(self) -> None:
+    def raise_deferred(self) -> None:
         """Raise the first violation that was recorded."""
-        if self._noted:
-            raise self._noted[0]
+        if self._deferred:
+            raise self._deferred[0]
 
-    def attempt(self, process: ParticipantLife, ctx: Context, backoff: Backoff) -> None:
+    def attempt(self, process: ParticipantProcess, ctx: Context, backoff: Backoff) -> None:
         """Check that a retry waited for its backoff, unless a restart or rollback intervened."""
         key = (process.ghost.session, process.ghost.incarnation, ctx.message_id)
-        before, self._attempts[key] = self._attempts.get(key), process.now
+        before = self._attempts.get(key)
+        self._attempts[key] = process.now
         if ctx.attempt == 1:
             return
         if before is None:
@@ -98,24 +101,26 @@ class FailureJudge:
             process.now - before + 1
             < min(backoff.first * backoff.factor ** (ctx.attempt - 2), backoff.maximum) * SECOND
         ):
-            self._noted.append(
+            self._deferred.append(
                 Violation("I41", f"{ctx.self_id}: attempt {ctx.attempt} after {process.now - before} ns")
             )
 
     def carried_out(self, what: str, token: str) -> None:
         """Check that the external service performs an action under only one step id."""
         if self._tokens.setdefault(what, token) != token:
-            self._noted.append(Violation("I29", f"{what} was done with token {self._tokens[what]} and with {token}"))
+            self._deferred.append(Violation("I29", f"{what} was done with token {self._tokens[what]} and with {token}"))
 
     async def decided(
-        self, process: ParticipantLife, decision: DecideLetters | ResumeAgent, letters: Sequence[Letter]
+        self, process: ParticipantProcess, decision: DecideLetters | ResumeAgent, letters: Sequence[Letter]
     ) -> None:
         """Pass an operator's decision on, and judge the answer.
 
         Raises:
             Violation: I42.
         """
-        cluster, session, incarnation = process.cluster, process.ghost.session, process.ghost.incarnation
+        cluster = process.cluster
+        session = process.ghost.session
+        incarnation = process.ghost.incarnation
         probe = "agent.resumed"
         if isinstance(decision, DecideLetters):
             probe = "letter.retried" if decision.retry else "letter.dropped"
@@ -133,12 +138,14 @@ class FailureJudge:
         if not cluster.options.turns and "committed" not in map(cluster.oracles.history.states.get, later_epochs):
             raise Violation("I42", f"{process.name} calls {decision} durable, and no committed epoch has it")
 
-    def begins(self, process: ParticipantLife) -> None:
+    def begins(self, process: ParticipantProcess) -> None:
         """When agents start, check that no dead letter has returned after a durable decision in this incarnation."""
         for letter in (letter for host in process.hosts for letter in host.letters.all()):
             process.cluster.probes.hit("letter.came_back")
             if (process.ghost.incarnation, letter) in self._promised:
-                self._noted.append(Violation("I42", f"{process.name}: dead letter {letter.message.id.hex()} is back"))
+                self._deferred.append(
+                    Violation("I42", f"{process.name}: dead letter {letter.message.id.hex()} is back")
+                )
 
     def check_epoch(self, reader: EpochReader) -> None:
         """Check that no job is duplicated, and that each self-sent job is handled, queued, dead-lettered or dropped.
@@ -146,9 +153,10 @@ class FailureJudge:
         Raises:
             Violation: I41, or one that was recorded.
         """
-        self.raise_noted()
+        self.raise_deferred()
         for agent in reader.agents():
-            where, fields = f"epoch {reader.manifest.epoch}, {agent}", reader.state(agent).fields
+            where = f"epoch {reader.manifest.epoch}, {agent}"
+            fields = reader.state(agent).fields
             done: dict[str, list[int]] = fields.get("done", {})
             unhandled = (*reader.mailbox(agent), *(letter.message for letter in reader.dead_letters(agent)))
             counts = Counter(self._named(message) for message in unhandled if message.type == self._job.__name__)
@@ -161,7 +169,7 @@ class FailureJudge:
             if not agent.startswith(self._unordered) and any(numbers != sorted(numbers) for numbers in done.values()):
                 raise Violation("I41", f"{where}: a job has overtaken a failed one of its sender: {done}")
 
-    def demand_mended(self, cluster: SimulatedCluster) -> None:
+    def demand_recovered(self, cluster: SimulatedCluster) -> None:
         """Require retries and the operator to clear all failures once the service is available again.
 
         Raises:
@@ -172,7 +180,7 @@ class FailureJudge:
             hosts = (host for process in cluster.lives.values() if process.alive for host in process.hosts)
             return [host.id for host in hosts if host.dead or host.letters or host.mailbox or host.retries]
 
-        if not cluster.world.run(cluster.world.now + MENDED_NS, until=lambda: not troubled()):
+        if not cluster.world.run(cluster.world.now + RECOVERED_NS, until=lambda: not troubled()):
             raise LivenessViolation("I41", f"the service is back, and {troubled()} do not get through their jobs")
 
     def _named(self, message: Envelope) -> tuple[str, int]:

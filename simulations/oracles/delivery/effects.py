@@ -36,7 +36,7 @@ def check_effects(
         Violation: I29.
     """
     cut = cuts_of(cluster.ghost, reader.manifest)[reader.host_of(agent)]
-    process = cluster.ghost.lives[cut.session]
+    process = cluster.ghost.processes[cut.session]
     done = effects.by_agent.get((effects.origin(process.boot_id), agent), [])
     running = [bytes(envelope.id) for envelope in reader.mailbox(agent)[:1]]
     check_recorded(f"epoch {reader.manifest.epoch}, {agent}", done, fields, at=cut.at, running=running)

@@ -14,7 +14,7 @@ from simulations.world.violations import Violation
 
 if TYPE_CHECKING:
     from participant.agents.context import Context
-    from simulations.cluster.participant import ParticipantLife
+    from simulations.cluster.participant import ParticipantProcess
 
 
 class FormerHosts:
@@ -24,12 +24,12 @@ class FormerHosts:
         self._asked: dict[str, tuple[int, str]] = {}
         """Agent -> the newest incarnation in which the bank was asked about a step of it, and by whom."""
 
-    def asks(self, process: ParticipantLife) -> None:
+    def asks(self, process: ParticipantProcess) -> None:
         """Record that a resolver queries the bank."""
         agent = _agent()
         self._asked[agent] = max(self._asked.get(agent, (0, "")), (int(process.machine.incarnation), process.name))
 
-    def charges(self, process: ParticipantLife, order: str) -> None:
+    def charges(self, process: ParticipantProcess, order: str) -> None:
         """Check an outgoing non-repeatable charge. Fails the event loop, since raising would only fail the step."""
         incarnation, host = self._asked.get(_agent(), (0, ""))
         if process.machine.incarnation < incarnation and process.name != host:
@@ -46,16 +46,17 @@ class FormerWriters:
     """Like `FormerHosts`, for logs in a database, where agents move without a new incarnation."""
 
     def __init__(self) -> None:
-        self._asked: dict[str, ParticipantLife] = {}
+        self._asked: dict[str, ParticipantProcess] = {}
         """Step id -> the process that last queried the bank about it."""
 
-    def asks(self, process: ParticipantLife, token: str) -> None:
+    def asks(self, process: ParticipantProcess, token: str) -> None:
         """Record that a resolver queries the bank."""
         self._asked[token] = process
 
-    def charges(self, process: ParticipantLife, token: str) -> None:
+    def charges(self, process: ParticipantProcess, token: str) -> None:
         """Check that a replaced process does not charge after its successor has queried the bank."""
-        other, writer = self._asked.get(token, process), process.cluster.disk_of(process.name).owner
+        other = self._asked.get(token, process)
+        writer = process.cluster.disk_of(process.name).owner
         if other is not process and writer is not None and writer.session > process.ghost.session:
             text = (
                 f"{process.name} has been replaced, and charges {token} after {other.name} has asked the bank about it"

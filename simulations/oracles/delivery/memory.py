@@ -13,19 +13,21 @@ from typing import TYPE_CHECKING, Final
 from simulations.world.violations import Violation
 
 if TYPE_CHECKING:
-    from simulations.cluster.participant import ParticipantLife
+    from simulations.cluster.participant import ParticipantProcess
 
 MESSAGE_MAX: Final = 2_000
 """Bytes of one message, its envelope included."""
 
 
-def held_up_bytes(process: ParticipantLife) -> int:
+def held_up_bytes(process: ParticipantProcess) -> int:
     """Return the bytes that cannot be sent because their target is unhosted or unreachable."""
     peers = process.machine.router.peers()
     return process.machine.unrouted_bytes + sum(peer.outgoing_bytes for peer in peers if not peer.connected)
 
 
-def check_memory(process: ParticipantLife, limit: int, *, growth: int, bounded: bool = True, held_up: int = 0) -> None:
+def check_memory(
+    process: ParticipantProcess, limit: int, *, growth: int, bounded: bool = True, held_up: int = 0
+) -> None:
     """Check one participant now.
 
     Args:
@@ -38,7 +40,8 @@ def check_memory(process: ParticipantLife, limit: int, *, growth: int, bounded: 
     Raises:
         Violation: I33.
     """
-    machine, scheduler = process.machine, process.scheduler
+    machine = process.machine
+    scheduler = process.scheduler
     mailboxes = sum(len(data) for host in process.hosts for _, data in host.unhandled())
     peers = machine._streams.peers.values()  # noqa: SLF001 - not exposed publicly
     check_sums(

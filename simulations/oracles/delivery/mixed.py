@@ -22,8 +22,8 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 
-from simulations.oracles.delivery.cancels import DONE, CancelJudge, JobRun
-from simulations.oracles.delivery.same_way import SameWayJudge
+from simulations.oracles.delivery.cancels import DONE, CancelOracle, JobRun
+from simulations.oracles.delivery.replay import ReplayOracle
 from simulations.world.prng import stream
 from simulations.world.violations import Violation
 
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
     from simulations.cluster.cluster import SimulatedCluster
-    from simulations.cluster.participant import ParticipantLife
+    from simulations.cluster.participant import ParticipantProcess
 
 PRICES: Final = {1: 7, 2: 700}
 """State version -> what a job costs in its unit."""
@@ -39,7 +39,7 @@ ATTEMPTS_MAX: Final = 12
 """A job's round has at most three causes of failure. Each costs one attempt, or two if a crash interrupts it."""
 
 
-class Asked(NamedTuple):
+class RequestedStep(NamedTuple):
     """A step at the moment at which a handler asks for it. Its function may begin much later."""
 
     run: JobRun
@@ -56,20 +56,20 @@ class _Reply(NamedTuple):
     at: int
 
 
-class MixedJudge(SameWayJudge):
+class MixedOracle(ReplayOracle):
     """The oracle's state for one run."""
 
     def __init__(self, cluster: SimulatedCluster) -> None:
         super().__init__(cluster)
-        self.cancels = CancelJudge(cluster)
-        self.last_sign = 0
+        self.cancels = CancelOracle(cluster)
+        self.last_activity_at = 0
         """Time of the latest handler or tool activity."""
         self._world = cluster.world
         self._options = cluster.options
         self._dice = stream(cluster.options.seed, "mixed judge")
         self._handlers: dict[str, str] = {}
         self._paid: dict[str, str] = {}
-        self._equal_twins: set[str] = set()
+        self._intended_duplicates: set[str] = set()
         self._questions: dict[str, str] = {}
         self._replies: dict[str, _Reply] = {}
         """The reply that each job's user received."""
@@ -85,14 +85,15 @@ class MixedJudge(SameWayJudge):
 
     def job_begins(self, job: str, attempt: int, handler: str) -> JobRun:
         """Record the start of a handler run."""
-        self.last_sign, self._handlers[job] = self._world.now, handler
+        self.last_activity_at = self._world.now
+        self._handlers[job] = handler
         text = f"a job fails at each attempt, although its services work: {job}, {handler}"
         self.require(attempt <= ATTEMPTS_MAX, "P10", text)
         return self.cancels.begins(job)
 
     def got(self, what: str, result: object) -> None:
         """Check that the result of the call labelled `what` belongs to the same job."""
-        self.last_sign = self._world.now
+        self.last_activity_at = self._world.now
         text = f"a turn gets the receipt of another customer: {result!r} for {what}"
         self.require(not what or _job_of(str(result)) == _job_of(what), "P7", text)
 
@@ -109,9 +110,9 @@ class MixedJudge(SameWayJudge):
 
     # --- the bank -----------------------------------------------------------------------------------------------------
 
-    def called(self, asked: Asked) -> None:
+    def called(self, asked: RequestedStep) -> None:
         """Check that a step whose function is starting is allowed to run."""
-        self.last_sign = self._world.now
+        self.last_activity_at = self._world.now
         if not asked.tidies:
             text = f"a cancelled turn begins something new: {asked.what}, in {self._handlers[asked.run.name]}"
             self.require(not asked.after_cancellation, "I47", text)
@@ -121,14 +122,15 @@ class MixedJudge(SameWayJudge):
 
     def allow_twice(self, what: str) -> None:
         """Declare that a handler intentionally makes two identical calls."""
-        self._equal_twins.add(what)
+        self._intended_duplicates.add(what)
         super().allow_twice(what)
 
     def effect(self, what: str, token: str) -> None:
         """Record a payment or refund, and check that it is not a duplicate."""
-        job, kind = _job_of(what), "refund" if what.endswith(" refund") else "payment"
+        job = _job_of(what)
+        kind = "refund" if what.endswith(" refund") else "payment"
         text = f"a {kind} is made twice: {what}, as {self._paid.get(what)} and as {token}, in {self._handlers[job]}"
-        self.require(what not in self._paid or what in self._equal_twins, "P7", text)
+        self.require(what not in self._paid or what in self._intended_duplicates, "P7", text)
         self._paid[what] = token
         # The cancellation oracle expects one booking and one refund per job, so it gets no step ids to compare.
         self.cancels.called(JobRun(job, late=False), "refund" if kind == "refund" else "book", "")
@@ -141,7 +143,7 @@ class MixedJudge(SameWayJudge):
         first = self._questions.setdefault(text, token)
         self.require(first == token, "P11", f"a question changes its token: {text!r} had {first}, and has {token}")
 
-    def replied(self, process: ParticipantLife, job: str, reply: bytes) -> None:
+    def replied(self, process: ParticipantProcess, job: str, reply: bytes) -> None:
         """Record the reply that a user received."""
         process.cluster.probes.hit("mixed.replied")
         self._replies[job] = _Reply(msgspec.msgpack.decode(reply), process.ghost.incarnation, process.now)

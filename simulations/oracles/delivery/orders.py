@@ -51,7 +51,7 @@ def check_orders(where: str, fields: dict[str, Any], orders: Orders) -> None:
 
 def _may_be_lost(cluster: SimulatedCluster, orders: Orders, token: str, desk: str, logs: list[str]) -> bool:
     """Whether an order may be missing because its log's disk, its desk or its participant is permanently gone."""
-    if token in orders.lost or desk.partition("/")[2] in cluster.have_left or cluster.placements.gave_up(desk):
+    if token in orders.lost or desk.partition("/")[2] in cluster.have_left or cluster.placements.was_abandoned(desk):
         return True
     if cluster.options.database:
         # Another worker recovers the log from the database.
@@ -93,7 +93,7 @@ def demand_orders(cluster: SimulatedCluster, orders: Orders) -> None:
         if _may_be_lost(cluster, orders, token, desk, logs):
             continue
         name = orders.names.now(desk)
-        if name not in desks and cluster.options.elsewhere and not cluster.fleet.has_come(desk.partition("/")[2]):
+        if name not in desks and cluster.options.elsewhere and not cluster.fleet.has_registered(desk.partition("/")[2]):
             continue  # it waits for a desk that nobody hosts
         if token not in desks.get(name, {}).get("handled", {}):
             raise Violation(

@@ -20,11 +20,11 @@ from simulations.world.violations import Violation
 
 if TYPE_CHECKING:
     from simulations.cluster.cluster import SimulatedCluster
-    from simulations.cluster.participant import ParticipantLife
+    from simulations.cluster.participant import ParticipantProcess
 
-LIES_ONE_OF: Final = 40
+FORGE_ONE_IN: Final = 40
 _NONCE_BYTES: Final = 12
-_TELLING_BYTES: Final = 12
+_MATCH_BYTES_MIN: Final = 12
 """Minimum length of a plaintext match that cannot occur in ciphertext by chance."""
 
 
@@ -45,10 +45,11 @@ class Seals:
         self._newest: dict[str, tuple[str, bytes]] = {}
         """Target -> the source of the newest frame for it, and that frame."""
 
-    def watch(self, process: ParticipantLife, wire: Any) -> None:  # noqa: ANN401 - a SealedTransport, whose methods are replaced
+    def watch(self, process: ParticipantProcess, wire: Any) -> None:  # noqa: ANN401 - a SealedTransport, whose methods are replaced
         """Intercept both sides of a process's `SealedTransport`. Its sink must already be set."""
         probe, sink, seal, unseal = self._cluster.probes.hit, wire._sink, wire.send, wire.frame_received  # noqa: SLF001 - not exposed publicly
-        key, opened = key_of(wire.address), list[bytes]()
+        key = key_of(wire.address)
+        opened = list[bytes]()
         nonces: set[bytes] = set()
 
         def fail(text: str) -> None:
@@ -57,8 +58,9 @@ class Seals:
         def send(peer: str, frame: bytes) -> bool:
             if not seal(peer, frame):
                 return False
-            sealed, body = wire.inner.sent, HEADER_BYTES + len(process.name) + len(peer)
-            if len(clear := frame[body:-MAC_BYTES][:64]) >= _TELLING_BYTES and clear in sealed:
+            sealed = wire.inner.sent
+            body = HEADER_BYTES + len(process.name) + len(peer)
+            if len(clear := frame[body:-MAC_BYTES][:64]) >= _MATCH_BYTES_MIN and clear in sealed:
                 fail(f"sends a frame to {peer} in the clear")
             if (nonce := sealed[body : body + _NONCE_BYTES]) in nonces:
                 fail(f"uses nonce {nonce.hex()} twice")
@@ -66,7 +68,7 @@ class Seals:
             self._genuine[sealed] = _Sealed(frame, key_of(wire._peers[peer]))  # noqa: SLF001 - as above
             source, other = self._newest.get(peer, (process.name, b""))
             self._newest[peer] = process.name, frame
-            if source != process.name and not self._cluster.healing and self._random.chance(1, LIES_ONE_OF):
+            if source != process.name and not self._cluster.healing and self._random.chance(1, FORGE_ONE_IN):
                 probe("sealed.in_the_name_of_another")
                 seal(peer, other)
             return True
@@ -81,7 +83,8 @@ class Seals:
             else:
                 sink.frame_received(frame)
 
-        wire.send, wire.frame_received = send, frame_received
+        wire.send = send
+        wire.frame_received = frame_received
         wire._sink = SimpleNamespace(  # noqa: SLF001 - as above
             frame_received=opened.append, peer_connected=sink.peer_connected, peer_disconnected=sink.peer_disconnected
         )

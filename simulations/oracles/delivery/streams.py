@@ -9,7 +9,7 @@ from participant.agents.streaming import Missed, Restarted
 from simulations.world.violations import Violation
 
 
-class Heard:
+class StreamOracle:
     """The items that one listener received. Each is a pair of handler run and sequence number within that run."""
 
     def __init__(self, call: str) -> None:
@@ -27,7 +27,9 @@ class Heard:
         """
         self._items.append(item)
         if isinstance(item, Restarted):
-            self._run, self._next, self._gap = None, 0, False
+            self._run = None
+            self._next = 0
+            self._gap = False
         elif isinstance(item, Missed):
             self._gap = True
         else:
@@ -37,4 +39,6 @@ class Heard:
             unannounced_gap = number > self._next and not self._gap
             if unannounced_restart or number < self._next or unannounced_gap:
                 raise Violation("I58", f"the listener of {self._call} gets {self._items}")
-            self._run, self._next, self._gap = run, number + 1, False
+            self._run = run
+            self._next = number + 1
+            self._gap = False

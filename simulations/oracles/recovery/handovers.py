@@ -34,8 +34,8 @@ if TYPE_CHECKING:
     from protocol.epochs.suspension import SuspendedPart
     from protocol.shards import Shards
     from simulations.cluster.cluster import SimulatedCluster
-    from simulations.cluster.participant import ParticipantLife
-    from simulations.oracles.ghost import GhostCut
+    from simulations.cluster.participant import ParticipantProcess
+    from simulations.oracles.ground_truth import RecordedCut
 
 _decode = msgspec.msgpack.Decoder(Envelope).decode
 
@@ -50,7 +50,7 @@ class Handovers:
 
     def __init__(self, cluster: SimulatedCluster) -> None:
         self._cluster = cluster
-        self._last: dict[int, GhostCut] = {}
+        self._last: dict[int, RecordedCut] = {}
         """Session that has left -> its last cut."""
         self._released: dict[str, list[SuspendedPart]] = {}
         """Participant -> the parts with shards that it has released."""
@@ -87,7 +87,8 @@ class Handovers:
         return [agent for part in self._in_epoch.get(epoch, ()) for agent in part.agents]
 
     def _check_channels(self, session: int) -> None:
-        cut, process = self._last[session], self._cluster.ghost.lives[session]
+        cut = self._last[session]
+        process = self._cluster.ghost.processes[session]
         for streams, counts in ((process.incoming, cut.received), (process.outgoing, cut.sent)):
             for stream in streams.values():
                 if len(stream.sent) != counts[stream]:
@@ -95,7 +96,7 @@ class Handovers:
                         "I40", f"{process.name} leaves with {counts[stream]} of {len(stream.sent)} messages of {stream}"
                     )
 
-    def ended(self, process: ParticipantLife) -> None:
+    def ended(self, process: ParticipantProcess) -> None:
         """Check that a process whose shutdown was confirmed has not changed since its final cut."""
         cut = self._last.get(process.ghost.session)
         if cut is None:
@@ -105,7 +106,7 @@ class Handovers:
         self._cluster.ghost.turns.left(process.ghost)
         self._cluster.probes.hit("handover.left")
 
-    def released(self, process: ParticipantLife, shards: Shards) -> None:
+    def released(self, process: ParticipantProcess, shards: Shards) -> None:
         """Check that the agents of released shards match the epoch that saved them."""
         hosts = [host for host in process.ghost.sleep.hosts() if host.id in shards] if shards else []
         process.ghost.sleep.released(shards)
@@ -121,49 +122,56 @@ class Handovers:
                 "shards.released" if part.session == process.ghost.session else "shards.released_after_crash"
             )
 
-    def _part(self, part: SuspendedPart, rest: SuspendedPart | None) -> GhostCut:
-        return _taken(self._cluster.ghost.cuts[part.session, part.epoch], part, rest)
+    def _part(self, part: SuspendedPart, rest: SuspendedPart | None) -> RecordedCut:
+        return _resumed_part(self._cluster.ghost.cuts[part.session, part.epoch], part, rest)
 
-    def resumed(self, process: ParticipantLife, effect: ResumeAgents, hosts: list[AgentHost]) -> None:
+    def resumed(self, process: ParticipantProcess, effect: ResumeAgents, hosts: list[AgentHost]) -> None:
         """Check resumed agents against their final cut, and add them to their new host's record."""
-        cluster, ghost, part = self._cluster, process.ghost, effect.order.part
+        cluster = self._cluster
+        ghost = process.ghost
+        part = effect.order.part
         # These agents are new: the participant that declares them did not join in time.
         if not part.snapshot:
-            ghost.arrived += sum(map(cluster.workload.brings, effect.order.agents))
+            ghost.arrived += sum(map(cluster.workload.initial_amount, effect.order.agents))
             ghost.resumed = effect.order.ticket
             return
         cut = self._part(part, part.without(effect.order.agents, effect.order.shards))
         where = f"{process.name} resumes agents of {part.participant}"
         self._compare(where, hosts, cut)
         # Timers are comparable only if every coordinator saw the epoch start, and so needs no wall clock for its age.
-        if len(cluster.oracles.history.heard.get(part.epoch, ())) == len(cluster.log.names):
+        if len(cluster.oracles.history.saw_start.get(part.epoch, ())) == len(cluster.log.names):
             for host in hosts:
                 check_due(f"{where}, {host.id}", timers_of(host), cut.timers[host.id])
         if [data for _, data in effect.unrouted] != cut.unrouted:
             raise Violation("I40", f"{where} with {len(effect.unrouted)} of {len(cut.unrouted)} messages for others")
         ghost.unrouted[:0] = [(envelope.target, data) for envelope, data in effect.unrouted]
-        ghost.had |= cut.had
-        ghost.arrived += self.worth([cut])
+        ghost.seen_inputs |= cut.had
+        ghost.arrived += self.total_of([cut])
         ghost.resumed = effect.order.ticket
         cluster.probes.hit("handover.resumed" if process.name == part.participant else "handover.taken")
         if cut.unrouted:
             cluster.probes.hit("handover.messages_held")
 
-    def _compare(self, where: str, hosts: Collection[AgentHost], cut: GhostCut) -> None:
+    def _compare(self, where: str, hosts: Collection[AgentHost], cut: RecordedCut) -> None:
         if {host.id for host in hosts} != cut.states.keys():
             raise Violation("I40", f"{where} with {[host.id for host in hosts]}, not {list(cut.states)}")
         for host in hosts:
             for aspect, actual, expected in (
                 ("state", self._cluster.workload.forms.at_cut(host), cut.states[host.id]),
-                ("mailbox", _work(data for _, data in host.unhandled()), _work(cut.mailboxes[host.id])),
+                (
+                    "mailbox",
+                    _without_restore_notices(data for _, data in host.unhandled()),
+                    _without_restore_notices(cut.mailboxes[host.id]),
+                ),
                 ("timers", timers_of(host).keys(), cut.timers[host.id].keys()),
             ):
                 if actual != expected:
                     raise Violation("I40", f"{where}, and {host.id} does not have the {aspect} of its last cut")
 
-    def judge(self, manifest: Manifest) -> None:
+    def check_manifest(self, manifest: Manifest) -> None:
         """Check a manifest, after the oracles for its cut."""
-        cluster, workload = self._cluster, self._cluster.workload
+        cluster = self._cluster
+        workload = self._cluster.workload
         counts = Counter(agent for member in manifest.members for agent in member.agents)
         suspended = (agent for part in self._stay.get(manifest.incarnation, ()) for agent in part.agents)
         known = self._known.setdefault(manifest.incarnation, set(suspended))
@@ -171,7 +179,8 @@ class Handovers:
         for agent in sorted(known):
             if counts[agent] != 1:
                 raise Violation("I40", f"epoch {manifest.epoch} holds {agent} {counts[agent]} times")
-        reader, total = EpochReader(cluster.store.meant, manifest), cluster.ghost.rollbacks.totals[manifest.epoch]
+        reader = EpochReader(cluster.store.as_written, manifest)
+        total = cluster.ghost.rollbacks.totals[manifest.epoch]
         for member in manifest.members:
             if member.left:
                 cluster.probes.hit("handover.in_epoch")
@@ -181,34 +190,33 @@ class Handovers:
                     total += sum(map(workload.carried, reader.mailbox(agent)))
         cluster.ghost.rollbacks.totals[manifest.epoch] = total
         given_up = any(start.dropped for start in cluster.placements.begun.values())
-        if not given_up and total != (initial_total := sum(map(workload.brings, counts))):
+        if not given_up and total != (initial_total := sum(map(workload.initial_amount, counts))):
             raise Violation("I40", f"epoch {manifest.epoch} holds {total}; its agents began with {initial_total}")
 
     # --- for the oracles for rollbacks --------------------------------------------------------------------------------
 
-    def restored_cuts(self, epoch: int, incarnation: int) -> dict[str, GhostCut]:
+    def restored_cuts(self, epoch: int, incarnation: int) -> dict[str, RecordedCut]:
         """Return the part of each participant's cut that a rollback restores, without agents that stay suspended."""
         if not epoch:
             return {}
-        ghost, suspended = (
-            self._cluster.ghost,
-            {(part.session, part.epoch): part for part in self._stay.get(incarnation, ())},
-        )
+        ghost = self._cluster.ghost
+        suspended = {(part.session, part.epoch): part for part in self._stay.get(incarnation, ())}
         cuts = {}
         for name, session in self._cluster.oracles.history.started[epoch].sessions.items():
             cut = ghost.cuts[session, epoch]
-            cuts[name] = _taken(cut, None, suspended[session, epoch]) if (session, epoch) in suspended else cut
+            cuts[name] = _resumed_part(cut, None, suspended[session, epoch]) if (session, epoch) in suspended else cut
         for part in self._in_epoch.get(epoch, ()):
             cuts[part.row().participant] = self._part(part, suspended.get((part.session, part.epoch)))
         return cuts
 
-    def staying(self, incarnation: int) -> list[GhostCut]:
+    def staying(self, incarnation: int) -> list[RecordedCut]:
         """Return the cuts of the agents that stayed suspended when an incarnation started."""
         return [self._part(part, None) for part in self._stay.get(incarnation, ())]
 
-    def worth(self, cuts: Iterable[GhostCut]) -> int:
+    def total_of(self, cuts: Iterable[RecordedCut]) -> int:
         """Return the share of the workload's conserved total in these cuts."""
-        workload, total = self._cluster.workload, 0
+        workload = self._cluster.workload
+        total = 0
         for cut in cuts:
             total += sum(map(workload.carried_bytes, cut.unrouted))
             for agent, state in cut.states.items():
@@ -217,11 +225,11 @@ class Handovers:
         return total
 
 
-def _is_whole(cut: GhostCut, part: SuspendedPart) -> bool:
+def _is_complete(cut: RecordedCut, part: SuspendedPart) -> bool:
     return part.shards == cut.shards and all(map(part.holds, cut.states))
 
 
-def _taken(cut: GhostCut, before: SuspendedPart | None, after: SuspendedPart | None) -> GhostCut:
+def _resumed_part(cut: RecordedCut, before: SuspendedPart | None, after: SuspendedPart | None) -> RecordedCut:
     """Return the part of a cut that is resumed: what was suspended before and is no longer suspended after.
 
     Args:
@@ -236,8 +244,8 @@ def _taken(cut: GhostCut, before: SuspendedPart | None, after: SuspendedPart | N
 
     resumed = copy(cut)
     resumed.states = {agent: state for agent, state in cut.states.items() if is_resumed(agent)}
-    was_complete = before is None or _is_whole(cut, before)
-    is_first_resume = was_complete and (after is None or not _is_whole(cut, after))
+    was_complete = before is None or _is_complete(cut, before)
+    is_first_resume = was_complete and (after is None or not _is_complete(cut, after))
     resumed.unrouted = []
     for data in cut.unrouted:
         # An unrouted message moves with its sender. If that is not a local agent, it moves with the first resume.
@@ -249,5 +257,5 @@ def _taken(cut: GhostCut, before: SuspendedPart | None, after: SuspendedPart | N
     return resumed
 
 
-def _work(mailbox: Iterable[bytes]) -> list[bytes]:
+def _without_restore_notices(mailbox: Iterable[bytes]) -> list[bytes]:
     return [data for data in mailbox if _decode(data).type != RESTORED_TYPE]

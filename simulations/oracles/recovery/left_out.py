@@ -16,20 +16,20 @@ if TYPE_CHECKING:
 
 
 @dataclass(slots=True)
-class Given:
+class SubmittedInput:
     """One input, its receiving participant and agent, and the incarnation of each event (0 if it never happened)."""
 
-    taker: str
+    receiver: str
     agent: str
     sent_in: int
     acknowledged_in: int = 0
     last_run_in: int = 0
-    told: str = ""
+    response: str = ""
     """The final response to its caller."""
 
 
 @dataclass(slots=True)
-class Order:
+class SkippingRestore:
     """A restore request that skips input."""
 
     held: Collection[str]
@@ -39,33 +39,38 @@ class Order:
     incarnation: int = 0
     """The incarnation that the restore started, or 0 if it did not take effect."""
 
-    def hits(self, name: str, taken_in: int) -> bool:
+    def skips(self, name: str, taken_in: int) -> bool:
         """Whether this restore skips an input that was accepted in incarnation `taken_in`."""
         if self.tokens:
             return bool(self.incarnation) and name in self.tokens
         return name not in self.held and 0 < taken_in < self.incarnation
 
 
-def check_left_out(given: Mapping[str, Given], restores: Collection[Order], handled: Mapping[str, int]) -> None:
+def check_left_out(
+    given: Mapping[str, SubmittedInput], restores: Collection[SkippingRestore], handled: Mapping[str, int]
+) -> None:
     """Check the end of a run. `handled` says how often each input has changed state.
 
     Raises:
         Violation: I70.
     """
     for name, record in given.items():
-        count, problem = handled.get(name, 0), ""
+        count = handled.get(name, 0)
+        problem = ""
         # The input was accepted at some point between sending and acknowledgement. A restore after the acknowledgement
         # must skip it; a restore after only the send may or may not.
         skipped_in = min(
-            (restore.incarnation for restore in restores if restore.hits(name, record.acknowledged_in)), default=0
+            (restore.incarnation for restore in restores if restore.skips(name, record.acknowledged_in)), default=0
         )
         if skipped_in and (count or record.last_run_in >= skipped_in):
             problem = f"is left out since incarnation {skipped_in}, and was handled in {record.last_run_in}"
         elif count > 1 or (
-            record.acknowledged_in and not count and not any(restore.hits(name, record.sent_in) for restore in restores)
+            record.acknowledged_in
+            and not count
+            and not any(restore.skips(name, record.sent_in) for restore in restores)
         ):
             problem = f"is not left out, and is handled {count} times"
-        elif record.acknowledged_in and ("answered" if count else "left out by the restore") not in record.told:
-            problem = f"is handled {count} times, and its caller is told {record.told!r}"
+        elif record.acknowledged_in and ("answered" if count else "left out by the restore") not in record.response:
+            problem = f"is handled {count} times, and its caller is told {record.response!r}"
         if problem:
             raise Violation("I70", f"{name} {problem}")

@@ -15,7 +15,7 @@ from simulations.world.violations import Violation
 
 if TYPE_CHECKING:
     from protocol.channels.frames import FrameHeader
-    from simulations.cluster.participant import ParticipantLife
+    from simulations.cluster.participant import ParticipantProcess
 
 _FRAME_COSTS: Final = 1024
 """Upper bound on a buffered frame's overhead in bytes. Frames beyond the buffer limit may be dropped."""
@@ -33,9 +33,10 @@ class EarlyFrames:
         self.due = False
         """The present step enters an incarnation, so `check` must run at its end."""
 
-    def arrived(self, process: ParticipantLife, header: FrameHeader, body: bytes) -> None:
+    def arrived(self, process: ParticipantProcess, header: FrameHeader, body: bytes) -> None:
         """Record an authenticated frame just before the state machine receives it."""
-        machine, session = process.machine, process.ghost.session
+        machine = process.machine
+        session = process.ghost.session
         if header.kind != KIND_DATA or header.target_session != session or header.target != process.name or not session:
             return
         if machine.resumption is not None:
@@ -59,7 +60,7 @@ class EarlyFrames:
         """Record that the process enters an incarnation in the current step."""
         self.due = bool(self._streams)
 
-    def check(self, process: ParticipantLife) -> None:
+    def check(self, process: ParticipantProcess) -> None:
         """After the step, check that all early messages were delivered.
 
         Raises:
@@ -87,7 +88,7 @@ class EarlyFrames:
             self._bytes = 0
 
 
-def _is_member(process: ParticipantLife, name: str, session: int) -> bool:
+def _is_member(process: ParticipantProcess, name: str, session: int) -> bool:
     """Whether this exact session is a member. A successor that continues from its log resends everything."""
     topology = process.machine.topology
     return topology is not None and any(member.id == name and member.session == session for member in topology.members)

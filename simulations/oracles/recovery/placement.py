@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 _decode = msgspec.msgpack.Decoder(Envelope).decode
 
 
-class Beginning:
+class IncarnationStart:
     """The rollback that started an incarnation."""
 
     __slots__ = ("dropped", "epoch", "renames")
@@ -47,7 +47,7 @@ class Placements:
 
     def __init__(self, cluster: SimulatedCluster) -> None:
         self._cluster = cluster
-        self.begun: dict[int, Beginning] = {}
+        self.begun: dict[int, IncarnationStart] = {}
         self._given_up: dict[str, None] = {}
         """Agents that operators have abandoned."""
         self._given: dict[str, None] = {}
@@ -55,11 +55,11 @@ class Placements:
         self._ever_at: dict[str, set[str]] = {}
         """Participant -> the agents that any topology had there."""
 
-    def beginning(self, incarnation: int) -> Beginning:
+    def beginning(self, incarnation: int) -> IncarnationStart:
         """Return how an incarnation started. Without a rollback, its epoch is 0."""
-        return self.begun.get(incarnation) or Beginning(0, {}, ())
+        return self.begun.get(incarnation) or IncarnationStart(0, {}, ())
 
-    def gave_up(self, first: str) -> bool:
+    def was_abandoned(self, first: str) -> bool:
         """Whether the agent with this original name was abandoned in any incarnation."""
         return any(first_of(agent) == first for start in self.begun.values() for agent in start.dropped)
 
@@ -78,7 +78,8 @@ class Placements:
 
         Until the next epoch this looks like a lost host, so the agent waits for `takeover_after` or an operator.
         """
-        cluster, history = self._cluster, self._cluster.oracles.history
+        cluster = self._cluster
+        history = self._cluster.oracles.history
         live = [record for record in ledger.participants.all() if record.live]
         rejoined = (record for record in live if record.id in cluster.have_left)
         stranded = {
@@ -101,7 +102,8 @@ class Placements:
             Violation: I35, I36.
         """
         cluster = self._cluster
-        incarnation, epoch = int(command["incarnation"]), int(command["epoch"])
+        incarnation = int(command["incarnation"])
+        epoch = int(command["epoch"])
         renames: dict[str, str] = dict(command.get("renames", ()))
         dropped = tuple(command.get("dropped", ()))
         asked = cluster.operator.asked_by(command["cause"])
@@ -139,7 +141,7 @@ class Placements:
             for agent, name in request.moves:
                 if hosts.get(agent) != [name] and hosts.get(renames.get(agent, agent)) != [name]:
                     raise Violation("I36", f"{where}: {agent} was to move to {name}, and is at {hosts.get(agent)}")
-        self.begun[incarnation] = Beginning(epoch, renames, dropped)
+        self.begun[incarnation] = IncarnationStart(epoch, renames, dropped)
         self._given.update(dict.fromkeys(renames.values()))
         base = int(cluster.oracles.history.started[epoch].incarnation) if epoch else 0
         cluster.workload.names.began(incarnation, base, renames)
@@ -176,7 +178,7 @@ class Placements:
         target = started[epoch].incarnation
         names: dict[str, str] = {}
         incarnation = before
-        path: list[Beginning] = []
+        path: list[IncarnationStart] = []
         while incarnation > target and incarnation in self.begun:
             path.append(self.begun[incarnation])
             base = path[-1].epoch
@@ -204,14 +206,15 @@ class Placements:
             if (target := _decode(data).target) in cut.shards and target not in cut.states
         ]
 
-    def check_heirs(self, topology: Topology, incarnation: int) -> None:
+    def check_unrouted(self, topology: Topology, incarnation: int) -> None:
         """Each unrouted message is kept by exactly one participant.
 
         Raises:
             Violation: I35.
         """
         cluster = self._cluster
-        ghost, beginning = cluster.ghost, self.beginning(incarnation)
+        ghost = cluster.ghost
+        beginning = self.beginning(incarnation)
         if not beginning.epoch:
             return
         expected: Counter[bytes] = Counter()
@@ -220,8 +223,8 @@ class Placements:
         actual: Counter[bytes] = Counter()
         expected.update(renamed(data, beginning.renames) for data in self._first_messages(beginning.epoch))
         for member in topology.members:
-            if member.session in ghost.lives:  # one without agents may have died before it heard of its session
-                actual.update(ghost.lives[member.session].inherited)
+            if member.session in ghost.processes:  # one without agents may have died before it heard of its session
+                actual.update(ghost.processes[member.session].inherited)
         if actual != expected:
             raise Violation(
                 "I35",
@@ -235,7 +238,8 @@ def renamed(data: bytes, renames: dict[str, str]) -> bytes:
     if not renames:
         return data
     envelope = _decode(data)
-    source, target = renames.get(envelope.source), renames.get(envelope.target)
+    source = renames.get(envelope.source)
+    target = renames.get(envelope.target)
     if source is None and target is None:
         return data
     changed = msgspec.structs.replace(envelope, source=source or envelope.source, target=target or envelope.target)

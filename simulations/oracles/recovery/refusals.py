@@ -12,10 +12,10 @@ from simulations.world.storage.step_tables import REFUSED
 from simulations.world.violations import Violation
 
 if TYPE_CHECKING:
-    from simulations.cluster.participant import ParticipantLife
+    from simulations.cluster.participant import ParticipantProcess
 
 
-def check_not_refused(process: ParticipantLife) -> None:
+def check_not_refused(process: ParticipantProcess) -> None:
     """Raise `Violation` if a process exited because it was fenced while its session was still live."""
     leader = process.cluster.log.leader
     if not process.cluster.options.database or leader is None or REFUSED not in process.ended:

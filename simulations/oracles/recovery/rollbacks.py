@@ -18,7 +18,7 @@ from participant.logs.inputs import came_with_token
 from participant.machine.events import SendControl
 from protocol.envelope import Envelope
 from protocol.epochs.digests import fence_key
-from simulations.oracles.delivery.dead_letters import Failed
+from simulations.oracles.delivery.dead_letters import FailureState
 from simulations.oracles.recovery.placement import renamed
 from simulations.oracles.recovery.timers import check_due, timers_of
 from simulations.world.violations import Violation
@@ -30,8 +30,8 @@ if TYPE_CHECKING:
     from participant.runtime.persistence.epochs.loader import Loaded
     from protocol.control.messages import Restore
     from simulations.cluster.cluster import SimulatedCluster
-    from simulations.cluster.participant import ParticipantLife
-    from simulations.oracles.ghost import GhostCut
+    from simulations.cluster.participant import ParticipantProcess
+    from simulations.oracles.ground_truth import RecordedCut
 
 _decode = msgspec.msgpack.Decoder(Envelope).decode
 
@@ -46,7 +46,7 @@ class Rollbacks:
         """Number of incarnations for which a restore command was sent."""
         self._bases: dict[int, int] = {}
         """Incarnation -> epoch."""
-        self._lives: dict[tuple[str, int], int] = {}
+        self._sessions: dict[tuple[str, int], int] = {}
         """(participant, incarnation) -> session that entered it by a restore command."""
         self._members: dict[int, frozenset[str]] = {}
         """Incarnation -> participants that are restored into it."""
@@ -59,7 +59,7 @@ class Rollbacks:
         """Whether agents run in this incarnation."""
         return incarnation in self._begun
 
-    def ordered(self, process: ParticipantLife, command: Restore, effects: Sequence[Effect]) -> None:
+    def restore_received(self, process: ParticipantProcess, command: Restore, effects: Sequence[Effect]) -> None:
         """Check a restore command and the `effects` with which the state machine responded.
 
         Raises:
@@ -85,7 +85,7 @@ class Rollbacks:
                 "I28", f"incarnation {command.incarnation} begins from epoch {command.epoch}, which is not committed"
             )
         if (
-            self._lives.get((process.name, command.incarnation)) is not None
+            self._sessions.get((process.name, command.incarnation)) is not None
             and command.incarnation == process.ghost.incarnation
         ):
             if any(not isinstance(effect, SendControl) for effect in effects):
@@ -94,25 +94,26 @@ class Rollbacks:
                 )
             cluster.probes.hit("restore.repeated")
 
-    def enters(self, process: ParticipantLife, incarnation: int) -> None:
+    def enters(self, process: ParticipantProcess, incarnation: int) -> None:
         """Check that only one session of a participant persists its entry into an incarnation.
 
         Raises:
             Violation: I24.
         """
-        known = self._lives.setdefault((process.name, incarnation), process.ghost.session)
+        known = self._sessions.setdefault((process.name, incarnation), process.ghost.session)
         if known != process.ghost.session:
             raise Violation(
                 "I24", f"{process.name}: sessions {known} and {process.ghost.session} enter incarnation {incarnation}"
             )
 
-    def begun(self, process: ParticipantLife) -> None:
+    def begun(self, process: ParticipantProcess) -> None:
         """When restored agents first run, check that all members are restored and the conserved total is right.
 
         Raises:
             Violation: I5, I28.
         """
-        cluster, incarnation = process.cluster, process.ghost.incarnation
+        cluster = process.cluster
+        incarnation = process.ghost.incarnation
         topology = process.machine.topology
         assert topology is not None, "it runs without a topology"
         if incarnation in self._begun:
@@ -121,21 +122,21 @@ class Rollbacks:
         epoch = self._bases[incarnation]
         if epoch and epoch not in self.totals:
             return  # its manifest was not checked, because a process died just when it became visible
-        total = cluster.handovers.worth(cluster.handovers.staying(incarnation))
+        total = cluster.handovers.total_of(cluster.handovers.staying(incarnation))
         present: list[str] = []
         for member in topology.members:
             if member.id not in self._members[incarnation]:
                 continue  # it has joined since, before any agent began to run
-            other = cluster.ghost.lives.get(member.session)
+            other = cluster.ghost.processes.get(member.session)
             if other is None or other.incarnation != incarnation or not other.is_restored:
                 if not self._agents[incarnation][member.id]:
                     continue  # a member without agents is dismissed when it dies, and the rollback continues
                 raise Violation(
                     "I28", f"{process.name} runs in incarnation {incarnation}, and {member.id} is not restored"
                 )
-            total += other.opening or 0
+            total += other.opening_share or 0
             present += self._agents[incarnation][member.id] if _by_agent(cluster) else [member.id]
-        cluster.placements.check_heirs(topology, incarnation)
+        cluster.placements.check_unrouted(topology, incarnation)
         fresh = self._fresh(cluster, incarnation, present)
         if fresh is None:
             return
@@ -156,7 +157,7 @@ class Rollbacks:
         if not _by_agent(cluster):
             return sum(workload.share(name) for name in present if name not in held)
         known = {beginning.renames.get(agent, agent) for agents in held.values() for agent in agents}
-        fresh = sum(workload.brings(agent) for agent in present if agent not in known)
+        fresh = sum(workload.initial_amount(agent) for agent in present if agent not in known)
         for agent in sorted(agent for agents in held.values() for agent in agents):
             if beginning.renames.get(agent, agent) in beginning.dropped:
                 cut = next(cut for cut in cuts.values() if agent in cut.states)
@@ -166,7 +167,7 @@ class Rollbacks:
                 fresh -= sum(map(workload.carried_bytes, self._waiting(cluster, cuts, cut, agent, epoch)))
         return fresh
 
-    def restored(self, process: ParticipantLife, command: Restore, loaded: Loaded) -> None:
+    def restored(self, process: ParticipantProcess, command: Restore, loaded: Loaded) -> None:
         """Compare the agents that a process has loaded with their state at the cut.
 
         Raises:
@@ -189,7 +190,7 @@ class Rollbacks:
         renames = cluster.placements.beginning(command.incarnation).renames
         old_names = {new: old for old, new in renames.items()}
         forms = cluster.workload.forms
-        seen_inputs = process.ghost.had
+        seen_inputs = process.ghost.seen_inputs
         for host in loaded.hosts:
             # A new agent that reuses a renamed agent's old name has no state in the epoch.
             old_name = old_names.get(host.id, "" if host.id in renames else host.id)
@@ -203,7 +204,7 @@ class Rollbacks:
                     "I26", f"{process.name}: {host.id} does not have the state of its cut of epoch {command.epoch}"
                 )
             cut.failed[old_name].renamed(renames).check(
-                f"{process.name}, {host.id} from epoch {command.epoch}", Failed.of(host)
+                f"{process.name}, {host.id} from epoch {command.epoch}", FailureState.of(host)
             )
             waiting = self._waiting(cluster, cuts, cut, old_name, command.epoch)
             seen_inputs |= cut.had
@@ -229,11 +230,11 @@ class Rollbacks:
     @staticmethod
     def _age_is_known(cluster: SimulatedCluster, epoch: int) -> bool:
         """Whether every coordinator saw the epoch start, and so knows its age without a wall clock."""
-        return len(cluster.oracles.history.heard.get(epoch, ())) == len(cluster.log.names)
+        return len(cluster.oracles.history.saw_start.get(epoch, ())) == len(cluster.log.names)
 
     @staticmethod
     def _waiting(
-        cluster: SimulatedCluster, cuts: dict[str, GhostCut], cut: GhostCut, agent: str, epoch: int
+        cluster: SimulatedCluster, cuts: dict[str, RecordedCut], cut: RecordedCut, agent: str, epoch: int
     ) -> list[bytes]:
         """Return an agent's mailbox at the cut, followed by the messages in flight to it, channel by channel."""
         messages = [data for data in cut.mailboxes[agent] if _decode(data).type != RESTORED_TYPE]

@@ -25,23 +25,23 @@ SETTLED_NS: Final = 150 * SECOND
 """More than twice the longest pause between two attempts to release shards."""
 
 
-class ShardJudge:
+class ShardOracle:
     """The oracle's state for one run."""
 
     def __init__(self) -> None:
-        self._noted: list[Violation] = []
+        self._deferred: list[Violation] = []
         self.charges: dict[str, str] = {}
         """Charge label -> id of the step that paid it."""
 
     def expect(self, holds: bool, otherwise: str, invariant: str = "I50") -> None:  # noqa: FBT001 - as assert
         """Record a violation for later. Raising it inside a handler would only fail that turn."""
         if not holds:
-            self._noted.append(Violation(invariant, otherwise))
+            self._deferred.append(Violation(invariant, otherwise))
 
-    def raise_noted(self) -> None:
+    def raise_deferred(self) -> None:
         """Raise the first violation that was recorded."""
-        if self._noted:
-            raise self._noted[0]
+        if self._deferred:
+            raise self._deferred[0]
 
     def charged(self, charge: str, token: str) -> None:
         """Record a charge and check that it is not a duplicate."""
@@ -56,7 +56,7 @@ class ShardJudge:
         Raises:
             Violation: I50, I29.
         """
-        reader = EpochReader.open(cluster.store.meant, epoch)
+        reader = EpochReader.open(cluster.store.as_written, epoch)
         rows = [member.shards for member in reader.manifest.members if member.shards]
         for cls in cluster.workload.hosted:
             numbers = sorted(number for row in rows for number in row.numbers(cls.kind))
@@ -74,7 +74,7 @@ class ShardJudge:
             sent == accounted,
             f"epoch {epoch} lacks the visits {[*sent - accounted]}, and has {[*accounted - sent]} too many",
         )
-        self.raise_noted()
+        self.raise_deferred()
 
     def demand_settled(self, cluster: SimulatedCluster) -> None:
         """Require all work to finish and the shards to be balanced once the faults have ended.

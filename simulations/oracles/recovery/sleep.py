@@ -29,28 +29,29 @@ if TYPE_CHECKING:
     from participant.runtime.lifecycle.driver import Driver
     from protocol.epochs.manifest import AgentSnapshot
     from protocol.shards import Shards
-    from simulations.cluster.participant import ParticipantLife
+    from simulations.cluster.participant import ParticipantProcess
 
 
-class GhostSleep:
+class SleepOracle:
     """The sleeping and waking agents of one process."""
 
-    def __init__(self, process: ParticipantLife) -> None:
-        self._life = process
+    def __init__(self, process: ParticipantProcess) -> None:
+        self._process = process
         self.asleep: dict[str, AgentHost] = {}
 
     def hosts(self, in_memory: Iterable[AgentHost] | None = None) -> list[AgentHost]:
         """All agents of the process, asleep or not."""
         hosts = dict(self.asleep)
-        for host in self._life.hosts if in_memory is None else in_memory:
+        for host in self._process.hosts if in_memory is None else in_memory:
             # A waking agent has no state yet, but may already have new messages.
             if host.stored is not None:
                 if host.id not in hosts:
-                    raise Violation("I51", f"{self._life.name} wakes {host.id}, which does not sleep there")
+                    raise Violation("I51", f"{self._process.name} wakes {host.id}, which does not sleep there")
                 waking = hosts[host.id] = copy(hosts[host.id])
-                waking.mailbox, waking.letters = deque((*waking.mailbox, *host.mailbox)), host.letters
+                waking.mailbox = deque((*waking.mailbox, *host.mailbox))
+                waking.letters = host.letters
             elif host.id in hosts:
-                raise Violation("I51", f"{self._life.name} has another {host.id} beside the one that sleeps")
+                raise Violation("I51", f"{self._process.name} has another {host.id} beside the one that sleeps")
             elif not host.forgotten:
                 hosts[host.id] = host
         return list(hosts.values())
@@ -58,20 +59,23 @@ class GhostSleep:
     def fell_asleep(self, host: AgentHost) -> None:
         """Keep an agent that was evicted from memory."""
         self.asleep[host.id] = host
-        self._life.cluster.probes.hit("waiting.fell_asleep" if host.mailbox else "sleep.fell_asleep")
+        self._process.cluster.probes.hit("waiting.fell_asleep" if host.mailbox else "sleep.fell_asleep")
 
     def woke(self, host: AgentHost) -> None:
         """Check that an agent woke exactly as it fell asleep."""
-        before, form = self.asleep.pop(host.id, None), self._life.cluster.workload.forms.at_cut
+        before = self.asleep.pop(host.id, None)
+        form = self._process.cluster.workload.forms.at_cut
         if before is None or (form(host), timers_of(host)) != (form(before), timers_of(before)):
-            raise Violation("I51", f"{self._life.name}: {host.id} wakes with another state or other timers")
+            raise Violation("I51", f"{self._process.name}: {host.id} wakes with another state or other timers")
         if before.mailbox and _turn_of(before, len(before.mailbox)) != _turn_of(host, len(before.mailbox)):
-            raise Violation("I62", f"{self._life.name}: {host.id} wakes with other messages, steps or questions")
-        self._life.cluster.probes.hit("sleep.woken_by_message" if host.mailbox else "sleep.woken_by_timer")
+            raise Violation("I62", f"{self._process.name}: {host.id} wakes with other messages, steps or questions")
+        self._process.cluster.probes.hit("sleep.woken_by_message" if host.mailbox else "sleep.woken_by_timer")
 
     def cut(self, driver: Driver) -> None:
         """At a cut, check the process's index of sleeping agents and their timers and questions."""
-        name, asleep, hit = self._life.name, driver.sleepers.asleep, self._life.cluster.probes.hit
+        name = self._process.name
+        asleep = driver.sleepers.asleep
+        hit = self._process.cluster.probes.hit
         expected = sorted(agent for agent in self.asleep if driver.core.roster.get(agent) is None)
         listed = list(asleep.after(""))
         if listed != expected or len(asleep) != len(expected):
@@ -99,7 +103,7 @@ class GhostSleep:
     def forgotten(self, agent: str) -> None:
         """Record that an agent was deleted."""
         slept = self.asleep.pop(agent, None) is not None
-        self._life.cluster.probes.hit("sleep.forgotten_asleep" if slept else "sleep.forgotten")
+        self._process.cluster.probes.hit("sleep.forgotten_asleep" if slept else "sleep.forgotten")
 
     def released(self, gone: Shards) -> None:
         """Drop the sleeping agents of released shards."""
@@ -107,8 +111,9 @@ class GhostSleep:
 
     def adopted(self, records: Iterable[AgentSnapshot]) -> list[AgentHost]:
         """Load and return the sleeping agents whose records the process has taken over."""
-        cluster, hosts = self._life.cluster, []
-        read = partial(ChunkReader(cluster.store.meant).join, size_max=CONTENT_BYTES_MAX)
+        cluster = self._process.cluster
+        hosts = []
+        read = partial(ChunkReader(cluster.store.as_written).join, size_max=CONTENT_BYTES_MAX)
         for record in records:
             agent = cluster.workload.take(record.id)
             host = self.asleep[record.id] = AgentHost(agent, MessageRegistry.of_agents([agent], ()), CutClock())

@@ -29,13 +29,13 @@ import msgspec
 
 from participant.agents.restoration import RESTORED_TYPE
 from protocol.channels.items import KIND_MESSAGE, item_kind, message_payload
-from protocol.channels.resumption import line_of
+from protocol.channels.resumption import lineage_of
 from protocol.envelope import Envelope
 from protocol.epochs.digests import manifest_key
 from protocol.ids import Epoch
 from simulations.faults.operators.operator import REASON
 from simulations.options import PATIENT_NS
-from simulations.oracles.delivery.dead_letters import Failed
+from simulations.oracles.delivery.dead_letters import FailureState
 from simulations.oracles.recovery.timers import check_due, timers_of
 from simulations.world.violations import Violation
 
@@ -48,13 +48,13 @@ if TYPE_CHECKING:
     from participant.machine.peers import ResumedStreams
     from participant.runtime.persistence.disk.turn_base import TurnBase
     from simulations.cluster.cluster import SimulatedCluster
-    from simulations.cluster.coordinator import CoordinatorLife
-    from simulations.oracles.ghost import GhostLife, GhostLog
+    from simulations.cluster.coordinator import CoordinatorProcess
+    from simulations.oracles.ground_truth import GroundTruth, ProcessRecord
 
 _decode = msgspec.msgpack.Decoder(Envelope).decode
 
 
-class Moment:
+class RecoveryPoint:
     """A recovery point: a participant's state after a group of log records."""
 
     __slots__ = (
@@ -73,16 +73,17 @@ class Moment:
         "unrouted",
     )
 
-    def __init__(self, number: int, process: GhostLife, events: int, outputs: int) -> None:
+    def __init__(self, number: int, process: ProcessRecord, events: int, outputs: int) -> None:
         self.number = number
         """Number of the last record before it."""
         self.agents = process.agents_now()
         self.sent = {stream: len(stream.sent) for stream in process.outgoing_ever}
         self.delivered = {stream: stream.delivered for stream in process.incoming_ever}
         self.passed = {stream: dict(stream.passed_over) for stream in process.incoming_ever if stream.passed_over}
-        self.had = frozenset(process.had)
+        self.had = frozenset(process.seen_inputs)
         self.unrouted = list(process.unrouted)
-        self.resumed, self.arrived = process.resumed, process.arrived
+        self.resumed = process.resumed
+        self.arrived = process.arrived
         self.shards = process.shards
         self.clock = process.clock
         self.events = events
@@ -91,60 +92,60 @@ class Moment:
         """Outputs that its lineage had emitted."""
 
 
-class AgentNow(NamedTuple):
+class CapturedAgent(NamedTuple):
     """The parts of an agent that a log must bring back."""
 
     state: bytes
     mailbox: list[bytes]
     timers: dict[bytes, int]
     """Timers that have not fired (`timers_of`)."""
-    failed: Failed = Failed()
+    failed: FailureState = FailureState()
 
 
-def _line_of(message: Envelope) -> tuple[str, bytes]:
+def _ordering_key(message: Envelope) -> tuple[str, bytes]:
     return message.source, message.id if message.source == message.target and message.attempts else b""
 
 
-def agent_now(host: AgentHost, state: bytes) -> AgentNow:
+def agent_now(host: AgentHost, state: bytes) -> CapturedAgent:
     """Capture an agent, omitting the restore notifications in its mailbox."""
     waiting = [message for message in host.unhandled() if message[0].type != RESTORED_TYPE]
     # While a message awaits a retry, only per-sender order is guaranteed. A failed timer blocks no other timer.
-    mailbox = [data for _, data in sorted(waiting, key=lambda message: _line_of(message[0]))]
-    return AgentNow(state, mailbox, timers_of(host), Failed.of(host))
+    mailbox = [data for _, data in sorted(waiting, key=lambda message: _ordering_key(message[0]))]
+    return CapturedAgent(state, mailbox, timers_of(host), FailureState.of(host))
 
 
-class _Line:
+class _Lineage:
     """One lineage of a participant, in one incarnation."""
 
-    def __init__(self, process: GhostLife, first: Moment) -> None:
-        self.life = process
+    def __init__(self, process: ProcessRecord, first: RecoveryPoint) -> None:
+        self.process = process
         """The process that has the lineage now."""
         self.beginning = first.number
-        self.moments = [first]
+        self.points = [first]
         """Recovery points, oldest first."""
         self.cuts: list[tuple[int, int]] = []
         """Cuts: (number in the log, epoch)."""
         self.over = False
         """The lineage ended with its incarnation or a graceful shutdown, and cannot be continued."""
-        self.by_stand_in = False
+        self.by_recovery_worker = False
         """A recovery worker has written its first base."""
-        self.raced: GhostLife | None = None
+        self.raced: ProcessRecord | None = None
         """The newer process that had started already when the last record was written."""
 
 
 class Turns:
     """The oracle for logged turns, for one run."""
 
-    def __init__(self, ghost: GhostLog) -> None:
+    def __init__(self, ghost: GroundTruth) -> None:
         self.cluster: SimulatedCluster
-        self._ghost = ghost
-        self._lines: dict[tuple[str, int, int], _Line] = {}
+        self._truth = ghost
+        self._lineages: dict[tuple[str, int, int], _Lineage] = {}
         """Lineages by participant, incarnation and lineage. A session may go through several incarnations."""
         self._line_of: dict[tuple[int, int], int] = {}
         """(incarnation, session) -> first session of its lineage, for sessions that continue from a log."""
         self._registered: dict[str, tuple[int, int]] = {}
         """Participant -> session and lineage of its newest registration."""
-        self._came_back: dict[str, tuple[tuple[str, int, int], int]] = {}
+        self._recovered_from: dict[str, tuple[tuple[str, int, int], int]] = {}
         """Participant -> lineage that its newest process has read from a log, and the last record."""
         self._bases: dict[str, TurnBase | None] = {}
         """Participant -> the base that its newest process found on its disk."""
@@ -152,53 +153,53 @@ class Turns:
         """Participant -> agents that its newest registration declares."""
         self._adopting: dict[str, None] = {}
         """Agents that are to have another host when the next incarnation begins."""
-        self.may_go_back = False
+        self.may_roll_back = False
         """A rollback is allowed: `cleancut recover` had an incomplete ledger or store, or interrupted a change."""
-        self._begun_anew: dict[str, None] = {}
+        self._lost_logs: dict[str, None] = {}
         """Participants that restarted without their log, which justifies a rollback."""
-        self._claimed: dict[str, GhostLife] = {}
+        self._claimed: dict[str, ProcessRecord] = {}
         """Participant -> the process that has taken over its log, until a lineage begins there."""
-        self._overtaken: dict[GhostLife, int | None] = {}
+        self._overtaken: dict[ProcessRecord, int | None] = {}
         """Process that rejoined after its successor -> last record of its first group since, or None if it wrote none.
         """
-        self._flushed: dict[GhostLife, int] = {}
+        self._flushed: dict[ProcessRecord, int] = {}
         self.events: dict[int, int] = {}
         """Lineage -> number of its events in the ground truth."""
 
     # --- as things happen ---------------------------------------------------------------------------------------------
 
-    def began(self, process: GhostLife, number: int, before: Moment | None = None) -> None:
+    def began(self, process: ProcessRecord, number: int, before: RecoveryPoint | None = None) -> None:
         """Start a lineage whose first recovery point is its base."""
-        if (lineage := self._lines.get(_key(process))) is not None and lineage.by_stand_in:
+        if (lineage := self._lineages.get(_key(process))) is not None and lineage.by_recovery_worker:
             process.superseded, self._overtaken[process] = True, None  # as in `goes_on`
             return
-        point = before or self.moment(process, number)
+        point = before or self.recovery_point(process, number)
         point.number = number
         point.agents = process.agents_now()
-        self._lines[_key(process)] = _Line(process, point)
+        self._lineages[_key(process)] = _Lineage(process, point)
         self._claimed.pop(process.name, None)
 
-    def moment(self, process: GhostLife, number: int) -> Moment:
+    def recovery_point(self, process: ProcessRecord, number: int) -> RecoveryPoint:
         """Capture a participant's current state as a recovery point."""
-        events = self.events.get(process.line, 0)
-        return Moment(number, process, events, self._ghost.outputs.count(process.line, process.incarnation))
+        events = self.events.get(process.lineage, 0)
+        return RecoveryPoint(number, process, events, self._truth.outputs.count(process.lineage, process.incarnation))
 
-    def flushed(self, process: GhostLife, number: int) -> None:
+    def flushed(self, process: ProcessRecord, number: int) -> None:
         """Add a recovery point: the log up to record `number` covers everything so far."""
         if self._overtaken.get(process, 0) is None and number > self._flushed.get(process, 0):
             self._overtaken[process] = number
         self._flushed[process] = number
-        lineage = self._lines.get(_key(process))
-        if lineage is None or lineage.life is not process or lineage.over or process.superseded:
+        lineage = self._lineages.get(_key(process))
+        if lineage is None or lineage.process is not process or lineage.over or process.superseded:
             return
         if self._claimed.get(process.name, process) is not process:
             return  # another process has the log now, so the records of this one are not in it
-        if lineage.moments[-1].number < number:
-            lineage.moments.append(self.moment(process, number))
+        if lineage.points[-1].number < number:
+            lineage.points.append(self.recovery_point(process, number))
             newest = self.cluster.participant(process.name)
             lineage.raced = None if newest is None or newest.ghost is process else newest.ghost
 
-    def synced(self, process: GhostLife, number: int) -> None:
+    def synced(self, process: ProcessRecord, number: int) -> None:
         """Check that a superseded process does not treat new records as durable, which would release their messages.
 
         Raises:
@@ -210,23 +211,23 @@ class Turns:
                 "I22", f"{process.name}, session {process.session}, was overtaken, and its log takes record {first}"
             )
 
-    def cut(self, process: GhostLife, epoch: int, number: int) -> None:
+    def cut(self, process: ProcessRecord, epoch: int, number: int) -> None:
         """Record that the cut of an epoch follows log record `number`."""
-        lineage = self._lines.get(_key(process))
-        if lineage is not None and lineage.life is process:
+        lineage = self._lineages.get(_key(process))
+        if lineage is not None and lineage.process is process:
             lineage.cuts.append((number, epoch))
 
-    def committed(self, process: GhostLife, epoch: int) -> None:
+    def committed(self, process: ProcessRecord, epoch: int) -> None:
         """Discard the recovery points before a committed epoch's cut, since recovery must never use them."""
-        lineage = self._lines.get(_key(process))
-        if lineage is not None and lineage.life is process:
+        lineage = self._lineages.get(_key(process))
+        if lineage is not None and lineage.process is process:
             number = next((record for record, cut in lineage.cuts if cut == epoch), 0)
-            first = max(0, bisect_right(lineage.moments, number, key=_number) - 1)
-            del lineage.moments[:first]
+            first = max(0, bisect_right(lineage.points, number, key=_number) - 1)
+            del lineage.points[:first]
 
-    def halted(self, process: GhostLife) -> None:
+    def halted(self, process: ProcessRecord) -> None:
         """End the process's lineage."""
-        lineage = self._lines.get(_key(process))
+        lineage = self._lineages.get(_key(process))
         if lineage is not None:
             lineage.over = True
 
@@ -236,7 +237,7 @@ class Turns:
 
     def recovered(
         self,
-        process: GhostLife,
+        process: ProcessRecord,
         stored_base: TurnBase | None,
         base: TurnBase | None,
         number: int,
@@ -258,77 +259,84 @@ class Turns:
         Raises:
             Violation: I17, I6.
         """
-        cluster, name = self.cluster, process.name
+        cluster = self.cluster
+        name = process.name
         if cluster.fleet.has_lost_log(process):
             # Another process took the log over during the replay, so this one will exit at its first commit.
             return
-        self._came_back.pop(name, None)
+        self._recovered_from.pop(name, None)
         self._bases[name] = stored_base
         if base is None:
             return
         key = (name, base.incarnation, base.line)
-        lineage, hosts = self._lines.get(key), list(hosts)
-        if cluster.options.brisk and base.outline is None and not (lineage and lineage.by_stand_in):
-            lineage = self._lines[key] = self._begun_by_stand_in(process, lineage, base, hosts)
+        lineage = self._lineages.get(key)
+        hosts = list(hosts)
+        if cluster.options.brisk and base.outline is None and not (lineage and lineage.by_recovery_worker):
+            lineage = self._lineages[key] = self._started_by_recovery_worker(process, lineage, base, hosts)
         if lineage is None:
             raise Violation("I17", f"{name} comes back from the log of lineage {base.line}, which never began")
-        self._came_back[name] = key, number
+        self._recovered_from[name] = key, number
         if lineage.over:
             return
-        point = self._moment_of(name, lineage, number)
+        point = self._point_at(name, lineage, number)
         where = f"{name}, lineage {base.line}, recovers from record {number} (recovery point {point.number})"
         self._compare(where, process.agents_now(hosts), point, unrouted)
         self._check_seen(where, lineage, point)
         self._check_acknowledged(where, name, base, streams)
-        self._check_flying(where, lineage, point, streams)
-        lost = lineage.moments[-1].number - point.number
+        self._check_in_flight(where, lineage, point, streams)
+        lost = lineage.points[-1].number - point.number
         cluster.probes.hit("turns.recovered")
         if lost:
             cluster.probes.hit("turns.unseen_lost")
         # Records appended during the replay may fence this process. It then exits and its successor finds them, so they
         # must not be discarded yet.
         if not (lost and lineage.raced is process):
-            self._go_back(lineage, point)
+            self._rewind(lineage, point)
 
-    def _begun_by_stand_in(
-        self, process: GhostLife, lineage: _Line | None, base: TurnBase, hosts: list[AgentHost]
-    ) -> _Line:
+    def _started_by_recovery_worker(
+        self, process: ProcessRecord, lineage: _Lineage | None, base: TurnBase, hosts: list[AgentHost]
+    ) -> _Lineage:
         """Reset a lineage without a base to its first recovery point. No later state may have been observed."""
         self.cluster.probes.hit("turns.begun_by_stand_in" if base.order is None else "turns.restored_by_stand_in")
         if lineage is None:
-            lost = copy.copy(self._ghost.lives[base.line] if base.order is not None else process)
-            lost.session, lost.incarnation = base.line, base.incarnation
-            lost.outgoing_ever, lost.incoming_ever = [], []
-            lineage = _Line(lost, self.moment(lost, base.position))
-            lineage.moments[0].agents = process.agents_now(hosts)
-        del lineage.moments[1:]
-        lineage.beginning = lineage.moments[0].number = base.position
-        lineage.by_stand_in, lineage.raced = True, None
+            lost = copy.copy(self._truth.processes[base.line] if base.order is not None else process)
+            lost.session = base.line
+            lost.incarnation = base.incarnation
+            lost.outgoing_ever = []
+            lost.incoming_ever = []
+            lineage = _Lineage(lost, self.recovery_point(lost, base.position))
+            lineage.points[0].agents = process.agents_now(hosts)
+        del lineage.points[1:]
+        lineage.beginning = lineage.points[0].number = base.position
+        lineage.by_recovery_worker = True
+        lineage.raced = None
         return lineage
 
-    def is_raced(self, process: GhostLife) -> bool:
+    def is_raced(self, process: ProcessRecord) -> bool:
         """Whether an earlier process has written its last record after this one started."""
-        return any(lineage.raced is process for lineage in self._lines.values())
+        return any(lineage.raced is process for lineage in self._lineages.values())
 
-    def claimed(self, process: GhostLife, number: int) -> None:
+    def claimed(self, process: ProcessRecord, number: int) -> None:
         """Record that a process took over the log by appending a record, which fences all other writers.
 
         A frozen predecessor may still hold the session and rejoin. It can start turns, but the log rejects them.
         """
         self._claimed[process.name] = process
         self._flushed[process] = max(number, self._flushed.get(process, 0))
-        key, _ = self._came_back.get(process.name, (None, 0))
-        lineage = None if key is None else self._lines[key]
-        if lineage is not None and lineage.life is not process:
-            lineage.moments = [point for point in lineage.moments if point.number < number]
+        key, _ = self._recovered_from.get(process.name, (None, 0))
+        lineage = None if key is None else self._lineages[key]
+        if lineage is not None and lineage.process is not process:
+            lineage.points = [point for point in lineage.points if point.number < number]
 
-    def _moment_of(self, name: str, lineage: _Line, number: int) -> Moment:
-        index = bisect_right(lineage.moments, number, key=_number) - 1
+    def _point_at(self, name: str, lineage: _Lineage, number: int) -> RecoveryPoint:
+        index = bisect_right(lineage.points, number, key=_number) - 1
         if index < 0:
             raise Violation("I17", f"{name} recovers to record {number}, before a committed epoch's cut")
-        return lineage.moments[index]
+        return lineage.points[index]
 
-    def _compare(self, where: str, now: Mapping[str, AgentNow], point: Moment, unrouted: Iterable[Delivery]) -> None:
+    def _compare(
+        self, where: str, now: Mapping[str, CapturedAgent], point: RecoveryPoint, unrouted: Iterable[Delivery]
+    ) -> None:
         if sorted(now) != sorted(point.agents):
             raise Violation("I17", f"{where}: it has {sorted(now)}, there were {sorted(point.agents)}")
         for agent, expected in point.agents.items():
@@ -352,7 +360,7 @@ class Turns:
         if restored != point.unrouted:
             raise Violation("I17", f"{where}: {len(restored)} unrouted messages, there were {len(point.unrouted)}")
 
-    def _before_firing(self, actual: AgentNow, expected: AgentNow) -> AgentNow:
+    def _before_firing(self, actual: CapturedAgent, expected: CapturedAgent) -> CapturedAgent:
         """Turn fired timers back into due ones. Firing is not logged, but a cut after the last record reflects it."""
         now = self.cluster.world.now
         due = {data: expected.timers[data] for data in actual.mailbox if expected.timers.get(data, now + 1) <= now}
@@ -360,15 +368,15 @@ class Turns:
             mailbox=[data for data in actual.mailbox if data not in due], timers={**actual.timers, **due}
         )
 
-    def _check_seen(self, where: str, lineage: _Line, point: Moment) -> None:
-        for stream in lineage.life.outgoing_ever:
+    def _check_seen(self, where: str, lineage: _Lineage, point: RecoveryPoint) -> None:
+        for stream in lineage.process.outgoing_ever:
             if stream.delivered > point.sent.get(stream, 0):
                 raise Violation(
                     "I17",
                     f"{where}: {stream.delivered} messages of {stream} were received, "
                     f"but it has sent only {point.sent.get(stream, 0)}",
                 )
-        taken = self._ghost.outputs.taken_of(lineage.life.line, lineage.life.incarnation)
+        taken = self._truth.outputs.taken_of(lineage.process.lineage, lineage.process.incarnation)
         if taken > point.outputs:
             raise Violation("I30", f"{where}: a sink has its output {taken}, it has emitted {point.outputs}")
         states = self.cluster.oracles.history.states
@@ -399,9 +407,11 @@ class Turns:
                     f"but has only {received}",
                 )
 
-    def _check_flying(self, where: str, lineage: _Line, point: Moment, streams: Mapping[str, ResumedStreams]) -> None:
+    def _check_in_flight(
+        self, where: str, lineage: _Lineage, point: RecoveryPoint, streams: Mapping[str, ResumedStreams]
+    ) -> None:
         """Check that it will send again all messages of its lineage that a receiver may not have."""
-        for stream in lineage.life.outgoing.values():
+        for stream in lineage.process.outgoing.values():
             resumed = streams.get(stream.target)
             if resumed is None or stream.target_session != resumed.line:
                 continue
@@ -416,8 +426,9 @@ class Turns:
                     f"but it resends only {len(resent)}",
                 )
 
-    def _go_back(self, lineage: _Line, point: Moment) -> None:
-        ghost, process = self._ghost, lineage.life
+    def _rewind(self, lineage: _Lineage, point: RecoveryPoint) -> None:
+        ghost = self._truth
+        process = lineage.process
         for stream in process.outgoing_ever:
             kept = point.sent.get(stream, 0)
             del stream.sent[kept:]
@@ -425,22 +436,22 @@ class Turns:
         for stream in process.incoming_ever:
             stream.delivered = point.delivered.get(stream, 0)
             stream.passed_over = dict(point.passed.get(stream, ()))
-        if self.events.get(process.line, 0) > point.events:
-            ghost.forget(process.line, point.events)
-            self.events[process.line] = point.events
-        ghost.outputs.forget(process.line, process.incarnation, point.outputs)
-        del lineage.moments[lineage.moments.index(point) + 1 :]
+        if self.events.get(process.lineage, 0) > point.events:
+            ghost.discard_events(process.lineage, point.events)
+            self.events[process.lineage] = point.events
+        ghost.outputs.forget(process.lineage, process.incarnation, point.outputs)
+        del lineage.points[lineage.points.index(point) + 1 :]
         lineage.cuts = [cut for cut in lineage.cuts if cut[0] <= point.number]
         process.superseded = True
 
-    def goes_on(self, process: GhostLife) -> None:
+    def goes_on(self, process: ProcessRecord) -> None:
         """Check a process that rejoins as the next session of its lineage.
 
         Raises:
             Violation: I22, I24.
         """
-        key, number = self._came_back.get(process.name, (None, 0))
-        lineage = None if key is None else self._lines[key]
+        key, number = self._recovered_from.get(process.name, (None, 0))
+        lineage = None if key is None else self._lineages[key]
         incarnation = process.machine_incarnation
         named = self.line(process.session, incarnation)
         if lineage is None or key != (process.name, incarnation, named):
@@ -448,28 +459,29 @@ class Turns:
                 "I24", f"{process.name} continues in {incarnation} as lineage {named}, and its log is {key}"
             )
         # A process whose log was taken over may receive its topology late, even after a rollback.
-        replaced = lineage.life.session > process.session and self.cluster.fleet.has_lost_log(process)
+        replaced = lineage.process.session > process.session and self.cluster.fleet.has_lost_log(process)
         if lineage.over and not replaced:
             raise Violation(
-                "I22", f"{process.name} continues from incarnation {lineage.life.incarnation}, which is over"
+                "I22", f"{process.name} continues from incarnation {lineage.process.incarnation}, which is over"
             )
-        overtaken = lineage.moments[0].number > number or lineage.life.session > process.session
+        overtaken = lineage.points[0].number > number or lineage.process.session > process.session
         if replaced or (self._claimed.get(process.name, process) is not process and overtaken):
             # This process was frozen while a successor continued from its log. It cannot know that yet and may run
             # turns. Ignoring them is safe only because the log rejects them, so nothing escapes; `synced` checks that.
             self.cluster.probes.hit("turns.overtaken")
-            process.superseded, self._overtaken[process] = True, None
+            process.superseded = True
+            self._overtaken[process] = None
             return
-        if lineage.life is not process:
+        if lineage.process is not process:
             # Another process may have continued from the same log meanwhile. Nobody may have seen anything of its work.
-            point = self._moment_of(process.name, lineage, number)
+            point = self._point_at(process.name, lineage, number)
             self._check_seen(f"{process.name} continues from record {number}", lineage, point)
-            self._go_back(lineage, point)
-        process.adopt(lineage.life, lineage.moments[-1])
-        lineage.life = process
-        self.cluster.disk_of(process.name).harmed = False
+            self._rewind(lineage, point)
+        process.adopt(lineage.process, lineage.points[-1])
+        lineage.process = process
+        self.cluster.disk_of(process.name).damaged = False
         self.cluster.probes.hit("turns.resumed")
-        if sorted(lineage.moments[-1].agents) != sorted(self._declared.get(process.name, ())):
+        if sorted(lineage.points[-1].agents) != sorted(self._declared.get(process.name, ())):
             self.cluster.probes.hit("turns.resumed_elsewhere")
 
     def line(self, session: int, incarnation: int) -> int:
@@ -478,7 +490,7 @@ class Turns:
 
     # --- from the log of the coordinators -----------------------------------------------------------------------------
 
-    def entry_applied(self, coordinator: CoordinatorLife, command: dict[str, Any]) -> None:
+    def entry_applied(self, coordinator: CoordinatorProcess, command: dict[str, Any]) -> None:
         """Track registrations and adoptions when a ledger entry is first applied.
 
         Raises:
@@ -503,36 +515,39 @@ class Turns:
             elif self.cluster.options.database and record.id in ledger.state.topology.dismissed:
                 self._never_began(record.id, (record.id, ledger.state.incarnation, before[1] if before else 0))
             elif before is not None and any(
-                member.id == record.id and line_of(member) == before[1] for member in ledger.state.topology.members
+                member.id == record.id and lineage_of(member) == before[1] for member in ledger.state.topology.members
             ):
                 key = (record.id, ledger.state.incarnation, before[1])
                 has_changed = declared != record.declared or self._has_lost(key, ledger)
                 if self.cluster.options.brisk and record.stands_in and ledger.state.incarnation_begun:
                     self._check_needed(key, excused=has_changed)
-                self._begins_anew(record.id, key, begun=ledger.state.incarnation_begun and not has_changed)
+                self._check_restart_without_log(
+                    record.id, key, begun=ledger.state.incarnation_begun and not has_changed
+                )
 
     def _check_needed(self, key: tuple[str, int, int], *, excused: bool) -> None:
         """With logs and ledger in one database, check that a recovery worker continues the log, even an empty one."""
-        lineage, states = self._lines.get(key), self.cluster.oracles.history.states
+        lineage = self._lineages.get(key)
+        states = self.cluster.oracles.history.states
         in_epoch = lineage is not None and any(states.get(epoch) == "committed" for _, epoch in lineage.cuts)
-        if not (excused or in_epoch or self._begun_anew or self.may_go_back or self._base_is_gone(key[0])):
+        if not (excused or in_epoch or self._lost_logs or self.may_roll_back or self._base_is_gone(key[0])):
             raise Violation("I31", f"the recovery worker of {key[0]} discards its log and forces a rollback")
 
     def _never_began(self, name: str, before: tuple[str, int, int]) -> None:
         """Check that a lost member that was dismissed without a rollback had no agents."""
-        lineage = self._lines.get(before)
-        if lineage is not None and lineage.moments[-1].agents:
+        lineage = self._lineages.get(before)
+        if lineage is not None and lineage.points[-1].agents:
             raise Violation("I31", f"the cluster continues without {name}, which had agents")
         self.cluster.probes.hit("turns.went_on_without")
 
-    def _begins_anew(self, name: str, before: tuple[str, int, int], *, begun: bool) -> None:
+    def _check_restart_without_log(self, name: str, before: tuple[str, int, int], *, begun: bool) -> None:
         """Check that a member had a valid reason to restart without its log, which forces a rollback."""
         disk = self.cluster.disk_of(name)
-        lineage = self._lines.get(before)
-        if disk.harmed:
-            disk.harmed = False
+        lineage = self._lineages.get(before)
+        if disk.damaged:
+            disk.damaged = False
             self.cluster.probes.hit("turns.harmed_disk")
-        elif self.may_go_back:
+        elif self.may_roll_back:
             self.cluster.probes.hit("recover.log_given_up")
         elif (
             begun
@@ -545,30 +560,34 @@ class Turns:
                 "I31",
                 f"{name} discards its log although its disk is intact and its work was observed: {before}",
             )
-        self._begun_anew[name] = None
+        self._lost_logs[name] = None
 
     def _has_lost(self, key: tuple[str, int, int], ledger: Ledger) -> bool:
         """Whether other participants have agents of a lineage by now, or will have them."""
-        lineage = self._lines.get(key)
-        agents = () if lineage is None else lineage.moments[-1].agents
+        lineage = self._lineages.get(key)
+        agents = () if lineage is None else lineage.points[-1].agents
         member = next(member for member in ledger.state.topology.members if member.id == key[0])
         if not member.agents and not member.hosts:
             return True  # it had nothing to lose, so it counts as one that has left
-        if lineage is not None and member.resumed != lineage.moments[-1].resumed and not self.cluster.options.database:
+        if lineage is not None and member.resumed != lineage.points[-1].resumed and not self.cluster.options.database:
             return True  # it died before its log had the agents that it was given
         return any(
             agent in self._adopting or ledger.participants.host_of(agent) not in {None, key[0]} for agent in agents
         )
 
-    def _was_seen(self, lineage: _Line) -> bool:
+    def _was_seen(self, lineage: _Lineage) -> bool:
         """Whether anybody has seen anything of the lineage's work."""
-        states, base = self.cluster.oracles.history.states, self._bases.get(lineage.life.name)
+        states = self.cluster.oracles.history.states
+        base = self._bases.get(lineage.process.name)
         # An epoch may commit before a slow disk has the lineage's base. Its cut then has none of the lineage's work.
-        has_base = base is not None and (base.incarnation, base.line) == (lineage.life.incarnation, lineage.life.line)
+        has_base = base is not None and (base.incarnation, base.line) == (
+            lineage.process.incarnation,
+            lineage.process.lineage,
+        )
         cuts = (epoch for number, epoch in lineage.cuts if has_base or number > lineage.beginning)
         return (
-            any(stream.delivered for stream in lineage.life.outgoing_ever)
-            or bool(self._ghost.outputs.taken_of(lineage.life.line, lineage.life.incarnation))
+            any(stream.delivered for stream in lineage.process.outgoing_ever)
+            or bool(self._truth.outputs.taken_of(lineage.process.lineage, lineage.process.incarnation))
             or any(states.get(epoch) in ("sealed", "committed") for epoch in cuts)
         )
 
@@ -579,7 +598,7 @@ class Turns:
         return (
             order is not None
             and bool(order.epoch)
-            and manifest_key(Epoch(order.epoch)) in self.cluster.store.spoiled.meant
+            and manifest_key(Epoch(order.epoch)) in self.cluster.store.spoiled.originals
         )
 
     def rolled_back(self, incarnation: int, cause: str) -> None:
@@ -595,21 +614,21 @@ class Turns:
         takeover_ns = self.cluster.options.takeover_ns
         stays_away = 0 < takeover_ns < PATIENT_NS or cause.partition(" ")[0] in self.cluster.absent
         stays_away &= not self.cluster.options.database  # another host continues from its log
-        unfinished = incarnation > 2 and not self._ghost.rollbacks.has_begun(incarnation - 1)
-        from_recording = self.cluster.recorded is not None and not self._ghost.rollbacks.has_begun(incarnation - 1)
-        if not (self._begun_anew or unfinished or asked or stays_away or from_recording or self.may_go_back):
+        unfinished = incarnation > 2 and not self._truth.rollbacks.has_begun(incarnation - 1)
+        from_recording = self.cluster.recorded is not None and not self._truth.rollbacks.has_begun(incarnation - 1)
+        if not (self._lost_logs or unfinished or asked or stays_away or from_recording or self.may_roll_back):
             raise Violation("I31", f"incarnation {incarnation} starts with an unnecessary rollback: {cause}")
-        self._begun_anew.clear()
-        self.may_go_back = False
+        self._lost_logs.clear()
+        self.may_roll_back = False
         # Lineages end with their incarnation.
         self._registered = {name: (session, session) for name, (session, _) in self._registered.items()}
 
 
-def _key(process: GhostLife) -> tuple[str, int, int]:
-    return process.name, process.incarnation, process.line
+def _key(process: ProcessRecord) -> tuple[str, int, int]:
+    return process.name, process.incarnation, process.lineage
 
 
-def _number(point: Moment) -> int:
+def _number(point: RecoveryPoint) -> int:
     return point.number
 
 

@@ -27,7 +27,7 @@ RANG: Final = "!"
 """Job name suffixes: the job was forwarded, sets a timer, or is that timer's message."""
 
 
-class UndoJudge(AwaitingForms):
+class UndoOracle(AwaitingForms):
     """Compares each desk before and after a command. With `cancels`, a sent message may never be handled."""
 
     probes: Probes
@@ -60,7 +60,8 @@ class UndoJudge(AwaitingForms):
     def moved(self, desk: Any) -> None:
         """Check a desk that an undo, redo, move or copy command has just changed."""
         (message, before), after = self._turns[desk], desk.seen
-        verb, command = message.type.removeprefix(UNDO_PREFIX), msgspec.msgpack.decode(message.body)
+        verb = message.type.removeprefix(UNDO_PREFIX)
+        command = msgspec.msgpack.decode(message.body)
         self.probes.hit(f"undo.{verb}")
         self._check_fields(desk)
         if verb == "copy":
@@ -89,7 +90,8 @@ class UndoJudge(AwaitingForms):
         ]
         pairs += [(desk, job, desk, job + RANG) for job in self.routes if job.endswith(ALARM) for desk in seen]
         for sender, cause, target, effect in pairs:
-            sent, handled = cause in seen[sender], effect in seen[target]
+            sent = cause in seen[sender]
+            handled = effect in seen[target]
             if sent != handled and (handled or not self.cancels):
                 self._wrong.append(f"of {cause} at {sender} and {effect} at {target}, only one stands: {seen}")
         if self._wrong:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final, cast
 
-from simulations.oracles.recovery.shards import ShardJudge
+from simulations.oracles.recovery.shards import ShardOracle
 from simulations.world.event_queue import SECOND
 from simulations.world.violations import LivenessViolation
 
@@ -17,13 +17,13 @@ if TYPE_CHECKING:
     from participant import Question
     from participant.agents.hosting.host import AgentHost
     from simulations.cluster.cluster import SimulatedCluster
-    from simulations.cluster.participant import ParticipantLife
+    from simulations.cluster.participant import ParticipantProcess
 
 _DONE_NS: Final = 90 * SECOND
 """Long enough for all jobs to run in sequence, at several seconds each."""
 
 
-class WaitingJudge(ShardJudge):
+class WaitingOracle(ShardOracle):
     """Tracks jobs and answers. Without a `shared` effect ledger, an answer is valid only where it was accepted."""
 
     def __init__(self, *, shared: bool) -> None:
@@ -37,17 +37,17 @@ class WaitingJudge(ShardJudge):
     def require(self, holds: bool, otherwise: str) -> None:  # noqa: FBT001 - as assert
         self.expect(holds, otherwise, "I62")
 
-    def has_answer(self, process: ParticipantLife, token: str) -> bool:
+    def has_answer(self, process: ParticipantProcess, token: str) -> bool:
         """Whether a user was told that this process's effect ledger has the question's outcome."""
         return ("" if self._shared else process.name, token) in self._answered
 
-    def answered(self, process: ParticipantLife, asked: Question, taken: int | None) -> None:
+    def answered(self, process: ParticipantProcess, asked: Question, taken: int | None) -> None:
         """Record that a question is closed. `taken` is the user's answer if it was the one accepted."""
         self._answered.add(("" if self._shared else process.name, asked.token))
         if taken is not None:
             self.seen(process, asked.question, taken)
 
-    def seen(self, process: ParticipantLife, question: str, value: int) -> None:
+    def seen(self, process: ParticipantProcess, question: str, value: int) -> None:
         """Check that users and turns all see the same answer to a question."""
         first = self._values.setdefault(question, value)
         # A cancellation withdraws a question, and after a rollback it may be asked under another token.
@@ -60,9 +60,10 @@ class WaitingJudge(ShardJudge):
         Raises:
             LivenessViolation: I62.
         """
-        world, deadline = cluster.world, cluster.world.now + _DONE_NS
+        world = cluster.world
+        deadline = cluster.world.now + _DONE_NS
         while unfinished := self._left(cluster):
-            self.raise_noted()
+            self.raise_deferred()
             if world.now >= deadline:
                 raise LivenessViolation("I62", f"all is answered, and this is left: {unfinished}")
             world.run(world.now + SECOND // 2)

@@ -51,7 +51,7 @@ class ChunkLedger:
                 probe("pack.several_chunks")
             for pack in (*new, *old):
                 try:
-                    cluster.store.meant.size(pack_key(pack))
+                    cluster.store.as_written.size(pack_key(pack))
                 except StoreError as error:
                     raise Violation("I12", f"epoch {epoch} names pack {pack}, which cannot be read: {error}") from error
 
@@ -65,7 +65,7 @@ class ChunkLedger:
         new = [pack for pack in packs if self._epochs[pack] == epoch]
         return new, [pack for pack in packs if self._epochs[pack] < epoch]
 
-    def demand_whole(self, store: ObjectStore) -> None:
+    def demand_intact(self, store: ObjectStore) -> None:
         """Read and verify every recorded chunk.
 
         Raises:

@@ -19,19 +19,20 @@ from simulations.world.violations import Violation
 
 if TYPE_CHECKING:
     from simulations.cluster.cluster import SimulatedCluster
-    from simulations.oracles.judgement import Judgement
+    from simulations.oracles.cached_reader import CachedEpochReader
 
 VERIFIED_EVERY: Final = 4
 
 
-def check_durable(cluster: SimulatedCluster, reader: Judgement) -> None:
+def check_durable(cluster: SimulatedCluster, reader: CachedEpochReader) -> None:
     """Check one manifest.
 
     Raises:
         Violation: I12.
         StoreError: Something cannot be read, which is I12 as well.
     """
-    manifest, seen = reader.manifest, reader.seen
+    manifest = reader.manifest
+    seen = reader.seen
     image = cluster.store.image()
     keys = [key for member in manifest.members for key in seen.keys_of(member.snapshot)]
     keys += [snapshot_key(manifest.table)] if manifest.table else []
@@ -70,7 +71,7 @@ def check_all_committed(cluster: SimulatedCluster) -> None:
     for epoch, state in cluster.oracles.history.states.items():
         if state != "committed":
             continue
-        report = verify_epoch(cluster.store.meant, epoch, cluster.keys, stop_at_first=True)
+        report = verify_epoch(cluster.store.as_written, epoch, cluster.keys, stop_at_first=True)
         if not report.ok:
             first = report.findings[0]
             raise Violation("I14", f"after a power cut epoch {epoch} is lost: {first.kind} {first.key}: {first.detail}")

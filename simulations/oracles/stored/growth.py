@@ -64,7 +64,7 @@ class GrowthLedger:
         self._parts: dict[tuple[int, str, int], Part] = {}
         """(session, agent, epoch) -> part."""
 
-    def judge(self, cluster: SimulatedCluster, reader: EpochReader, agent: str) -> None:
+    def check(self, cluster: SimulatedCluster, reader: EpochReader, agent: str) -> None:
         """Check one agent of one manifest.
 
         Raises:
@@ -73,20 +73,22 @@ class GrowthLedger:
         epoch = int(reader.manifest.epoch)
         cut = cuts_of(cluster.ghost, reader.manifest)[reader.host_of(agent)]
         before = self._parts.get((cut.session, agent, cut.since))
-        where, snapshot, fields = f"epoch {epoch}, {agent}", reader.agent_snapshot(agent), reader.state(agent).fields
+        where = f"epoch {epoch}, {agent}"
+        snapshot = reader.agent_snapshot(agent)
+        fields = reader.state(agent).fields
         try:
-            part, change = judge_growth(where, before, snapshot, fields)
+            part, change = check_growth(where, before, snapshot, fields)
         except Violation:
-            damaged = cluster.store.spoiled.meant.keys() | cluster.store.spoiled.misread
+            damaged = cluster.store.spoiled.originals.keys() | cluster.store.spoiled.misread
             if before is None or damaged.isdisjoint(map(pack_key, before.packs)):
                 raise
-            part, change = judge_growth(where, None, snapshot, fields)
+            part, change = check_growth(where, None, snapshot, fields)
         self._parts[cut.session, agent, epoch] = part
         if change:
             cluster.probes.hit(f"state.{change}")
 
 
-def judge_growth(where: str, before: Part | None, agent: AgentSnapshot, fields: dict[str, Any]) -> tuple[Part, str]:
+def check_growth(where: str, before: Part | None, agent: AgentSnapshot, fields: dict[str, Any]) -> tuple[Part, str]:
     """Check one agent against the epoch before.
 
     Args:

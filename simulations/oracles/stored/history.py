@@ -19,11 +19,11 @@ from protocol.control.alerts import INCOMPLETE_HISTORY
 from protocol.epochs.digests import HISTORY_PREFIX
 from protocol.history.names import segments_in
 from protocol.history.reader import HistoryReader, hidden_by, is_hidden
-from protocol.history.records import COMMITTED, FORGOTTEN, WAITING, Line
+from protocol.history.records import COMMITTED, FORGOTTEN, WAITING, Lineage
 from protocol.history.segments import Segment
 from protocol.limits import UPLOAD_RETRY_NS
 from protocol.storage.listing import list_sizes
-from simulations.oracles.stored.history_ends import StepEnds
+from simulations.oracles.stored.step_outcomes import StepOutcomes
 from simulations.oracles.stored.task_list import check_task_list
 from simulations.world.event_queue import SECOND
 from simulations.world.storage.store_view import StoreView
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from participant.runtime.persistence.disk.turn_base import Recovered
     from protocol.ports import ObjectStore
     from simulations.cluster.cluster import SimulatedCluster
-    from simulations.cluster.participant import ParticipantLife
+    from simulations.cluster.participant import ParticipantProcess
 
 _CAUGHT_UP_NS: Final = 120 * SECOND
 """Several times the timeout of one upload attempt."""
@@ -44,8 +44,8 @@ _Turns = Counter[tuple[int, bytes, bool]]
 
 
 @dataclass(slots=True)
-class _Happened:
-    life: ParticipantLife
+class _Event:
+    life: ParticipantProcess
     agent: str
     turn: bytes
     """The turn's id, or empty if the event is the agent's deletion."""
@@ -56,7 +56,7 @@ class _Happened:
 
 
 @dataclass(slots=True)
-class _Puts:
+class _Uploads:
     """The state of one process's history uploads."""
 
     open: bool = False
@@ -67,18 +67,18 @@ class _Puts:
     """Epoch -> (time of its cut, earliest time at which it may proceed without its records)."""
     without: set[int] = field(default_factory=set)
     """The epochs that legitimately proceeded without their records."""
-    at_risk: dict[int, list[_Happened]] = field(default_factory=dict)
+    at_risk: dict[int, list[_Event]] = field(default_factory=dict)
     """Such an epoch -> the events between the last fully uploaded epoch and its cut."""
 
 
 @dataclass
-class _Line:
+class _Lineage:
     after: int
     """The newest epoch that had been started when it began."""
-    happened: list[_Happened] = field(default_factory=list)
+    events: list[_Event] = field(default_factory=list)
     cuts: dict[int, int] = field(default_factory=dict)
     """Epoch -> number of events before its cut."""
-    cut_by: dict[int, ParticipantLife] = field(default_factory=dict)
+    cut_by: dict[int, ParticipantProcess] = field(default_factory=dict)
     flushed: int = 0
     awaited: int = 0
     """Number of events before the latest cut whose epoch waited for its records."""
@@ -89,24 +89,24 @@ class TurnHistory:
 
     def __init__(self, cluster: SimulatedCluster) -> None:
         self._cluster = cluster
-        self._lines: dict[tuple[int, int], _Line] = {}
+        self._lineages: dict[tuple[int, int], _Lineage] = {}
         """By incarnation and first session."""
-        self._of: dict[ParticipantLife, _Line] = {}
+        self._lineage_of: dict[ParticipantProcess, _Lineage] = {}
         self._replayed: dict[str, int] = {}
         """Participant -> the last record that all replays of its log have found, since its agents last started."""
-        self._found: dict[ParticipantLife, int] = {}
+        self._found: dict[ParticipantProcess, int] = {}
         """Process -> last record of its own replay. Used if a duplicate process has started the agents since."""
-        self._raced: set[ParticipantLife] = set()
+        self._raced: set[ParticipantProcess] = set()
         """Processes whose replay counts only once they have written."""
-        self._puts: dict[ParticipantLife, _Puts] = {}
-        self._order: list[_Happened] = []
-        self._ends = StepEnds(cluster)
-        self._waited: dict[tuple[ParticipantLife, int], list[tuple[str, bytes]]] = {}
+        self._puts: dict[ParticipantProcess, _Uploads] = {}
+        self._order: list[_Event] = []
+        self._ends = StepOutcomes(cluster)
+        self._waited: dict[tuple[ParticipantProcess, int], list[tuple[str, bytes]]] = {}
         """Process and epoch -> the agents and turns of tasks that waited for a user at its cut."""
         self.began_from: dict[int, int] = {}
         """Incarnation -> its epoch."""
 
-    def watch(self, process: ParticipantLife, driver: Driver) -> None:
+    def watch(self, process: ParticipantProcess, driver: Driver) -> None:
         """Intercept this process's turn commits and history uploads."""
         if driver.steps is not None:
             self._ends.watch(driver.steps)
@@ -117,7 +117,7 @@ class TurnHistory:
             committed(runner, turn, *more, **how)
 
         vars(driver.scheduler)["_committed"] = watched
-        attempt, puts = driver.history._attempt, self._puts.setdefault(process, _Puts())  # noqa: SLF001 - no store sees a put that hangs
+        attempt, puts = driver.history._attempt, self._puts.setdefault(process, _Uploads())  # noqa: SLF001 - no store sees a put that hangs
 
         async def attempted(through: tuple[int, int], seconds: float) -> None:
             puts.open = True
@@ -127,13 +127,13 @@ class TurnHistory:
 
         vars(driver.history)["_attempt"] = attempted
 
-    def note(self, process: ParticipantLife, agent: str, turn: bytes) -> None:
+    def note(self, process: ParticipantProcess, agent: str, turn: bytes) -> None:
         """Record a committed turn, or the agent's deletion if `turn` is empty."""
-        if process in self._of:
-            self._order.append(_Happened(process, agent, turn))
-            self._of[process].happened.append(self._order[-1])
+        if process in self._lineage_of:
+            self._order.append(_Event(process, agent, turn))
+            self._lineage_of[process].events.append(self._order[-1])
 
-    def replayed(self, process: ParticipantLife, number: int, recovered: Recovered | None) -> None:
+    def replayed(self, process: ParticipantProcess, number: int, recovered: Recovered | None) -> None:
         """Record how far a process replayed its log. Later record numbers may be reused if it exits early."""
         if self._cluster.fleet.has_lost_log(process.ghost):
             # Its successor may already be running, and this process can write nothing more.
@@ -148,40 +148,43 @@ class TurnHistory:
         else:
             self._log_ends(process)
 
-    def claimed(self, process: ParticipantLife) -> None:
+    def claimed(self, process: ParticipantProcess) -> None:
         """Record that a process took over its log by appending to it."""
         if process in self._raced:
             self._log_ends(process)
 
-    def _log_ends(self, process: ParticipantLife) -> None:
+    def _log_ends(self, process: ParticipantProcess) -> None:
         number = self._found[process]
         self._replayed[process.name] = min(number, self._replayed.get(process.name, number))
 
-    def begins(self, process: ParticipantLife, *, resumed: bool) -> None:
+    def begins(self, process: ParticipantProcess, *, resumed: bool) -> None:
         """Attach a process to its lineage when its agents start, unless it has been superseded."""
         if process.ghost.superseded:
             return
         newest = max(self._cluster.oracles.history.started, default=0)
-        lineage = self._lines.setdefault((process.ghost.incarnation, process.ghost.line), _Line(newest))
+        lineage = self._lineages.setdefault((process.ghost.incarnation, process.ghost.lineage), _Lineage(newest))
         replayed = self._replayed.pop(process.name, self._found.get(process, 0))
         if resumed:
-            for event in lineage.happened:
+            for event in lineage.events:
                 event.lost |= event.logged > replayed
-            self._of = {other: its_lineage for other, its_lineage in self._of.items() if its_lineage is not lineage}
-            lineage.flushed = len(lineage.happened)
-        self._of[process] = lineage
+            self._lineage_of = {
+                other: its_lineage for other, its_lineage in self._lineage_of.items() if its_lineage is not lineage
+            }
+            lineage.flushed = len(lineage.events)
+        self._lineage_of[process] = lineage
 
-    def flushed(self, process: ParticipantLife, number: int) -> None:
+    def flushed(self, process: ParticipantProcess, number: int) -> None:
         """Record that the log up to record `number` covers all events so far."""
-        if (lineage := self._of.get(process)) is not None:
-            for event in lineage.happened[lineage.flushed :]:
+        if (lineage := self._lineage_of.get(process)) is not None:
+            for event in lineage.events[lineage.flushed :]:
                 event.logged = number
-            lineage.flushed = len(lineage.happened)
+            lineage.flushed = len(lineage.events)
 
-    def cut(self, process: ParticipantLife, epoch: int, deadline: int) -> None:
+    def cut(self, process: ParticipantProcess, epoch: int, deadline: int) -> None:
         """Record a cut and the turns that were waiting for a user at that time."""
-        if (lineage := self._of.get(process)) is not None:
-            lineage.cuts[epoch], lineage.cut_by[epoch] = len(lineage.happened), process
+        if (lineage := self._lineage_of.get(process)) is not None:
+            lineage.cuts[epoch] = len(lineage.events)
+            lineage.cut_by[epoch] = process
             self._puts[process].cuts[epoch] = (
                 process.now,
                 process.now + min(UPLOAD_RETRY_NS, (deadline - process.now) // 2),
@@ -195,9 +198,9 @@ class TurnHistory:
                 if host.history is not None and host.mailbox[0][0].origin
             ]
 
-    def reported(self, process: ParticipantLife, epoch: int) -> None:
+    def reported(self, process: ParticipantProcess, epoch: int) -> None:
         """Record that a process reported its snapshot, with or without its history records uploaded."""
-        lineage = self._of.get(process)
+        lineage = self._lineage_of.get(process)
         if lineage is None or lineage.cut_by.get(epoch) is not process:
             return
         puts = self._puts[process]
@@ -207,16 +210,17 @@ class TurnHistory:
         if puts.late_until >= cut_at:
             self._cluster.probes.hit("history.left_behind")
             puts.without.add(epoch)
-            puts.at_risk[epoch] = lineage.happened[lineage.awaited : lineage.cuts[epoch]]
+            puts.at_risk[epoch] = lineage.events[lineage.awaited : lineage.cuts[epoch]]
         else:
             puts.at_risk = {later: events for later, events in puts.at_risk.items() if later > epoch}
             lineage.awaited = max(lineage.awaited, lineage.cuts[epoch])
 
     def judge_end(self) -> None:
         """Compare the recorded turns with the stored history. Raises `Violation`."""
-        cluster, epochs = self._cluster, self._cluster.oracles.history
+        cluster = self._cluster
+        epochs = self._cluster.oracles.history
         if cluster.options.history_refused:
-            self._demand_told()
+            self._demand_alerts()
             return
         self._demand_caught_up()
         lost_on_exit = {
@@ -227,7 +231,8 @@ class TurnHistory:
             for event in happened
         }
         # Follow the rollbacks backwards to find the epoch up to which each incarnation's work survives.
-        until, incarnation = {epochs.incarnation: 1 << 62}, epochs.incarnation
+        until = {epochs.incarnation: 1 << 62}
+        incarnation = epochs.incarnation
         while self.began_from.get(incarnation) in epochs.started:
             epoch = self.began_from[incarnation]
             incarnation = epochs.started[epoch].incarnation
@@ -235,12 +240,12 @@ class TurnHistory:
         # Per event: its incarnation, whether it survives all rollbacks, and whether the store must have it.
         known: dict[int, tuple[int, bool, bool]] = {}
         last_stored = {process: at for at, process in self._stored()}
-        for (incarnation, _), lineage in self._lines.items():
+        for (incarnation, _), lineage in self._lineages.items():
             reach = until.get(incarnation, 0)
             # A lineage that predates the epoch but is not in it had already left, so none of its work is undone.
-            survives = lineage.cuts.get(reach, len(lineage.happened) if lineage.after < reach else 0)
+            survives = lineage.cuts.get(reach, len(lineage.events) if lineage.after < reach else 0)
             stored = max((count for epoch, count in lineage.cuts.items() if self._is_committed(epoch)), default=0)
-            for index, event in enumerate(lineage.happened):
+            for index, event in enumerate(lineage.events):
                 # A process that has lived through a rollback stores what it did before with its next epoch.
                 due = index < stored or last_stored.get(event.life, 0) > incarnation
                 due &= id(event) not in lost_on_exit
@@ -262,17 +267,18 @@ class TurnHistory:
         # Each agent costs a pass over all segments, so a large cluster is checked by a sample.
         for agent in sorted(allowed)[:: 1 + len(allowed) // 16]:
             self._compare(agent, required[agent], allowed[agent])
-        if not any(key.startswith(HISTORY_PREFIX) for key in cluster.store.spoiled.meant):
-            self._judge_contents()
+        if not any(key.startswith(HISTORY_PREFIX) for key in cluster.store.spoiled.originals):
+            self._check_contents()
 
-    def _judge_contents(self) -> None:
+    def _check_contents(self) -> None:
         """Check the step outcomes and task states in the records."""
-        store, leader = self._cluster.store.now, self._cluster.log.leader
+        store = self._cluster.store.now
+        leader = self._cluster.log.leader
         links = {} if leader is None else leader.ledger.lineage.ancestry.links()
         segments = [Segment(store, name) for name in segments_in(list_sizes(store, HISTORY_PREFIX))]
         records = [turn for segment in segments for block in range(len(segment.spans)) for turn in segment.turns(block)]
-        lineage = Line([links, *(segment.links for segment in segments)])
-        self._ends.judge(records, lineage)
+        lineage = Lineage([links, *(segment.links for segment in segments)])
+        self._ends.check(records, lineage)
         hidden = hidden_by((record for record in records if record.outcome == FORGOTTEN), lineage)
         check_task_list(
             store, links, [record for record in records if not (lineage.undone(record) or is_hidden(record, hidden))]
@@ -288,7 +294,7 @@ class TurnHistory:
         store = self._cluster.store
         readable, noticed = self._read(store.now, agent)
         written = readable
-        if spoiled := {key: data for key, data in store.spoiled.meant.items() if key.startswith(HISTORY_PREFIX)}:
+        if spoiled := {key: data for key, data in store.spoiled.originals.items() if key.startswith(HISTORY_PREFIX)}:
             # Corruption excuses only the records in the corrupt segments, and only if the reader reports it. A reader
             # cannot detect a segment that is missing entirely.
             if noticed:
@@ -314,7 +320,8 @@ class TurnHistory:
 
     def _demand_caught_up(self) -> None:
         """Require overdue records to be uploaded once the store works again."""
-        world, late = self._cluster.world, {process: puts for process, puts in self._puts.items() if puts.at_risk}
+        world = self._cluster.world
+        late = {process: puts for process, puts in self._puts.items() if puts.at_risk}
 
         def behind() -> list[str]:
             return [process.name for process, puts in late.items() if process.alive and puts.open]
@@ -322,25 +329,25 @@ class TurnHistory:
         if behind() and not world.run(world.now + _CAUGHT_UP_NS, until=lambda: not behind()):
             raise LivenessViolation("I55", f"the store works, and the records of {behind()} do not get there")
 
-    def _demand_told(self) -> None:
+    def _demand_alerts(self) -> None:
         """With a store that rejects all records, require an alert from each process that knows of a committed turn."""
-        for process, lineage in self._of.items():
-            kept = process.ghost.kept
+        for process, lineage in self._lineage_of.items():
+            kept = process.ghost.base_epoch
             if not process.alive or process.driver is None or lineage.cut_by.get(kept) is not process:
                 continue
-            owes = any(event.life is process for event in lineage.happened[: lineage.cuts[kept]])
+            owes = any(event.life is process for event in lineage.events[: lineage.cuts[kept]])
             if owes and INCOMPLETE_HISTORY not in process.driver.alerts.collect().totals:
                 raise Violation("I55", f"the store lacks the records of {process.name}, and no alert says so")
 
     def _is_committed(self, epoch: int) -> bool:
         return self._cluster.oracles.history.states.get(epoch) == "committed"
 
-    def _stored(self) -> list[tuple[int, ParticipantLife]]:
+    def _stored(self) -> list[tuple[int, ParticipantProcess]]:
         """Return (incarnation, process) for each process whose records a committed epoch uploaded, oldest first."""
         return sorted(
             (
                 (incarnation, process)
-                for (incarnation, _), lineage in self._lines.items()
+                for (incarnation, _), lineage in self._lineages.items()
                 for epoch, process in lineage.cut_by.items()
                 if self._is_committed(epoch) and (process.alive or epoch not in self._puts[process].without)
             ),

@@ -15,7 +15,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 from coordinator.ledger import Ledger
 from coordinator.ledger.lineage import Lineage
 from coordinator.ledger.recovery import numbers_of
-from coordinator.runtime.disasters.recovery import make_anew
+from coordinator.runtime.disasters.recovery import rebuild_ledger
 from coordinator.runtime.disasters.traces import read_traces
 from participant.agents.hosting.host import decode_envelope
 from protocol.epochs.digests import EPOCHS_PREFIX, SNAPSHOTS_PREFIX, digest, manifest_key, pack_key
@@ -30,20 +30,20 @@ from protocol.offline.follower import Follower
 from protocol.offline.reader import EpochReader, hashable
 from protocol.offline.rows import rows_of
 from protocol.offline.state_pages import Page, PageReader
-from protocol.offline.times import beginnings, epoch_at, read_time
+from protocol.offline.times import epoch_at, epoch_start_times, read_time
 from protocol.offline.usage import measure_usage
 from protocol.storage import ensure_format
 from protocol.storage.encrypted import PREFIXES, EncryptedStore
 from protocol.storage.rotation import Rewritten, encrypt_store
-from simulations.oracles.stored.rot import was_spoiled
+from simulations.oracles.stored.corruption import was_corrupted
 from simulations.world.event_queue import US
 from simulations.world.prng import sample, shuffled, stream
-from simulations.world.storage.desk import Keyring, MemoryFile, without_files_and_threads
+from simulations.world.storage.offline import Keyring, MemoryFile, without_files_and_threads
 from simulations.world.storage.store_view import OpenMemory
 from simulations.world.violations import Violation
 
 if TYPE_CHECKING:
-    from protocol.offline.copy import Copied
+    from protocol.offline.copy import CopyResult
     from protocol.ports import ObjectStore
     from simulations.cluster.cluster import SimulatedCluster
 
@@ -104,7 +104,9 @@ def _sizes(store: ObjectStore) -> dict[str, int]:
 
 class _Tools:
     def __init__(self, cluster: SimulatedCluster) -> None:
-        self._cluster, self._history, self._keys = cluster, cluster.oracles.history, cluster.keys
+        self._cluster = cluster
+        self._history = cluster.oracles.history
+        self._keys = cluster.keys
         self._random = stream(cluster.options.seed, "offline tools")
         kept = [
             epoch
@@ -112,7 +114,7 @@ class _Tools:
             if state == "committed" and epoch not in cluster.oracles.collection.retired
         ]
         drawn = [*sample(self._random, kept[:-1], _OLDER), *kept[-1:]]
-        self.epochs = [epoch for epoch in drawn if not was_spoiled(cluster, epoch)]
+        self.epochs = [epoch for epoch in drawn if not was_corrupted(cluster, epoch)]
         self._seen = {
             epoch: {
                 agent: _Agent(state, [decode_envelope(data).id.hex() for data in cut.mailboxes[agent]])
@@ -123,7 +125,7 @@ class _Tools:
         }
         for epoch, seen in self._seen.items():
             # A forgotten agent stays in epochs, without a state, for as long as its outputs wait.
-            reader = EpochReader.open(cluster.store.meant, epoch)
+            reader = EpochReader.open(cluster.store.as_written, epoch)
             for record in map(reader.agent_snapshot, reader.agents()):
                 if record.outputs_count and not record.fields:
                     seen.setdefault(record.id, _Agent(b"", []))
@@ -147,12 +149,14 @@ class _Tools:
 
     def _changed(self, old: int, new: int) -> set[str]:
         """Agents of both epochs whose states are known, and differ."""
-        before, after = self._seen[old], self._seen[new]
+        before = self._seen[old]
+        after = self._seen[new]
         states = {agent: {before[agent].state, after[agent].state} for agent in before.keys() & after.keys()}
         return {agent for agent, both in states.items() if len(both - {b""}) == 2}
 
-    def _copy(self, *, repair: bool) -> Copied:
-        source, wanted = self._cluster.store.now, set(map(manifest_key, self.epochs))
+    def _copy(self, *, repair: bool) -> CopyResult:
+        source = self._cluster.store.now
+        wanted = set(map(manifest_key, self.epochs))
         listing = {key: 0 for key in source.list("") if key in wanted or not key.startswith(EPOCHS_PREFIX)}
         return Copier(source, self._store, self._keys, repair=repair).run(listing, _quiet)
 
@@ -165,7 +169,8 @@ class _Tools:
 
     def export(self) -> None:
         """Check that an archive holds its epoch and is rejected after a bit flip."""
-        epoch, file = self._random.pick(self.epochs), MemoryFile()
+        epoch = self._random.pick(self.epochs)
+        file = MemoryFile()
         key = Ed25519PublicKey.from_public_bytes(self._keys.public_key())
         write_archive(self._store, epoch, self._keys, file)
         archive = Archive(file, "archive")
@@ -188,7 +193,8 @@ class _Tools:
         for row in rows_of(reader):
             if row.kind == "agent":  # a keyed field without entries has no row
                 keyed = [field.name for field in reader.agent_snapshot(row.agent).fields if field.shape == "keyed"]
-                fields[row.agent], mailboxes[row.agent] = {name: {} for name in keyed}, []
+                fields[row.agent] = {name: {} for name in keyed}
+                mailboxes[row.agent] = []
             elif row.kind == "mailbox":
                 mailboxes[row.agent].append(row.value["id"])
             elif row.field is not None and row.key is None:
@@ -202,7 +208,8 @@ class _Tools:
     def pages(self) -> None:
         """Check that the largest agent can be rebuilt from its pages."""
         epoch = self._random.pick(self.epochs)
-        seen, outline = self._seen[epoch], read_outline(self._store, epoch)
+        seen = self._seen[epoch]
+        outline = read_outline(self._store, epoch)
         for agent in sorted(seen, key=lambda name: (len(seen[name].state), name))[-1:]:
             whole = PageReader(self._store, outline, Page()).state_page(agent)
             limit = 1 + max([*whole["counts"].values(), whole["mailbox_count"]]) // 3
@@ -222,8 +229,10 @@ class _Tools:
 
     def diff(self) -> None:
         """Check that a diff lists exactly the added and removed agents and the changed fields."""
-        old, new = self.epochs[0], self.epochs[-1]
-        before, after = self._seen[old], self._seen[new]
+        old = self.epochs[0]
+        new = self.epochs[-1]
+        before = self._seen[old]
+        after = self._seen[new]
         readers = EpochReader.open(self._store, old), EpochReader.open(self._store, new)
         changes = list(changes_between(*readers))
         added_or_removed = {change.agent for change in changes if change.kind == "agent" and not change.path}
@@ -246,7 +255,8 @@ class _Tools:
 
     def follow(self) -> None:
         """Check that a follower reads epochs in any order and reports every changed agent."""
-        follower, last = Follower(self._store), 0
+        follower = Follower(self._store)
+        last = 0
         for epoch in shuffled(self._random, self.epochs):
             reader = follower.read(read_outline(self._store, epoch))
             self._holds(reader, epoch)
@@ -264,7 +274,9 @@ class _Tools:
             wall = self._cluster.wall_at_start + self._history.started_at[epoch] - 10 * US
             when = datetime.fromtimestamp(wall / 1e9, UTC)
             text = f"{when:%Y-%m-%d %H:%M:%S.%f}Z"
-            _same(f"the epoch at {text}", epoch_at(beginnings(self._store), read_time("at", text, when))[0], epoch)
+            _same(
+                f"the epoch at {text}", epoch_at(epoch_start_times(self._store), read_time("at", text, when))[0], epoch
+            )
 
     def usage(self) -> None:
         """Each epoch is counted, and a leftover object is the only orphan."""
@@ -316,11 +328,14 @@ class _Tools:
         self._copy(repair=True)
 
     def _recover_from(self, intact: list[int], surviving_ledgers: list[Ledger]) -> None:
-        cluster, history = self._cluster, self._history
+        cluster = self._cluster
+        history = self._history
         # Only a ledger knows what an operator has abandoned.
-        wanted = max((epoch for epoch in intact if not (surviving_ledgers and epoch in history.given_up)), default=0)
+        wanted = max(
+            (epoch for epoch in intact if not (surviving_ledgers and epoch in history.rolled_back_epochs)), default=0
+        )
         try:
-            state = make_anew(
+            state = rebuild_ledger(
                 self._store, self._keys, cluster.name, surviving_ledgers, _quiet, at=cluster.wall("")
             ).ledger.state
         except (ObjectCorrupt, ObjectMissing):
@@ -331,7 +346,7 @@ class _Tools:
         used = {
             "incarnation": history.incarnation,
             "epoch": max(history.states),
-            "session": max(cluster.ghost.lives),
+            "session": max(cluster.ghost.processes),
             "term": history.term,
         }
         given = numbers_of(state)._replace(incarnation=state.next_incarnation - 1)
@@ -342,7 +357,9 @@ class _Tools:
 
     def encrypt(self) -> None:
         """Check that epochs stay readable during encryption and key rotation, which leave no plaintext or old key."""
-        store, epoch, keyring = self._store, self._random.pick(self.epochs), Keyring()
+        store = self._store
+        epoch = self._random.pick(self.epochs)
+        keyring = Keyring()
         plain = {key: store.find(key) or b"" for key in store.list("") if key.startswith(PREFIXES)}
         stop_at = 1 + self._random.below(len(plain))
 
@@ -360,6 +377,6 @@ class _Tools:
         del keyring.keys[0]
         encrypted = EncryptedStore(store, keyring.path)
         for key, data in plain.items():
-            damaged = key in self._cluster.store.spoiled.meant  # only a segment of the history can be
+            damaged = key in self._cluster.store.spoiled.originals  # only a segment of the history can be
             if not damaged and (data in (store.find(key) or b"") or encrypted.get(key, size_max=len(data)) != data):
                 raise _Wrong(f"{key} is still plain, or has other bytes")

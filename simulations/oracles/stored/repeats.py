@@ -21,8 +21,8 @@ from simulations.world.violations import Violation
 if TYPE_CHECKING:
     from protocol.epochs.manifest import LocalSnapshot
     from simulations.cluster.cluster import SimulatedCluster
-    from simulations.oracles.ghost import GhostCut
-    from simulations.oracles.judgement import Judgement
+    from simulations.oracles.cached_reader import CachedEpochReader
+    from simulations.oracles.ground_truth import RecordedCut
 
 OFF_NS_MAX: Final = 500 * MS
 
@@ -32,16 +32,18 @@ class Repeats:
 
     def __init__(self, cluster: SimulatedCluster) -> None:
         self._cluster = cluster
-        self._last: dict[str, tuple[int, LocalSnapshot, GhostCut]] = {}
+        self._last: dict[str, tuple[int, LocalSnapshot, RecordedCut]] = {}
 
-    def judge(self, reader: Judgement) -> None:
+    def check(self, reader: CachedEpochReader) -> None:
         """Check one manifest. Raises `Violation`."""
-        cluster, epoch = self._cluster, reader.manifest.epoch
+        cluster = self._cluster
+        epoch = reader.manifest.epoch
         cuts = cuts_of(cluster.ghost, reader.manifest)
         if reader.manifest.table:
             cluster.probes.hit("manifest.member_table")
         for row in reader.manifest.members:
-            snapshot, cut = reader.snapshot(row.participant), cuts[row.participant]
+            snapshot = reader.snapshot(row.participant)
+            cut = cuts[row.participant]
             _check_timers(reader, cut)
             if len(reader.seen.keys_of(row.snapshot)) > 1:
                 cluster.probes.hit("snapshot.of_layers")
@@ -51,12 +53,12 @@ class Repeats:
                 raise Violation("L6", f"epoch {epoch}: {row.participant} was idle but wrote a new snapshot")
             self._last[row.participant] = epoch, snapshot, cut
 
-    def _nothing_happened(self, snapshot: LocalSnapshot, cut: GhostCut) -> bool:
+    def _nothing_happened(self, snapshot: LocalSnapshot, cut: RecordedCut) -> bool:
         epoch, old, old_cut = self._last.get(snapshot.participant, (-1, snapshot, cut))
         states = self._cluster.oracles.history.states
         # A new snapshot is allowed after an aborted epoch or corruption, when clocks differ, and at shutdown.
         failed = any(states.get(number) == "aborted" for number in range(epoch - CONCURRENT_EPOCHS_MAX, epoch))
-        failed = failed or self._cluster.store.spoiled.of_epochs() or bool(self._cluster.store.spoiled.misread)
+        failed = failed or self._cluster.store.spoiled.affects_epochs() or bool(self._cluster.store.spoiled.misread)
         if failed or snapshot.format != LAYERED or any(cut.timers.values()) or snapshot.started_at:
             return False
         return (
@@ -69,7 +71,7 @@ class Repeats:
         )
 
 
-def _check_timers(reader: Judgement, cut: GhostCut) -> None:
+def _check_timers(reader: CachedEpochReader, cut: RecordedCut) -> None:
     for agent, timers in cut.timers.items():
         for (remaining, _), due in zip(reader.timers(agent) if timers else (), sorted(timers.values()), strict=True):
             if abs(off := remaining - max(0, due - cut.at)) > OFF_NS_MAX:

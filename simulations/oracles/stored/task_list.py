@@ -9,7 +9,7 @@ from collections import defaultdict
 from typing import TYPE_CHECKING, Final
 
 from protocol.envelope import OUTSIDE
-from protocol.history.tasks import NO_END, TaskReader, Wanted
+from protocol.history.tasks import NO_END, TaskQuery, TaskReader
 from protocol.storage.listing import list_sizes
 from simulations.world.violations import Violation
 
@@ -45,9 +45,11 @@ def check_task_list(store: ObjectStore, links: Links, standing: list[Turn]) -> N
     everything = sorted((task, min(turn_states, key=_RANKS.index)) for task, turn_states in states.items())
     waiting = sorted((task, "waiting") for task, turn_states in states.items() if "waiting" in turn_states)
     for state, expected in (("", everything), ("waiting", waiting)):
-        listed, before, more = [], (NO_END, 0), True
+        listed = []
+        before = (NO_END, 0)
+        more = True
         while more:
-            wanted = Wanted(state=state, before=before, limit=1 + len(everything) // 2)
+            wanted = TaskQuery(state=state, before=before, limit=1 + len(everything) // 2)
             rows, more = TaskReader(store, list_sizes, links).page(wanted)
             listed += [(row.token, row.state) for row in rows]
             before = rows[-1].place if more else before

@@ -154,7 +154,7 @@ def _measure(names: list[str], settings: Settings, to_write: list[str]) -> dict[
                 document["failed"].append(name)
                 continue
             rows = msgspec.json.decode(out.read_bytes(), type=list[Row])
-            _tell(name, rows, took)
+            _print_rows(name, rows, took)
             if rows and name in to_write:
                 table.write(name, table.table(rows, document["machine"]))
                 click.echo(f"  Written into {table.PERFORMANCE}.")
@@ -177,7 +177,7 @@ def _run(command: list[str], variables: dict[str, str]) -> int:
         child.wait()
 
 
-def _tell(name: str, rows: list[Row], took: float) -> None:
+def _print_rows(name: str, rows: list[Row], took: float) -> None:
     from simulations.processes.bench import table
     from simulations.processes.bench.catalog import title_of
 

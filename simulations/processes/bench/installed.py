@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
 
-class Needs(NamedTuple):
+class Requirements(NamedTuple):
     """What a peer needs, and what the tables call it."""
 
     label: str
@@ -33,18 +33,18 @@ class Needs(NamedTuple):
 
 
 PEERS: Final = {
-    "Restate": Needs(
+    "Restate": Requirements(
         "Restate {1}",
         ("restate-sdk", "hypercorn"),
         "restate-server",
         "npm install --ignore-scripts @restatedev/restate-server",
     ),
-    "Temporal": Needs(
+    "Temporal": Requirements(
         "Temporal {1} (development server)", ("temporalio",), "temporal", "conda install -c conda-forge temporalio-cli"
     ),
-    "DBOS": Needs("DBOS {0} on PostgreSQL {1}", ("dbos",), "postgres", "apt-get install postgresql"),
-    "LangGraph": Needs("LangGraph {0} on SQLite", ("langgraph", "langgraph-checkpoint-sqlite")),
-    "Bytewax": Needs("Bytewax {0}", ("bytewax",)),
+    "DBOS": Requirements("DBOS {0} on PostgreSQL {1}", ("dbos",), "postgres", "apt-get install postgresql"),
+    "LangGraph": Requirements("LangGraph {0} on SQLite", ("langgraph", "langgraph-checkpoint-sqlite")),
+    "Bytewax": Requirements("Bytewax {0}", ("bytewax",)),
 }
 _VERSIONS: Final = """
 import importlib.metadata as m, json, sys
@@ -63,9 +63,11 @@ def find(python: str, wanted: Iterable[str]) -> tuple[dict[str, Peer], list[str]
         versions = json.loads(_output(python, "-c", _VERSIONS, *packages))
     except ValueError:
         raise ValueError(f"{python} does not run as Python; pass bin/python of the peers' environment") from None
-    available, missing = {}, []
+    available = {}
+    missing = []
     for name in wanted:
-        needs, steps = PEERS[name], []
+        needs = PEERS[name]
+        steps = []
         if absent := [package for package in needs.packages if package not in versions]:
             steps.append(f"run `{shlex.quote(python)} -m pip install {' '.join(absent)}`")
         server = needs.server and server_of(name)

@@ -148,7 +148,7 @@ def row_alone(benchmark: str, case: str, unit: str, figures: Sequence[float], ba
     return row_of(benchmark, case, unit, [(figure, 1) for figure in figures], bar=bar, unit=unit)
 
 
-def rows_beside_peers(
+def peer_comparison_rows(
     benchmark: str,
     case: str,
     unit: str,
@@ -179,7 +179,7 @@ def rows_beside_peers(
     ] or [row_alone(benchmark, case, unit, figures[ours])]
 
 
-async def in_turns(measures: Mapping[str, Callable[[], Awaitable[T]]], cycles: int) -> dict[str, list[T]]:
+async def round_robin(measures: Mapping[str, Callable[[], Awaitable[T]]], cycles: int) -> dict[str, list[T]]:
     """Run each measurement once per cycle, rotating the order between cycles."""
     results: dict[str, list[T]] = {name: [] for name in measures}
     order = list(measures)
@@ -196,7 +196,7 @@ async def interleave(
     """Run both alternately, swapping their order each cycle, after one warm-up cycle."""
     await measured()
     await reference()
-    results = await in_turns({"measured": measured, "reference": reference}, cycles)
+    results = await round_robin({"measured": measured, "reference": reference}, cycles)
     return list(zip(*results.values(), strict=True))
 
 

@@ -72,7 +72,7 @@ class Processes:
             await child.stop()
         await self.cluster.stop()
 
-    async def throw(self, count: int) -> None:
+    async def inject(self, count: int) -> None:
         """Inject `count` messages, which then circulate indefinitely."""
         await self._ask(self._participants[0], f"throw {count}")
 

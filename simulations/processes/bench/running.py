@@ -44,7 +44,7 @@ class Program(NamedTuple):
     command: str
     log: Path
 
-    def order(self, line: str) -> None:
+    def write_line(self, line: str) -> None:
         """Write a line to the program."""
         assert self.process.stdin is not None, "it has a pipe"
         self.process.stdin.write(f"{line}\n".encode())
@@ -73,7 +73,8 @@ async def running(
     end_with: signal.Signals = signal.SIGKILL,
 ) -> AsyncIterator[Program]:
     """Run a program in a folder, and signal its process group on exit. A `server`'s stdout also goes to its log."""
-    arguments, log = list(map(str, command)), folder / f"{os.urandom(4).hex()}.log"
+    arguments = list(map(str, command))
+    log = folder / f"{os.urandom(4).hex()}.log"
     path = os.pathsep.join(filter(None, (str(PROGRAMS.parent), os.environ.get("PYTHONPATH"))))
     with log.open("wb") as errors:
         child = await asyncio.create_subprocess_exec(

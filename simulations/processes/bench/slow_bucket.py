@@ -16,12 +16,14 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
 
-def in_a_row(requests: Iterable[tuple[float, float]]) -> int:
+def count_sequential(requests: Iterable[tuple[float, float]]) -> int:
     """Return the length of the longest chain of non-overlapping (start, end) requests."""
-    count, free = 0, 0.0
+    count = 0
+    free = 0.0
     for began, ended in sorted(requests, key=lambda times: times[1]):
         if began >= free:
-            count, free = count + 1, ended
+            count = count + 1
+            free = ended
     return count
 
 
@@ -62,7 +64,8 @@ class _Request(BaseHTTPRequestHandler):
 
     def do_GET(self) -> None:
         """Answer any request."""
-        bucket, began = self.server, time.perf_counter()
+        bucket = self.server
+        began = time.perf_counter()
         assert isinstance(bucket, Bucket), "no other server has this handler"
         body = self.rfile.read(int(self.headers.get("content-length", 0)))
         time.sleep(bucket.delay)
@@ -82,7 +85,8 @@ class _Request(BaseHTTPRequestHandler):
         url = urlsplit(self.path)
         key = unquote(url.path).lstrip("/").partition("/")[2]
         if not key:
-            prefix, now = parse_qs(url.query).get("prefix", [""])[0], time.strftime("%FT%TZ", time.gmtime())
+            prefix = parse_qs(url.query).get("prefix", [""])[0]
+            now = time.strftime("%FT%TZ", time.gmtime())
             listed = "".join(
                 f"<Contents><Key>{name}</Key><Size>{len(data)}</Size><LastModified>{now}</LastModified></Contents>"
                 for name, data in sorted(objects.copy().items())

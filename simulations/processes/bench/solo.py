@@ -50,18 +50,21 @@ class SoloControl:
         """Register the participant at once. It is alone in the topology."""
         self._sink = sink
         register = sink.register_message()
-        self._say(Registered(term=1, session=1, incarnation=1, lease_ns=DEADLINE_NS, newest_epoch=0, aborted_through=0))
+        self._send_to_participant(
+            Registered(term=1, session=1, incarnation=1, lease_ns=DEADLINE_NS, newest_epoch=0, aborted_through=0)
+        )
         member = Member(
             id=register.participant, session=1, address=register.address, agents=register.agents, targets=None
         )
-        self._say(TopologyChanged(term=1, session=1, incarnation=1, version=1, members=(member,)))
+        self._send_to_participant(TopologyChanged(term=1, session=1, incarnation=1, version=1, members=(member,)))
 
     def send(self, message: FromParticipant) -> bool:
         """Receive a message of the participant."""
         if isinstance(message, LocalReport | EpochFailed) and message.epoch in self._waiting:
             self._outcomes[message.epoch] = message
         while (oldest := next(iter(self._waiting), 0)) in self._outcomes:
-            report, outcome = self._waiting.pop(oldest), self._outcomes.pop(oldest)
+            report = self._waiting.pop(oldest)
+            outcome = self._outcomes.pop(oldest)
             if report.cancelled():
                 continue
             if isinstance(outcome, LocalReport):
@@ -74,24 +77,30 @@ class SoloControl:
         """Close the connection."""
         self._sink = None
 
-    def order(self) -> asyncio.Future[LocalReport]:
+    def start_epoch(self) -> asyncio.Future[LocalReport]:
         """Start an epoch. The participant takes the cut in a later turn of the loop, not inside this call."""
         self._newest += 1
         report = self._waiting[self._newest] = asyncio.get_running_loop().create_future()
-        self._say(StartEpoch(term=1, session=1, incarnation=1, epoch=self._newest, topology=1, deadline_ns=DEADLINE_NS))
+        self._send_to_participant(
+            StartEpoch(term=1, session=1, incarnation=1, epoch=self._newest, topology=1, deadline_ns=DEADLINE_NS)
+        )
         return report
 
     def abort(self) -> None:
         """Abort the oldest open epoch after its report, so that the next cut is a full one."""
         self._ended += 1
-        self._say(AbortEpoch(term=1, session=1, epoch=self._ended, reason="measured", ended_through=self._ended))
+        self._send_to_participant(
+            AbortEpoch(term=1, session=1, epoch=self._ended, reason="measured", ended_through=self._ended)
+        )
 
     def commit(self) -> None:
         """Commit the oldest open epoch after its report, so that the next one writes only what has changed."""
         self._ended += 1
-        self._say(EpochCommitted(term=1, session=1, epoch=self._ended, manifest="", ended_through=self._ended))
+        self._send_to_participant(
+            EpochCommitted(term=1, session=1, epoch=self._ended, manifest="", ended_through=self._ended)
+        )
 
-    def _say(self, message: ToParticipant) -> None:
+    def _send_to_participant(self, message: ToParticipant) -> None:
         asyncio.get_running_loop().call_soon(self._arrive, message)
 
     def _arrive(self, message: ToParticipant) -> None:

@@ -79,7 +79,7 @@ class Systems:
             RuntimeError: The system has made fewer slow syncs than calls. So it is not durable, or was not slowed.
         """
         self._disk[:] = _DISK.pack(0, 1000 * sync_ms)
-        caller.order(f"{steps} 1 {seconds}")
+        caller.write_line(f"{steps} 1 {seconds}")
         took = json.loads(await caller.line())["took"]
         syncs, _ = _DISK.unpack(self._disk)
         self._disk[:] = _DISK.pack(0, 0)
@@ -89,7 +89,7 @@ class Systems:
 
     async def per_second(self, caller: Program, seconds: float, clients: int) -> float:
         """Return the calls per second achieved by concurrent clients."""
-        caller.order(f"0 {clients} {seconds}")
+        caller.write_line(f"0 {clients} {seconds}")
         timings = json.loads(await caller.line())
         return len(timings["took"]) / float(timings["seconds"])
 

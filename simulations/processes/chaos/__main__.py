@@ -14,7 +14,7 @@ import msgspec
 
 from protocol.errors import ConfigError, StoreError
 from protocol.storage.urls import folder_of
-from simulations.processes.chaos import SECONDS, fleet, one_url
+from simulations.processes.chaos import SECONDS, database_mode, fleet
 from simulations.processes.chaos.network import Network
 from simulations.processes.chaos.outcome import Outcome
 from simulations.processes.chaos.routine.run import RoutineRun
@@ -25,7 +25,7 @@ from simulations.processes.chaos.run import host_names, run
 @click.option(
     "--seconds",
     type=click.FloatRange(1, 86_400),
-    help=f"Duration of the fault phase [{SECONDS:g}; with --database or --routine, {one_url.SECONDS:g}].",
+    help=f"Duration of the fault phase [{SECONDS:g}; with --database or --routine, {database_mode.SECONDS:g}].",
 )
 @click.option("--seed", type=int, default=None, help="Seed for the failures. Default: a random seed, which is printed.")
 @click.option("--participants", type=click.IntRange(2, 16), default=4, show_default=True, help="Participant processes.")
@@ -100,7 +100,7 @@ def main(
             "the workers of --database have the default settings: leave --store and --durability out"
         )
     hosts = hosts or database
-    seconds = seconds or (one_url.SECONDS if database or routine else SECONDS)
+    seconds = seconds or (database_mode.SECONDS if database or routine else SECONDS)
     if hosts and (transport == "mqtt" or "://" in (store or "").removeprefix("file://")):
         raise click.UsageError(
             "with --hosts, processes cannot reach a broker or remote store: use websocket, and a folder as store"
@@ -142,7 +142,7 @@ def main(
             )
         outcome = Outcome(seed=seed, participants=participants, coordinators=0 if database else 3, transport=transport)
         epochs = Path.cwd() / (folder_of(store or str(folder / "store")) or "")
-        kind = one_url.OneUrl if database else fleet.Fleet
+        kind = database_mode.DatabaseFleet if database else fleet.Fleet
         await kind(folder, network, outcome, report).run(seconds, str(epochs), durability or "turn")
         return outcome
 

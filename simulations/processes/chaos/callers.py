@@ -79,7 +79,8 @@ class Callers:
     async def _buy(self, seed: int, caller: int) -> None:
         random = stream(seed, f"caller-{caller}")
         for number in itertools.takewhile(lambda _: not self._ending, itertools.count()):
-            order, customer = f"order-{caller}-{number}", f"customer/{caller}-{number // ORDERS_OF_A_CUSTOMER}"
+            order = f"order-{caller}-{number}"
+            customer = f"customer/{caller}-{number // ORDERS_OF_A_CUSTOMER}"
             self._waiting[caller] = time.monotonic()
             await self._post(order, customer, call=random.below(2) == 0)
             self._longest = max(self._longest, time.monotonic() - self._waiting.pop(caller))
@@ -98,7 +99,8 @@ class Callers:
 
     def longest_wait(self) -> float:
         """Return the longest wait in seconds since the previous call, including waits still in progress."""
-        longest, self._longest = self._longest, 0.0
+        longest = self._longest
+        self._longest = 0.0
         return max([longest, *(time.monotonic() - since for since in self._waiting.values())])
 
     async def ask_again(self) -> None:

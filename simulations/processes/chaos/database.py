@@ -36,11 +36,11 @@ async def database(folder: Path) -> AsyncIterator[children.Child]:
     with tempfile.TemporaryDirectory(prefix="cleancut-chaos-postgres-") as directory:
         shutil.chown(directory, _USER or os.getuid())
         data = f"{directory}/postgres"
-        await _make(data, log)
+        await _init_data_directory(data, log)
         command = [program("postgres"), "-D", data, "-h", ROUTER, "-p", "5432", "-k", ""]
         server = await children.start("postgres", command, log=log, user=_USER)
         try:
-            await _answers(server)
+            await _wait_ready(server)
             yield server
         finally:
             await crash(server)
@@ -62,7 +62,7 @@ class Pair:
 
     async def start(self) -> None:
         """Start both servers, and create an unprivileged role with its own database."""
-        await _make(f"{self._home}/{self.primary}", self._log)
+        await _init_data_directory(f"{self._home}/{self.primary}", self._log)
         await self._serve(self.primary)
         await self.add_standby()
         await self._ask("psql", "-c", "CREATE ROLE team LOGIN", "-c", "CREATE DATABASE team OWNER team")
@@ -109,7 +109,7 @@ class Pair:
         if self._synchronous:
             command.append("--synchronous_standby_names=*")
         self.servers[port] = await children.start("postgres", command, log=self._log, user=_USER)
-        await _answers(self.servers[port], _url(self._host, port))
+        await _wait_ready(self.servers[port], _url(self._host, port))
 
 
 @asynccontextmanager
@@ -133,7 +133,7 @@ def _url(host: str, port: int) -> str:
     return f"postgresql://postgres@{host}:{port}/postgres"
 
 
-async def _make(data: str, log: Path) -> None:
+async def _init_data_directory(data: str, log: Path) -> None:
     await _run(log, "initdb", "--no-sync", "--no-locale", "-E", "UTF8", "-U", "postgres", data)
     rules = "host all,replication all 10.0.0.0/8 trust\nhost all,replication all 127.0.0.1/32 trust\n"
     await asyncio.to_thread(Path(data, "pg_hba.conf").write_text, rules)
@@ -154,10 +154,10 @@ async def crash(server: children.Child) -> None:
 async def start_again(server: children.Child) -> None:
     """Restart a server, and wait until it accepts connections."""
     await server.start_again()
-    await _answers(server)
+    await _wait_ready(server)
 
 
-async def _answers(server: children.Child, url: str = URL) -> None:
+async def _wait_ready(server: children.Child, url: str = URL) -> None:
     clock = asyncio.get_running_loop().time
     deadline = clock() + READY_SECONDS
     while await (await asyncio.create_subprocess_exec(program("pg_isready"), "-q", "-d", url)).wait():

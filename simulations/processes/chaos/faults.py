@@ -125,7 +125,7 @@ OneUrlKind = Literal[
     "failover",
     "vanish-and-failover",
 ]
-SECOND_BLOW_MS: Final = (200, 6_000)
+SECOND_FAULT_MS: Final = (200, 6_000)
 """Range for a second failure's delay and for database outages: it spans before, during and after a takeover."""
 
 
@@ -150,5 +150,5 @@ def fleet_faults(seed: int, participants: int, kinds: tuple[str, ...] = get_args
                 pause=random.between(*PAUSE_MS) / 1000,
                 kind=kind,
                 participants=tuple(sample(random, range(participants), 2)),
-                seconds=random.between(*SECOND_BLOW_MS) / 1000,
+                seconds=random.between(*SECOND_FAULT_MS) / 1000,
             )

@@ -26,8 +26,8 @@ from protocol.errors import SnapshotError
 from simulations.processes.chaos import database
 from simulations.processes.chaos.callers import Callers
 from simulations.processes.chaos.faults import FleetKind, fleet_faults
-from simulations.processes.chaos.looking import ANSWER_SECONDS, POLL_SECONDS
 from simulations.processes.chaos.network import ROUTER
+from simulations.processes.chaos.status import ANSWER_SECONDS, POLL_SECONDS
 from simulations.processes.demo import charges, children
 from simulations.processes.demo.cluster import ClusterFailed
 from simulations.processes.demo.outside import audit
@@ -64,10 +64,13 @@ class Fleet:
     """
 
     kinds: tuple[str, ...] = get_args(FleetKind)
-    may_go_back = True
+    allows_rollbacks = True
 
     def __init__(self, folder: Path, network: Network, outcome: Outcome, say: Callable[[str], None]) -> None:
-        self._folder, self._network, self._outcome, self._say = folder, network, outcome, say
+        self._folder = folder
+        self._network = network
+        self._outcome = outcome
+        self._say = say
         self._keys = folder / "cluster"
         self._clock = asyncio.get_running_loop().time
         self._begun = self._clock()
@@ -87,7 +90,7 @@ class Fleet:
                 self._begun = self._clock()
                 for fault in fleet_faults(outcome.seed, outcome.participants, self.kinds):
                     await asyncio.sleep(fault.pause)
-                    await self._do(fault)
+                    await self._inject(fault)
                     outcome.faults[fault.kind] = outcome.faults.get(fault.kind, 0) + 1
                     await self._deploy()
                     await callers.ask_again()
@@ -102,7 +105,7 @@ class Fleet:
                 outcome.charges_duplicated, outcome.charges_lost = len(report.duplicated), len(report.lost)
                 outcome.epochs_committed = (await self._get("status"))["epochs"]["committed"]
                 outcome.rollbacks = len((await self._get("incarnations"))["rollbacks"])
-                if outcome.rollbacks and not self.may_go_back:
+                if outcome.rollbacks and not self.allows_rollbacks:
                     outcome.problems.append(f"{outcome.rollbacks} rollbacks, and no failure here needs one")
         except SnapshotError as error:
             outcome.problems.append(f"{type(error).__name__}: {error}")
@@ -137,10 +140,10 @@ class Fleet:
         await self._until("the bank charges", "status", lambda _: bool(self._bank.charges()))
         return callers
 
-    async def _do(self, fault: FleetFault) -> None:
+    async def _inject(self, fault: FleetFault) -> None:
         victim, second_victim = (list(self._workers)[index] for index in fault.participants)
         if fault.kind == "cut-off":
-            self._tell(f"{victim} is cut off from all but the callers, the database, the bank and the store")
+            self._log(f"{victim} is cut off from all but the callers, the database, the bank and the store")
             child = self._workers.pop(victim)
             await asyncio.to_thread(self._network.cut, [victim], [*COORDINATORS, *self._workers])
             # If it was the only one with the newest code, its agents wait for another such host.
@@ -152,7 +155,7 @@ class Fleet:
                 await self._bank.wait_charge()
             await self._vanish(self._workers.pop(victim))
         if fault.kind in {"database", "vanish-and-database"}:
-            self._tell(f"PostgreSQL crashes, and stays down for {fault.seconds:.1f} s")
+            self._log(f"PostgreSQL crashes, and stays down for {fault.seconds:.1f} s")
             await database.crash(self._database)
             await asyncio.sleep(fault.seconds)
             await database.start_again(self._database)
@@ -162,12 +165,12 @@ class Fleet:
         elif fault.kind == "vanish-and-leader":
             await asyncio.sleep(fault.seconds)
             leader = self._coordinators[(await self._get("status"))["leader"]]
-            self._tell(f"SIGKILL to {leader.name}, the leader")
+            self._log(f"SIGKILL to {leader.name}, the leader")
             await kill(leader)
             await leader.start_again()
 
     async def _vanish(self, child: children.Child) -> None:
-        self._tell(f"{child.name} vanishes with its disk")
+        self._log(f"{child.name} vanishes with its disk")
         await asyncio.to_thread(self._network.unplug, child.name)
         await kill(child)
         shutil.rmtree(self._folder / child.name, ignore_errors=True)
@@ -181,10 +184,10 @@ class Fleet:
         old = self._old()
         if not old and len(self._workers) < self._outcome.participants:
             self._outcome.version += 1
-            self._tell(f"version {self._outcome.version} is deployed")
+            self._log(f"version {self._outcome.version} is deployed")
         await self._fill_up()
         if old:
-            self._tell(f"SIGTERM to {old[0]}, which has version {self._versions[old[0]]}")
+            self._log(f"SIGTERM to {old[0]}, which has version {self._versions[old[0]]}")
             child = self._workers.pop(old[0])
             child.signal(signal.SIGTERM)
             if code := await child.wait():
@@ -220,7 +223,7 @@ class Fleet:
         if epoch:
             newest = (await self._get("status"))["epochs"]["newest_committed"]
             await self._until("an epoch commits", "status", lambda now: now["epochs"]["newest_committed"] > newest)
-            self._tell(f"  {', '.join(self._workers)} work")
+            self._log(f"  {', '.join(self._workers)} work")
 
     async def _until(self, description: str, route: str, condition: Callable[[dict[str, Any]], bool]) -> None:
         deadline = self._clock() + WAIT_SECONDS
@@ -236,8 +239,8 @@ class Fleet:
         """Read an API route, with ``fresh=1``, from any coordinator that responds."""
         deadline = self._clock() + WAIT_SECONDS
         while self._clock() < deadline:
-            self._demand_running()
-            for url, options in await self._entrances():
+            self._check_running()
+            for url, options in await self._endpoints():
                 with suppress(TimeoutError, aiohttp.ClientError):
                     async with self._session.get(
                         f"{url}/v1/{route}?fresh=1", raise_for_status=True, **options
@@ -246,11 +249,11 @@ class Fleet:
             await asyncio.sleep(POLL_SECONDS)
         raise ClusterFailed(f"no coordinator has answered for {WAIT_SECONDS:.0f} s")
 
-    async def _entrances(self) -> list[tuple[str, dict[str, Any]]]:
+    async def _endpoints(self) -> list[tuple[str, dict[str, Any]]]:
         """Return the API's base URLs, each with its request options."""
         return [(url, {}) for url in self._urls]
 
-    def _demand_running(self) -> None:
+    def _check_running(self) -> None:
         for child in (*self._workers.values(), *self._coordinators.values()):
             if not child.running:
                 raise ClusterFailed(f"{child.name} ended by itself with {child.returncode}: {child.last_lines(3)}")
@@ -269,13 +272,14 @@ class Fleet:
 
     async def _command(self, *arguments: str) -> str:
         """Run a ``cleancut`` command, and return its first line of output."""
-        command, log = [sys.executable, "-m", "coordinator.cli", *arguments], self._folder / "logs" / "command.log"
+        command = [sys.executable, "-m", "coordinator.cli", *arguments]
+        log = self._folder / "logs" / "command.log"
         child = await children.start("cleancut", command, log=log, variables={"CLEANCUT_DIR": str(self._keys)})
         if await child.wait():
             raise ClusterFailed(f"`cleancut {' '.join(arguments)}` has failed: {child.last_lines(3)}")
         return await child.read_line()
 
-    def _tell(self, line: str) -> None:
+    def _log(self, line: str) -> None:
         self._say(f"{self._clock() - self._begun:7.2f}  {line}")
 
 

@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Any, Final
 from aiohttp import web
 
 from simulations.processes.chaos.faults import network_rounds
-from simulations.processes.chaos.looking import POLL_SECONDS, is_at_rest, status_of
 from simulations.processes.chaos.network import ROUTER
+from simulations.processes.chaos.status import POLL_SECONDS, has_recovered, status_of
 from simulations.processes.demo.agents import CASHIER
 from simulations.processes.demo.cluster import ClusterFailed
 
@@ -107,29 +107,30 @@ class NetworkNemesis:
         """Run rounds until time is up. A round contains each kind of fault once."""
         for faults in network_rounds(seed, len(self._participants)):
             for fault in faults:
-                status = await self._until("all work again", self._is_well)
+                status = await self._until("all work again", self._is_healthy)
                 try:
-                    await self._do(fault, status)
+                    await self._inject(fault, status)
                 finally:
                     self._cards.release()
                     await asyncio.to_thread(self._network.heal)
                 self._outcome.faults[fault.kind] = self._outcome.faults.get(fault.kind, 0) + 1
                 if (terms_max := ELECTIONS_MAX.get(fault.kind)) is not None:
-                    terms = (await self._until("all work again", self._is_well))["term"] - status["term"]
-                    self._tell(f"  new terms: {terms}")
+                    terms = (await self._until("all work again", self._is_healthy))["term"] - status["term"]
+                    self._log(f"  new terms: {terms}")
                     if terms > terms_max:
                         self._outcome.problems.append(f"{fault.kind} for {fault.seconds:.1f} s has cost {terms} terms")
             self._outcome.seconds = round(self._clock() - self._begun, 1)
             if self._outcome.seconds >= seconds:
                 return
 
-    def _is_well(self, status: dict[str, Any]) -> bool:
+    def _is_healthy(self, status: dict[str, Any]) -> bool:
         # The status keeps listing an election as a problem for a minute, so ignore it.
         problems = [problem for problem in status["problems"] if problem["name"] != "elections"]
-        return not problems and is_at_rest(status, len(self._participants))
+        return not problems and has_recovered(status, len(self._participants))
 
-    async def _do(self, fault: NetworkFault, status: dict[str, Any]) -> None:
-        leader, everybody = status["leader"], list(self._network.addresses)
+    async def _inject(self, fault: NetworkFault, status: dict[str, Any]) -> None:
+        leader = status["leader"]
+        everybody = list(self._network.addresses)
         match fault.kind:
             case "cut-off":
                 await self._cut_off_the_cashier()
@@ -138,18 +139,18 @@ class NetworkNemesis:
             case "deaf-follower":
                 followers = [coordinator.id for coordinator in self._cluster.coordinators if coordinator.id != leader]
                 deaf = followers[fault.participants[0] % len(followers)]
-                self._tell(f"{deaf}, a follower, receives no packets for {fault.seconds:.1f} s")
+                self._log(f"{deaf}, a follower, receives no packets for {fault.seconds:.1f} s")
                 await asyncio.to_thread(self._network.drop, everybody, [deaf])
                 await asyncio.sleep(fault.seconds)
             case "deaf-leader":
-                self._tell(f"{leader}, the leader, receives no packets")
+                self._log(f"{leader}, the leader, receives no packets")
                 await asyncio.to_thread(self._network.drop, everybody, [leader])
                 await self._until(
                     "another one leads, and counts the election",
                     lambda now: now["leader"] != leader and now["elections"]["last_minute"] > 0,
                 )
             case "packet-loss":
-                self._tell(f"{LOSS_PERCENT} % of all packets are lost for {fault.seconds:.1f} s")
+                self._log(f"{LOSS_PERCENT} % of all packets are lost for {fault.seconds:.1f} s")
                 await asyncio.to_thread(self._network.drop, everybody, everybody, LOSS_PERCENT)
                 await asyncio.sleep(fault.seconds)
 
@@ -161,10 +162,10 @@ class NetworkNemesis:
             await asyncio.wait_for(self._cards.waits.wait(), WAIT_SECONDS)
         except TimeoutError:
             raise ClusterFailed(f"the cashier at {name} made no card lookup within {WAIT_SECONDS:.0f} s") from None
-        self._tell(f"{name} is cut off from all but the bank and the store, just before a charge")
+        self._log(f"{name} is cut off from all but the bank and the store, just before a charge")
         await asyncio.to_thread(self._network.cut, [name], list(self._network.addresses))
         charged = len(self._bank.charges())
-        await self._until(f"{name} is named as replaced", lambda now: self._names(now, "replaced", name))
+        await self._until(f"{name} is named as replaced", lambda now: self._reports(now, "replaced", name))
         await self._until("its successor charges", lambda _: len(self._bank.charges()) > charged)
         self._cards.release()
         await asyncio.sleep(LATE_CHARGE_SECONDS)
@@ -175,13 +176,13 @@ class NetworkNemesis:
         logs = {
             path: path.stat().st_size for path in (self._cluster.participants[name].log for name in (first, second))
         }
-        self._tell(f"{first} and {second} cannot reach each other")
+        self._log(f"{first} and {second} cannot reach each other")
         await asyncio.to_thread(self._network.cut, [first], [second])
         begun = self._clock()
-        await self._until("an alert has both addresses", lambda now: self._names(now, "unreachable-peer", *addresses))
+        await self._until("an alert has both addresses", lambda now: self._reports(now, "unreachable-peer", *addresses))
         took = round(self._clock() - begun, 1)
         self._outcome.alert_seconds.append(took)
-        self._tell(f"  an alert names them after {took} s")
+        self._log(f"  an alert names them after {took} s")
         if took > ALERT_SECONDS:
             self._outcome.problems.append(f"the partition between {first} and {second} took {took} s to raise an alert")
 
@@ -192,7 +193,7 @@ class NetworkNemesis:
         await self._until("both logs have both addresses", both_have_logged)
 
     @staticmethod
-    def _names(status: dict[str, Any], problem: str, *words: str) -> bool:
+    def _reports(status: dict[str, Any], problem: str, *words: str) -> bool:
         return any(
             entry["name"] == problem and all(word in entry["detail"] for word in words) for entry in status["problems"]
         )
@@ -203,7 +204,8 @@ class NetworkNemesis:
 
     async def _until(self, description: str, condition: Callable[[dict[str, Any]], bool]) -> dict[str, Any]:
         """Poll the status until the condition holds, and return that status."""
-        deadline, status = self._clock() + WAIT_SECONDS, dict[str, Any]()
+        deadline = self._clock() + WAIT_SECONDS
+        status = dict[str, Any]()
         while self._clock() < deadline:
             status = await status_of(self._cluster)
             if status and condition(status):
@@ -214,5 +216,5 @@ class NetworkNemesis:
             f"timed out after {WAIT_SECONDS:.0f} s waiting until {description}; problems: {problems or 'none'}"
         )
 
-    def _tell(self, line: str) -> None:
+    def _log(self, line: str) -> None:
         self._say(f"{self._clock() - self._begun:7.2f}  {line}")

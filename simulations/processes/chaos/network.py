@@ -54,7 +54,8 @@ class Network:
         with ThreadPoolExecutor(1) as thread:  # unshare() moves the calling thread, so use a disposable one
             self._namespaces[name] = thread.submit(_new_namespace).result()
         number = len(self._namespaces)
-        link, net = f"to{number}", f"10.{77 + number // 256}.{number % 256}"
+        link = f"to{number}"
+        net = f"10.{77 + number // 256}.{number % 256}"
         self.addresses[name] = f"{net}.2"
         pair = f"link add {link} type veth peer name eth0 netns {self._namespaces[name]}"
         self._run("ip", [pair, f"addr add {net}.1/24 dev {link}", f"link set {link} up"])

@@ -15,9 +15,9 @@ import msgspec
 from protocol.errors import SnapshotError
 from simulations.processes.chaos import hosts
 from simulations.processes.chaos.faults import faults
-from simulations.processes.chaos.looking import POLL_SECONDS, is_at_rest, status_of
 from simulations.processes.chaos.network import ROUTER
 from simulations.processes.chaos.outcome import Outcome
+from simulations.processes.chaos.status import POLL_SECONDS, has_recovered, status_of
 from simulations.processes.chaos.supervisor import Slot, Supervisor
 from simulations.processes.demo import agents, bank, charges
 from simulations.processes.demo.broker import start_broker
@@ -80,7 +80,8 @@ async def run(
     bank_process = await charges.start_bank(folder, "127.0.0.1" if network is None else ROUTER)
     cards = hosts.CardService()
     supervisor: Supervisor | None = None
-    broker, setting = None, transport
+    broker = None
+    setting = transport
     try:
         if transport == "mqtt":
             (folder / "broker").mkdir()
@@ -103,12 +104,12 @@ async def run(
             await _Nemesis(cluster, supervisor, bank_process, say, outcome).work(seed, seconds)
         else:
             await hosts.NetworkNemesis(cluster, network, bank_process, cards, say, outcome).work(seed, seconds)
-        await _come_to_rest(cluster, supervisor, say, outcome)
-        await bank.judge(cluster, bank_process, outcome)
+        await _recover_and_snapshot(cluster, supervisor, say, outcome)
+        await bank.verify(cluster, bank_process, outcome)
     except (ClusterFailed, SnapshotError) as error:
         outcome.problems.append(f"{type(error).__name__}: {error}")
         if supervisor is not None:
-            await _note_statistics(cluster, supervisor, folder)
+            await _save_statistics(cluster, supervisor, folder)
     finally:
         if supervisor is not None:
             await supervisor.stop()
@@ -138,7 +139,7 @@ def _on_a_host(spec: Spec, number: int, cards: str) -> Spec:
     return msgspec.structs.replace(spec, local=f"{spec.local}-{spec.id}", takes=True, listen=listen, cards=cards)
 
 
-async def _note_statistics(cluster: LocalCluster, supervisor: Supervisor, folder: Path) -> None:
+async def _save_statistics(cluster: LocalCluster, supervisor: Supervisor, folder: Path) -> None:
     """Write every participant's statistics to ``statistics.json``, for debugging a failed run."""
     statistics: dict[str, Any] = {}
     for slot in supervisor.participants:
@@ -181,7 +182,7 @@ class _Nemesis:
                 break
             if fault.rested:
                 await self._rest(min(loop.time() + REST_SECONDS, self._begun + seconds))
-            await self._do(fault)
+            await self._inject(fault)
             counts[fault.kind] += 1
         self._outcome.faults = dict(sorted(counts.items()))
         self._outcome.seconds = round(loop.time() - self._begun, 1)
@@ -190,11 +191,11 @@ class _Nemesis:
         """Wait, for a limited time, until all participants work and an epoch of this incarnation is committed."""
         loop = asyncio.get_running_loop()
         while loop.time() < until:
-            if is_at_rest(await status_of(self._cluster), len(self._supervisor.participants)):
+            if has_recovered(await status_of(self._cluster), len(self._supervisor.participants)):
                 return
             await asyncio.sleep(POLL_SECONDS)
 
-    async def _do(self, fault: Fault) -> None:
+    async def _inject(self, fault: Fault) -> None:
         victims = [self._supervisor.participants[index] for index in fault.participants]
         leader = await self._leader() if fault.kind not in {"kill-participant", "freeze-participant", "twin"} else None
         if fault.in_charge and fault.kind in {"kill-participant", "kill-both"}:
@@ -202,29 +203,29 @@ class _Nemesis:
         names = ", ".join(slot.name for slot in victims)
         match fault.kind:
             case "kill-participant" | "kill-participants":
-                self._tell(f"SIGKILL to {names}")
+                self._log(f"SIGKILL to {names}")
                 self._kill_participants(victims)
             case "kill-leader" | "kill-follower":
                 chosen = leader if fault.kind == "kill-leader" else self._follower(leader)
                 role = fault.kind.removeprefix("kill-")
-                self._tell(f"SIGKILL to {chosen.name if chosen else 'no'} {role}")
+                self._log(f"SIGKILL to {chosen.name if chosen else 'no'} {role}")
                 self._kill_leader(chosen)
             case "kill-both":
-                self._tell(f"SIGKILL to {names} and {leader.name if leader else 'no leader'}")
+                self._log(f"SIGKILL to {names} and {leader.name if leader else 'no leader'}")
                 self._kill_participants(victims)
                 self._kill_leader(leader)
             case "freeze-participant":
-                self._tell(f"SIGSTOP to {names} for {fault.seconds:.1f} s")
+                self._log(f"SIGSTOP to {names} for {fault.seconds:.1f} s")
                 self._supervisor.freeze(victims[0], fault.seconds)
             case "freeze-leader" | "freeze-both":
-                self._tell(f"SIGSTOP to {leader.name if leader else 'no leader'} for {fault.seconds:.1f} s")
+                self._log(f"SIGSTOP to {leader.name if leader else 'no leader'} for {fault.seconds:.1f} s")
                 if leader is not None:
                     self._supervisor.freeze(leader, fault.seconds)
                 if fault.kind == "freeze-both":
-                    self._tell(f"SIGSTOP to {names} for {fault.seconds:.1f} s")
+                    self._log(f"SIGSTOP to {names} for {fault.seconds:.1f} s")
                     self._supervisor.freeze(victims[0], fault.seconds)
             case "twin":
-                self._tell(f"SIGSTOP to {names} for {fault.seconds:.1f} s, and a successor at once")
+                self._log(f"SIGSTOP to {names} for {fault.seconds:.1f} s, and a successor at once")
                 self._supervisor.twin(victims[0], fault.seconds)
 
     def _kill_participants(self, victims: list[Slot]) -> None:
@@ -252,17 +253,17 @@ class _Nemesis:
         name = (await status_of(self._cluster)).get("leader")
         return next((slot for slot in self._supervisor.coordinators if slot.name == name), None)
 
-    def _tell(self, line: str) -> None:
+    def _log(self, line: str) -> None:
         at = asyncio.get_running_loop().time() - self._begun
         self._say(f"{at:7.2f}  {line}")
 
 
-async def _come_to_rest(
+async def _recover_and_snapshot(
     cluster: LocalCluster, supervisor: Supervisor, say: Callable[[str], None], outcome: Outcome
 ) -> None:
     """Wait for recovery and take a final epoch. Retry, since a twin may still exit and cause another rollback."""
     for attempts_left in reversed(range(LAST_TRIES)):
-        await _calm(cluster, supervisor, say, outcome)
+        await _wait_for_recovery(cluster, supervisor, say, outcome)
         try:
             await bank.last_epoch(cluster)
         except ClusterFailed as error:
@@ -274,7 +275,9 @@ async def _come_to_rest(
             return
 
 
-async def _calm(cluster: LocalCluster, supervisor: Supervisor, say: Callable[[str], None], outcome: Outcome) -> None:
+async def _wait_for_recovery(
+    cluster: LocalCluster, supervisor: Supervisor, say: Callable[[str], None], outcome: Outcome
+) -> None:
     """Wait until all participants work again, in one incarnation."""
     loop = asyncio.get_running_loop()
     begun = loop.time()

@@ -78,7 +78,7 @@ class Supervisor:
     def begin(self) -> None:
         """Start the participants, and from now on restart every process that exits."""
         for slot in (*self.participants, *self.coordinators):
-            self._spawn(self._keep(slot), self._tasks)
+            self._spawn(self._supervise(slot), self._tasks)
 
     async def wait_ready(self, seconds: float) -> list[str]:
         """Wait until every participant says that it is a member. Returns the names of those that do not."""
@@ -110,7 +110,7 @@ class Supervisor:
         slot.ready.clear()
         self._spawn(self._wake_twin(slot, child, seconds), self._twins)
         slot.child = None
-        self._spawn(self._keep(slot), self._tasks)
+        self._spawn(self._supervise(slot), self._tasks)
 
     async def calm(self) -> None:
         """Wait until all frozen processes are awake again and every twin has ended."""
@@ -129,7 +129,7 @@ class Supervisor:
         tasks.add(task)
         task.add_done_callback(tasks.discard)
 
-    async def _keep(self, slot: Slot) -> None:
+    async def _supervise(self, slot: Slot) -> None:
         while True:
             if slot.child is None:
                 slot.ready.clear()
@@ -141,14 +141,14 @@ class Supervisor:
                 if slot_ready and slot.child is child:
                     slot.ready.set()
             await child.wait()
-            self._judge_end(child)
+            self._check_exit(child)
             if slot.child is not child:
                 return  # This was a twin, whose successor is supervised separately.
             slot.ready.clear()
             slot.child = None
             await asyncio.sleep(RESTART_SECONDS)
 
-    def _judge_end(self, child: Child) -> None:
+    def _check_exit(self, child: Child) -> None:
         code = child.returncode
         if child.ended_on_purpose:
             return

@@ -82,7 +82,8 @@ def release(version: int) -> type[Customer]:
 def main(name: str, keys: str, disk: str, database: str, bank: str, version: str) -> None:
     """Run until SIGTERM. If `keys` is empty, the worker is configured with ``database=`` alone."""
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(name)s %(message)s")
-    client, kind = BankClient(bank), release(int(version))
+    client = BankClient(bank)
+    kind = release(int(version))
     settings: dict[str, Any] = {"database": database}
     if keys:
         settings = {"id": name, "folder": keys, "local": disk, "log": database, "listen": "0.0.0.0:7600"}

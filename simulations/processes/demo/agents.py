@@ -86,7 +86,8 @@ class Account(Agent, kind="account"):
 @rule(reads={Account: ["balance"]}, messages=[Transfer])
 def money(cut: EpochView) -> bool | str:
     """Balances and transfers on their way add up to what the accounts began with."""
-    total, expected = cut.total("balance", lambda transfer: transfer.cents), len(cut.agents()) * START_CENTS
+    total = cut.total("balance", lambda transfer: transfer.cents)
+    expected = len(cut.agents()) * START_CENTS
     return bool(total == expected) or f"{total} cents instead of {expected}"
 
 
@@ -256,7 +257,8 @@ def make(
     """
     match kind:
         case "account":
-            index, count = accounts.index(f"account/{name}"), len(accounts)
+            index = accounts.index(f"account/{name}")
+            count = len(accounts)
             peers = {accounts[(index + step) % count] for step in (1, count - 1, count // 2)} - {f"account/{name}"}
             return Account(name, peers=tuple(sorted(peers)))
         case "intake":

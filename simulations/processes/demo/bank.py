@@ -128,7 +128,7 @@ async def run(
     )
     await cluster.call("PUT", "/v1/policy", POLICY)
     begun = loop.time()
-    reporter = asyncio.create_task(_tell_epochs(cluster, say))
+    reporter = asyncio.create_task(_report_epochs(cluster, say))
     try:
         await cluster.work_for(seconds / 5)
         await _kill_in_a_charge(cluster, bank, specs, say, result)
@@ -139,7 +139,7 @@ async def run(
             await _kill_leader(cluster, say, result)
         await cluster.work_for(max(seconds - (loop.time() - begun), 2.0))
         await last_epoch(cluster)
-        await _hear_the_rule(cluster, result)
+        await _check_money_rule(cluster, result)
     finally:
         reporter.cancel()
         with contextlib.suppress(asyncio.CancelledError):
@@ -221,7 +221,7 @@ def _recovered(result: Result, recovery: Recovery) -> None:
     result.recovery_seconds = max((entry.seconds for entry in result.recoveries), key=lambda seconds: seconds.total)
 
 
-async def _tell_epochs(cluster: LocalCluster, say: Callable[[str], None]) -> None:
+async def _report_epochs(cluster: LocalCluster, say: Callable[[str], None]) -> None:
     reported: set[int] = set()
     while True:
         try:
@@ -237,11 +237,11 @@ async def _tell_epochs(cluster: LocalCluster, say: Callable[[str], None]) -> Non
                 in_flight = f"{epoch['in_flight']} message{'s' * (epoch['in_flight'] != 1)} in flight"
                 say(f"  epoch {epoch['epoch']} committed in {epoch['duration_ms']} ms, {in_flight}")
             else:
-                say(f"  epoch {epoch['epoch']} aborted: {abort_words(epoch.get('abort') or {})}")
+                say(f"  epoch {epoch['epoch']} aborted: {describe_abort(epoch.get('abort') or {})}")
         await asyncio.sleep(0.3)
 
 
-def abort_words(abort: dict[str, Any]) -> str:
+def describe_abort(abort: dict[str, Any]) -> str:
     """Participant, phase and cause of an abort."""
     who = f"{abort['participant']}, " if abort.get("participant") else ""
     return f"{who}phase {abort.get('phase', 'unknown')}: {abort.get('cause', 'no cause given')}"
@@ -300,7 +300,7 @@ async def _wait_no_open_epoch(cluster: LocalCluster) -> None:
     raise ClusterFailed("an epoch is still open, although no new one is started and its deadline has passed")
 
 
-async def _hear_the_rule(cluster: LocalCluster, result: Result) -> None:
+async def _check_money_rule(cluster: LocalCluster, result: Result) -> None:
     """Wait until the ``money`` rule has checked the last epoch, and record every verdict other than "held"."""
     last = (await cluster.call("GET", "/v1/epochs/latest?fresh=1"))["epoch"]
     rule: dict[str, Any] = {}
@@ -319,7 +319,7 @@ async def _hear_the_rule(cluster: LocalCluster, result: Result) -> None:
     ]
 
 
-async def judge(cluster: LocalCluster, bank: BankProcess, result: Result) -> list[summary.EpochSums]:
+async def verify(cluster: LocalCluster, bank: BankProcess, result: Result) -> list[summary.EpochSums]:
     """Verify every retained epoch offline, check each cut's sums, and audit the bank's ledger. Fill in `result`."""
     # Collect garbage first. No more epochs commit, so nothing is deleted while the store is being read.
     await cluster.call("POST", "/v1/store/gc", {})

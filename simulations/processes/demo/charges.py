@@ -48,7 +48,8 @@ class BankProcess:
             ClusterFailed: The bank makes no charge.
         """
         loop = asyncio.get_running_loop()
-        before, deadline = self._size(), loop.time() + CHARGE_WAIT_SECONDS
+        before = self._size()
+        deadline = loop.time() + CHARGE_WAIT_SECONDS
         while loop.time() < deadline:
             await asyncio.sleep(POLL_SECONDS)
             if self._size() > before:

@@ -102,7 +102,8 @@ class LocalCluster:
         ports = free_ports(2 * len(names))
         for index, name in enumerate(names):
             host = "127.0.0.1" if self.hosts is None else self.hosts.addresses[name]
-            http, raft = f"{host}:{ports[2 * index]}", f"{host}:{ports[2 * index + 1]}"
+            http = f"{host}:{ports[2 * index]}"
+            raft = f"{host}:{ports[2 * index + 1]}"
             self.coordinators.append(Coordinator(name, http, raft, self.folder / f"{name}.toml"))
         if len(names) > 1:
             make_certificates(self.folder / "tls", dict.fromkeys(names, ("127.0.0.1",)))

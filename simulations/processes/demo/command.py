@@ -107,7 +107,7 @@ def demo(
     say: Callable[[str], None] = lambda line: click.echo(line, err=as_json)  # noqa: E731
     try:
         code = asyncio.run(
-            _whole(
+            _run_demo(
                 folder.resolve(),
                 seconds,
                 participants,
@@ -129,7 +129,7 @@ def demo(
     sys.exit(code)
 
 
-async def _whole(
+async def _run_demo(
     folder: Path,
     seconds: float,
     participants: int,
@@ -175,7 +175,7 @@ async def _whole(
         await cluster.start_coordinators()
         if layout is not None:
             sums = await scripted.run(cluster, layout, script, transport=setting, say=say)
-            code = _tell_scripted(sums, say, as_json=as_json)
+            code = _report_scripted(sums, say, as_json=as_json)
         else:
             result = bank.Result()
             bank_process = await charges.start_bank(folder)
@@ -190,10 +190,10 @@ async def _whole(
                 careless=careless,
                 durability=durability,
             )
-            await bank.judge(cluster, bank_process, result)
-            code = _tell_bank(result, say, as_json=as_json)
+            await bank.verify(cluster, bank_process, result)
+            code = _report_bank(result, say, as_json=as_json)
         if keep:
-            _tell_keep(folder, say)
+            _print_keep_hints(folder, say)
             coordinators = [coordinator.child for coordinator in cluster.coordinators if coordinator.child is not None]
             await keep_running([*cluster.participants.values(), *coordinators], say)
     except asyncio.CancelledError:
@@ -208,7 +208,7 @@ async def _whole(
     return code
 
 
-def _tell_bank(result: Result, say: Callable[[str], None], *, as_json: bool) -> int:
+def _report_bank(result: Result, say: Callable[[str], None], *, as_json: bool) -> int:
     import msgspec
 
     from simulations.processes.demo import bank
@@ -221,7 +221,7 @@ def _tell_bank(result: Result, say: Callable[[str], None], *, as_json: bool) -> 
         say(f"epochs committed           {result.epochs_committed}")
         say(f"epochs aborted             {result.epochs_aborted}")
         for abort in result.aborted:
-            say(f"  epoch {abort['epoch']}: {bank.abort_words(abort)}")
+            say(f"  epoch {abort['epoch']}: {bank.describe_abort(abort)}")
         say(f"messages handled           {result.messages}")
         say(f"in-flight recorded         {result.in_flight_recorded} messages, over all cuts")
         say(f"money in each cut          {result.total_expected / 100:.2f} in {correct} of {len(result.totals)} cuts")
@@ -251,7 +251,7 @@ def _tell_bank(result: Result, say: Callable[[str], None], *, as_json: bool) -> 
     return 0 if result.consistent else 4
 
 
-def _tell_scripted(sums: list[EpochSums], say: Callable[[str], None], *, as_json: bool) -> int:
+def _report_scripted(sums: list[EpochSums], say: Callable[[str], None], *, as_json: bool) -> int:
     consistent = all(cut.right for cut in sums)
     if as_json:
         document = {
@@ -272,7 +272,7 @@ def _tell_scripted(sums: list[EpochSums], say: Callable[[str], None], *, as_json
     return 0 if consistent else 4
 
 
-def _tell_keep(folder: Path, say: Callable[[str], None]) -> None:
+def _print_keep_hints(folder: Path, say: Callable[[str], None]) -> None:
     say("")
     say("the cluster stays up; in another terminal:")
     say(f"  export CLEANCUT_DIR={folder}")

@@ -16,10 +16,10 @@ from typing import Final
 from protocol.errors import ConfigError
 
 FIRST: Final = 10_240
-BEHIND: Final = 32_000
+END: Final = 32_000
 BLOCK: Final = 128
 
-_next = secrets.choice(range(FIRST, BEHIND, BLOCK))
+_next = secrets.choice(range(FIRST, END, BLOCK))
 _claimed: set[int] = set()
 
 
@@ -29,15 +29,16 @@ def free_ports(count: int) -> list[int]:
     Raises:
         ConfigError: There are not enough free ports.
     """
-    global _next
+    global _next  # noqa: PLW0603 - one counter per process
     ports: list[int] = []
-    for _ in range(BEHIND - FIRST):
+    for _ in range(END - FIRST):
         if len(ports) == count:
             return ports
-        port, _next = _next, _next + 1 if _next + 1 < BEHIND else FIRST
+        port = _next
+        _next = _next + 1 if _next + 1 < END else FIRST
         if _claim(port - port % BLOCK) and _is_free(port):
             ports.append(port)
-    raise ConfigError("ports", f"{count} free ports between {FIRST} and {BEHIND} are needed; {len(ports)} were found")
+    raise ConfigError("ports", f"{count} free ports between {FIRST} and {END} are needed; {len(ports)} were found")
 
 
 def _claim(block: int) -> bool:

@@ -85,7 +85,7 @@ def _answer(document: dict[str, Any]) -> None:
     sys.stdout.flush()
 
 
-class Returns:
+class RecoveryTimer:
     """Records when the first turn after each recovery finishes, on the monotonic clock that all processes share."""
 
     def __init__(self, participant: Participant, times: dict[str, float]) -> None:
@@ -118,7 +118,7 @@ class Returns:
             self.times |= {"resumed": now, "resumed_cpu": time.process_time()}
 
 
-async def _obey(participant: Participant, line: bytes, meter: StallMeter, returns: Returns) -> None:
+async def _handle_command(participant: Participant, line: bytes, meter: StallMeter, returns: RecoveryTimer) -> None:
     command = msgspec.json.decode(line)
     match command["do"]:
         case "ingest":
@@ -163,7 +163,7 @@ async def run(spec: Spec) -> int:
         asyncio.TaskGroup() as group,
     ):
         times |= {"entered": loop.time(), "entered_cpu": time.process_time()}
-        returns = Returns(participant, times)
+        returns = RecoveryTimer(participant, times)
         running = group.create_task(participant.run())
         running.add_done_callback(lambda _: stopped.set())
         tasks = (
@@ -188,14 +188,18 @@ async def _work(participant: Participant, name: str, meter: StallMeter) -> None:
 
 
 async def _serve(
-    participant: Participant, reader: asyncio.StreamReader, meter: StallMeter, returns: Returns, stopped: asyncio.Event
+    participant: Participant,
+    reader: asyncio.StreamReader,
+    meter: StallMeter,
+    returns: RecoveryTimer,
+    stopped: asyncio.Event,
 ) -> None:
     while line := await reader.readline():
-        await _obey(participant, line, meter, returns)
+        await _handle_command(participant, line, meter, returns)
     stopped.set()
 
 
-async def _watch(participant: Participant, meter: StallMeter, returns: Returns, stopped: asyncio.Event) -> None:
+async def _watch(participant: Participant, meter: StallMeter, returns: RecoveryTimer, stopped: asyncio.Event) -> None:
     async for event in participant.events():
         logging.getLogger("demo").info("%s", event)
         meter.note(event)

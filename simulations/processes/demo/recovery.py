@@ -38,7 +38,7 @@ class RecoverySeconds(msgspec.Struct, kw_only=True):
     """Time until every participant (with a turn log: the killed one) had finished a new turn."""
     total: float = 0.0
 
-    def words(self, *, alone: bool = False) -> str:
+    def describe(self, *, alone: bool = False) -> str:
         """Format the times. `alone` means that the participant resumed from its log, without a rollback."""
         if alone:
             return (
@@ -104,7 +104,8 @@ async def kill_participant(
     loop = asyncio.get_running_loop()
     child.kill()
     # Wall clock, as in the coordinators' records on the same machine.
-    killed, killed_at = loop.time(), time.time()
+    killed = loop.time()
+    killed_at = time.time()
     await child.wait()
     agents = ", ".join(f"{kind}/{name}" for kind, name in spec.agents)
     say(f"SIGKILL to {spec.id} (process {child.pid}; {agents}), {where}")
@@ -129,7 +130,7 @@ async def kill_participant(
         replay=round(max(total - begun - load, 0.0), 3),
         total=round(total, 3),
     )
-    say(f"  {seconds.words()}")
+    say(f"  {seconds.describe()}")
     return Recovery(
         participant=spec.id,
         incarnation=int(record["incarnation"]),
@@ -160,7 +161,7 @@ async def _resumed(
         total=round(times["resumed"] - killed, 3),
     )
     say(f"  {spec.id} resumed from its turn log; the others kept running")
-    say(f"  {seconds.words(alone=True)}")
+    say(f"  {seconds.describe(alone=True)}")
     return Recovery(participant=spec.id, incarnation=after, epoch=0, cause="killed", seconds=seconds)
 
 

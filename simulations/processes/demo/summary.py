@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from protocol.epochs import stored
-from protocol.epochs.tombstones import is_forsaken
+from protocol.epochs.tombstones import is_abandoned
 from protocol.offline.reader import EpochReader
 from protocol.offline.verify import verify_epoch
 from simulations.processes.demo.agents import START_CENTS
@@ -45,7 +45,7 @@ class EpochSums(msgspec.Struct, kw_only=True):
 def committed_epochs(store: ObjectStore) -> list[int]:
     """Epochs that have a manifest, ascending."""
     numbers = sorted(int(key.removeprefix("epochs/").removesuffix(".json")) for key in store.list("epochs/"))
-    return [number for number in numbers if not is_forsaken(store, number)]
+    return [number for number in numbers if not is_abandoned(store, number)]
 
 
 def read_manifest(store: ObjectStore, epoch: int) -> Manifest:

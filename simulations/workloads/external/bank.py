@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
     from participant.sinks.base import SinkOutput
     from simulations.cluster.cluster import SimulatedCluster
-    from simulations.cluster.participant import ParticipantLife
+    from simulations.cluster.participant import ParticipantProcess
     from simulations.world.prng import Prng
 
 PAUSE_NS_MAX: Final = 400 * MS
@@ -162,7 +162,7 @@ class Outside:
 class Ways:
     """One process's client for the bank and the archive."""
 
-    def __init__(self, outside: Outside, life: ParticipantLife) -> None:
+    def __init__(self, outside: Outside, life: ParticipantProcess) -> None:
         self._outside = outside
         self._life = life
         streams = [
@@ -208,7 +208,8 @@ class Ways:
             return DidNotHappen() if receipt is None else int(receipt)
 
     async def _charge(self, order: str, cents: int, token: str, *, forgiving: bool) -> Any:  # noqa: ANN401 - the bank's answer
-        outside, sent = self._outside, self._outside.cluster.world.now
+        outside = self._outside
+        sent = self._outside.cluster.world.now
 
         def arrive() -> int:
             repeated = outside.bank.repeated
@@ -263,7 +264,8 @@ class Ways:
         Raises:
             BankFailed: The request or its response was lost.
         """
-        life, random = self._life, self._random
+        life = self._life
+        random = self._random
         self._outside.requests.append(f"a request of {life.name} at {life.now / 1e6:.3f} ms")
         answer: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
         latency_ns = random.below(self._outside.there_ns)
@@ -274,7 +276,8 @@ class Ways:
         return response
 
     def _arrived(self, arrive: Callable[[], Any], answer: asyncio.Future[Any]) -> None:
-        life, random = self._life, self._random
+        life = self._life
+        random = self._random
         if life.cluster.forked is not None:
             raise Violation("I37", f"a dry-run fork sent an external request from {life.name}")
         response: Any

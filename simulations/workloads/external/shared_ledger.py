@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from participant.effects.backend import RuledEffects, by_time
+from participant.effects.backend import BaseEffects, by_time
 from participant.effects.entries import State
 from protocol.errors import Unreachable
 from simulations.workloads.external.bank import BankFailed
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from simulations.workloads.external.bank import Ways
 
 
-class SharedEffects(RuledEffects):
+class SharedEffects(BaseEffects):
     """One process's client for the shared ledger (a `participant.effects.backend.EffectBackend`).
 
     Args:

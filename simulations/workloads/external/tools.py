@@ -19,7 +19,7 @@ from simulations.world.prng import stream
 from simulations.world.violations import Violation
 
 if TYPE_CHECKING:
-    from simulations.cluster.participant import ParticipantLife
+    from simulations.cluster.participant import ParticipantProcess
 
 _TOKEN_BYTES: Final = 16
 
@@ -94,7 +94,7 @@ class Effects:
 class Tools:
     """One process's client for the tools."""
 
-    def __init__(self, effects: Effects, life: ParticipantLife, *, there_ns: int) -> None:
+    def __init__(self, effects: Effects, life: ParticipantProcess, *, there_ns: int) -> None:
         """Create the client.
 
         Args:

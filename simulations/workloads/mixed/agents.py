@@ -12,14 +12,14 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from participant import Agent, Backoff, Context, Retry, handler, keyed, migration, value
-from simulations.oracles.delivery.cancels import DONE, TIDIED
+from simulations.oracles.delivery.cancels import CLEANED_UP, DONE
 from simulations.oracles.delivery.mixed import PRICES
-from simulations.workloads.mixed.plans import draw_plan
+from simulations.workloads.mixed.plans import generate_plan
 from simulations.workloads.mixed.walk import Bill, MixedWalk
 from simulations.workloads.replay.workload import Clerk, Note
 
 if TYPE_CHECKING:
-    from simulations.cluster.participant import ParticipantLife
+    from simulations.cluster.participant import ParticipantProcess
     from simulations.oracles.delivery.cancels import JobRun
     from simulations.workloads.mixed.plans import Plan
     from simulations.workloads.mixed.workload import Mixed
@@ -80,7 +80,7 @@ class Desk(Agent, kind="desk"):
     def __init__(self, name: str, workload: Mixed) -> None:
         super().__init__(name)
         self._workload = workload
-        self.life: ParticipantLife
+        self.life: ParticipantProcess
 
     def __cleancut_program__(self) -> tuple[object, ...]:
         return (self._workload.release_of(self.life, self.id),)
@@ -93,13 +93,15 @@ class Desk(Agent, kind="desk"):
     @handler
     def on_later(self, ctx: Context, later: Later) -> None:
         """Schedule the job. After a rollback, it may overtake other jobs."""
-        ctx.after(draw_plan(self._workload.options, later.name).timer, Work(later.name))
+        ctx.after(generate_plan(self._workload.options, later.name).timer, Work(later.name))
 
     @handler
     async def on_work(self, ctx: Context, work: Work) -> str:
         """Run the remaining rounds, and clean up after a cancellation as the manual recommends."""
-        workload, judged, name = self._workload, self._workload.judged, work.name
-        plan = draw_plan(workload.options, name)
+        workload = self._workload
+        judged = self._workload.judged
+        name = work.name
+        plan = generate_plan(workload.options, name)
         job = judged.job_begins(name, 0 if plan.has_bug else ctx.attempt, ", ".join(map(str, plan.rounds)))
         judged.check_balance(self.id, self.state_version, self.balance, self.ends.values())
         judged.require(self.ends.get(name) != DONE, "P7", f"a job is done twice: {name}")
@@ -113,7 +115,7 @@ class Desk(Agent, kind="desk"):
                 raise
             self.life.cluster.probes.hit(f"mixed.tidies_and_{plan.tidies}s")
             await self._walk(ctx, job, "tidy", plan.tidying).node(plan.tidying, name)
-            self.ends[name] = TIDIED
+            self.ends[name] = CLEANED_UP
             if plan.tidies == "commit":
                 await ctx.commit()
                 raise
@@ -126,7 +128,8 @@ class Desk(Agent, kind="desk"):
         return self.replies[name]
 
     async def _rounds(self, ctx: Context, plan: Plan, job: JobRun) -> None:
-        workload, first = self._workload, self.rounds.get(job.name, 0)
+        workload = self._workload
+        first = self.rounds.get(job.name, 0)
         for number in range(first, len(plan.rounds)):
             if number > first:
                 self.rounds[job.name] = number

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
     from simulations.cluster.cluster import SimulatedCluster
-    from simulations.oracles.delivery.mixed import Asked, MixedJudge
+    from simulations.oracles.delivery.mixed import MixedOracle, RequestedStep
 
 # ruff: noqa: FBT003 - a step's arguments
 
@@ -29,7 +29,7 @@ class Caller(NamedTuple):
     """Context that reaches a step function without being one of its recorded arguments."""
 
     bank: Bank
-    asked: Asked
+    asked: RequestedStep
 
 
 ASKED: Final[ContextVar[Caller]] = ContextVar("who has asked for this step")
@@ -38,7 +38,7 @@ ASKED: Final[ContextVar[Caller]] = ContextVar("who has asked for this step")
 class Bank(Tools):
     """The tools, extended to report the origin of each call to the oracle."""
 
-    def __init__(self, cluster: SimulatedCluster, judge: MixedJudge) -> None:
+    def __init__(self, cluster: SimulatedCluster, judge: MixedOracle) -> None:
         super().__init__(cluster, judge)
         self._mixed = judge
         self._tried: set[str] = set()

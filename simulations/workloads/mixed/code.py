@@ -18,24 +18,24 @@ from simulations.world.violations import LivenessViolation
 if TYPE_CHECKING:
     from participant import Agent
     from simulations.cluster.cluster import SimulatedCluster
-    from simulations.cluster.participant import ParticipantLife
+    from simulations.cluster.participant import ParticipantProcess
 
 RAISE_THE_VERSION: Final = frozenset({"version", "broken", "taken-back"})
 _TAKEN_BACK_NS: Final = 700 * MS
 """Long enough for the process whose end began the deploy to start again."""
-_GOES_ON_NS: Final = 20 * SECOND
+_RESPONSE_NS: Final = 20 * SECOND
 """Time in which healthy hosts must respond: several times the duration of a takeover plus a rollback."""
 _GRACE_NS: Final = 25 * SECOND
 """A process that has not left by then is killed, as by Kubernetes."""
 
 
-class Code:
+class Releases:
     """The application releases of one run."""
 
     def __init__(self, cluster: SimulatedCluster) -> None:
         self._cluster = cluster
         self._change = cluster.options.change
-        self._releases: dict[ParticipantLife, int] = {}
+        self._releases: dict[ParticipantProcess, int] = {}
         self.pinged = False
 
     def _newest(self) -> int:
@@ -47,48 +47,48 @@ class Code:
             return int(cluster.healing)
         return int(bool(self._change) and (cluster.healing or cluster.world.now >= cluster.options.change_ns))
 
-    def starts(self, life: ParticipantLife) -> None:
+    def starts(self, life: ParticipantProcess) -> None:
         """Assign a release to a new process."""
         self._releases[life] = self._newest() if life.host is None else self._releases[life.host]
         if self._releases[life]:
             self._cluster.probes.hit(f"mixed.new_{self._change}")
 
-    def is_new(self, life: ParticipantLife) -> bool:
+    def is_new(self, life: ParticipantProcess) -> bool:
         """Whether a process has changed code."""
         return bool(self._releases[life])
 
-    def audits(self, life: ParticipantLife) -> bool:
+    def audits(self, life: ParticipantProcess) -> bool:
         """Whether this process's desks send messages to the new kind, rather than only hosting it."""
         return self._change == "kind" and self.is_new(life) and "audits" in self._cluster.options.features
 
-    def kinds(self, life: ParticipantLife | None) -> tuple[type[Agent], ...]:
+    def kinds(self, life: ParticipantProcess | None) -> tuple[type[Agent], ...]:
         """Return the desk and cashier classes of a process. None stands for a process that starts now."""
         release = self._newest() if life is None else self._releases[life]
         if release and self._change in RAISE_THE_VERSION:
             return BrokenDesk if self._change == "broken" and release == 1 else CentsDesk, Cashier
         return Desk, Cashier
 
-    def hosted(self, life: ParticipantLife) -> tuple[type[Agent], ...]:
+    def hosted(self, life: ParticipantProcess) -> tuple[type[Agent], ...]:
         """The classes that a process hosts on demand."""
         kinds = self.kinds(life) if "on-demand" in self._cluster.options.features else ()
         return (*kinds, Auditor) if self._change == "kind" and self.is_new(life) else kinds
 
-    def _processes(self) -> list[ParticipantLife]:
+    def _processes(self) -> list[ParticipantProcess]:
         return [life for life in self._releases if life.alive and life.host is None]
 
-    def demand_healthy_go_on(self) -> None:
+    def check_healthy_hosts_respond(self) -> None:
         """Check that healthy hosts keep responding while a lost host's agents wait for compatible code.
 
         Raises:
             LivenessViolation: I31.
         """
         world = self._cluster.world
-        end = world.now + _GOES_ON_NS
+        end = world.now + _RESPONSE_NS
 
-        def cashiers(life: ParticipantLife) -> list[str]:
+        def cashiers(life: ParticipantProcess) -> list[str]:
             return [host.id for host in life.hosts if life.alive and isinstance(host.agent, Cashier)]
 
-        def ping(life: ParticipantLife) -> None:
+        def ping(life: ParticipantProcess) -> None:
             # A fenced process is still alive while it shuts down. If this ping is refused, a later one may succeed.
             with suppress(FencedError):
                 life.ingest(cashiers(life)[0], Ping())
@@ -109,7 +109,8 @@ class Code:
 
     def roll_out(self) -> None:
         """Replace the processes that have older code, one after the other."""
-        cluster, world = self._cluster, self._cluster.world
+        cluster = self._cluster
+        world = self._cluster.world
         for life in self._processes():
             end = world.now + _GRACE_NS
             while life.alive and self._releases[life] != self._newest():

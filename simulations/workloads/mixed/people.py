@@ -16,17 +16,17 @@ from protocol.control.messages import Ingest
 from protocol.errors import SnapshotError
 from simulations.oracles.delivery.cancels import Job
 from simulations.workloads.mixed.agents import Later, Look, Work
-from simulations.workloads.mixed.plans import draw_plan
+from simulations.workloads.mixed.plans import generate_plan
 from simulations.world.event_queue import MS
 from simulations.world.prng import log_uniform, stream
 
 if TYPE_CHECKING:
     from participant.effects.parked import Parked
     from participant.runtime.lifecycle.driver import Driver
-    from simulations.cluster.participant import ParticipantLife
+    from simulations.cluster.participant import ParticipantProcess
     from simulations.workloads.mixed.workload import Mixed
 
-_LOOK_NS: Final = 200 * MS
+_POLL_NS: Final = 200 * MS
 _READ_NS: Final = 30 * MS
 _WAITING_MAX: Final = 3
 """Users submit no job to a desk that has this many unhandled messages."""
@@ -37,20 +37,21 @@ class Users:
 
     def __init__(self, workload: Mixed) -> None:
         self._workload = workload
-        self._judged = workload.judged
+        self._oracle = workload.judged
         self._options = workload.options
         self._random = stream(workload.options.seed, "mixed users")
-        self.asking: set[ParticipantLife] = set()
+        self.asking: set[ParticipantProcess] = set()
         """Processes on which a user awaits an acknowledgement, so that another job may still arrive."""
 
-    def begin(self, life: ParticipantLife) -> None:
+    def begin(self, life: ParticipantProcess) -> None:
         """Start a user and the operator on a process that has become a member."""
         assert life.driver is not None, "it is a member"
         life.run(self._use(life, life.driver), name="user")
-        life.later(_LOOK_NS, self._look, life, set())
+        life.later(_POLL_NS, self._poll, life, set())
 
-    async def _use(self, life: ParticipantLife, driver: Driver) -> None:
-        random, jobs = self._random, self._judged.cancels.jobs
+    async def _use(self, life: ParticipantProcess, driver: Driver) -> None:
+        random = self._random
+        jobs = self._oracle.cancels.jobs
         while True:
             await asyncio.sleep(log_uniform(random, 60, 700) / 1000)
             if life.now >= self._options.faults_ns or driver.lifetime.ended.is_set():
@@ -58,7 +59,8 @@ class Users:
             local_desks = [desk for desk in self._workload.desks if life.member and life.machine.router.is_here(desk)]
             if not local_desks:
                 continue
-            desk, cancels = random.pick(local_desks), random.chance(2, 5) and "cancels" in self._options.features
+            desk = random.pick(local_desks)
+            cancels = random.chance(2, 5) and "cancels" in self._options.features
             waiting = [message for host in life.hosts if host.id == desk for message, _ in host.unhandled()]
             waiting_jobs = [message.token for message in waiting if message.token in jobs]
             self.asking.add(life)
@@ -66,13 +68,13 @@ class Users:
                 if cancels and waiting_jobs:
                     await self._cancel(driver, desk, random.pick([waiting_jobs[0], *waiting_jobs]))
                 elif len(waiting) < _WAITING_MAX:
-                    await self._give(life, driver, desk)
+                    await self._submit(life, driver, desk)
             self.asking.discard(life)
 
-    async def _give(self, life: ParticipantLife, driver: Driver, desk: str) -> None:
-        cancels = self._judged.cancels
+    async def _submit(self, life: ParticipantProcess, driver: Driver, desk: str) -> None:
+        cancels = self._oracle.cancels
         name = f"j{len(cancels.jobs)}"
-        plan = draw_plan(self._options, name)
+        plan = generate_plan(self._options, name)
         job = cancels.jobs[name] = Job(desk, tidies=bool(plan.tidies), commits=False)
         cancels.note("Gives", f"{name} to {desk}")
         if plan.timer:
@@ -82,31 +84,33 @@ class Users:
             life.run(self._await_reply(life, driver, desk, name, taken.id), name="caller")
         job.acknowledged = True
 
-    async def _await_reply(self, life: ParticipantLife, driver: Driver, desk: str, job: str, message: bytes) -> None:
+    async def _await_reply(self, life: ParticipantProcess, driver: Driver, desk: str, job: str, message: bytes) -> None:
         with suppress(SnapshotError):
             outcome = await driver.replies.wait(desk, message, 5)
             if outcome.answer is not None:
-                self._judged.replied(life, job, outcome.answer.value)
+                self._oracle.replied(life, job, outcome.answer.value)
 
     async def _cancel(self, driver: Driver, desk: str, job: str) -> None:
-        cancels = self._judged.cancels
+        cancels = self._oracle.cancels
         # Mark the job before the request: the cancellation may take effect even if its response is lost.
-        cancels.jobs[job].meant = True
+        cancels.jobs[job].targeted = True
         cancels.note("Cancels", job)
         if await driver.input.cancel(desk, job):
             cancels.hit(job)
 
     # --- readers ------------------------------------------------------------------------------------------------------
 
-    def read(self, life: ParticipantLife) -> None:
+    def read(self, life: ParticipantProcess) -> None:
         """Query a desk that the leader has placed on this process: often during a restore, and rarely otherwise."""
         if life.now >= self._options.faults_ns:
             return
         life.later(_READ_NS, self.read, life)
-        leader, desk = life.cluster.log.leader, self._random.pick(self._workload.desks)
+        leader = life.cluster.log.leader
+        desk = self._random.pick(self._workload.desks)
         if leader is None or life.driver is None or (life.member and not self._random.chance(1, 20)):
             return
-        state, machine = leader.ledger.state, life.machine
+        state = leader.ledger.state
+        machine = life.machine
         if life.member and (machine.topology is None or machine.topology.version != state.topology.version):
             return  # a real read shares the control connection, so it cannot overtake the topology update
         if not life.member and (state.incarnation_begun or state.rollback is None):
@@ -117,31 +121,31 @@ class Users:
         if any(desk in member.agents or desk in member.shards - member.releasing for member in memberships):
             life.run(self._read(life, life.driver, desk), name="reader")
 
-    async def _read(self, life: ParticipantLife, driver: Driver, desk: str) -> None:
+    async def _read(self, life: ParticipantProcess, driver: Driver, desk: str) -> None:
         name, version, body = driver.input.encoded(Look())
         request = Ingest(
             session=0, request=0, agent=desk, name=name, version=version, body=body, encoded=True, call=True
         )
-        answer = await driver.input.take_asked(request)
+        answer = await driver.input.take_request(request)
         if answer is not None and not answer.code:
             life.cluster.probes.hit("mixed.read")
             text = f"a read is taken as input, and waits behind the turns of its agent: {desk} at {life.name}"
-            self._judged.require(bool(answer.reply), "P10", text)
+            self._oracle.require(bool(answer.reply), "P10", text)
 
     # --- the operator -------------------------------------------------------------------------------------------------
 
-    def _look(self, life: ParticipantLife, settling: set[str]) -> None:
-        life.later(_LOOK_NS, self._look, life, settling)
+    def _poll(self, life: ParticipantProcess, settling: set[str]) -> None:
+        life.later(_POLL_NS, self._poll, life, settling)
         if not life.member:
             return
         for question in life.participant.questions():
-            self._judged.question_listed(question.question, question.token)
+            self._oracle.question_listed(question.question, question.token)
         for turn in life.participant.parked:
             if turn.token not in settling:
                 settling.add(turn.token)
                 life.run(self._settle(life, turn, settling), name="operator")
 
-    async def _settle(self, life: ParticipantLife, turn: Parked, settling: set[str]) -> None:
+    async def _settle(self, life: ParticipantProcess, turn: Parked, settling: set[str]) -> None:
         """Settle a parked step according to what the bank actually did."""
         outcome = await self._workload.tools.find(turn.token)
         settlement: Settlement = outcome if isinstance(outcome, DidNotHappen) else Happened(outcome)

@@ -10,7 +10,7 @@ from __future__ import annotations
 from itertools import count
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from simulations.workloads.replay.trees import SHAPES, Node, draw_tree
+from simulations.workloads.replay.trees import SHAPES, Node, generate_tree
 from simulations.world.prng import log_uniform, stream
 
 if TYPE_CHECKING:
@@ -45,17 +45,22 @@ class Plan(NamedTuple):
     """Delay in seconds before a timer starts the job, or 0 if its input starts it directly."""
 
 
-def draw_plan(options: Options, job: str) -> Plan:
+def generate_plan(options: Options, job: str) -> Plan:
     """Generate a job's plan. The same seed and job name always give the same plan."""
-    random, features = stream(options.seed, f"plan {job}"), options.features
-    rounds, tidies = random.pick((1, 2, 2)), random.pick(("", "return", "return", "commit", "commit"))
+    random = stream(options.seed, f"plan {job}")
+    features = options.features
+    rounds = random.pick((1, 2, 2))
+    tidies = random.pick(("", "return", "return", "commit", "commit"))
     asks, fails, has_bug, is_timed = (bool(random.chance(1, one_in)) for one_in in (2, 2, 3, 2))
     timer = log_uniform(random, 200, 1500) / 1000
     refund = Node(random.pick(("once", "idempotent")), "refund", how="method")
     pause = Node("pause", "pause", seconds=log_uniform(random, 50, 1500) / 1000)
     question = (Node("ask", "pay back?"),) if asks and "tidy-questions" in features else ()
     return Plan(
-        tuple(_Drawing(options, f"{job}/{number}").round() for number in range(rounds if "commits" in features else 1)),
+        tuple(
+            _RoundGenerator(options, f"{job}/{number}").round()
+            for number in range(rounds if "commits" in features else 1)
+        ),
         "return" if tidies and "tidy-commits" not in features else tidies,
         Node("chain", "", (*question, pause, refund)),
         fails and "failures" in features,
@@ -64,7 +69,7 @@ def draw_plan(options: Options, job: str) -> Plan:
     )
 
 
-class _Drawing:
+class _RoundGenerator:
     """Generates one round.
 
     Threads, and parts that can fail an attempt, appear only in the outermost chain. A race against a thread is not
@@ -73,7 +78,7 @@ class _Drawing:
 
     def __init__(self, options: Options, name: str) -> None:
         self._options = options
-        self._on = options.features
+        self._features = options.features
         self._name = name
         self._random = stream(options.seed, f"round {name}")
         self._amounts: Iterator[int] = count(500)
@@ -82,19 +87,19 @@ class _Drawing:
         parts = [self._part(f".{index}") for index in range(self._random.pick((1, 1, 2)))]
         if self._options.change in {"function", "step"}:
             parts.insert(0, Node("renamed", ".fee"))
-        if "background" in self._on and stream(self._options.seed, f"background {self._name}").chance(1, 2):
+        if "background" in self._features and stream(self._options.seed, f"background {self._name}").chance(1, 2):
             return Node("background", "", (Node("chain", "&", tuple(parts)),))
         return Node("chain", "", tuple(parts))
 
     def _part(self, path: str) -> Node:
         random = self._random = stream(self._options.seed, f"part {self._name}{path}")
         candidates = [random.pick(_PARTS) for _ in range(6)]
-        form = next((part for part in candidates if part in self._on), "")
+        form = next((part for part in candidates if part in self._features), "")
         paths = [f"{path}.{index}" for index in range(random.pick((2, 2, 3)))]
         if form == "trees":
-            return self._enriched(draw_tree(random, path, 2))
+            return self._enriched(generate_tree(random, path, 2))
         if form == "inner":
-            return Node("inner", f"{path}^", (draw_tree(random, path, 1),))
+            return Node("inner", f"{path}^", (generate_tree(random, path, 1),))
         if form == "queues":
             items = tuple(self._leaf(child, ("once", "once", "idempotent", "call")) for child in paths)
             return Node("queue", path, items, how=random.pick(("1", "2")))
@@ -121,12 +126,13 @@ class _Drawing:
         """Vary a tree: some payments lose their resolver or go through an object, and some calls become bills."""
         if node.children:
             return node._replace(children=tuple(map(self._enriched, node.children)))
-        roll, how = self._random.below(4), self._random.pick(OBJECTS)
-        if node.form == "once" and roll < 2 and "doubts" in self._on:
+        roll = self._random.below(4)
+        how = self._random.pick(OBJECTS)
+        if node.form == "once" and roll < 2 and "doubts" in self._features:
             return node._replace(form="bare")
-        if node.form == "once" and roll == 2 and "objects" in self._on:
+        if node.form == "once" and roll == 2 and "objects" in self._features:
             return self._object(node.path, how)
-        if node.form == "call" and roll < 2 and "bills" in self._on:
+        if node.form == "call" and roll < 2 and "bills" in self._features:
             return node._replace(form="bill")
         return node
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 import msgspec
 
-from simulations.oracles.delivery.mixed import Asked
+from simulations.oracles.delivery.mixed import RequestedStep
 from simulations.workloads.mixed.bank import ASKED, Account, Caller, Card, debit_card, debit_of, function_named, pay_fee
 from simulations.workloads.replay.long_turns import InnerWalk
 from simulations.workloads.replay.tools import CALLER, Down
@@ -21,9 +21,9 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
     from participant import BlockingContext, Context
-    from simulations.cluster.participant import ParticipantLife
+    from simulations.cluster.participant import ParticipantProcess
     from simulations.oracles.delivery.cancels import JobRun
-    from simulations.oracles.delivery.same_way import TurnRun
+    from simulations.oracles.delivery.replay import TurnRun
     from simulations.workloads.mixed.workload import Mixed
     from simulations.workloads.replay.trees import Node
 
@@ -38,7 +38,14 @@ class MixedWalk(InnerWalk):
     """One execution of one round of a job, or of its cleanup after a cancellation."""
 
     def __init__(
-        self, workload: Mixed, life: ParticipantLife, ctx: Context, run: TurnRun, job: JobRun, *, tidies: bool = False
+        self,
+        workload: Mixed,
+        life: ParticipantProcess,
+        ctx: Context,
+        run: TurnRun,
+        job: JobRun,
+        *,
+        tidies: bool = False,
     ) -> None:
         super().__init__(workload, life, ctx, run)
         self.run = run
@@ -48,7 +55,7 @@ class MixedWalk(InnerWalk):
         self._tidies = tidies
 
     def _asks(self, what: str) -> None:
-        asked = Asked(self._job, what, self._tidies, after_cancellation=self._job.cancelled)
+        asked = RequestedStep(self._job, what, self._tidies, after_cancellation=self._job.cancelled)
         ASKED.set(Caller(self._bank, asked))
         CALLER.set(self._run.so_far())
 
@@ -74,7 +81,9 @@ class MixedWalk(InnerWalk):
         return await self._step(node._replace(how="method"), given)
 
     async def _object(self, node: Node, given: str) -> object:
-        ctx, what, cents = self._ctx, self._named(node), int(node.seconds)
+        ctx = self._ctx
+        what = self._named(node)
+        cents = int(node.seconds)
         self._life.cluster.probes.hit(f"way.object.{node.how}")
         shapes: dict[str, tuple[Any, ...]] = {
             "card": (Card(what).debit,),
@@ -91,8 +100,10 @@ class MixedWalk(InnerWalk):
         return await self.end(node.path, what, lambda: self._ctx.call(cashier, Bill(what), timeout=None))
 
     async def _renamed(self, node: Node, given: str) -> object:
-        what, name = self._named(node), "new_fee" if self._mixed.code.is_new(self._life) else "old_fee"
-        ctx, find = self._ctx, self._bank.find
+        what = self._named(node)
+        name = "new_fee" if self._mixed.code.is_new(self._life) else "old_fee"
+        ctx = self._ctx
+        find = self._bank.find
         if self._mixed.options.change == "step":
             return await self.end(node.path, what, lambda: ctx.step(pay_fee, what, name=name, resolve=find))
         return await self.end(node.path, what, lambda: ctx.step(function_named(name), what, resolve=find))

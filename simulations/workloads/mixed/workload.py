@@ -12,13 +12,13 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final
 import msgspec
 
 from protocol.envelope import MIGRATION_TYPE
-from simulations.oracles.delivery.mixed import MixedJudge
+from simulations.oracles.delivery.mixed import MixedOracle
 from simulations.workloads.awaited import PlainForms
 from simulations.workloads.external.bank import Ways
 from simulations.workloads.external.shared_ledger import SharedEffects
 from simulations.workloads.mixed.agents import Auditor, Cashier, CentsDesk, Desk, Later, Look, Ping, Work
 from simulations.workloads.mixed.bank import WITHOUT_RESOLVER, Bank
-from simulations.workloads.mixed.code import RAISE_THE_VERSION, Code
+from simulations.workloads.mixed.code import RAISE_THE_VERSION, Releases
 from simulations.workloads.mixed.people import Users
 from simulations.workloads.mixed.walk import Bill
 from simulations.workloads.replay.tools import People
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from participant.sinks.base import Sink
     from protocol.offline.reader import EpochReader
     from simulations.cluster.cluster import SimulatedCluster
-    from simulations.cluster.participant import ParticipantLife
+    from simulations.cluster.participant import ParticipantProcess
 
 _STILL_NS: Final = 15 * SECOND
 """Inactivity after which an agent with work counts as hung. The longest legitimate wait, during replay, is 5 s."""
@@ -64,14 +64,14 @@ class Mixed(SameWay):
     messages: ClassVar[tuple[type, ...]] = (Work, Later, Look, Ping, Bill, Request, Note)
     kinds: ClassVar[tuple[type[Agent], ...]] = (Desk, Cashier)
     real_threads: ClassVar[bool] = True
-    judged: MixedJudge  # type: ignore[mutable-override]  # it is set once
+    judged: MixedOracle  # type: ignore[mutable-override]  # it is set once
     tools: Bank  # type: ignore[mutable-override]  # as above
 
     def connected(self, cluster: SimulatedCluster) -> None:
         """Replace the oracle and tools of `same-way` with this workload's own."""
         super().connected(cluster)
         self.forms = _Forms()
-        self.judged = MixedJudge(cluster)
+        self.judged = MixedOracle(cluster)
         self.tools = Bank(cluster, self.judged)
         self.people = People(self.options.seed, self.judged)
         self.desks = [f"{Desk.kind}/{name}" for name in names_of(self.options)]
@@ -79,7 +79,7 @@ class Mixed(SameWay):
         """The longest that a write of the shared effect ledger takes."""
         self._at_a_fee: set[bytes] = set()
         """Messages whose turns have waited for a decision about a fee."""
-        self.code = Code(cluster)
+        self.code = Releases(cluster)
         self.users = Users(self)
 
     # --- programs -----------------------------------------------------------------------------------------------------
@@ -89,18 +89,18 @@ class Mixed(SameWay):
         kinds: Any = () if "on-demand" in self.options.features else self.code.kinds(None)
         return [cls(participant, self) for cls in kinds]
 
-    def hosted_by(self, life: ParticipantLife) -> tuple[type[Agent], ...]:
+    def hosted_by(self, life: ParticipantProcess) -> tuple[type[Agent], ...]:
         """Return the on-demand kinds of this process's release."""
         return self.code.hosted(life)
 
-    def release_of(self, life: ParticipantLife, agent: str) -> int:
+    def release_of(self, life: ParticipantProcess, agent: str) -> int:
         return int(self.code.is_new(life))
 
     def take(self, agent: str) -> Agent:
         """Create an agent for the ground truth, with a class that can load every state version."""
         return self._make(agent, (CentsDesk if self.options.change in RAISE_THE_VERSION else Desk, Cashier))
 
-    def take_at(self, life: ParticipantLife, agent: str) -> Agent:
+    def take_at(self, life: ParticipantProcess, agent: str) -> Agent:
         """An agent with the code of this process."""
         return self._make(agent, self.code.kinds(life))
 
@@ -109,7 +109,7 @@ class Mixed(SameWay):
         instance: Agent = next(cls for cls in (*kinds, Auditor) if cls.kind == kind)(name, self)
         return instance
 
-    def connect(self, life: ParticipantLife, sinks: list[Sink]) -> None:
+    def connect(self, life: ParticipantProcess, sinks: list[Sink]) -> None:
         """Assign a release to a new process, and schedule its optional features."""
         super().connect(life, sinks)
         self.code.starts(life)
@@ -118,20 +118,20 @@ class Mixed(SameWay):
         if life.host is None and "task-factory" in self.options.features:
             life.later(1 + self.random.below(3 * SECOND), _wrap_task_factory, life)
 
-    def effect_ledger(self, life: ParticipantLife) -> SharedEffects | None:
+    def effect_ledger(self, life: ParticipantProcess) -> SharedEffects | None:
         """Return the shared ledger if agents can move between hosts, otherwise None."""
         moves = self.options.elsewhere or "on-demand" in self.options.features
         return SharedEffects(self._ledger, Ways(self._outside, life)) if moves else None
 
-    def begin(self, life: ParticipantLife) -> None:
+    def begin(self, life: ParticipantProcess) -> None:
         """Start the users when a process first becomes a member."""
-        if not life.visited and life.host is None:
+        if not life.users_started and life.host is None:
             self.users.begin(life)
         super().begin(life)
 
     # --- checks -------------------------------------------------------------------------------------------------------
 
-    def parked(self, life: ParticipantLife, turn: Parked) -> None:
+    def parked(self, life: ParticipantProcess, turn: Parked) -> None:
         """Only a step without a resolver, or one that new code has renamed, may need the operator.
 
         Raises:
@@ -146,7 +146,7 @@ class Mixed(SameWay):
         if not renamed and not (turn.cause == "in-doubt" and any(name in turn.step for name in WITHOUT_RESOLVER)):
             raise Violation("P11", f"with the same code, somebody has to settle a turn: {turn.reason}")
 
-    def judge(self, cluster: SimulatedCluster, reader: EpochReader) -> None:
+    def check_epoch(self, cluster: SimulatedCluster, reader: EpochReader) -> None:
         """Check that each desk's balance is in the unit of its state version."""
         for agent in reader.agents():
             if agent in self.desks and (state := reader.state(agent)).fields:
@@ -157,16 +157,17 @@ class Mixed(SameWay):
         """Finish the deploy. Until then, the agents of a lost host may have to wait."""
         if self.options.change:
             if self.options.turns:  # otherwise all hosts roll back together, which needs code for every agent
-                self.code.demand_healthy_go_on()
+                self.code.check_healthy_hosts_respond()
             self.code.roll_out()
 
-    def demand(self, cluster: SimulatedCluster) -> None:
+    def check_liveness(self, cluster: SimulatedCluster) -> None:
         """Wait for all jobs to finish, and check their outcomes.
 
         Raises:
-            Violation: P10, or as `MixedJudge.check_end`.
+            Violation: P10, or as `MixedOracle.check_end`.
         """
-        world, judged = cluster.world, self.judged
+        world = cluster.world
+        judged = self.judged
 
         def hosts() -> list[AgentHost]:
             return [host for life in cluster.lives.values() for host in life.ghost.sleep.hosts()]
@@ -180,7 +181,7 @@ class Mixed(SameWay):
 
         began = world.now
         while busy() or not cluster.idle() or not cluster.all_members():
-            if world.now > max(began, judged.last_sign) + _STILL_NS:
+            if world.now > max(began, judged.last_activity_at) + _STILL_NS:
                 raise LivenessViolation("P10", f"an agent hangs without any alert: {judged.open_jobs(busy())}")
             if world.now > began + _DONE_NS:
                 raise LivenessViolation("P10", f"turns are rerun endlessly: {judged.open_jobs(busy())}")
@@ -196,7 +197,7 @@ class Mixed(SameWay):
             raise Violation("P11", f"all turns have ended, and these questions are still listed: {listed}")
 
 
-def _wrap_task_factory(life: ParticipantLife) -> None:
+def _wrap_task_factory(life: ParticipantProcess) -> None:
     """Wrap the loop's task factory, as a tracing library does when it is enabled in a running program."""
     before: Any = life.loop.get_task_factory()
     life.loop.set_task_factory(partial(before))

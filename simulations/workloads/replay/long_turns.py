@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, ClassVar, Final, cast
 import msgspec
 
 from participant import Agent, Backoff, Context, Retry, current, handler, keyed, value
-from simulations.oracles.delivery.commits import CommitJudge
+from simulations.oracles.delivery.commits import CommitOracle
 from simulations.workloads.replay.tools import CALLER
-from simulations.workloads.replay.trees import Node, draw_tree
+from simulations.workloads.replay.trees import Node, generate_tree
 from simulations.workloads.replay.walk import Walk
 from simulations.workloads.replay.workload import Actor, Clerk, Job, Note, Request, SameWay
 from simulations.world.prng import stream
@@ -79,11 +79,15 @@ class Looper(Actor, kind="actor"):
     @handler
     async def on_job(self, ctx: Context, job: Job) -> None:
         """Run the rounds that are left."""
-        workload, name = cast("LongTurns", self._workload), f"{job.origin}-{job.number}"
+        workload = cast("LongTurns", self._workload)
+        name = f"{job.origin}-{job.number}"
         random = stream(workload.options.seed, f"job {name}")
-        count, commits_again = random.between(2, 3), random.chance(1, 2)
+        count = random.between(2, 3)
+        commits_again = random.chance(1, 2)
         if not ctx.committed:
-            self.within, self.result, self.rounds = name, name, []
+            self.within = name
+            self.result = name
+            self.rounds = []
         elif commits_again and ctx.attempt > 1:
             await ctx.commit()  # like a loop that commits at the top of each iteration
         self.life.cluster.probes.hit("long.from_a_commit" if ctx.committed else "long.from_the_start")
@@ -101,7 +105,7 @@ class Looper(Actor, kind="actor"):
     async def _round(self, ctx: Context, workload: LongTurns, job: str, number: int) -> None:
         name = f"{job}/{number}"
         random = stream(workload.options.seed, f"round {name}")
-        tree = with_inner_steps(random, draw_tree(random, depth=2))
+        tree = with_inner_steps(random, generate_tree(random, depth=2))
         run = workload.judged.begins(self.life, ctx, name, str(tree))
         with run:
             self.result = await InnerWalk(workload, self.life, ctx, run).node(tree, self.result)
@@ -122,7 +126,7 @@ class LongTurns(SameWay):
 
     def connected(self, cluster: SimulatedCluster) -> None:
         super().connected(cluster)
-        self.commits = CommitJudge(cluster)
+        self.commits = CommitOracle(cluster)
 
     def take(self, agent: str) -> Agent:
         kind, _, name = agent.partition("/")

@@ -19,10 +19,10 @@ from simulations.world.prng import log_uniform, stream
 
 if TYPE_CHECKING:
     from simulations.cluster.cluster import SimulatedCluster
-    from simulations.cluster.participant import ParticipantLife
-    from simulations.oracles.delivery.same_way import SameWayJudge, SeenSoFar
+    from simulations.cluster.participant import ParticipantProcess
+    from simulations.oracles.delivery.replay import ReplayOracle, SeenSoFar
 
-LOOK_NS: Final = 150 * MS
+POLL_NS: Final = 150 * MS
 CALLER: Final[ContextVar[SeenSoFar]] = ContextVar("what the caller had seen")
 """What the calling handler had observed. It is not an argument, because those must be identical on replay."""
 
@@ -38,7 +38,7 @@ class Down(ConnectionError):
 class Tools:
     """Step functions. Each takes `what`, the effect's name, and `given`, a digest of the preceding results."""
 
-    def __init__(self, cluster: SimulatedCluster, judge: SameWayJudge) -> None:
+    def __init__(self, cluster: SimulatedCluster, judge: ReplayOracle) -> None:
         self._world = cluster.world
         self._judge = judge
         self._random = stream(cluster.options.seed, "tools")
@@ -108,7 +108,7 @@ class Tools:
     def _act(self, what: str, token: str) -> str:
         self._judge.effect(what, token)
         if (caller := CALLER.get(None)) is not None:
-            caller.carries_weight()
+            caller.make_permanent()
         result = self._results[token] = self._result(what)
         return result
 
@@ -145,18 +145,18 @@ class People:
     An answer repeats the text of its question, so that a handler can tell which one was meant.
     """
 
-    def __init__(self, seed: int, judge: SameWayJudge) -> None:
+    def __init__(self, seed: int, judge: ReplayOracle) -> None:
         self._judge = judge
         self._random = stream(seed, "people")
         self._read: dict[tuple[str, str, str], int] = {}
         """(participant, question id, text) -> when the answer is due."""
         self._serial = 0
-        self.askers: dict[tuple[ParticipantLife, str], SeenSoFar] = {}
+        self.askers: dict[tuple[ParticipantProcess, str], SeenSoFar] = {}
         """(process, question text) -> what the handler had observed when it last asked."""
 
-    def look(self, life: ParticipantLife) -> None:
+    def poll(self, life: ParticipantProcess) -> None:
         """Poll a process's questions until it exits, and answer those that are due."""
-        life.later(LOOK_NS, self.look, life)
+        life.later(POLL_NS, self.poll, life)
         if not life.member:
             return
         for asked in life.participant.questions():
@@ -172,7 +172,7 @@ class People:
                 del self._read[key]
                 life.run(self._answer(life, *key[1:]), name="person")
 
-    async def _answer(self, life: ParticipantLife, token: str, text: str) -> None:
+    async def _answer(self, life: ParticipantProcess, token: str, text: str) -> None:
         self._serial += 1
         with suppress(SnapshotError):  # if the question is still open, they read it again
             await life.participant.answer(token, f"{text} #{self._serial}")

@@ -18,9 +18,9 @@ LEAVES: Final = (
 )
 """``once`` is a step with a resolver, ``thread`` is its synchronous version, and ``model`` is a repeatable step whose
 prompt changes on each replay. ``pause`` is ``asyncio.sleep``, and ``sleep`` is ``ctx.sleep``."""
-SIDE_BY_SIDE: Final = ("gather", "group", "wait", "as_completed", "race", "race")
+CONCURRENT: Final = ("gather", "group", "wait", "as_completed", "race", "race")
 LIMITS: Final = ("wait_for", "timeout")
-FORMS: Final = ("chain", "chain", *SIDE_BY_SIDE, *LIMITS, "fallback", "fallback", "twins")
+FORMS: Final = ("chain", "chain", *CONCURRENT, *LIMITS, "fallback", "fallback", "twins")
 SHAPES: Final = ("method", "lambda", "closure", "partial")
 """How a step is given its function."""
 TWINS: Final = ("tasks", "lanes", "classes", "lambda", "closure", "partial")
@@ -47,7 +47,7 @@ class Node(NamedTuple):
         return f"{self.form}{self.path}({inner})" if inner else f"{self.form}{self.path}"
 
 
-def draw_tree(random: Prng, path: str = "", depth: int = DEPTH, *, may_fail: bool = False) -> Node:
+def generate_tree(random: Prng, path: str = "", depth: int = DEPTH, *, may_fail: bool = False) -> Node:
     """Generate a tree of at most this depth."""
     seconds = log_uniform(random, 30, 500) / 1000
     if not depth or (depth < DEPTH and random.chance(1, 3)):
@@ -58,9 +58,9 @@ def draw_tree(random: Prng, path: str = "", depth: int = DEPTH, *, may_fail: boo
     form = random.pick(FORMS)
     if form == "twins":
         return Node(form, path, how=random.pick(TWINS))
-    count = random.pick((2, 2, 3)) if form == "chain" or form in SIDE_BY_SIDE else 2
+    count = random.pick((2, 2, 3)) if form == "chain" or form in CONCURRENT else 2
     children = tuple(
-        draw_tree(random, f"{path}.{index}", depth - 1, may_fail=may_fail or (form == "fallback" and not index))
+        generate_tree(random, f"{path}.{index}", depth - 1, may_fail=may_fail or (form == "fallback" and not index))
         for index in range(count)
     )
     return Node(form, path, children, seconds, may_fail=may_fail)

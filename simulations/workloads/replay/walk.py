@@ -22,8 +22,8 @@ if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable
 
     from participant import Context
-    from simulations.cluster.participant import ParticipantLife
-    from simulations.oracles.delivery.same_way import TurnRun
+    from simulations.cluster.participant import ParticipantProcess
+    from simulations.oracles.delivery.replay import TurnRun
     from simulations.workloads.replay.workload import SameWay
 
 _CAUGHT = (Declined, Down, QuestionExpired, CallTimeout)
@@ -37,7 +37,7 @@ def mixed(*parts: object) -> str:
 class Walk:
     """One execution of a turn. Each node receives the preceding results, so a divergence changes later arguments."""
 
-    def __init__(self, workload: SameWay, life: ParticipantLife, ctx: Context, run: TurnRun) -> None:
+    def __init__(self, workload: SameWay, life: ParticipantProcess, ctx: Context, run: TurnRun) -> None:
         self._workload = workload
         self._tools = workload.tools
         self._life = life
@@ -63,7 +63,7 @@ class Walk:
                 self._run.saw_error(path, f"{type(error).__name__}: {error}")
             raise
         if result is not None:  # a sleep has none
-            caller.carries_weight()
+            caller.make_permanent()
         self._run.saw(path, what, result, is_answer=is_answer)
         return result
 
@@ -87,7 +87,9 @@ class Walk:
         return await self._step(node._replace(how="method"), f"{given}, prompt {self._run.number}", repeatable=True)
 
     async def _step(self, node: Node, given: str, what: str = "", **options: Any) -> object:  # noqa: ANN401 - of `ctx.step`
-        tool, what, may_fail = getattr(self._tools, node.form), what or self._named(node), node.may_fail
+        tool = getattr(self._tools, node.form)
+        what = what or self._named(node)
+        may_fail = node.may_fail
 
         async def closure(token: str) -> str:
             return str(await tool(what, given, may_fail, token))
@@ -105,7 +107,8 @@ class Walk:
         return await self.question(node.path, f"{self._named(node)} {given}", node.seconds if node.may_fail else None)
 
     async def _call(self, node: Node, given: str) -> object:
-        what, seconds = f"{self._named(node)} {given}", node.seconds if node.may_fail else None
+        what = f"{self._named(node)} {given}"
+        seconds = node.seconds if node.may_fail else None
         target, request = self._workload.request(what)
         return await self.end(node.path, what, lambda: self._ctx.call(target, request, timeout=seconds))
 
@@ -193,7 +196,9 @@ class Walk:
 
         They start in random order, as in a framework, unless their tasks are all that distinguishes them.
         """
-        ctx, find, what = self._ctx, self._tools.find, self._named(node)
+        ctx = self._ctx
+        find = self._tools.find
+        what = self._named(node)
         self._life.cluster.probes.hit(f"way.twins.{node.how}")
         self._workload.judged.allow_twice(what)
 

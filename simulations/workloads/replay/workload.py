@@ -16,12 +16,12 @@ import msgspec
 
 from participant import Agent, Backoff, Context, Retry, handler, value
 from participant.effects.ledger import EffectLedger
-from simulations.oracles.delivery.same_way import SameWayJudge
+from simulations.oracles.delivery.replay import ReplayOracle
 from simulations.workloads.awaited import WorkloadWithoutTotal
 from simulations.workloads.external.bank import Outside, Ways
 from simulations.workloads.external.shared_ledger import SharedEffects
 from simulations.workloads.replay.tools import CALLER, Down, People, Tools
-from simulations.workloads.replay.trees import SHAPES, Node, draw_tree
+from simulations.workloads.replay.trees import SHAPES, Node, generate_tree
 from simulations.workloads.replay.walk import Walk, mixed
 from simulations.world.event_queue import MS, SECOND
 from simulations.world.prng import log_uniform, stream
@@ -32,9 +32,9 @@ if TYPE_CHECKING:
     from participant.effects.parked import Parked
     from participant.sinks.base import Sink
     from simulations.cluster.cluster import SimulatedCluster
-    from simulations.cluster.participant import ParticipantLife
+    from simulations.cluster.participant import ParticipantProcess
     from simulations.options import Options
-    from simulations.oracles.delivery.same_way import TurnRun
+    from simulations.oracles.delivery.replay import TurnRun
     from simulations.world.prng import Prng
 
 CHANGED_ONE_OF: Final = 5
@@ -64,7 +64,7 @@ class _Connected(Agent, kind="connected"):
     def __init__(self, name: str, workload: SameWay) -> None:
         super().__init__(name)
         self._workload = workload
-        self.life: ParticipantLife
+        self.life: ParticipantProcess
 
     def __cleancut_program__(self) -> tuple[object, ...]:
         # All releases share one interpreter and one class here, so the workload says which one runs.
@@ -106,7 +106,8 @@ class Actor(_Connected, kind="actor"):
     async def on_job(self, ctx: Context, job: Job) -> None:
         """Run the job's handler."""
         self._enter()
-        workload, name = self._workload, f"{job.origin}-{job.number}"
+        workload = self._workload
+        name = f"{job.origin}-{job.number}"
         random = stream(workload.options.seed, f"job {name}")
         change = random.pick(("renamed", "reworded")) if random.chance(1, CHANGED_ONE_OF) else ""
         tree = workload.draw(random)
@@ -146,7 +147,8 @@ class Actor(_Connected, kind="actor"):
         return str(result)
 
     async def _changed(self, ctx: Context, walk: Walk, run: TurnRun, *, renamed: bool) -> str:
-        workload, tools = self._workload, self._workload.tools
+        workload = self._workload
+        tools = self._workload.tools
         workload.changing[ctx.message_id] = run.job
         new = run.job not in workload.put_back and (run.has_results if renamed else run.number > 1)
         if new:
@@ -166,7 +168,7 @@ class SameWay(WorkloadWithoutTotal):
     """The workload: an actor and a clerk on each participant, with external tools and users."""
 
     messages: ClassVar[tuple[type, ...]] = (Job, Request, Note)
-    outside_world: ClassVar[bool] = True
+    has_external_effects: ClassVar[bool] = True
     kinds: ClassVar[tuple[type[Agent], ...]] = (Actor, Clerk)
 
     def __init__(self, options: Options, targets: dict[str, tuple[str, ...]]) -> None:
@@ -176,14 +178,14 @@ class SameWay(WorkloadWithoutTotal):
         """Jobs whose code changes, by the id of their message."""
         self.put_back: set[str] = set()
         """Jobs whose old code has been restored."""
-        self.fixed: set[tuple[ParticipantLife, str]] = set()
+        self.fixed: set[tuple[ParticipantProcess, str]] = set()
         """Actors whose current turn runs the release with a fix."""
         self._joined: set[str] = set()
         self._ledger = EffectLedger()
         """The shared effect ledger of worlds in which agents move."""
 
     def connected(self, cluster: SimulatedCluster) -> None:
-        self.judged = SameWayJudge(cluster)
+        self.judged = ReplayOracle(cluster)
         self.tools = Tools(cluster, self.judged)
         self.people = People(self.options.seed, self.judged)
         self._outside = Outside(cluster, there_ns=log_uniform(self.random, MS, 50 * MS))
@@ -195,41 +197,41 @@ class SameWay(WorkloadWithoutTotal):
         kind, _, name = agent.partition("/")
         return (Actor if kind == Actor.kind else Clerk)(name, self)
 
-    def connect(self, life: ParticipantLife, sinks: list[Sink]) -> None:
+    def connect(self, life: ParticipantProcess, sinks: list[Sink]) -> None:
         life.loop.in_order = True
         for agent in life.agents:
             self.taken(life, agent)
 
-    def taken(self, life: ParticipantLife, agent: Agent) -> None:
+    def taken(self, life: ParticipantProcess, agent: Agent) -> None:
         cast("_Connected", agent).life = life
 
-    def effect_ledger(self, life: ParticipantLife) -> SharedEffects | None:
+    def effect_ledger(self, life: ParticipantProcess) -> SharedEffects | None:
         return SharedEffects(self._ledger, Ways(self._outside, life)) if self.options.elsewhere else None
 
-    def release_of(self, life: ParticipantLife, agent: str) -> int:
+    def release_of(self, life: ParticipantProcess, agent: str) -> int:
         """The number of the release that an agent runs."""
         return int((life, agent) in self.fixed)
 
     def draw(self, random: Prng) -> Node:
         """Generate the handler tree of a job."""
-        return draw_tree(random)
+        return generate_tree(random)
 
     def request(self, what: str) -> tuple[str, Request]:
         """Return the id of the clerk responsible for `what`, and the request to send to it."""
         participants = names_of(self.options)
         return f"{Clerk.kind}/{participants[int(mixed(what), 16) % len(participants)]}", Request(what)
 
-    def begin(self, life: ParticipantLife) -> None:
+    def begin(self, life: ParticipantProcess) -> None:
         self._joined.add(life.name)
-        if not life.visited:
-            life.visited = True
-            life.later(1, self.people.look, life)
+        if not life.users_started:
+            life.users_started = True
+            life.later(1, self.people.poll, life)
 
-    def may_go(self, participant: str) -> bool:
+    def may_remove(self, participant: str) -> bool:
         """Allow removal only after joining: a clerk that never started is not taken over, so calls to it would hang."""
         return participant in self._joined
 
-    def parked(self, life: ParticipantLife, turn: Parked) -> None:
+    def parked(self, life: ParticipantProcess, turn: Parked) -> None:
         """Check that only a code change has parked the turn, then restore the old code and resume it.
 
         Raises:
@@ -243,7 +245,7 @@ class SameWay(WorkloadWithoutTotal):
         self.put_back.add(job)
         life.loop.call_later(0.1, life.scheduler.resume, turn.agent, context=Variables())
 
-    def demand(self, cluster: SimulatedCluster) -> None:
+    def check_liveness(self, cluster: SimulatedCluster) -> None:
         """Check that every job finishes and no question stays open.
 
         Raises:
@@ -267,12 +269,13 @@ class Sooner(SameWay):
     """Workload `sooner`: each tree runs concurrently with a task whose sleeps differ on each replay."""
 
     def draw(self, random: Prng) -> Node:
-        limit, how = log_uniform(random, 30, 500) / 1000, random.pick(SHAPES)
+        limit = log_uniform(random, 30, 500) / 1000
+        how = random.pick(SHAPES)
 
         def late_step(path: str) -> Node:
             return Node("chain", path, (Node("jitter", f"{path}.0", (), 2 * limit), Node("once", f"{path}.1", how=how)))
 
         limited = Node("timeout", ".a", (late_step(".a.0"), late_step(".a.1")), limit)
-        both = Node("gather", ".g", (limited, draw_tree(random, ".b", 2)))
+        both = Node("gather", ".g", (limited, generate_tree(random, ".b", 2)))
         # Timers before a turn's first call are not recorded.
         return Node("chain", "", (Node("once", ".first", how="method"), both, Node("ask", ".last")))

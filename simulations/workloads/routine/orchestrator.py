@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
     from simulations.cluster.cluster import SimulatedCluster
-    from simulations.cluster.participant import ParticipantLife
+    from simulations.cluster.participant import ParticipantProcess
     from simulations.options import Fault
 
 POLL_NS: Final = 100 * MS
@@ -41,7 +41,7 @@ class Orchestrator:
         self._free_names = deque(cluster.spares)
         self.is_new = dict.fromkeys(self.workers, False)
         """Whether each worker has the new release."""
-        self._processes: dict[str, ParticipantLife] = {}
+        self._processes: dict[str, ParticipantProcess] = {}
         self.holds_traffic = False
         """No orders are submitted, so that a canary becomes idle."""
         self._operations: deque[Iterator[None]] = deque([self._wait_ready(list(self.workers))])
@@ -69,7 +69,7 @@ class Orchestrator:
                 raise ValueError(f"{fault.kind!r} is not a routine operation")
         self._operations.append(operation)
 
-    def watch(self, life: ParticipantLife) -> None:
+    def watch(self, life: ParticipantProcess) -> None:
         """Remember a worker's first process. The simulated supervisor would hide its exit by starting another."""
         self._processes.setdefault(life.name, life)
 
@@ -150,8 +150,8 @@ class Orchestrator:
         self._free_names.remove(name)
         self.workers.append(name)
         self.is_new[name] = new
-        del self._cluster.lasting[name]
-        self._cluster.comes_back(name)
+        del self._cluster.permanently_absent[name]
+        self._cluster.bring_back(name)
         return name
 
     def _remove(self, name: str) -> None:
@@ -159,7 +159,7 @@ class Orchestrator:
         self.workers.remove(name)
         del self._processes[name]
         self._cluster.absent[name] = None
-        self._cluster.lasting[name] = None
+        self._cluster.permanently_absent[name] = None
 
     def _stop(self, names: list[str]) -> Iterator[None]:
         lives = [self._processes[name] for name in names]
@@ -173,12 +173,12 @@ class Orchestrator:
                 raise Violation("P16", f"worker {life.name} did not shut down gracefully: {life.ended}")
         self._free_names.extend(names)
 
-    def _terminate(self, life: ParticipantLife) -> None:
+    def _terminate(self, life: ParticipantProcess) -> None:
         async def leave() -> None:
             try:
                 # What SIGTERM and the end of `async with` call. Neither reaches it in a simulated process.
                 signalled = bool(self._random.chance(1, 2))
-                await life.participant._leave_if_there(LEAVE_SECONDS, after_signal=signalled)  # noqa: SLF001 - as said
+                await life.participant._leave_if_registered(LEAVE_SECONDS, after_signal=signalled)  # noqa: SLF001 - as said
             except (TimeoutError, SnapshotError) as error:
                 raise Violation("P16", f"worker {life.name} did not shut down gracefully: {error}") from error
 

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from participant.sinks.base import Sink
     from protocol.offline.reader import EpochReader
     from simulations.cluster.cluster import SimulatedCluster
-    from simulations.cluster.participant import ParticipantLife
+    from simulations.cluster.participant import ParticipantProcess
 
 _CARTS: Final = 8
 _STEP_MS: Final = (100, 3000)
@@ -53,7 +53,7 @@ class _Forms(PlainForms):
 class Routine(WorkloadWithoutTotal):
     """The workload. All agents are hosted on demand."""
 
-    outside_world: ClassVar[bool] = True
+    has_external_effects: ClassVar[bool] = True
     brief = True
 
     def connected(self, cluster: SimulatedCluster) -> None:
@@ -67,7 +67,7 @@ class Routine(WorkloadWithoutTotal):
             self.idle_after = log_uniform(self._random, 300, 3000) / 1000
         cluster.world.after(POLL_NS, self._random, self._submit_orders)
 
-    def connect(self, life: ParticipantLife, sinks: list[Sink]) -> None:
+    def connect(self, life: ParticipantProcess, sinks: list[Sink]) -> None:
         if life.host is None:
             self.orchestrator.watch(life)
 
@@ -76,17 +76,17 @@ class Routine(WorkloadWithoutTotal):
     def agents(self, participant: str) -> list[Agent]:
         return []
 
-    def hosted_by(self, life: ParticipantLife) -> tuple[type[Agent], ...]:
+    def hosted_by(self, life: ParticipantProcess) -> tuple[type[Agent], ...]:
         return classes_with(self._additions_of(life), tallies="state-version" in self.options.additions)
 
     def take(self, agent: str) -> Agent:
         """Create an agent for the ground truth. The new release can load every state."""
         return self._make(agent, self.options.additions)
 
-    def take_at(self, life: ParticipantLife, agent: str) -> Agent:
+    def take_at(self, life: ParticipantProcess, agent: str) -> Agent:
         return self._make(agent, self._additions_of(life))
 
-    def _additions_of(self, life: ParticipantLife) -> Sequence[str]:
+    def _additions_of(self, life: ParticipantProcess) -> Sequence[str]:
         worker = life.host or life
         return self.options.additions if self.orchestrator.is_new[worker.name] else ()
 
@@ -108,7 +108,7 @@ class Routine(WorkloadWithoutTotal):
                 life.enter(self._submit_order, life)
         self._cluster.world.after(1 + self._random.below(2 * self.options.tick_ns), self._random, self._submit_orders)
 
-    def _submit_order(self, life: ParticipantLife) -> None:
+    def _submit_order(self, life: ParticipantProcess) -> None:
         random = self._random
         seconds = tuple(log_uniform(random, *_STEP_MS) / 1000 for _ in range(random.between(2, 3)))
         shape = random.pick(SHAPES)
@@ -122,7 +122,7 @@ class Routine(WorkloadWithoutTotal):
 
         async def submit() -> None:
             with suppress(SnapshotError):  # a worker that is shutting down refuses input
-                await life.give(cart, order, order.name)
+                await life.submit(cart, order, order.name)
                 self._oracle.acknowledged.add(order.name)
 
         life.note("Order", f"{cart} {order}")
@@ -130,13 +130,13 @@ class Routine(WorkloadWithoutTotal):
 
     # --- checks -------------------------------------------------------------------------------------------------------
 
-    def put_aside(self, life: ParticipantLife, letter: DeadLettered | Stopped | DeadLetter) -> None:
+    def on_dead_letter(self, life: ParticipantProcess, letter: DeadLettered | Stopped | DeadLetter) -> None:
         raise Violation("P16", f"a dead letter or a stopped agent on {life.name}: {letter.reason}")
 
-    def parked(self, life: ParticipantLife, turn: Parked) -> None:
+    def parked(self, life: ParticipantProcess, turn: Parked) -> None:
         raise Violation("P16", f"a turn needs an operator ({turn.cause}) on {life.name}: {turn.reason}")
 
-    def judge(self, cluster: SimulatedCluster, reader: EpochReader) -> None:
+    def check_epoch(self, cluster: SimulatedCluster, reader: EpochReader) -> None:
         self._oracle.check_no_rollback()
         self._oracle.check_epoch(reader.manifest.epoch)
 
@@ -158,12 +158,12 @@ class Routine(WorkloadWithoutTotal):
     def _finish_work(self, *, with_new_code: bool) -> None:
         """Wait for a new epoch in which all work is done."""
         cluster = self._cluster
-        epochs_before = cluster.oracles.judged
+        epochs_before = cluster.oracles.manifests_checked
         waiting: list[str] | None = None
         progress_at = cluster.world.now
-        while waiting or cluster.oracles.judged == epochs_before:
+        while waiting or cluster.oracles.manifests_checked == epochs_before:
             if cluster.world.now > max(progress_at, self._oracle.last_payment_at) + _STALLED_NS:
-                epochs = cluster.oracles.judged - epochs_before
+                epochs = cluster.oracles.manifests_checked - epochs_before
                 raise LivenessViolation("P16", f"work is stalled after {epochs} more epochs: {waiting}")
             self._advance()
             unfinished = self._oracle.unfinished(with_new_code=with_new_code)

@@ -20,7 +20,7 @@ class DatabaseLog(LocalDisk):
 
     def __init__(self, *arguments: Any) -> None:  # noqa: ANN401 - those of `LocalDisk`
         super().__init__(*arguments)
-        self.rows = LogTables(files=self.small)
+        self.rows = LogTables(files=self.metadata)
 
     def stops_with_its_process(self) -> bool:
         """Return False: the database runs on another machine, so it never loses power with a participant."""

@@ -41,7 +41,7 @@ class LedgerTables:
         limit = LEADERS_SEATS_MAX if statement is rows.WRITE else SEATS_TOLD_MAX
         urls = [url for _, url in sorted(fresh.values(), reverse=True)[:limit]]
         match statement:
-            case rows.LOOK:
+            case rows.READ_LOG:
                 needs_snapshot = values["after"] is None
                 after = self.head["dumped"] if needs_snapshot else values["after"]
                 entries = [entry for number, entry in self.commands.items() if number > after]
@@ -60,9 +60,9 @@ class LedgerTables:
                 if allowed := self.allows(values):
                     self._write(values)
                 return [(allowed, "", urls, None)]
-            case rows.SIT:
+            case rows.RENEW_SEAT:
                 self.seats = fresh | {values["id"]: (now, values["url"])}
-            case rows.RISE:
+            case rows.DELETE_SEAT:
                 self.seats.pop(values["id"], None)
             case _:
                 raise UnknownStatement(statement)

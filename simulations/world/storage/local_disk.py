@@ -5,7 +5,7 @@
 fences off older processes.
 
 When a process ends, its machine may also lose power. The next process can then rely only on synced data, and any frozen
-process of the same name is killed. `FolderOfLife` also stops the threads of a killed process from writing.
+process of the same name is killed. `ProcessFolder` also stops the threads of a killed process from writing.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from simulations.world.storage.log_disk import ProcessDied, SimulatedFiles
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from participant.runtime.persistence.disk.folder import Life
+    from participant.runtime.persistence.disk.folder import WriterId
     from simulations.world.prng import Prng
 
 ROOT: Final = Path("/simulated")
@@ -45,18 +45,18 @@ class LocalDisk:
             taken_over: Called with each incarnation that has become durable here.
         """
         self.participant = participant
-        self.owner: Life | None = None
-        self.takings = 0
+        self.owner: WriterId | None = None
+        self.owner_version = 0
         """Number of times that the owner file has been replaced."""
         self.logs: dict[str, SimulatedFiles] = {}
-        self.small: dict[str, bytes] = {}
+        self.metadata: dict[str, bytes] = {}
         """Metadata files outside the logs. Each is replaced atomically and durably."""
-        self.harmed = False
+        self.damaged = False
         """The disk has lost something durable since its participant began to log turns."""
-        self.ever_harmed = False
-        self.aside: list[str] = []
+        self.ever_damaged = False
+        self.abandoned_parts: list[str] = []
         """The parts of the log that were abandoned."""
-        self.stops = 0
+        self.power_losses = 0
         """How often its machine has lost power."""
         self._random = random
         self._taken_over = taken_over
@@ -71,14 +71,14 @@ class LocalDisk:
 
     def base(self) -> TurnBase | None:
         """Return the record that says where the turn log starts, or None if there is none."""
-        return decode_base(self.small[BASE_NAME], BASE_NAME) if BASE_NAME in self.small else None
+        return decode_base(self.metadata[BASE_NAME], BASE_NAME) if BASE_NAME in self.metadata else None
 
-    def take(self, life: Life) -> int:
+    def take(self, life: WriterId) -> int:
         """Replace the owner file durably, and return its new version number."""
         self.owner = life
-        self.takings += 1
+        self.owner_version += 1
         self._taken_over(self.participant, life.incarnation)
-        return self.takings
+        return self.owner_version
 
     def stops_with_its_process(self) -> bool:
         """Decide at random whether a process's exit is also a power loss. Without logs there is nothing to lose."""
@@ -86,14 +86,14 @@ class LocalDisk:
 
     def machine_stopped(self) -> None:
         """Lose power. Kill all writers first, or they would append past the end of the truncated files."""
-        self.stops += 1
+        self.power_losses += 1
         for files in self.logs.values():
             files.lose_power()
 
     def set_aside(self, part: str, *, without: str) -> None:
         """Durably abandon a part of the log, and delete the metadata file `without`."""
-        self.small.pop(without, None)
-        self.aside.append(part)
+        self.metadata.pop(without, None)
+        self.abandoned_parts.append(part)
 
     def read(self) -> LogFiles:
         """The log as a process would find it now. Raises `CorruptLog`."""
@@ -109,26 +109,26 @@ class LocalDisk:
         `how` selects everything (0), the log (1), the turn log's base record (2) or the oldest turns (3).
         """
         files = self.logs.get(LOG_NAME)
-        if BASE_NAME not in self.small or files is None or not files.names():
+        if BASE_NAME not in self.metadata or files is None or not files.names():
             return False
         if how == 0:
             self.lose_all()
         elif how == 1:
             del self.logs[LOG_NAME]
         elif how == 2:
-            del self.small[BASE_NAME]
+            del self.metadata[BASE_NAME]
         else:
             return self.rot(oldest=True)
-        self.harmed = self.ever_harmed = True
+        self.damaged = self.ever_damaged = True
         return True
 
     def lose_all(self) -> bool:
         """Replace the disk with an empty one, and return whether it was in use."""
         lost = self.owner is not None
         self.logs.clear()
-        self.small.clear()
+        self.metadata.clear()
         self.owner = None
-        self.harmed = self.ever_harmed = True
+        self.damaged = self.ever_damaged = True
         return lost
 
     def rot(self, *, oldest: bool = False) -> bool:
@@ -137,7 +137,7 @@ class LocalDisk:
         Input and steps in the same batch stay intact, and must still be readable.
         """
         files = self.logs.get(LOG_NAME)
-        if BASE_NAME not in self.small or files is None:
+        if BASE_NAME not in self.metadata or files is None:
             return False
         try:
             turns = list(_turns_in(files))
@@ -147,7 +147,7 @@ class LocalDisk:
             return False
         name, start, size = turns[0] if oldest else self._random.pick(turns)
         files.flip_bit(name, start + self._random.below(size), self._random.below(8))
-        self.harmed = self.ever_harmed = True
+        self.damaged = self.ever_damaged = True
         return True
 
 
@@ -155,7 +155,8 @@ def _turns_in(files: SimulatedFiles) -> Iterator[tuple[str, int, int]]:
     """File, offset and size of each run of turns that `LocalDisk.rot` may hit."""
     segments = segments_of(files.names(), files.read_head, None, files.where)
     for segment, following in zip_longest(segments, segments[1:]):
-        data, at = files.read(segment.name), 0
+        data = files.read(segment.name)
+        at = 0
         for run in contents_of(data, segment, None, following, segment.name).runs[PartName.TURNS]:
             at = data.index(run.data, at)
             if following is not None or at + len(run.data) <= files.older_bytes(segment.name):
@@ -170,94 +171,94 @@ class SimulatedFolder:
         self.disk = disk
         self.path: Path | None = ROOT / disk.participant
         """The path shown in messages. None means that the folder can hold only logs."""
-        self._life: Life | None = None
-        self._taking = 0
+        self._life: WriterId | None = None
+        self._owner_version = 0
         self.space = DiskSpace()
 
-    def files(self, log: str, *, wait: bool = True) -> SimulatedFiles | FilesOfLife:
+    def files(self, log: str, *, wait: bool = True) -> SimulatedFiles | ProcessFiles:
         return self.disk.files(log)
 
     def get(self, name: str) -> bytes | None:
-        return self.disk.small.get(name)
+        return self.disk.metadata.get(name)
 
     def has(self, name: str) -> bool:
-        return name in self.disk.small or name in self.disk.logs
+        return name in self.disk.metadata or name in self.disk.logs
 
     def replace(self, name: str, data: bytes) -> None:
-        self.disk.small[name] = data
+        self.disk.metadata[name] = data
 
     def set_aside(self, part: str, *, without: str) -> None:
         self.disk.set_aside(part, without=without)
 
-    def highest(self) -> Life | None:
+    def highest(self) -> WriterId | None:
         return self.disk.owner
 
-    def take_over(self, life: Life) -> None:
+    def take_over(self, life: WriterId) -> None:
         if self._life is not None and life <= self._life:
             self.check()
             return
         highest = self.disk.owner
         if highest is not None and life < highest:
             raise self._fenced(life)
-        self._taking = self.disk.take(life)
+        self._owner_version = self.disk.take(life)
         self._life = life
 
     def check(self) -> None:
         assert self._life is not None, "taken over before"
-        if self.disk.takings != self._taking:
+        if self.disk.owner_version != self._owner_version:
             raise self._fenced(self._life)
 
     def is_replaced(self) -> bool:
         """Whether another process has taken the folder from this one."""
-        return self._life is not None and self.disk.takings != self._taking
+        return self._life is not None and self.disk.owner_version != self._owner_version
 
     def close(self) -> None:
         self._life = None
 
-    def _fenced(self, life: Life) -> FencedError:
+    def _fenced(self, life: WriterId) -> FencedError:
         return FencedError(f"{self.path} belongs to {self.disk.owner} now; {life} must stop")
 
 
-class FolderOfLife(SimulatedFolder):
+class ProcessFolder(SimulatedFolder):
     """A `SimulatedFolder` whose calls raise once its process is dead, so that the callers end, too."""
 
     def __init__(self, disk: LocalDisk) -> None:
         super().__init__(disk)
         self.dead = False
 
-    def look_alive(self) -> None:
+    def check_alive(self) -> None:
         """Raise `ProcessDied` if the process is dead."""
         if self.dead:
             raise ProcessDied
 
-    def files(self, log: str, *, wait: bool = True) -> FilesOfLife:
-        return FilesOfLife(self, self.disk.files(log))
+    def files(self, log: str, *, wait: bool = True) -> ProcessFiles:
+        return ProcessFiles(self, self.disk.files(log))
 
     def get(self, name: str) -> bytes | None:
-        self.look_alive()
+        self.check_alive()
         return super().get(name)
 
     def replace(self, name: str, data: bytes) -> None:
-        self.look_alive()
+        self.check_alive()
         super().replace(name, data)
 
     def set_aside(self, part: str, *, without: str) -> None:
-        self.look_alive()
+        self.check_alive()
         super().set_aside(part, without=without)
 
-    def take_over(self, life: Life) -> None:
-        self.look_alive()
+    def take_over(self, life: WriterId) -> None:
+        self.check_alive()
         super().take_over(life)
 
     def check(self) -> None:
-        self.look_alive()
+        self.check_alive()
         super().check()
 
 
-class FilesOfLife:
+class ProcessFiles:
     """The `SimulatedFiles` of one process."""
 
-    def __init__(self, folder: FolderOfLife, files: SimulatedFiles) -> None:
+    def __init__(self, folder: ProcessFolder, files: SimulatedFiles) -> None:
         self._folder = folder
         self._files = files
         self.where = files.where
@@ -267,7 +268,7 @@ class FilesOfLife:
         """Each method of `Files` raises once the process is dead."""
 
         def call(*arguments: object) -> object:
-            self._folder.look_alive()
+            self._folder.check_alive()
             return getattr(self._files, name)(*arguments)
 
         return call

@@ -86,7 +86,8 @@ class SimulatedFiles:
         """See `Files.create`. If the process dies here, the file may or may not exist."""
         dies = self._dies_here()
         if self.fail_next_sync:
-            number, self.fail_next_sync = self.fail_next_sync, 0
+            number = self.fail_next_sync
+            self.fail_next_sync = 0
             raise OSError(number, "simulated")
         if name in self._files:
             raise FileExistsError(errno.EEXIST, "File exists", name)
@@ -126,7 +127,8 @@ class SimulatedFiles:
             file.content += data[: self._prng.below(len(data) + 1)]
             raise ProcessDied
         if self.fail_next_append:
-            number, self.fail_next_append = self.fail_next_append, 0
+            number = self.fail_next_append
+            self.fail_next_append = 0
             file.content += data[: len(data) // 2]
             raise OSError(number, "simulated")
         file.content += data
@@ -135,7 +137,8 @@ class SimulatedFiles:
         self._step()
         file = self._files[name]
         if self.fail_next_sync:
-            number, self.fail_next_sync = self.fail_next_sync, 0
+            number = self.fail_next_sync
+            self.fail_next_sync = 0
             # The pages are marked clean although they never reached the disk.
             file.content[file.synced :] = bytes(len(file.content) - file.synced)
             file.settle(lost=True)
@@ -167,7 +170,8 @@ class SimulatedFiles:
         while self._renamed:
             name, to, old = self._renamed.pop()
             if old is not None and to in self._files and self._prng.chance(1, 2):
-                self._files[name], self._files[to] = self._files[to], old
+                self._files[name] = self._files[to]
+                self._files[to] = old
         for file in self._files.values():
             kept = self._prng.between(file.synced, len(file.content))
             del file.content[kept:]

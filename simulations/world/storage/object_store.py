@@ -35,7 +35,14 @@ from protocol.storage.filesystem import FilesystemStore
 from simulations.world.event_queue import SECOND
 from simulations.world.prng import stream
 from simulations.world.storage.store_disk import SimulatedDisk
-from simulations.world.storage.store_rot import HOWS, LostDeletes, RottenReader, Spoiled, StaleListing, damaged
+from simulations.world.storage.store_rot import (
+    DAMAGE_KINDS,
+    DamagedObjects,
+    FaultyReader,
+    LostDeletes,
+    StaleListing,
+    damaged,
+)
 from simulations.world.storage.store_view import OpenMemory, StoreView
 
 if TYPE_CHECKING:
@@ -55,14 +62,14 @@ SLOW: Final = 40
 """Slowdown factor during the ``store-slow`` fault."""
 # Repairs are counted as probes, so their warnings are not needed.
 logging.getLogger("protocol.storage.repair").addHandler(logging.NullHandler())
-ANSWERS: Final = ("429 Too Many Requests", "503 Slow Down", "500 Internal Error")
+TRANSIENT_ERRORS: Final = ("429 Too Many Requests", "503 Slow Down", "500 Internal Error")
 """Errors of a remote store that refuses an operation."""
 OLDER_MAX: Final = 8
 """How many older objects are candidates when one object's blocks turn up in another one."""
 _ROOT: Final = "/store"
 
 
-def minted(seed: int, cluster: str) -> str:
+def seeded_identity(seed: int, cluster: str) -> str:
     """Return the deterministic cluster identity for a new store."""
     return blake3(f"identity {seed} {cluster}".encode()).hexdigest(length=IDENTITY_CHARS // 2)
 
@@ -107,9 +114,12 @@ class SimulatedStore:
         self.slow = 0
         self._seen: dict[str, int] = {}
         """Key of each object that was ever visible -> since when."""
-        self.spoiled = Spoiled()
+        self.spoiled = DamagedObjects()
         self.removed: dict[str, bytes] = {}
-        """Previous contents of objects that the collector deleted or repacked. `meant` and `image` still show them."""
+        """Previous contents of objects that the collector deleted or repacked.
+
+        `as_written` and `image` still show them.
+        """
         self.collected: Callable[[str], None] = lambda _: None
         self._rot_random = stream(options.seed, "rot")
         self._memory = OpenMemory(cluster)
@@ -119,9 +129,9 @@ class SimulatedStore:
             self._disk = SimulatedDisk()
             store = FilesystemStore(_ROOT, cluster, system=self._disk)
             store.check_openable(writable=True)
-            self.identity = ensure_format(store, cluster, mint=lambda: minted(options.seed, cluster))
+            self.identity = ensure_format(store, cluster, mint=lambda: seeded_identity(options.seed, cluster))
         else:
-            self.identity = ensure_format(self._memory, cluster, mint=lambda: minted(options.seed, cluster))
+            self.identity = ensure_format(self._memory, cluster, mint=lambda: seeded_identity(options.seed, cluster))
 
     def preload(self, objects: Mapping[str, bytes]) -> None:
         """Put objects into a remote store before the run begins."""
@@ -161,9 +171,9 @@ class SimulatedStore:
         return StoreView(self.visible, lambda: self._keys(durable=False))
 
     @property
-    def meant(self) -> StoreView:
+    def as_written(self) -> StoreView:
         """A live view of all objects as they were written, ignoring corruption, for checking an epoch's content."""
-        return StoreView(self.visible, lambda: self._keys(durable=False), self.removed, self.spoiled.meant)
+        return StoreView(self.visible, lambda: self._keys(durable=False), self.removed, self.spoiled.originals)
 
     def image(self, also: Mapping[str, bytes] | None = None) -> StoreView:
         """A live view of what a power cut is certain to leave, with damaged objects as they were written.
@@ -171,7 +181,9 @@ class SimulatedStore:
         Args:
             also: Further objects that the view shows.
         """
-        return StoreView(self.durable, lambda: self._keys(durable=True), self.removed, self.spoiled.meant, also or {})
+        return StoreView(
+            self.durable, lambda: self._keys(durable=True), self.removed, self.spoiled.originals, also or {}
+        )
 
     def _keys(self, *, durable: bool) -> Iterable[str]:
         if self._disk is None:
@@ -179,9 +191,9 @@ class SimulatedStore:
         prefix = f"{self._cluster}/"
         return [path.removeprefix(prefix) for path in self._disk.paths(durable=durable) if path.startswith(prefix)]
 
-    def reader(self) -> RottenReader:
+    def reader(self) -> FaultyReader:
         """The store as a reading process sees it, read errors included."""
-        return RottenReader(self, self.objects, self._rot_random)
+        return FaultyReader(self, self.objects, self._rot_random)
 
     def stale(self, behind_ns: int) -> ObjectStore:
         """Return a view of the store whose listings are `behind_ns` out of date."""
@@ -196,7 +208,7 @@ class SimulatedStore:
         """Contents of some other objects of the same kind."""
         folder = key.partition("/")[0]
         others = [other for other in self._seen if other != key and other.partition("/")[0] == folder]
-        objects = self.meant
+        objects = self.as_written
         contents = []
         for other in others[-OLDER_MAX:]:
             try:
@@ -224,7 +236,7 @@ class SimulatedStore:
         """Whether `who` cannot reach the store."""
         return "" in self.down or who in self.down
 
-    def trouble(self, who: str, operation: str, key: str) -> StoreError | None:
+    def injected_error(self, who: str, operation: str, key: str) -> StoreError | None:
         """Return an injected error that fails this operation before it takes effect, or None."""
         if self.unreachable(who):
             self._probes.hit("store.down")
@@ -237,7 +249,7 @@ class SimulatedStore:
             self._probes.hit(f"store.{name}")
             return StoreError(operation, key, "injected", errno_name=name)
         if self.busy and self._random.chance(self.busy, 1000):
-            answer = ANSWERS[self._random.below(3)]
+            answer = TRANSIENT_ERRORS[self._random.below(3)]
             self._probes.hit(f"store.{answer[:3]}")
             return StoreError(operation, key, answer)
         if self.hang and operation == "get" and self._random.chance(self.hang, 1000):
@@ -252,21 +264,21 @@ class SimulatedStore:
             StoreError: As `ObjectStore.put`.
             DiedInPut: The process was killed in it.
         """
-        spoiled = key in self.spoiled.meant and self.is_spoiled(key)
+        spoiled = key in self.spoiled.originals and self.is_spoiled(key)
         try:
             result = self._store_of(who).put(key, data)
         except ObjectConflict:
             raise
         except StoreError:
-            self._look(key, data)
+            self._notify_if_visible(key, data)
             raise
         except DiedInPut:
-            self._look(key, data)
+            self._notify_if_visible(key, data)
             self._probes.hit("disk.died_in_put")
             if self.crash is not None:
                 self.crash(who)
             raise
-        self._look(key, data)
+        self._notify_if_visible(key, data)
         if spoiled:
             self._probes.hit("store.repaired")
         rot = max(self.rot_upload, self.rot_manifest if key.startswith(EPOCHS_PREFIX) else 0)
@@ -282,7 +294,7 @@ class SimulatedStore:
         if key.startswith(PACKS_PREFIX) and key != pack_key(digest(data)):
             self._collect(who, key, data)
             return
-        spoiled = key in self.spoiled.meant and self.is_spoiled(key)
+        spoiled = key in self.spoiled.originals and self.is_spoiled(key)
         try:
             self._deleting_store_of(who).replace(key, data)
         except DiedInPut:
@@ -298,7 +310,7 @@ class SimulatedStore:
         self._collect(who, key, None)
 
     def _collect(self, who: str, key: str, repacked: bytes | None) -> None:
-        if (before := self.meant.find(key)) is not None:
+        if (before := self.as_written.find(key)) is not None:
             self.removed[key] = before
         try:
             if repacked is None:
@@ -310,8 +322,8 @@ class SimulatedStore:
                 self.crash(who)
             raise
         finally:
-            if repacked is not None and key in self.spoiled.meant and self.visible(key) == repacked:
-                self.spoiled.meant[key] = repacked
+            if repacked is not None and key in self.spoiled.originals and self.visible(key) == repacked:
+                self.spoiled.originals[key] = repacked
             # Run the oracle as a separate event: in this thread the driver would mistake a violation for a store error.
             self._world.after(0, self._random, self.collected, key)
         self._probes.hit("collector.deleted" if repacked is None else "collector.repacked")
@@ -326,7 +338,7 @@ class SimulatedStore:
             self._probes.hit("store.delete_lost")
         return lost
 
-    def _look(self, key: str, data: bytes) -> None:
+    def _notify_if_visible(self, key: str, data: bytes) -> None:
         """Call `put_seen` if the object has become visible, whatever the outcome of its put was."""
         if key in self._seen:
             return
@@ -369,7 +381,7 @@ class SimulatedStore:
         """Damage this object in a random way. Return False if it does not exist."""
         assert key != FORMAT_KEY
         random = self._rot_random
-        damage = HOWS[random.below(len(HOWS))]
+        damage = DAMAGE_KINDS[random.below(len(DAMAGE_KINDS))]
         try:
             data = self.objects.get(key, size_max=1 << 40)
         except ObjectMissing:

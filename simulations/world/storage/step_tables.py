@@ -89,36 +89,36 @@ class StepTables:
         """Create the tables."""
         self.made = True
 
-    def _ours(self, values: Values) -> list[Ledger]:
+    def _cluster_ledgers(self, values: Values) -> list[Ledger]:
         ledger = self.ledgers.get(_cluster(values))
         return [] if ledger is None else [ledger]
 
-    def _of(self, values: Values) -> dict[str, Step]:
+    def _rows_of(self, values: Values) -> dict[str, Step]:
         return self.rows.get(values["ledger"], {})
 
     def _name(self, values: Values) -> None:
         self.ledgers.setdefault(_cluster(values), Ledger([values["name"]]))
 
-    def _stand_for(self, values: Values) -> None:
-        for ledger in self._ours(values):
+    def _add_name(self, values: Values) -> None:
+        for ledger in self._cluster_ledgers(values):
             ledger.names.append(values["name"])
 
     def _close_gap(self, values: Values) -> None:
-        for ledger in self._ours(values):
+        for ledger in self._cluster_ledgers(values):
             ledger.gap = "" if ledger.gap in values["names"] else ledger.gap
 
-    def _note_gap(self, values: Values) -> Rows:
-        gaps: Rows = [(ledger.gap,) for ledger in self._ours(values)]
+    def _record_gap(self, values: Values) -> Rows:
+        gaps: Rows = [(ledger.gap,) for ledger in self._cluster_ledgers(values)]
         if gaps != [("",)]:
             return gaps
-        (ledger,) = self._ours(values)
+        (ledger,) = self._cluster_ledgers(values)
         ledger.gap = values["gap"]
         for name in ledger.fences:
             self.rows[name] = {token: row for token, row in self.rows[name].items() if row.state != "released"}
         return [(ledger.gap,), *gaps]
 
     def _count(self, values: Values) -> Rows:
-        closed = (row for row in self._of(values).values() if _is_closed(row, values))
+        closed = (row for row in self._rows_of(values).values() if _is_closed(row, values))
         return [(sum(row.kind == "step" and row.state != "released" for row in closed),)]
 
     def _add(self, values: Values) -> None:
@@ -136,7 +136,9 @@ class StepTables:
 
     def _page(self, values: Values, *, fits: _Condition, key: list[str], down: bool, later: bool) -> Rows:
         matches = [
-            (tuple(getattr(row, name) for name in key), row) for row in self._of(values).values() if fits(row, values)
+            (tuple(getattr(row, name) for name in key), row)
+            for row in self._rows_of(values).values()
+            if fits(row, values)
         ]
         if later:
             last = tuple(values[name] for name in key)
@@ -147,31 +149,36 @@ class StepTables:
 
     def change(self, values: Values) -> Rows:
         """Model the stored function ``cleancut_change_steps``. If it raises `Failed`, nothing has changed."""
-        (ledger,) = self._ours(values)
+        (ledger,) = self._cluster_ledgers(values)
         name = values["ledger"]
         # Work on copies and store them at the end, so that the function is atomic like a transaction.
-        rows, fence = dict(self._of(values)), ledger.fences.get(name, 0)
+        rows = dict(self._rows_of(values))
+        fence = ledger.fences.get(name, 0)
         answers: Rows = []
         columns: tuple[Any, ...] = (None, None, None)  # the function does not clear these between two changes
         for number, change in enumerate(msgspec.json.decode(values["changes"], type=list[Change])):
             outcome = amount = data = None
             if change.incarnation < fence:
-                outcome, amount = "fenced", fence
+                outcome = "fenced"
+                amount = fence
             elif change.what in {"put", "end"}:
                 if not _put(rows, change, values["entries"]):
                     existing = rows.get(change.token or "")
                     amount, *rest, data = (None,) * 5 if existing is None else existing.sent
-                    outcome, columns = "other" if amount != change.version else None, tuple(rest)
+                    outcome = "other" if amount != change.version else None
+                    columns = tuple(rest)
                 if outcome is None and change.expected is None and change.kind == "step" and ledger.gap:
-                    outcome, data = "gap", ledger.gap.encode()
+                    outcome = "gap"
+                    data = ledger.gap.encode()
             elif change.what == "open":
                 fence = change.incarnation
             elif change.what in {"close", "spare"}:
                 _mark(rows, change)
             else:
-                outcome, amount = "count", _sweep(rows, change)
+                outcome = "count"
+                amount = _sweep(rows, change)
             if change.what == "end" and outcome is not None:
-                raise Failed(f"step {change.token} {_why_no_end(outcome, rows.get(change.token or ''))}")
+                raise Failed(f"step {change.token} {_rejection_reason(outcome, rows.get(change.token or ''))}")
             if outcome is not None:
                 answers.append((number, outcome, amount, *columns, data))
         self.rows[name] = rows
@@ -180,7 +187,7 @@ class StepTables:
         return answers
 
 
-def _why_no_end(outcome: str, row: Step | None) -> str:
+def _rejection_reason(outcome: str, row: Step | None) -> str:
     """Explain why a step's outcome was rejected. The real server has one message, but the oracle needs the cause."""
     if outcome == "fenced":
         return f"has ended in an incarnation that {REFUSED}"
@@ -282,7 +289,8 @@ _SEARCHES: Final[dict[str, tuple[str, _Condition]]] = {
 def _pages() -> Iterator[tuple[str, _Statement]]:
     """The statements for the first page of each search, and for its later ones."""
     for where, (sort_column, predicate) in _SEARCHES.items():
-        key, descending = [sort_column, "token"] if sort_column else ["token"], sort_column == "claimed_at"
+        key = [sort_column, "token"] if sort_column else ["token"]
+        descending = sort_column == "claimed_at"
         names = ", ".join(key)
         order = ", ".join(f"{column} DESC" if descending else column for column in key)
         placeholders = ", ".join(f"%({column})s" for column in key)
@@ -300,17 +308,19 @@ STATEMENTS: Final[dict[str, _Statement]] = {
         (1,) for ledger in tables.ledgers.values() if values["ledger"] in ledger.fences
     ],
     f"SELECT names FROM cleancut_ledgers WHERE {_OUR_LEDGER}": lambda tables, values: [
-        (list(ledger.names),) for ledger in tables._ours(values)
+        (list(ledger.names),) for ledger in tables._cluster_ledgers(values)
     ],
     "INSERT INTO cleancut_ledgers VALUES (split_part(%(log)s, '/', 1), ARRAY[%(name)s]) ON CONFLICT DO NOTHING": (
         StepTables._name
     ),
-    f"UPDATE cleancut_ledgers SET names = names || %(name)s::text WHERE {_OUR_LEDGER}": StepTables._stand_for,
-    database._LOSSES: lambda tables, values: [(next((ledger.gap for ledger in tables._ours(values)), None), False)],
+    f"UPDATE cleancut_ledgers SET names = names || %(name)s::text WHERE {_OUR_LEDGER}": StepTables._add_name,
+    database._LOSSES: lambda tables, values: [
+        (next((ledger.gap for ledger in tables._cluster_ledgers(values)), None), False)
+    ],
     f"UPDATE cleancut_ledgers SET gap = '' WHERE {_OUR_LEDGER} AND gap = ANY(%(names)s)": StepTables._close_gap,
-    database._GAP: StepTables._note_gap,
+    database._GAP: StepTables._record_gap,
     f"SELECT {step_rows._COLUMNS} {step_rows._OURS} AND token = %(token)s": lambda tables, values: [
-        row.sent for row in [tables._of(values).get(values["token"])] if row is not None
+        row.sent for row in [tables._rows_of(values).get(values["token"])] if row is not None
     ],
     f"SELECT count(*) {step_rows._OURS} AND lasts IN (0, 1, 2) AND {step_rows._CLOSED} AND kind = 'step' "
     "AND state <> 'released'": StepTables._count,

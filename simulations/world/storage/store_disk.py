@@ -302,7 +302,8 @@ def _folder_after_cut(folder: _Folder, random: Prng | None, done: dict[int, _Fil
     """A folder after a power cut. `done` has the files that were copied under another name already."""
     after = _Folder()
     for name in sorted({*folder.entries, *folder.durable}):
-        durable, cached = folder.durable.get(name), folder.entries.get(name)
+        durable = folder.durable.get(name)
+        cached = folder.entries.get(name)
         kept = durable if random is None or durable is cached or random.chance(1, 2) else cached
         if kept is None:
             continue

@@ -1,7 +1,8 @@
 """Store corruption (bit rot, truncation, stale blocks, lost writes) and stale listings.
 
 The original bytes of every damaged object are kept. Oracles check an epoch against what was written
-(`SimulatedStore.meant`), while the product reads the damaged bytes (`RottenReader`) and must detect the difference.
+(`SimulatedStore.as_written`), while the product reads the damaged bytes (`FaultyReader`) and must detect the
+difference.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ if TYPE_CHECKING:
     from simulations.world.storage.object_store import SimulatedStore
 
 _PAGE: Final = 512
-HOWS: Final = ("flip", "flip", "cut", "page", "old", "gone")
+DAMAGE_KINDS: Final = ("flip", "flip", "cut", "page", "old", "gone")
 """Kinds of damage: a flipped bit, truncation, a garbage page, another object's bytes, and deletion."""
 
 
@@ -28,7 +29,7 @@ def damaged(random: Prng, how: str, data: bytes, older: Sequence[bytes]) -> byte
 
     Args:
         random: Chooses the position.
-        how: One of `HOWS`, except ``gone``.
+        how: One of `DAMAGE_KINDS`, except ``gone``.
         data: What was written.
         older: Other objects' bytes, from which an old or misdirected block may come.
     """
@@ -103,7 +104,7 @@ class _View:
         raise AssertionError(f"cannot delete {key}: this view of the store is read-only")
 
 
-class RottenReader(_View):
+class FaultyReader(_View):
     """The store as one process reads it, with both stored damage and transient read corruption.
 
     Attributes:
@@ -170,26 +171,26 @@ class LostDeletes(_View):
             self._base.delete(key)
 
 
-class Spoiled:
+class DamagedObjects:
     """The damaged objects of one store."""
 
     def __init__(self) -> None:
-        self.meant: dict[str, bytes] = {}
+        self.originals: dict[str, bytes] = {}
         """Key -> original bytes, for every object that was ever damaged."""
         self.misread: set[str] = set()
         """Objects that a process has read with wrong bytes. It cannot tell them from damaged ones."""
 
     def note(self, key: str, data: bytes) -> None:
         """Remember an object that is about to be damaged."""
-        self.meant.setdefault(key, data)
+        self.originals.setdefault(key, data)
 
-    def of_epochs(self) -> bool:
+    def affects_epochs(self) -> bool:
         """Whether any object that an epoch may need was ever damaged. Epochs never need history objects."""
-        return any(not key.startswith(HISTORY_PREFIX) for key in self.meant)
+        return any(not key.startswith(HISTORY_PREFIX) for key in self.originals)
 
     def is_spoiled(self, store: ObjectStore, key: str) -> bool:
         """Whether the object's bytes are wrong now. A later put may have repaired it."""
-        original = self.meant.get(key)
+        original = self.originals.get(key)
         if original is None:
             return False
         try:

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 
 from participant.logs.parts import PartName
 from participant.runtime.persistence.ledgers import postgres_ledger
-from participant.runtime.persistence.postgres import database, folder, gone_logs, log_rows
+from participant.runtime.persistence.postgres import database, folder, log_rows, obsolete_logs
 from participant.runtime.persistence.postgres.schema import SCHEMA
 from protocol.data_format import DATA_FORMAT
 from protocol.postgres.statements import ASYNC_REPLICAS, UNSAFE
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 # ruff: noqa: SLF001, S608 - the texts of the product's statements are the keys here
 
-PLACE: Final = "(0,1)"
+ROW_LOCATION: Final = "(0,1)"
 """The physical location (ctid) reported for every row of ``cleancut_logs``. Simulated rows never move."""
 
 
@@ -76,11 +76,11 @@ class Tables:
 
     def execute(self, statement: str, values: Values) -> Rows:
         """Execute a statement and return its rows. Raises `UnknownStatement`, or `step_tables.Failed` if rejected."""
-        if (cluster_statement := _OF_CLUSTERS.get(statement)) is not None:
+        if (cluster_statement := _CLUSTER_STATEMENTS.get(statement)) is not None:
             return cluster_statement(self, values["log"].partition("/")[0], values)
         name = values.get("log", "")
         log = self.logs.get(name) or self.logs.setdefault(name, LogTables())
-        return _meaning(statement)(log, self.steps, values)
+        return _implementation_of(statement)(log, self.steps, values)
 
 
 def _heads(tables: Tables, cluster: str) -> dict[str, Head]:
@@ -89,7 +89,8 @@ def _heads(tables: Tables, cluster: str) -> dict[str, Head]:
 
 def _owners(tables: Tables, cluster: str, _values: Values) -> Rows:
     named = tables.logs.get(f"{cluster}/", LogTables()).files.get("cluster")
-    ledger, heads = tables.steps.ledgers.get(cluster), _heads(tables, cluster).values()
+    ledger = tables.steps.ledgers.get(cluster)
+    heads = _heads(tables, cluster).values()
     owners = [named.decode()] if named else sorted(ledger.fences if ledger else ())
     was_written = owners or any(head.commits for head in heads)
     return [(owners if was_written else None, max((head.format for head in heads), default=0))]
@@ -113,16 +114,17 @@ def _delete_log(tables: Tables, _cluster: str, values: Values) -> Rows:
     if log.files.get(database.LEFT_NAME) == values["note"]:
         del log.files[database.LEFT_NAME]
         if log.head and (log.head.incarnation, log.head.session) <= (values["incarnation"], values["session"]):
-            log.head, log.records = None, {}
+            log.head = None
+            log.records = {}
             log.files.clear()
     return []
 
 
-_OF_CLUSTERS: Final[dict[str, Callable[[Tables, str, Values], Rows]]] = {
+_CLUSTER_STATEMENTS: Final[dict[str, Callable[[Tables, str, Values], Rows]]] = {
     database._OWNERS.format(""): _owners,
     database._OWN: _own,
-    gone_logs._NOTES: _notes,
-    gone_logs._DELETE: _delete_log,
+    obsolete_logs._NOTES: _notes,
+    obsolete_logs._DELETE: _delete_log,
 }
 """Statements about all logs of a cluster."""
 _Change: TypeAlias = "Callable[[LogTables, Values], object]"
@@ -156,7 +158,7 @@ def _commit(changes: list[_Change], log: LogTables, steps: StepTables, values: V
     log.head = Head(head.format, head.writer, *owner, head.commits + 1, max(head.steps, values["steps"]))
     for change in changes:
         change(log, values)
-    return [(*row, PLACE) for row in rows]
+    return [(*row, ROW_LOCATION) for row in rows]
 
 
 def _insert(part: int, log: LogTables, values: Values) -> None:
@@ -217,7 +219,7 @@ _READS: Final[dict[str, Callable[[LogTables, Values], Rows]]] = {
     f"SELECT {UNSAFE}": lambda *_: [("",)],
     f"SELECT EXISTS ({ASYNC_REPLICAS})": lambda *_: [(False,)],
     database._LATER_SCHEMAS: lambda *_: [],
-    database._HEAD: lambda log, _: [(False, "", *(log.head[:5] if log.head else (None,) * 5), PLACE)],
+    database._HEAD: lambda log, _: [(False, "", *(log.head[:5] if log.head else (None,) * 5), ROW_LOCATION)],
     log_rows._EXTENTS: _extents,
     log_rows._PAGE: _page,
     log_rows._OLDEST: _oldest,
@@ -259,7 +261,7 @@ _ANSWERS: Final = {
 
 
 @cache
-def _meaning(statement: str) -> _Statement:
+def _implementation_of(statement: str) -> _Statement:
     if statement in _READS:
         return partial(_reading, _READS[statement])
     if statement in _WRITES:

@@ -8,9 +8,9 @@ from contextlib import closing
 import pytest
 from msgspec.structs import replace
 
+from participant.effects.documents import cursor
 from participant.effects.entries import State
 from participant.effects.ledger import Claimed, Known
-from participant.effects.shown import cursor
 from participant.runtime.offline.folder_reader import effects_page
 from participant.runtime.persistence.ledgers import archiver, view
 from participant.runtime.shared.resources import FolderEffects

@@ -4,7 +4,7 @@ import pytest
 
 from protocol.errors import ObjectCorrupt, Refused
 from protocol.offline.reader import EpochReader
-from protocol.restore.damage import check_epoch, way_back
+from protocol.restore.damage import check_epoch, fallback_epoch
 from tests.integration.in_process.test_sleep import ANN, BOB, inn  # noqa: F401 - a fixture
 from tests.waiting import until
 
@@ -27,7 +27,7 @@ async def test_without_time_the_newest_packs_are_read_and_the_way_back_is_report
     damage(inn.store, b"word6")
     with pytest.raises(ObjectCorrupt, match="guest/6") as raised:
         check(inn.store, epochs[-1], has_time=False)
-    assert way_back(str(raised.value)) == epochs[5].number
+    assert fallback_epoch(str(raised.value)) == epochs[5].number
     with pytest.raises(Refused, match="guest/6"):
         await inn.restore(epochs[-1])
 

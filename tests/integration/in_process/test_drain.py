@@ -349,7 +349,7 @@ async def test_a_joining_host_gets_a_busy_shard_between_two_steps(world, monkeyp
     # Idle shards go first, so all have to go for the busy one to be chosen.
     monkeypatch.setattr(release, "fair_share", lambda hosts: SHARDS if hosts == 1 else 0)
     monkeypatch.setattr(release.ShardRelease, "_bound", lambda self: only_ann_may_move(self._core.id))
-    monkeypatch.setattr(release, "_REST_SECONDS", 0.01)
+    monkeypatch.setattr(release, "_ROUND_SECONDS", 0.01)
 
     async def only_ann_may_move(host):
         return Shards.all_of(["clerk"]) - Shards.around([ANN] if host == "a" else [])
@@ -388,7 +388,7 @@ async def test_a_script_is_warned_about_its_unfinished_turns(tmp_path, caplog):
         await team.ingest(ANN, Job("handler"))
         await until(lambda: BANK.calls)
         leaving = asyncio.ensure_future(team.leave())
-        await until(lambda: team._driver.departure.waits)
+        await until(lambda: team._driver.departure.in_progress)
         BANK.finish(1)
         await leaving
     assert f"unfinished turns, which will continue in the next process (1, such as that of {ANN})" in caplog.text

@@ -17,7 +17,7 @@ from participant.sinks.base import SinkOutput
 from protocol.limits import KIB
 from protocol.outputs.output import FencingToken
 from protocol.restore.ancestry import Ancestry
-from tests.integration.in_process.test_input_log import Desk, Life, _until_deleted, closed, joined
+from tests.integration.in_process.test_input_log import Desk, WriterId, _until_deleted, closed, joined
 from tests.waiting import until
 
 
@@ -91,7 +91,7 @@ async def test_a_start_skips_the_input_of_old_epochs_and_knows_the_newest_tokens
         await desk.add("after the successor has read the log", "late")
         await closed(desk)
         await successor.input_log.taken_over()
-        await successor.restore(Life(2, 2), epoch=2, position=cut[2])
+        await successor.restore(WriterId(2, 2), epoch=2, position=cut[2])
         await successor.add(bytes(25 * KIB), "t50")
         assert len(successor.entered) == 99
 

@@ -15,7 +15,7 @@ from participant import Participant
 from participant.runtime.base import clock
 from participant.runtime.cluster.operators.agent_list import list_agents
 from participant.runtime.persistence.epochs import writer
-from participant.snapshots.filed import Filed
+from participant.snapshots.filed import SleeperIndex
 from protocol.control.operator_requests import ListAgents
 from protocol.epochs import layers
 from protocol.epochs.digests import pack_key
@@ -60,7 +60,7 @@ async def crowd(host, like, count):
     """So many more sleepers, each with the record of one that sleeps. No turn runs for them."""
     sleepers = host._running().sleepers
     record = sleepers.record(like)
-    sleepers.adopt((replace(record, id=f"guest/{number}") for number in range(count)), Filed())
+    sleepers.adopt((replace(record, id=f"guest/{number}") for number in range(count)), SleeperIndex())
     await sleepers.file_all()
 
 

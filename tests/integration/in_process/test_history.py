@@ -41,7 +41,7 @@ from protocol.offline.history import Lookup
 from protocol.storage import open_store
 from protocol.storage.listing import list_sizes
 from tests.cli_cluster import ENVIRONMENT, ROOT
-from tests.distant_store import DistantStore
+from tests.high_latency_store import DistantStore
 from tests.waiting import until
 
 
@@ -500,7 +500,7 @@ async def test_a_turn_that_fails_shows_the_step_that_ended_it_and_those_beside_i
 
 
 async def test_the_leader_merges_the_segments_of_many_epochs_by_itself(folder, notes, monkeypatch):
-    monkeypatch.setattr(collector, "TIDY_PAUSE_NS", 0)
+    monkeypatch.setattr(collector, "COMPACT_DELAY_NS", 0)
     async with Participant(Desk("a"), folder=folder, durability="epoch") as team:
         said = []
 

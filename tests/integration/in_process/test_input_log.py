@@ -16,9 +16,9 @@ import pytest
 from participant.logs.inputs import InputsMissing, digests_as_sent, process_message_ids
 from participant.logs.recovery import LogIdentity
 from participant.runtime.api.ingress.input_log import InputLog
-from participant.runtime.persistence.disk.folder import Life, LocalFolder
+from participant.runtime.persistence.disk.folder import LocalFolder, WriterId
 from participant.runtime.persistence.disk.log import Log
-from participant.runtime.persistence.disk.log_files import home_in
+from participant.runtime.persistence.disk.log_files import log_files_in
 from protocol.errors import FencedError, Overloaded, RecoveryError, Refused, StoreError
 from protocol.ids import AgentId, MessageId
 from protocol.limits import INPUT_LOG_BYTES_MAX, KIB
@@ -38,7 +38,7 @@ class Desk:
         self.had: dict[bytes, bytes] = {}
         self.minted = 0
         folder = LocalFolder(root, "p1")
-        self.log = Log(home_in(folder, LogIdentity("shop", "p1"), settings.get("bytes_max", INPUT_LOG_BYTES_MAX)))
+        self.log = Log(log_files_in(folder, LogIdentity("shop", "p1"), settings.get("bytes_max", INPUT_LOG_BYTES_MAX)))
         self.input_log = InputLog(
             folder,
             self.log,
@@ -70,7 +70,7 @@ class Desk:
         await self.log.close()
         self.input_log._folder.close()
 
-    async def restore(self, life: Life, *, epoch: int, position: int | None) -> int:
+    async def restore(self, life: WriterId, *, epoch: int, position: int | None) -> int:
         return await self.input_log.restore(life, self.input_log.hold(epoch=epoch, position=position))
 
     async def add(self, value: object, token: str = "", **options):
@@ -80,7 +80,7 @@ class Desk:
 async def joined(root, *, session: int = 1, newest_epoch: int = 0, **settings) -> Desk:
     desk = Desk(root, **settings)
     await desk.input_log.open()
-    await desk.input_log.restore(Life(1, session), desk.input_log.hold(epoch=None), newest_epoch=newest_epoch)
+    await desk.input_log.restore(WriterId(1, session), desk.input_log.hold(epoch=None), newest_epoch=newest_epoch)
     return desk
 
 
@@ -98,7 +98,7 @@ async def test_inputs_enter_in_the_order_of_their_positions_and_are_durable_when
     image = tmp_path / "image"
     shutil.copytree(tmp_path / "p1", image / "p1")
     async with Desk(image) as again:
-        assert await again.restore(Life(2, 9), epoch=0, position=1) == 50
+        assert await again.restore(WriterId(2, 9), epoch=0, position=1) == 50
         assert again.entered == list(range(50))
         assert again.ids == desk.ids
     await closed(desk)
@@ -120,7 +120,7 @@ async def test_a_crash_at_every_byte_of_the_log_loses_nothing_that_was_acknowled
         os.truncate(there / "p1" / "log" / name, length)
         whole = max(count for size, count in sizes if size <= length)
         async with Desk(there) as again:
-            assert await again.restore(Life(2, 9), epoch=0, position=1) == whole
+            assert await again.restore(WriterId(2, 9), epoch=0, position=1) == whole
             assert again.entered == list(range(whole))
             for number in range(3):
                 taken = await again.add(number, token=f"t{number}")
@@ -173,7 +173,7 @@ async def test_tokens_are_known_after_a_restart_and_after_a_rollback(tmp_path):
     taken = await desk.add(1, token="t")
     await closed(desk)
     async with Desk(tmp_path) as again:
-        await again.restore(Life(2, 3), epoch=0, position=0)
+        await again.restore(WriterId(2, 3), epoch=0, position=0)
         assert again.entered == [1]
         repeated = await again.add(1, token="t")
         assert (repeated.duplicate, repeated.id) == (True, taken.id)
@@ -188,13 +188,13 @@ async def test_a_rollback_in_the_same_process_brings_back_what_came_after_the_cu
     await desk.add("after")
     desk.input_log.committed(1)
     desk.entered.clear()
-    assert await desk.restore(Life(2, 1), epoch=1, position=position) == 1
+    assert await desk.restore(WriterId(2, 1), epoch=1, position=position) == 1
     assert desk.entered == ["after"]
     await desk.add("later")
     assert desk.entered == ["after", "later"]
     # And once more, from the same epoch: the order is the same.
     desk.entered.clear()
-    await desk.restore(Life(3, 1), epoch=1, position=position)
+    await desk.restore(WriterId(3, 1), epoch=1, position=position)
     assert desk.entered == ["after", "later"]
     await closed(desk)
 
@@ -203,7 +203,7 @@ async def test_input_during_a_restore_is_queued_behind_replayed_input(tmp_path):
     desk = await joined(tmp_path)
     for number in range(3):
         await desk.add(number)
-    restoring = asyncio.ensure_future(desk.restore(Life(2, 1), epoch=0, position=1))
+    restoring = asyncio.ensure_future(desk.restore(WriterId(2, 1), epoch=0, position=1))
     await asyncio.sleep(0)
     adding = [asyncio.ensure_future(desk.add(f"new {number}")) for number in range(3)]
     desk.entered.clear()
@@ -222,7 +222,7 @@ async def test_a_cut_during_replay_holds_exactly_the_delivered_input(tmp_path):
         cuts.append((desk.input_log.position, list(desk.entered)))
 
     desk.entered.clear()
-    restoring = asyncio.ensure_future(desk.restore(Life(2, 1), epoch=0, position=1))
+    restoring = asyncio.ensure_future(desk.restore(WriterId(2, 1), epoch=0, position=1))
     while not restoring.done():
         asyncio.get_running_loop().call_soon(cut)
         await asyncio.sleep(0)
@@ -230,7 +230,7 @@ async def test_a_cut_during_replay_holds_exactly_the_delivered_input(tmp_path):
     assert in_the_middle
     for session, (position, seen) in enumerate(in_the_middle[-2:], 3):
         desk.entered.clear()
-        await desk.restore(Life(session, 1), epoch=1, position=position)
+        await desk.restore(WriterId(session, 1), epoch=1, position=position)
         assert [*seen, *desk.entered] == list(range(900))
     await closed(desk)
 
@@ -239,7 +239,7 @@ async def test_an_input_that_waits_for_the_disk_when_a_rollback_begins_enters_on
     desk = await joined(tmp_path)
     adding = [asyncio.ensure_future(desk.add(number)) for number in range(20)]
     await asyncio.sleep(0)
-    await desk.restore(Life(2, 1), epoch=0, position=1)
+    await desk.restore(WriterId(2, 1), epoch=0, position=1)
     await asyncio.gather(*adding)
     assert desk.entered[-20:] == list(range(20))
     assert desk.input_log.position == 21
@@ -249,9 +249,9 @@ async def test_an_input_that_waits_for_the_disk_when_a_rollback_begins_enters_on
 async def test_a_newer_restore_supersedes_an_older_one(tmp_path):
     desk = await joined(tmp_path)
     await desk.add(1)
-    older = asyncio.ensure_future(desk.restore(Life(2, 1), epoch=0, position=1))
+    older = asyncio.ensure_future(desk.restore(WriterId(2, 1), epoch=0, position=1))
     await asyncio.sleep(0)
-    newer = asyncio.ensure_future(desk.restore(Life(3, 1), epoch=0, position=1))
+    newer = asyncio.ensure_future(desk.restore(WriterId(3, 1), epoch=0, position=1))
     with pytest.raises(RecoveryError, match="a newer incarnation has superseded this restore"):
         await older
     await newer
@@ -268,7 +268,7 @@ async def test_a_cut_right_behind_the_step_that_enters_an_incarnation_has_the_ep
     ticket = desk.input_log.hold(epoch=1, position=position)
     desk.input_log.cut(2)
     assert desk.input_log.position == position
-    await desk.input_log.restore(Life(2, 1), ticket)
+    await desk.input_log.restore(WriterId(2, 1), ticket)
     desk.input_log.cut(3)
     assert desk.input_log.position > position
     await closed(desk)
@@ -284,13 +284,13 @@ async def test_a_member_with_fresh_agents_replays_nothing_and_a_rollback_before_
     assert second.entered == []
     await second.add("second membership")
     second.entered.clear()
-    await second.restore(Life(2, 2), epoch=4, position=None)
+    await second.restore(WriterId(2, 2), epoch=4, position=None)
     assert second.entered == ["second membership"]
     second.entered.clear()
-    await second.restore(Life(3, 2), epoch=0, position=None)
+    await second.restore(WriterId(3, 2), epoch=0, position=None)
     assert second.entered == ["first membership", "second membership"]
     second.entered.clear()
-    await second.restore(Life(4, 2), epoch=6, position=None)
+    await second.restore(WriterId(4, 2), epoch=6, position=None)
     assert second.entered == []
     await closed(second)
 
@@ -298,12 +298,12 @@ async def test_a_member_with_fresh_agents_replays_nothing_and_a_rollback_before_
 async def test_a_member_that_came_in_with_a_rollback_gets_its_input_back_by_the_next_one(tmp_path):
     """It was never a joiner: no cut of the epoch names it, and its own log has to tell where it began."""
     async with Desk(tmp_path) as first:
-        assert await first.restore(Life(2, 1), epoch=0, position=None) == 0
+        assert await first.restore(WriterId(2, 1), epoch=0, position=None) == 0
         await first.add("a", token="ta")
-        assert await first.restore(Life(3, 1), epoch=0, position=None) == 1
+        assert await first.restore(WriterId(3, 1), epoch=0, position=None) == 1
         await first.add("b", token="tb")
     async with Desk(tmp_path) as second:
-        assert await second.restore(Life(4, 2), epoch=0, position=None) == 2
+        assert await second.restore(WriterId(4, 2), epoch=0, position=None) == 2
         assert second.entered == ["a", "b"]
         assert (await second.add("a", token="ta")).duplicate
 
@@ -312,7 +312,7 @@ async def test_a_process_that_started_beside_the_one_before_finds_what_that_ackn
     before = await joined(tmp_path)
     async with Desk(tmp_path) as after:
         await before.add("late", token="t")
-        life = Life(2, 2)
+        life = WriterId(2, 2)
         after.input_log._folder.take_over(life)
         await after.input_log.taken_over()
         assert await after.restore(life, epoch=0, position=1) == 1
@@ -326,12 +326,12 @@ async def test_a_process_that_started_beside_the_one_before_finds_what_that_ackn
 async def test_a_lost_disk_never_gives_the_same_position_twice(tmp_path):
     desk = Desk(tmp_path)
     await desk.input_log.open()
-    assert await desk.restore(Life(2, 7), epoch=3, position=500) == 0
+    assert await desk.restore(WriterId(2, 7), epoch=3, position=500) == 0
     taken = await desk.add("new")
     assert taken.position > 500
     await closed(desk)
     async with Desk(tmp_path) as again:
-        await again.restore(Life(3, 7), epoch=3, position=500)
+        await again.restore(WriterId(3, 7), epoch=3, position=500)
         assert again.entered == ["new"]
 
 
@@ -340,7 +340,7 @@ async def test_a_process_that_was_replaced_acknowledges_nothing_any_more(tmp_pat
     await zombie.add(1)
     successor = Desk(tmp_path)
     await successor.input_log.open()
-    await successor.restore(Life(2, 2), epoch=0, position=1)
+    await successor.restore(WriterId(2, 2), epoch=0, position=1)
     with pytest.raises(FencedError):
         await zombie.add(2)
     assert zombie.entered == [1]
@@ -348,7 +348,7 @@ async def test_a_process_that_was_replaced_acknowledges_nothing_any_more(tmp_pat
     await successor.add(3)
     assert successor.entered == [1, 3]
     with pytest.raises(FencedError):
-        await zombie.restore(Life(1, 1), epoch=0, position=1)
+        await zombie.restore(WriterId(1, 1), epoch=0, position=1)
     await closed(zombie)
     await closed(successor)
 
@@ -394,7 +394,7 @@ async def test_a_full_log_refuses_input_until_epochs_commit(tmp_path):
     assert (await desk.add(blob, token="t0")).duplicate
     await closed(desk)
     async with Desk(tmp_path, bytes_max=1024 * KIB) as again:
-        await again.restore(Life(2, 2), epoch=1, position=added + 1)
+        await again.restore(WriterId(2, 2), epoch=1, position=added + 1)
         assert (await again.add(blob, token="t1")).duplicate
         assert len(again.entered) == 1
 
@@ -440,7 +440,7 @@ async def test_going_back_beyond_what_was_deleted_is_refused_by_name_and_can_be_
     desk.input_log._allow_lost = True
     await desk.input_log.check(epoch=1, position=first, ancestry=None)
     await desk.input_log.check(epoch=2, position=desk.input_log.position, ancestry=None)
-    count = await desk.restore(Life(3, 1), epoch=1, position=first)
+    count = await desk.restore(WriterId(3, 1), epoch=1, position=first)
     assert count >= 1
     assert desk.entered[-1] == "newest"
     # A client that never heard, or hears of the loss, sends it again: it is taken.
@@ -465,7 +465,7 @@ async def test_a_savepoint_can_be_gone_back_to_after_any_number_of_epochs_and_in
 
     again = Desk(tmp_path, bytes_max=1024 * KIB)
     await again.input_log.open()
-    assert await again.restore(Life(2, 2), epoch=3, position=cut[3]) == 117
+    assert await again.restore(WriterId(2, 2), epoch=3, position=cut[3]) == 117
     assert [value[0] for value in again.entered] == list(range(3, 120))
     blob = b"x" * (40 * KIB)
     for epoch in range(120, 150):
@@ -493,14 +493,14 @@ async def test_a_resumed_process_records_a_missing_membership_start(tmp_path):
     await closed(desk)
     async with Desk(tmp_path) as later:
         ticket = later.input_log.hold(epoch=0, position=8, began=5)
-        assert await later.input_log.restore(Life(1, 2), ticket, newest_epoch=4) == 0
+        assert await later.input_log.restore(WriterId(1, 2), ticket, newest_epoch=4) == 0
         await later.add(7)
     async with Desk(tmp_path) as again:
-        assert await again.restore(Life(2, 3), epoch=4, position=None) == 4
+        assert await again.restore(WriterId(2, 3), epoch=4, position=None) == 4
         assert again.entered == [4, 5, 6, 7]
     async with Desk(tmp_path) as once_more:  # noted already: not noted again
         end = once_more.input_log._log.next
-        await once_more.input_log.restore(Life(2, 4), once_more.input_log.hold(epoch=4, position=8, began=5))
+        await once_more.input_log.restore(WriterId(2, 4), once_more.input_log.hold(epoch=4, position=8, began=5))
         assert once_more.input_log._log.next == end
 
 
@@ -515,9 +515,11 @@ async def test_a_participant_that_dies_just_after_joining_without_agents_keeps_i
     async with Desk(tmp_path, relays=True) as first:
         first.input_log._write_unpassed = dies
         with pytest.raises(RecoveryError, match="killed"):
-            await first.input_log.restore(Life(2, 2), first.input_log.hold(epoch=None, ancestry=back), newest_epoch=3)
+            await first.input_log.restore(
+                WriterId(2, 2), first.input_log.hold(epoch=None, ancestry=back), newest_epoch=3
+            )
     async with Desk(tmp_path, relays=True) as second:
-        await second.input_log.restore(Life(2, 3), second.input_log.hold(epoch=None, ancestry=back), newest_epoch=4)
+        await second.input_log.restore(WriterId(2, 3), second.input_log.hold(epoch=None, ancestry=back), newest_epoch=4)
         assert second.entered == ["a"]
 
 
@@ -530,13 +532,13 @@ async def test_a_participant_absent_from_a_rollback_replays_its_input_once(tmp_p
     async with Desk(tmp_path) as later:
         ticket = later.input_log.hold(epoch=None, ancestry=back)
         assert later.input_log.position == 0, "a cut may come before any of it has entered"
-        assert await later.input_log.restore(Life(2, 2), ticket, newest_epoch=3) == 2
+        assert await later.input_log.restore(WriterId(2, 2), ticket, newest_epoch=3) == 2
         await later.add("c")
         assert (await later.add("b", token="b")).duplicate
         assert later.entered == ["a", "b", "c"]
     async with Desk(tmp_path) as left:  # it had left in order, and comes again
         assert (
-            await left.input_log.restore(Life(2, 3), left.input_log.hold(epoch=None, ancestry=back), newest_epoch=4)
+            await left.input_log.restore(WriterId(2, 3), left.input_log.hold(epoch=None, ancestry=back), newest_epoch=4)
             == 0
         )
         await left.add("d")
@@ -548,7 +550,7 @@ async def test_a_participant_absent_from_a_rollback_replays_its_input_once(tmp_p
     ):
         async with Desk(tmp_path) as again:
             ticket = again.input_log.hold(epoch=None, ancestry=ancestry)
-            await again.input_log.restore(Life(incarnation, 2 + incarnation), ticket, newest_epoch=5)
+            await again.input_log.restore(WriterId(incarnation, 2 + incarnation), ticket, newest_epoch=5)
             assert again.entered == expected
 
 
@@ -558,7 +560,7 @@ async def test_a_member_that_starts_fresh_replays_nothing_of_a_valid_earlier_mem
         await desk.add("a")
     async with Desk(tmp_path) as later:
         ticket = later.input_log.hold(epoch=None, ancestry=ancestry)
-        assert await later.input_log.restore(Life(2, 2), ticket, newest_epoch=5) == 0
+        assert await later.input_log.restore(WriterId(2, 2), ticket, newest_epoch=5) == 0
         assert later.entered == []
 
 
@@ -575,15 +577,15 @@ async def test_the_cut_of_an_epoch_is_noted_while_input_still_comes_again(tmp_pa
 
         again.input_log._replay = held
         ticket = again.input_log.hold(epoch=0, position=0)
-        restoring = asyncio.ensure_future(again.input_log.restore(Life(2, 2), ticket))
+        restoring = asyncio.ensure_future(again.input_log.restore(WriterId(2, 2), ticket))
         again.input_log.cut(1)
-        await asyncio.wait_for(again.input_log.noted(1), 20)
+        await asyncio.wait_for(again.input_log.wait_cut_durable(1), 20)
         assert again.entered == []
         comes.set()
         assert await restoring == 1
     async with Desk(tmp_path) as later:
         ticket = later.input_log.hold(epoch=None, ancestry=Ancestry(incarnation=3, through=((2, 1),)))
-        assert await later.input_log.restore(Life(3, 3), ticket, newest_epoch=1) == 1
+        assert await later.input_log.restore(WriterId(3, 3), ticket, newest_epoch=1) == 1
         assert later.entered == ["a"], "behind that cut"
 
 
@@ -593,11 +595,11 @@ async def test_a_cut_is_written_once_beside_the_upload_unless_epochs_fail(tmp_pa
         before = log._log.next
         log.cut(1)
         assert log._log.next == before + 1
-        await log.noted(1)
+        await log.wait_cut_durable(1)
         log.dropped(1)
         log.cut(2)
         assert (log._log.durable, log._log.next) == (before, before + 1)
-        await log.noted(2)
+        await log.wait_cut_durable(2)
         assert log._log.durable == before + 1
 
 
@@ -606,22 +608,22 @@ async def test_the_cut_of_an_epoch_is_noted_only_as_long_as_it_is_open(tmp_path)
         await desk.add("a")
         desk.input_log.cut(1)
         desk.input_log.cut(2)
-        await desk.input_log.noted(1)
+        await desk.input_log.wait_cut_durable(1)
         desk.input_log.dropped(2)
         with pytest.raises(RecoveryError, match="epoch 2 is over"):
-            await desk.input_log.noted(2)
+            await desk.input_log.wait_cut_durable(2)
         await desk.add("b")
     async with Desk(tmp_path) as again:
         ticket = again.input_log.hold(epoch=None, ancestry=Ancestry(incarnation=2, through=((1, 1),)))
         again.input_log.cut(3)
-        noting = asyncio.ensure_future(again.input_log.noted(3))
+        noting = asyncio.ensure_future(again.input_log.wait_cut_durable(3))
         await asyncio.sleep(0)
         assert not noting.done(), "whose log it is is not known yet"
-        assert await again.input_log.restore(Life(2, 2), ticket, newest_epoch=2) == 1
+        assert await again.input_log.restore(WriterId(2, 2), ticket, newest_epoch=2) == 1
         await noting
         assert again.entered == ["b"]
     with pytest.raises(RecoveryError):
-        await again.input_log.noted(3)
+        await again.input_log.wait_cut_durable(3)
 
 
 async def test_a_participant_that_missed_one_rollback_and_comes_in_with_the_next_brings_its_input_back(tmp_path):
@@ -632,7 +634,7 @@ async def test_a_participant_that_missed_one_rollback_and_comes_in_with_the_next
     async with Desk(tmp_path) as later:
         await later.input_log.check(epoch=6, position=None, ancestry=ancestry)
         ticket = later.input_log.hold(epoch=6, position=None, ancestry=ancestry)
-        assert await later.input_log.restore(Life(3, 2), ticket, newest_epoch=7) == 1
+        assert await later.input_log.restore(WriterId(3, 2), ticket, newest_epoch=7) == 1
         assert later.entered == ["a"]
 
 
@@ -642,7 +644,7 @@ async def test_input_waits_for_membership_and_ends_with_the_participant(tmp_path
     adding = asyncio.ensure_future(desk.add(1))
     await asyncio.sleep(0.01)
     assert not adding.done()
-    await desk.input_log.restore(Life(1, 1), desk.input_log.hold(epoch=None), newest_epoch=0)
+    await desk.input_log.restore(WriterId(1, 1), desk.input_log.hold(epoch=None), newest_epoch=0)
     await adding
     await closed(desk)
     late = Desk(tmp_path)
@@ -661,7 +663,7 @@ async def test_another_cluster_s_log_is_refused(tmp_path):
     folder = LocalFolder(tmp_path, "p1")
     other = InputLog(
         folder,
-        Log(home_in(folder, LogIdentity("another", "p1"))),
+        Log(log_files_in(folder, LogIdentity("another", "p1"))),
         cluster="another",
         identity=lambda: "another",
         participant="p1",

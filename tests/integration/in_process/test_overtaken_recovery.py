@@ -8,7 +8,7 @@ from cleancut import Agent
 from cleancut.testing import Cluster
 from participant.logs.segment import CorruptLog
 from participant.runtime.execution.turn_log.log import TurnLog
-from participant.runtime.persistence.disk.folder import Life, LocalFolder
+from participant.runtime.persistence.disk.folder import LocalFolder, WriterId
 from protocol.errors import FencedError
 
 
@@ -19,7 +19,7 @@ class Clerk(Agent, kind="clerk"):
 async def test_an_overtaken_recovery_is_fenced_and_keeps_the_newer_log(tmp_path, monkeypatch):
     async def begun_anew(*_):
         with contextlib.closing(LocalFolder(tmp_path, "p1")) as newer:
-            newer.take_over(Life(9, 9))
+            newer.take_over(WriterId(9, 9))
         raise CorruptLog("turns", 0, "begins with record 44; 24 is needed")
 
     async with Cluster(Clerk("main"), local=str(tmp_path), durability="turn") as cluster:

@@ -319,7 +319,7 @@ async def test_a_read_that_is_lost_is_asked_again(cluster, monkeypatch):
 
 
 async def test_a_caller_without_the_class_reads_at_once_too(cluster, monkeypatch):
-    monkeypatch.setattr(reads, "_as_classes_say", lambda *_: None)
+    monkeypatch.setattr(reads, "_is_read_by_classes", lambda *_: None)
     await cluster.send("talk/ann", Say("a", "ask"))
     for _ in range(3):
         assert await cluster.call("page/main", Look("talk/ann")) == 0
@@ -328,7 +328,7 @@ async def test_a_caller_without_the_class_reads_at_once_too(cluster, monkeypatch
 
 
 async def test_a_read_whose_first_answer_is_lost_does_not_wait_in_the_restored_mailbox(cluster, monkeypatch):
-    monkeypatch.setattr(reads, "_as_classes_say", lambda *_: None)
+    monkeypatch.setattr(reads, "_is_read_by_classes", lambda *_: None)
     await cluster.send("talk/ann", Say("a", "ask"))
     with monkeypatch.context() as patched:
         patched.setattr(reads, "READS_MAX", 0)
@@ -373,7 +373,7 @@ async def test_a_read_is_a_read_while_its_host_is_being_restored(tmp_path, monke
         asked = Ingest(
             session=0, request=0, agent="talk/ann", name=name, version=version, body=body, encoded=True, call=True
         )
-        both = asyncio.gather(gate.take_asked(asked), host.call("talk/ann", History(), timeout=10))
+        both = asyncio.gather(gate.take_request(asked), host.call("talk/ann", History(), timeout=10))
         await asyncio.sleep(0)
         go_on.set()
         await restore

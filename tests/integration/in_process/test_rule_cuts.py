@@ -8,7 +8,7 @@ import pytest
 
 from cleancut import Agent, ConfigError, Context, handler, rule, simulate, value
 from cleancut.testing import Cluster
-from participant.rules.cut import Series
+from participant.rules.cut import CutSeries
 from participant.runtime.persistence.epochs import writer
 from protocol.epochs.stored import read_outline
 from protocol.offline import follower
@@ -72,7 +72,7 @@ def nothing_is_made(cut):
 
 
 def series_of(cluster, of=nothing_is_made):
-    series = Series(cluster.store, cluster._registry, of.reads)
+    series = CutSeries(cluster.store, cluster._registry, of.reads)
     return lambda epoch: of.reads.of(series.cut(read_outline(cluster.store, epoch.number)))
 
 
@@ -164,7 +164,7 @@ async def test_a_merge_of_sleeper_files_touches_no_agent_and_is_read_once(monkey
     monkeypatch.setattr(follower._Part, "record", lambda self, agent: looked.append(agent) or record(self, agent))
     monkeypatch.setattr(follower, "_records_in", lambda view: files.append(records_in(view)) or files[-1])
     monkeypatch.setattr(follower, "entries", None)  # whole pages are taken
-    series, most = Series(cluster.store, cluster._registry, nothing_is_made.reads), 0
+    series, most = CutSeries(cluster.store, cluster._registry, nothing_is_made.reads), 0
     for number in range(1, last.number + 1):
         looked.clear()
         total = money(series.cut(read_outline(cluster.store, number)))

@@ -10,7 +10,7 @@ from cleancut import Agent, Client, ConfigError, Context, Participant, Refused, 
 from cleancut.sinks import MemorySink
 from cleancut.testing import Cluster
 from protocol.epochs.stored import StoredEpoch
-from protocol.offline.work import _left
+from protocol.offline.work import _pending_work
 from tests.waiting import until
 
 
@@ -191,7 +191,7 @@ async def test_messages_in_a_channel_are_work():
     stored = StoredEpoch(cluster.store, epoch.manifest)
     part = stored.snapshot("p2")
     stored._snapshots["p2"] = replace(part, incoming=(replace(part.incoming[0], messages=1),))
-    assert list(_left(stored, None, timers=False)) == ["messages are on their way from p1 to p2"]
+    assert list(_pending_work(stored, None, timers=False)) == ["messages are on their way from p1 to p2"]
 
 
 async def test_a_program_and_its_clients_wait_for_quiet(tmp_path):

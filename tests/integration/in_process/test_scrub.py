@@ -10,7 +10,7 @@ from protocol.epochs.walk import walk_epoch
 from protocol.limits import SCRUB_BYTES, SCRUB_REQUEST_BYTES
 from protocol.offline.verify import verify_epoch
 from protocol.storage import MemoryStore
-from tests.distant_store import DistantStore
+from tests.high_latency_store import DistantStore
 from tests.integration.in_process.test_sleep import ANN, BOB, Do, inn  # noqa: F401 - a fixture
 from tests.integration.in_process.test_small_epochs import Add, Book, Edit, Remind, library, written
 from tests.waiting import until
@@ -180,7 +180,7 @@ async def test_an_agent_does_not_fall_asleep_into_a_pack_that_is_known_to_be_dam
     driver = inn.host._running()
     assert driver.epoch_writer.capturer.avoid("b3:" + key.rpartition("/")[2], [ANN])
     damage(inn.store, key, "gone")
-    assert not driver.epoch_writer.capturer.rest(driver.roster.get(ANN))
+    assert not driver.epoch_writer.capturer.try_evict(driver.roster.get(ANN))
     await inn.night()
     assert inn.awake() == set()
     assert await inn.call(ANN, Do("b")) == ["a", "b"]

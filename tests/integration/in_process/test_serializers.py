@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from participant import Agent, Context, DeadLetter, handler, keyed, value
-from participant.agents.persistence.loading import load_fields, stand_in
+from participant.agents.persistence.loading import load_fields, scratch_agent
 from participant.snapshots.loading import read_fields
 from participant.state.encoding import serializers
 from participant.testing import Cluster
@@ -69,7 +69,7 @@ def packs(store):
 
 
 def loaded(cls, reader, agent):
-    copy = stand_in(cls, agent)
+    copy = scratch_agent(cls, agent)
     load_fields(copy, read_fields(reader.agent_snapshot(agent), reader.read), 1, serializers.allow_own_pickle())
     return copy
 

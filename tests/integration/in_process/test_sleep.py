@@ -129,7 +129,7 @@ async def test_heartbeats_ask_only_agents_in_trouble_and_miss_none_after_a_resta
         beat = driver.coordinators.heartbeat_message()
         assert beat.questions == 1
         assert ANN in str(beat.alerts)
-        assert {host.id for host in driver.scheduler.troubled()} == {ANN, BOB}
+        assert {host.id for host in driver.scheduler.needing_attention()} == {ANN, BOB}
         await inn.restart()
 
 

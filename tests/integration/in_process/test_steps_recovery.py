@@ -1009,7 +1009,7 @@ async def test_the_claim_is_on_the_disk_before_the_call_and_the_result_before_th
         assert (Bank.charges, went_on) == (["first"], ["first"])
         # That the first turn has ended is noted, too, and nobody waits for it.
         steps = cluster.participants["p1"]._driver.steps
-        await until(lambda: not steps._others)
+        await until(lambda: not steps._background)
         await steps.backend._log.log.wait_idle()
         held[0] = True
         cluster.participants["p1"].ingest_nowait("careful/main", Order("second"))

@@ -222,7 +222,7 @@ class Book(MemoryEffects):
 
     async def close_turn(self, tokens: Iterable[str], after: int, fence: FencingToken) -> None:
         tokens = [token for token in tokens if token in self.ledger.entries]
-        self.closed.append({self.ledger.entries[token].had_by[-1].message_id for token in tokens})
+        self.closed.append({self.ledger.entries[token].assignments[-1].message_id for token in tokens})
         await super().close_turn(tokens, after, fence)
 
 
@@ -357,13 +357,13 @@ async def test_a_step_that_is_claimed_again_stays_with_the_turn_that_has_taken_i
         await cluster.advance(70)
         (token,) = World.tokens
         await come_again(cluster, epoch, "cba", crash=False)
-        last = (await ledger.entry(token)).had_by[-1]
+        last = (await ledger.entry(token)).assignments[-1]
         assert last.incarnation == 2
         await ledger.settle(token, FencingToken(last.participant, 2, last.session), State.RELEASED)
         await cluster.advance(600)
         entry = await ledger.entry(token)
         assert entry.state is not State.RELEASED
-        assert entry.had_by[-1] == last
+        assert entry.assignments[-1] == last
 
 
 class Vague(Join, kind="join"):

@@ -13,7 +13,7 @@ import pytest
 
 from participant import Agent, Context, Participant, ReleasedBeyond, Restoration, Resumed, handler, value
 from participant.runtime.execution.turn_log.log import TurnLog
-from participant.runtime.persistence.disk.folder import Life, LocalFolder
+from participant.runtime.persistence.disk.folder import LocalFolder, WriterId
 from participant.sinks.memory import MemorySink
 from protocol.errors import ConfigError, FencedError
 from tests.integration.fleet import CLUSTER, SECRET, Fleet, end_abruptly
@@ -290,7 +290,7 @@ async def test_a_process_that_died_before_writing_blocks_nothing(turned) -> None
         session = world.participants["a"].session
         await world.crash("a")
         # It had a session and the folder, and not a word in the log.
-        LocalFolder(world.local("a"), "a").take_over(Life(1, session + 5))
+        LocalFolder(world.local("a"), "a").take_over(WriterId(1, session + 5))
         world.coordinator.ledger.state.session += 5
         await world.back("a")
         await pay(world, "b", 10, hops=3)

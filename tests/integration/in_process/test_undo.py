@@ -22,8 +22,8 @@ from cleancut import (
     value,
     workspace,
 )
-from participant.agents.undo.handlers import _Order
-from participant.agents.undo.past import Past
+from participant.agents.undo.handlers import _CommandTurn
+from participant.agents.undo.stack import UndoStack
 from protocol.calls import UNDO_FIELD
 from tests.folders import read, write
 from tests.waiting import until
@@ -372,7 +372,7 @@ async def test_new_code_discards_the_undo_history(new, code, kept, crashes):
 
 
 async def test_an_undo_command_that_another_agent_applied_cannot_be_cancelled_or_abandoned(monkeypatch):
-    go, failures = Past.go, []
+    go, failures = UndoStack.move_to, []
 
     def failing(past, *arguments):
         if past._state.agent_id == ANN and not failures:
@@ -380,7 +380,7 @@ async def test_an_undo_command_that_another_agent_applied_cannot_be_cancelled_or
             raise failures[0]
         go(past, *arguments)
 
-    monkeypatch.setattr(Past, "go", failing)
+    monkeypatch.setattr(UndoStack, "move_to", failing)
     async with Cluster(hosts=[Desk], durability="turn") as team:
         await team.call(ANN, Note("a", [BOB]))
         order = asyncio.ensure_future(team.participant_of(ANN).undo(ANN))
@@ -393,7 +393,7 @@ async def test_an_undo_command_that_another_agent_applied_cannot_be_cancelled_or
 
 @both
 async def test_an_undo_command_abandoned_in_a_cycle_is_not_applied_after_a_crash(monkeypatch, durability):
-    pass_on, planned = _Order._pass_on, asyncio.Event()
+    pass_on, planned = _CommandTurn._pass_on, asyncio.Event()
 
     async def late(turn, move, at):
         planned.set()
@@ -401,8 +401,8 @@ async def test_an_undo_command_abandoned_in_a_cycle_is_not_applied_after_a_crash
             await turn._ctx.sleep(1)
         return await pass_on(turn, move, at)
 
-    monkeypatch.setattr(_Order, "_pass_on", late)
-    monkeypatch.setattr(Past, "stamp", lambda *_: None)  # a hook in the way does not change it either
+    monkeypatch.setattr(_CommandTurn, "_pass_on", late)
+    monkeypatch.setattr(UndoStack, "stamp", lambda *_: None)  # a hook in the way does not change it either
     async with Cluster(hosts=[Desk], durability=durability) as team:
         await team.call(ANN, Note("a", [BOB]))
         order = asyncio.ensure_future(team.participant_of(ANN).undo(ANN))

@@ -10,7 +10,7 @@ from aiohttp.test_utils import RawTestServer
 
 from cleancut import CallTimeout, Client, Say
 from participant.runtime.api.calling import api_link, connectors
-from participant.runtime.api.calling.api_link import ApiLink, Entrance
+from participant.runtime.api.calling.api_link import ApiLink, Endpoints
 from participant.runtime.base.backoff import Backoff
 from protocol.errors import Refused
 from tests.waiting import until
@@ -18,7 +18,7 @@ from tests.waiting import until
 
 @asynccontextmanager
 async def link_to(server):
-    link = ApiLink(lambda: Entrance((f"http://127.0.0.1:{server.port}",), "token"), direct=False)
+    link = ApiLink(lambda: Endpoints((f"http://127.0.0.1:{server.port}",), "token"), direct=False)
     try:
         yield link
     finally:

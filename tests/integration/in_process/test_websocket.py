@@ -297,7 +297,7 @@ async def test_tls_checks_authority_and_name(stack, tmp_path, monkeypatch):
     monkeypatch.setattr(opening, "_system_trust", opening._system_trust.__wrapped__)
     with pytest.raises(ssl.SSLError) as caught:
         await dial(stack, url)
-    assert "is ca_file the cluster's?" in control.problem_of(caught.value)
+    assert "is ca_file the cluster's?" in control.describe_failure(caught.value)
     trust, data = ssl.create_default_context(cafile=tmp_path / "ca.pem"), os.urandom(LIMIT)
     assert await ask(await dial(stack, url, tls=trust), data) == data
     with pytest.raises(ssl.SSLError, match="Hostname mismatch"):

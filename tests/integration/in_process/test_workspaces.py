@@ -37,7 +37,7 @@ from protocol.offline.reader import EpochReader
 from protocol.storage.listing import list_sizes
 from protocol.trees import journal
 from protocol.trees.journal import Entangled, Journal
-from tests import drawn_files
+from tests import generated_files
 from tests.folders import read, stored, write
 from tests.waiting import until
 
@@ -100,7 +100,7 @@ async def saved(cluster):
 @pytest.mark.thorough(but=["1", "2", "3", "4"])
 @pytest.mark.parametrize("seed", range(1, 41))
 async def test_the_folder_matches_the_oracle(tmp_path, seed):
-    await drawn_files.run(seed, tmp_path)
+    await generated_files.run(seed, tmp_path)
 
 
 PLANTED = {
@@ -119,7 +119,7 @@ async def test_the_oracle_finds_a_mutant(tmp_path, monkeypatch, bug):
     monkeypatch.setattr(*PLANTED[bug])
     with pytest.raises(AssertionError):  # noqa: PT012
         for seed in range(1, 41):
-            await drawn_files.run(seed, tmp_path / str(seed))
+            await generated_files.run(seed, tmp_path / str(seed))
 
 
 @pytest.mark.parametrize("sleeps", [False, True])
@@ -269,7 +269,7 @@ async def test_a_folder_of_somebody_else_is_refused(ann, pattern, why):
 
 async def test_the_note_is_a_file_where_the_system_has_no_attributes(ann, monkeypatch):
     monkeypatch.delattr(os, "setxattr", raising=False)
-    await drawn_files.run(5, Path.cwd())
+    await generated_files.run(5, Path.cwd())
     assert (ann.parent / ".ann.cleancut").exists()
 
 

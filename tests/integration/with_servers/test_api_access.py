@@ -9,7 +9,7 @@ import json
 from contextlib import suppress
 
 from coordinator.runtime.http.access import allowed_roles
-from participant.runtime.network.connection.watchdog import tell
+from participant.runtime.network.connection.watchdog import notify
 from protocol.keys import ROLES, ClusterKeys
 from tests.integration.coordinators import Scripted, cluster
 
@@ -220,7 +220,7 @@ async def test_a_watchdog_speaks_only_for_its_own_process(tmp_path):
         async def shown(token_of, boot_id):
             message = {"participant": "p1", "boot_id": boot_id, "sentence": "held\x1b[2J"}
             report = {"token": running.keys.participant_token(token_of), "ca_file": None, "message": message}
-            await asyncio.to_thread(tell, f"http://{leader.http}", report)
+            await asyncio.to_thread(notify, f"http://{leader.http}", report)
             return [each["detail"] for each in (await running.call("GET", "/v1/status"))[1]["alerts"]["listed"]]
 
         assert await shown("p2", own) == []

@@ -9,9 +9,9 @@ import pytest
 from participant import Agent, Context, Stop, handler, keyed, migration, value, workspace
 from participant.runtime.execution.sleep import waker
 from participant.sinks.memory import MemorySink
-from tests.drawn_files import append
 from tests.folders import read
-from tests.integration.with_servers.test_stand_ins import (  # noqa: F401 - short_leases is a fixture
+from tests.generated_files import append
+from tests.integration.with_servers.test_recovery_workers import (  # noqa: F401 - short_leases is a fixture
     Guest,
     Order,
     open_shop,

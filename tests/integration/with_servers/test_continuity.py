@@ -11,11 +11,11 @@ from coordinator.cli.commands.recovery.recover import recover
 from coordinator.election import Election
 from coordinator.runtime.database.recovery import recover_if_older
 from coordinator.runtime.database.rows import LedgerRows, read_ledger
-from participant.logs.parts import Life
+from participant.logs.parts import WriterId
 from participant.runtime.persistence.postgres.database import Database
 from protocol.errors import ConfigError, FencedError, StoreError
 from protocol.postgres import continuity
-from protocol.postgres.cluster import TABLES, demand_whole, found_cluster, read_cluster
+from protocol.postgres.cluster import TABLES, create_cluster, read_cluster, require_complete_tables
 from protocol.postgres.pool import Pool
 from protocol.postgres.receipts import Receipts
 from protocol.postgres.witness import Member
@@ -30,14 +30,14 @@ ROLL_CALL = "waiting for one to confirm"
 class Coordinator:
     def __init__(self, url):
         self.url, self.pool = url, Pool(url)
-        self.cluster = found_cluster(self.pool)
+        self.cluster = create_cluster(self.pool)
         self.receipts = Receipts(self.cluster.name)
         self.rows = LedgerRows(self.pool, self.cluster, member=Member("one", self.receipts))
         self.election = Election("one.boot")
         self.look()
 
     def look(self):
-        self.election.looked(self.rows.look(None), 0, 0)
+        self.election.polled(self.rows.read(None), 0, 0)
 
     def write(self):
         write = self.election.take(0, above=0)
@@ -195,9 +195,9 @@ def test_nothing_starts_on_a_partly_restored_database(server):
         for section in ("pre-data", "data"):
             backups.restore(url, dumped, f"--section={section}")
             with pytest.raises(StoreError, match="let the restore finish"):
-                found_cluster(pool)
+                create_cluster(pool)
         backups.restore(url, dumped, "--section=post-data")
-        demand_whole(pool)
+        require_complete_tables(pool)
 
 
 @pytest.mark.parametrize("until", ["", *thorough("noon")])
@@ -286,7 +286,7 @@ def test_a_roll_call_finds_lost_commits_that_no_beat_has_followed(stack, monkeyp
         member.write()
         stack.enter_context(closing(member.receipts)).collect(member.url)
         logs[lost] = stack.enter_context(closing(Database(member.url, "cleancut/one")))
-        logs[lost].take_over(Life(1, 1))
+        logs[lost].take_over(WriterId(1, 1))
         stores[lost] = open_store(member.url, member.cluster.name)
         stores[lost].put("probes/collected", b"data")
         member.write()

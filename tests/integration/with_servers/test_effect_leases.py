@@ -183,7 +183,7 @@ async def test_a_host_that_is_replaced_under_its_own_name_stops_where_nobody_tak
         await start("p", "a", folder="another-machine")
         await until(lambda: book)
         old.outside.answers.set()
-        await until(lambda: old.participant._driver.lease._said)
+        await until(lambda: old.participant._driver.lease._logged_reason)
         assert [each[:2] for each in book] == [("1", "another-machine")]
 
 

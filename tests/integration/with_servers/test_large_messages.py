@@ -15,7 +15,7 @@ import pytest
 
 from participant import Agent, Context, handler, value
 from participant.runtime.network.transports import large_frames, mqtt
-from participant.runtime.network.transports.large_frames import Joiner, Repeats, pieces
+from participant.runtime.network.transports.large_frames import Reassembler, RetransmitThrottle, pieces
 from participant.runtime.network.transports.websocket import transport as websocket
 from participant.sinks import MemorySink
 from participant.testing import Cluster
@@ -185,7 +185,7 @@ async def test_a_participant_keeps_its_lease_behind_a_large_reply_on_a_slow_link
 
 def test_a_frame_that_has_lost_a_piece_is_dropped_and_the_next_one_arrives():
     first, second, third = pieces(PICTURE[:250], 100)
-    joiner = Joiner()
+    joiner = Reassembler()
     wrong = [b"CLCP", b"CLCP\xff\xff\xff\xff\0\0\0\0x", first, third, second, first]
     assert list(filter(None, map(joiner.add, [*wrong, first, second, third]))) == [PICTURE[:250]]
 
@@ -197,7 +197,7 @@ def test_a_copy_of_a_frame_waits_until_the_first_has_had_its_time(monkeypatch):
             first=first, ack=ack, source="a", target="b", body=bytes(50_000), **numbers
         )
 
-    now, repeats = 0, Repeats()
+    now, repeats = 0, RetransmitThrottle()
     monkeypatch.setattr(large_frames, "monotonic", lambda: now)
     assert [repeats.admit(each) for each in (frame(1, 0), frame(1, 7), frame(2, 7))] == [True, False, True]
     now = 10

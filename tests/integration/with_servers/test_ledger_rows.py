@@ -15,7 +15,7 @@ from coordinator.election import Election
 from coordinator.runtime.database import rows as statements
 from coordinator.runtime.database.rows import LedgerRows
 from protocol.errors import ConfigError, FencedError, RecoveryError
-from protocol.postgres.cluster import found_cluster
+from protocol.postgres.cluster import create_cluster
 from protocol.postgres.connection import Connection
 from protocol.postgres.pool import Pool
 from simulations.world.storage.ledger_tables import LedgerTables
@@ -34,7 +34,7 @@ class Both:
 
     def __init__(self, pool):
         self.pool, self.now, self.seen = pool, 0, set()
-        self.tables = LedgerTables(hashlib.sha256(found_cluster(pool).secret).digest())
+        self.tables = LedgerTables(hashlib.sha256(create_cluster(pool).secret).digest())
 
     def run(self, statement, /, **values):
         pool, tables = self.pool, self.tables
@@ -61,7 +61,7 @@ class Both:
 
 
 def catch_up(election, rows):
-    while not election.looked(rows.look(election.wanted), 0, 0):
+    while not election.polled(rows.read(election.wanted), 0, 0):
         pass
 
 
@@ -77,9 +77,9 @@ def test_the_simulated_rows_are_those_of_a_real_server(pool, monkeypatch):
         match random.randrange(10):
             case 0 | 1 | 2:
                 both.now += HOUR_NS * (random.random() < 0.1)
-                rows.sit(seat, f"https://{seat}")
+                rows.renew_seat(seat, f"https://{seat}")
             case 3:
-                rows.rise(seat)
+                rows.delete_seat(seat)
             case 4 if sent:
                 assert not rows.write(random.choice(sent[-3:]))
             case _:
@@ -95,7 +95,7 @@ def test_the_simulated_rows_are_those_of_a_real_server(pool, monkeypatch):
                     election.resign()
                 outcomes.add((confirmed, bool(sent[-1].forget), bool(sent[-1].after.holder)))
     assert outcomes >= {(True, True, True), (False, False, True), (True, False, False)}
-    assert both.seen == {statements.LOOK, statements.WRITE, statements.SIT, statements.RISE}
+    assert both.seen == {statements.READ_LOG, statements.WRITE, statements.RENEW_SEAT, statements.DELETE_SEAT}
 
 
 def test_of_many_that_found_a_cluster_and_take_its_lease_at_once_one_wins(pool):
@@ -103,7 +103,7 @@ def test_of_many_that_found_a_cluster_and_take_its_lease_at_once_one_wins(pool):
 
     def start(number):
         together.wait(60)
-        cluster, election, rows = found_cluster(pool), Election(f"w{number}"), LedgerRows(pool)
+        cluster, election, rows = create_cluster(pool), Election(f"w{number}"), LedgerRows(pool)
         catch_up(election, rows)
         together.wait(60)
         return cluster.secret, rows.write(election.take(0, above=0))
@@ -124,16 +124,16 @@ def test_of_many_that_found_a_cluster_and_take_its_lease_at_once_one_wins(pool):
     ],
 )
 def test_rows_that_somebody_else_has_changed_are_refused(pool, change, error, words):
-    rows, election = LedgerRows(pool, found_cluster(pool)), Election("w")
+    rows, election = LedgerRows(pool, create_cluster(pool)), Election("w")
     catch_up(election, rows)
     taken = election.take(0, above=0)
     assert rows.write(taken)
     election.confirmed(taken, 0)
     assert rows.write(election.append(0, ["a", "b"], str))
-    assert rows.look(None).entries == ["a", "b"]
+    assert rows.read(None).entries == ["a", "b"]
     pool.run(change)
     with pytest.raises(error, match=words):
-        rows.look(None)
+        rows.read(None)
 
 
 def test_a_connection_that_a_cancelled_start_has_dropped_is_closed(log_url):

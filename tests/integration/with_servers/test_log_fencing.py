@@ -5,7 +5,7 @@ import asyncio
 import psycopg
 import pytest
 
-from participant.logs.parts import Life, PartName, Stretch
+from participant.logs.parts import PartName, RecordRun, WriterId
 from participant.runtime.persistence.disk.log import Log
 from participant.runtime.persistence.ledgers.postgres_ledger import PostgresEffects
 from participant.runtime.persistence.postgres.database import _TAKE_OVER
@@ -13,7 +13,7 @@ from protocol.errors import FencedError, StoreError
 from protocol.outputs.output import FencingToken
 from tests.waiting import until
 
-RECORD = {PartName.INPUTS: Stretch(1, 1, b"\x01")}
+RECORD = {PartName.INPUTS: RecordRun(1, 1, b"\x01")}
 
 
 def before_takeover(folder, act):
@@ -35,10 +35,10 @@ def records(folder):
 
 def test_a_replaced_writer_is_refused_also_where_the_counter_has_its_number_again(in_database):
     old, new = in_database(), in_database()
-    old.home.begin(Life(1, 1))
+    old.home.begin(WriterId(1, 1))
     ((commits,),) = old.database.run("SELECT commits FROM cleancut_logs")
     new.database.run("UPDATE cleancut_logs SET commits = 0")  # the database has lost recent data
-    new.home.begin(Life(1, 2))
+    new.home.begin(WriterId(1, 2))
     assert new.database.run("SELECT commits FROM cleancut_logs") == [(commits,)]
     with pytest.raises(StoreError, match="lost recent data"):
         old.home.write(RECORD, sync=True)
@@ -47,17 +47,17 @@ def test_a_replaced_writer_is_refused_also_where_the_counter_has_its_number_agai
 
 def test_a_process_does_not_take_the_log_from_a_writer_that_has_become_newer_since_it_looked(in_database):
     writer, late = in_database(), in_database()
-    writer.home.begin(Life(1, 1))
-    before_takeover(late, lambda _: writer.take_over(Life(2, 1)))
+    writer.home.begin(WriterId(1, 1))
+    before_takeover(late, lambda _: writer.take_over(WriterId(2, 1)))
     with pytest.raises(FencedError):
-        late.take_over(Life(1, 2))
+        late.take_over(WriterId(1, 2))
     writer.home.write(RECORD, sync=True)
 
 
 def test_a_takeover_that_arrives_once_more_on_a_dead_connection_is_not_taken_for_a_commit(in_database):
     folder, copies = in_database(), []
     before_takeover(folder, copies.append)
-    folder.home.begin(Life(1, 1))
+    folder.home.begin(WriterId(1, 1))
     copies[0]()
     folder.home.write(RECORD, sync=True)
     assert records(folder) == 1
@@ -65,9 +65,9 @@ def test_a_takeover_that_arrives_once_more_on_a_dead_connection_is_not_taken_for
 
 def test_a_replaced_writer_removes_no_file(in_database):
     old, new = in_database(), in_database()
-    old.take_over(Life(1, 1))
+    old.take_over(WriterId(1, 1))
     old.replace("base", b"kept")
-    new.take_over(Life(1, 2))
+    new.take_over(WriterId(1, 2))
     with pytest.raises(FencedError):
         old.remove(["base"])
     assert new.get("base") == b"kept"

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from cleancut import Context, handler
 from coordinator.cli.commands.recovery.log import log
 from participant.effects.entries import State
-from participant.logs.parts import Extent, Life, PartName
+from participant.logs.parts import Extent, PartName, WriterId
 from participant.logs.recovery import LogIdentity
 from participant.runtime.offline.log_move import move_folder
 from participant.runtime.persistence.disk.folder import LocalFolder
@@ -29,7 +29,7 @@ from protocol.outputs.output import FencingToken
 from tests.conformance.test_effect_backends import entry
 from tests.golden.test_three_logs import GOLDEN
 from tests.integration.fleet import Fleet, end_abruptly
-from tests.integration.with_servers.test_log_homes import PASSWORD, Buy, Till, buy, records, run, sql
+from tests.integration.with_servers.test_log_backends import PASSWORD, Buy, Till, buy, records, run, sql
 from tests.redis_server import RedisServer
 from tests.waiting import until
 
@@ -160,7 +160,7 @@ async def test_a_participant_continues_in_the_database(log_url, tmp_path, monkey
 def folder_with(root, name="p1", cluster="shop"):
     folder = LocalFolder(root, name)
     home = LogFiles(folder.files("log"), LogIdentity(cluster, name), owner=folder, segment_bytes=1)
-    home.begin(Life(2, 5))
+    home.begin(WriterId(2, 5))
     for part, number in ((PartName.TURNS, 1), (PartName.INPUTS, 1), (PartName.INPUTS, 2)):
         home.write({part: run(number, number)}, sync=True)
     return folder, home
@@ -180,8 +180,8 @@ def test_a_participant_that_still_runs_acknowledges_nothing_more_and_numbers_con
         with pytest.raises(StoreError, match="its log is in postgresql://"):
             home.write({PartName.INPUTS: run(3, 3)}, sync=True)
     new = in_database()
-    assert new.highest() == Life(2, 5)
-    new.home.begin(Life(2, 6))
+    assert new.highest() == WriterId(2, 5)
+    new.home.begin(WriterId(2, 6))
     assert (records(new.home, PartName.INPUTS), new.home.extent(PartName.TURNS)) == ([1, 2], Extent(2, 2))
     for number in (2, 3):
         new.home.write({PartName.TURNS: run(number, number)}, sync=True)
@@ -195,7 +195,7 @@ def test_no_move_replaces_a_log_or_makes_a_second_one(log_url, tmp_path, in_data
     for name, cluster in (("p1", "shop"), ("p2", "shop"), ("p3", "other")):
         for each in folder_with(tmp_path, name, cluster):
             each.close()
-    in_database("p2").take_over(Life(1, 1))
+    in_database("p2").take_over(WriterId(1, 1))
     with pytest.raises(Refused, match="has a log already"):
         move_folder(tmp_path / "p2", log_url, "shop")
     with pytest.raises(StoreError, match="other"):

@@ -12,7 +12,7 @@ import pytest
 
 from coordinator.cli.root import run
 from participant import Agent, Context, DidNotHappen, handler
-from tests.integration.with_servers.test_log_homes import sql
+from tests.integration.with_servers.test_log_backends import sql
 from tests.integration.with_servers.test_redis_failures import start, tell  # noqa: F401
 from tests.operator_world import shop
 from tests.waiting import until

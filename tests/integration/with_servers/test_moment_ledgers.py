@@ -12,7 +12,7 @@ from protocol.errors import SnapshotError
 from protocol.storage import open_store
 from simulations.commands.simulate import simulate as command
 from tests.integration.fleet import CLUSTER, Fleet
-from tests.integration.with_servers.test_log_homes import PASSWORD, sql
+from tests.integration.with_servers.test_log_backends import PASSWORD, sql
 from tests.redis_server import RedisServer
 from tests.simulation.moment_shop import WORLD
 from tests.simulation.test_sim_moments import Buy, Patient, answered

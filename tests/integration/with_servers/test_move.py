@@ -29,7 +29,7 @@ from participant.logs.segment import CorruptLog
 from participant.runtime.offline import fleet_move
 from participant.runtime.persistence.disk.log_files import LogFiles
 from protocol.errors import ConfigError, Refused
-from protocol.postgres.cluster import found_cluster
+from protocol.postgres.cluster import create_cluster
 from protocol.postgres.connection import Connection
 from protocol.storage import connect, open_store
 from simulations.processes.demo.ports import free_ports
@@ -192,7 +192,7 @@ def test_a_program_continues_after_a_move_that_was_given_up_and_moves_later(shop
     (first,) = workers.start(program=PROGRAM, database="", folder=str(shop.folder))
     first.stop()
     with monkeypatch.context() as patch, suppress(TypeError):
-        patch.setattr("coordinator.cli.commands.recovery.moving.Move._close_old_place", None)
+        patch.setattr("coordinator.cli.commands.recovery.moving.Move._close_source", None)
         run(move, *shop.words)
     (early,) = workers.start(program=PROGRAM, wait=False)
     block_until(lambda: "cleancut move" in early.log.read_text())
@@ -319,7 +319,7 @@ def test_encrypted_sleepers_and_their_files_go_from_the_table_to_a_bucket(worker
 
 
 def test_a_store_moves_there_and_back_and_harms_no_backup(workers, other_url, monkeypatch, tmp_path):
-    found_cluster(workers.pool, "shop")
+    create_cluster(workers.pool, "shop")
     objects, there = {f"packs/{n}": bytes(n) for n in range(3)}, ("--database", workers.url)
     table, backup = open_store(workers.url, "shop"), connect(str(tmp_path), "shop", writable=True)
     for key, data in objects.items():

@@ -10,11 +10,11 @@ import pytest
 
 from cleancut import Client, Refused
 from coordinator.runtime.http.audit import now_ms
-from coordinator.runtime.http.order_log import BEGUN
+from coordinator.runtime.http.command_log import BEGUN
 from coordinator.runtime.http.signed_requests import signer
 from docs.generate.openapi import routes
-from participant.runtime.shared import guard_link
-from protocol.audit import FURTHER, ROWS_OF_ONE_MAX
+from participant.runtime.shared import revocations
+from protocol.audit import FURTHER, ROWS_PER_CALLER_MAX
 from protocol.control.messages import Register, encode_control
 from protocol.epochs.digests import LEDGER_KEY
 from protocol.keys import ClusterKeys
@@ -30,7 +30,7 @@ WRONG_AGENT, WRONG_TOKEN = (403, "wrong-agent"), (401, "wrong-token")
 
 @pytest.fixture(autouse=True)
 def hosts_trust_the_leaders_word_however_slow_the_machine(monkeypatch):
-    monkeypatch.setattr(guard_link, "TRUSTED_NS", 600 * 10**9)
+    monkeypatch.setattr(revocations, "TRUSTED_NS", 600 * 10**9)
 
 
 def say(text, token=""):
@@ -266,7 +266,7 @@ async def test_a_revoked_token_loses_its_streams_waits_and_connections_everywher
 
 
 async def test_a_host_without_a_leader_asks_the_store_and_without_both_takes_no_named_token(tmp_path, monkeypatch):
-    monkeypatch.setattr(guard_link, "TRUSTED_NS", 10**9)
+    monkeypatch.setattr(revocations, "TRUSTED_NS", 10**9)
     async with shop(tmp_path, durability="turn") as world:
         made, copy = world.made, tmp_path / "store" / CLUSTER / LEDGER_KEY
         await world.join("p1", hosts=[Talker], durability="turn")
@@ -313,13 +313,13 @@ async def test_the_audit_log_cannot_be_flooded_or_bypassed(tmp_path):
         body = '{"reason":"\x9b31m <b>\u202e"}'.encode()
         async with made.session.post(f"{url}/v1/epochs", data=body, headers=headers, middlewares=(signer(ops, body),)):
             pass
-        for number in range(3 * ROWS_OF_ONE_MAX):
+        for number in range(3 * ROWS_PER_CALLER_MAX):
             assert await send(made, f"guess-{number}", f"{url}/v1/epochs/{number}") == WRONG_TOKEN
             assert (await send(made, client, f"{url}/v1/questions/{number}/answer", {"answer": 1}))[0] == 404
 
         strangers = await entries(made, "kind=stranger&limit=1000")
-        assert len(strangers) <= 2 * (ROWS_OF_ONE_MAX + 1)  # an hour may have ended meanwhile
-        assert sum(each["count"] for each in strangers) == 3 * ROWS_OF_ONE_MAX
+        assert len(strangers) <= 2 * (ROWS_PER_CALLER_MAX + 1)  # an hour may have ended meanwhile
+        assert sum(each["count"] for each in strangers) == 3 * ROWS_PER_CALLER_MAX
         assert FURTHER in {each["what"] for each in strangers}
         assert "guess" not in json.dumps(strangers)
         orders = [each for each in await entries(made, "limit=4") if each["kind"] == "order"]

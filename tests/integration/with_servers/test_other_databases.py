@@ -7,13 +7,13 @@ import pytest
 from msgspec.structs import replace
 
 from participant import Participant
-from participant.logs.parts import Life
+from participant.logs.parts import WriterId
 from participant.runtime.persistence.disk.log import Log
 from participant.runtime.persistence.ledgers.postgres_ledger import PostgresEffects
 from protocol.errors import ConfigError, StoreError
 from protocol.outputs.output import FencingToken
 from tests.conformance.test_effect_backends import entry
-from tests.integration.with_servers.test_log_homes import sql
+from tests.integration.with_servers.test_log_backends import sql
 from tests.waiting import until
 
 
@@ -50,7 +50,7 @@ async def test_fsync_may_be_off_where_the_provider_syncs(log_url, in_database):
 
     await fsync("off")
     try:
-        in_database(at=f"{log_url}%20-cneon.timeline_id%3D0123").take_over(Life(1, 1))
+        in_database(at=f"{log_url}%20-cneon.timeline_id%3D0123").take_over(WriterId(1, 1))
         with pytest.raises(ConfigError, match="synchronous_commit=off"):
             in_database(at=f"{log_url}%20-cneon.timeline_id%3D0123%20-csynchronous_commit%3Doff")
     finally:
@@ -59,7 +59,7 @@ async def test_fsync_may_be_off_where_the_provider_syncs(log_url, in_database):
 
 def test_a_commit_does_not_read_the_versions_that_an_open_snapshot_keeps(log_url, in_database):
     database = in_database(at=f"{log_url}%20-csynchronous_commit%3Dlocal").database
-    database.take_over(Life(1, 1))
+    database.take_over(WriterId(1, 1))
     blocks = (
         "SELECT pg_stat_get_blocks_fetched(r) + pg_stat_get_xact_blocks_fetched(r) FROM to_regclass('cleancut_logs') r"
     )
@@ -80,8 +80,8 @@ def test_a_commit_does_not_read_the_versions_that_an_open_snapshot_keeps(log_url
 
 def test_a_writer_continues_when_its_row_has_moved(log_url, in_database):
     folder = in_database()
-    folder.take_over(Life(1, 1))
-    in_database("p2").take_over(Life(1, 1))
+    folder.take_over(WriterId(1, 1))
+    in_database("p2").take_over(WriterId(1, 1))
     sql(log_url, "VACUUM FULL cleancut_logs")
     folder.replace("base", b"1")
     assert sql(log_url, "SELECT log FROM cleancut_files") == [("shop/p1",)]
@@ -146,4 +146,4 @@ def test_a_role_without_its_rights_is_told_the_grant_that_helps(log_url, schema,
     assert (raised.value.errno_name, "CREATE TABLE" in str(raised.value)) == (None, False)
     sql(log_url, "GRANT" + str(raised.value).partition("GRANT")[2].partition(" TO ")[0] + f" TO {role}")
     with closing(in_database(at=url)) as folder:
-        folder.take_over(Life(1, 1))
+        folder.take_over(WriterId(1, 1))

@@ -12,7 +12,7 @@ from coordinator.cli.commands.operations.doctor import doctor
 from coordinator.cli.commands.recovery.recover import recover
 from participant.runtime.persistence.postgres.database import Database
 from protocol.errors import ConfigError, StoreError
-from protocol.postgres.cluster import TABLES, found_cluster, read_cluster
+from protocol.postgres.cluster import TABLES, create_cluster, read_cluster
 from protocol.postgres.pool import Pool
 from protocol.storage import open_store
 from tests import backups, databases
@@ -44,7 +44,7 @@ def site(postgres):
 
 def create_all_tables(url):
     with closing(Pool(url)) as pool:
-        cluster = found_cluster(pool)
+        cluster = create_cluster(pool)
     Database(url, "cleancut/one").close()
     open_store(url, cluster.name)
     return cluster.secret
@@ -82,7 +82,7 @@ def test_a_role_that_may_not_create_a_schema_uses_a_prepared_one_or_warns(site, 
 
 
 def test_a_cluster_in_public_stays_there_with_its_grants(site):
-    secret = found_cluster(Pool(f"{site.url}?schema=public")).secret
+    secret = create_cluster(Pool(f"{site.url}?schema=public")).secret
     site.sql(f"GRANT SELECT ON cleancut_cluster TO {site.guest}")
     assert create_all_tables(site.url) == secret
     assert site.schemas() == {"public"}

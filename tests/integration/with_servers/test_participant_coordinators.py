@@ -13,7 +13,7 @@ import pytest
 from participant import EpochCommitted, Lost, Participant
 from participant.runtime.network.connection import client as control
 from protocol.control.messages import Fenced, Heartbeat, Register, Registered, RegisterRefused, encode_control
-from protocol.control.same_version import WAY_OUT, other_version
+from protocol.control.same_version import REMEDY, other_version
 from protocol.errors import ConfigError, FencedError, Refused
 from protocol.offline.reader import EpochReader
 from protocol.storage import open_store
@@ -252,7 +252,7 @@ def test_a_refusal_for_the_version_is_final_and_names_the_remedy_once(said):
     client = control.ControlClient(coordinators=["127.0.0.1:1"], token="token")
     with pytest.raises(Refused, match=said) as refused:
         client._refused(RegisterRefused(code="wrong-version", sentence=said))
-    assert str(refused.value).count(WAY_OUT) == 1
+    assert str(refused.value).count(REMEDY) == 1
 
 
 class DeadDialer:

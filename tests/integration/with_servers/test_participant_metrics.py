@@ -9,7 +9,7 @@ import aiohttp
 
 from cleancut import Agent, Participant, handler
 from coordinator.runtime.api import at_host
-from participant.runtime.shared import guard_link
+from participant.runtime.shared import revocations
 from protocol.keys import ClusterKeys, read_secret
 from protocol.limits import METRIC_NAMES_MAX
 from tests.operator_world import shop
@@ -62,7 +62,7 @@ async def scrape(session, url, token):
 
 
 async def test_a_participant_shows_its_work_to_a_scraper_and_to_no_stranger(tmp_path, monkeypatch):
-    monkeypatch.setattr(guard_link, "TRUSTED_NS", 600 * 10**9)
+    monkeypatch.setattr(revocations, "TRUSTED_NS", 600 * 10**9)
     async with shop(tmp_path, durability="turn") as world:
         host, made = await world.join("p1", Worker("a"), Worker("b"), durability="turn"), world.made
         url = (await made.get("/v1/hosts"))["hosts"][0]["url"]

@@ -12,7 +12,7 @@ import pytest
 
 from coordinator.runtime.http import plain_posts
 from tests.client_program import Say, Talker
-from tests.integration.with_servers.test_straight_to_the_host import ANN, client, say, send, until_direct, url_of
+from tests.integration.with_servers.test_direct_routing import ANN, client, say, send, until_direct, url_of
 from tests.operator_world import shop
 from tests.waiting import until
 

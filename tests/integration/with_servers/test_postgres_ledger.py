@@ -10,11 +10,11 @@ import psycopg
 import pytest
 from msgspec.structs import replace
 
+from participant.effects.documents import cursor
 from participant.effects.entries import Kind, Place, State, effect_token
 from participant.effects.ledger import Claimed, Known
-from participant.effects.shown import cursor
 from participant.logs.inputs import process_message_ids
-from participant.logs.parts import Extent, Life
+from participant.logs.parts import Extent, WriterId
 from participant.runtime.persistence.disk.log import Log
 from participant.runtime.persistence.ledgers import postgres_ledger
 from participant.runtime.persistence.ledgers.view import LedgerView
@@ -29,7 +29,7 @@ from tests.integration.in_process import test_dry_run as forks
 from tests.integration.in_process.test_dry_run import coordinator_that_knows_of_no_fork  # noqa: F401 - a fixture
 from tests.integration.in_process.test_on_demand import CHARGED, NAMES, Hosts, Note
 from tests.integration.in_process.test_syncs_in_a_row import Disks, Work, syncs_for
-from tests.integration.with_servers.test_log_homes import sql
+from tests.integration.with_servers.test_log_backends import sql
 from tests.waiting import until
 
 BESIDE = FencingToken("p2", 1, 7)
@@ -104,7 +104,7 @@ async def test_what_waits_in_the_log_while_its_host_enters_a_rollback_ends_no_pr
     effects._log.hold()
     await effects.end(token, FENCE, b"one", State.DONE, result=b"mine")
     claiming = asyncio.ensure_future(effects.claim(entry(1), FENCE))
-    await effects._log.log.begin(Life(2, 3))
+    await effects._log.log.begin(WriterId(2, 3))
     other = await reopen(NEWER)
     effects._log.release()
     with pytest.raises(Unreachable):

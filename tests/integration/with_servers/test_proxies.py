@@ -21,7 +21,7 @@ from coordinator.certificates import make_certificates
 from coordinator.runtime.http.signed_requests import signer
 from participant import Agent, Context, handler
 from participant.runtime.network.connection.client import ControlClient, WebSocketDialer
-from participant.runtime.network.connection.watchdog import tell
+from participant.runtime.network.connection.watchdog import notify
 from protocol.control.messages import RegisterRefused, encode_control
 from protocol.ids import coordinator_id
 from simulations.processes.demo.ports import free_ports
@@ -171,7 +171,7 @@ async def test_the_documented_proxies_work_and_no_token_bypasses_them(tmp_path, 
     report = {"token": made.keys.participant_token("nginx"), "ca_file": None, "message": message}
 
     async def is_known_as_busy():
-        await asyncio.to_thread(tell, follower.url, report)
+        await asyncio.to_thread(notify, follower.url, report)
         return "held" in [each["detail"] for each in (await made.get("/v1/status", leader))["alerts"]["listed"]]
 
     await until(is_known_as_busy)

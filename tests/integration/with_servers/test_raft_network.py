@@ -19,7 +19,7 @@ from coordinator.ledger.results import understood
 from coordinator.runtime.raft import CorruptJournal, CorruptSnapshot, RaftConfig, RaftGroup
 from coordinator.runtime.raft.messages import ALIVE_FRAME, LENGTH, Hello, decode_hello, encode_frame
 from coordinator.runtime.raft.seats import Seat
-from protocol.control.same_version import PROTOCOL_VERSION, WAY_OUT
+from protocol.control.same_version import PROTOCOL_VERSION, REMEDY
 from protocol.errors import ConfigError, LimitExceeded, Refused, StoreError, Unreachable, UnsupportedVersion
 from protocol.limits import COMMAND_BYTES_MAX, RAFT_UNKNOWN_CONNECTIONS_MAX
 from simulations.processes.demo.ports import free_ports
@@ -277,7 +277,7 @@ async def test_a_coordinator_of_another_version_is_refused_and_learns_why(alone,
         member.hello(version=version)
         assert decode_hello(await member.answered()).version == PROTOCOL_VERSION
         assert await member.dropped()
-    await alone.wait_refused(f"c3 speaks protocol version {version} and c2 speaks {PROTOCOL_VERSION}: {WAY_OUT}")
+    await alone.wait_refused(f"c3 speaks protocol version {version} and c2 speaks {PROTOCOL_VERSION}: {REMEDY}")
 
 
 async def test_a_server_that_shows_another_members_certificate_is_not_believed(tmp_path):

@@ -38,7 +38,7 @@ async def test_reads_and_rejections_reach_callers_anywhere(tmp_path, monkeypatch
         with pytest.raises(CallFailed, match="is read-only"):
             await web.call("talk/ann", History("self.count = 1"))
 
-        monkeypatch.setattr(reads, "_as_classes_say", lambda *_: None)  # as in a program that has only the messages
+        monkeypatch.setattr(reads, "_is_read_by_classes", lambda *_: None)  # as in a program that has only the messages
         assert await web.call("talk/ann", History()) == EMPTY
         with pytest.raises(CallTimeout, match="400 too long"):
             await web.call("talk/bob", Say("bad", "fail"), timeout=2)
@@ -47,14 +47,14 @@ async def test_reads_and_rejections_reach_callers_anywhere(tmp_path, monkeypatch
 
 
 async def test_a_caller_without_the_class_reads_an_agent_that_is_between_two_hosts(tmp_path, monkeypatch):
-    monkeypatch.setattr(reads, "_as_classes_say", lambda *_: None)
+    monkeypatch.setattr(reads, "_is_read_by_classes", lambda *_: None)
     async with shop(tmp_path, 1, durability="turn") as world:
         old = await world.join("old", Talk("ann"), Talk("bob"), durability="turn")
         web = await world.join("web", durability="turn")
         await web.ingest("talk/ann", Say("a", "ask"))
         await until(old.questions)
         await old.leave(timeout=3, drain=False)
-        await until(lambda: web._running().machine.router.is_away("talk/ann"))
+        await until(lambda: web._running().machine.router.is_moving("talk/ann"))
         read = asyncio.ensure_future(web.call("talk/ann", History(), timeout=20))
         with pytest.raises(CallTimeout):
             await web.call("talk/bob", Say("taken all the same"), timeout=0.5)

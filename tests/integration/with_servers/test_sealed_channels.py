@@ -11,7 +11,7 @@ import pytest
 from aiohttp import web
 
 from coordinator.cli.root import run
-from participant.runtime.api.calling.api_link import ApiLink, Entrance
+from participant.runtime.api.calling.api_link import ApiLink, Endpoints
 from participant.runtime.network.transports.mqtt import MqttSettings, MqttTransport
 from participant.runtime.network.transports.sealed import _NONCE_BYTES, PairKeys, SealedTransport
 from participant.runtime.network.transports.websocket.transport import WebSocketTransport
@@ -228,11 +228,11 @@ async def test_a_caller_shows_its_token_to_no_host_and_a_ticket_only_to_the_righ
         members.append(
             Member(id=name, session=len(members) + 1, address=address, agents=(f"till/{name}",), targets=None)
         )
-    link = ApiLink(lambda: Entrance((f"http://{coordinator}",), "own"))
+    link = ApiLink(lambda: Endpoints((f"http://{coordinator}",), "own"))
 
     async def settled():
         await link.ask("GET", "inputs/x", agent="till/a")
-        return link._finder.directory.hosts and not link._finder._looks and (shown or case != "right")
+        return link._finder.directory.hosts and not link._finder._lookups and (shown or case != "right")
 
     try:
         await until(settled)

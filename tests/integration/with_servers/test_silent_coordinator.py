@@ -24,7 +24,7 @@ def connections(participant):
 
 
 async def test_a_stalled_connection_is_kept_until_a_new_one_to_the_leader_stands(tmp_path, monkeypatch):
-    monkeypatch.setattr(silence, "PATIENCE", 1_000)
+    monkeypatch.setattr(silence, "EXTRA_PONG_TIMEOUTS", 1_000)
     async with cluster(tmp_path, extra="lease_ms = 30000") as made:
         port = int((await made.leader()).http.rpartition(":")[2])
         async with Relay(port) as relay, member(made, [f"127.0.0.1:{relay.port}"]) as one:
@@ -39,7 +39,7 @@ async def test_a_stalled_connection_is_kept_until_a_new_one_to_the_leader_stands
 
 
 async def test_a_frozen_leader_is_left_for_its_successor_without_waiting_for_patience(tmp_path, monkeypatch):
-    monkeypatch.setattr(silence, "PATIENCE", 1_000)
+    monkeypatch.setattr(silence, "EXTRA_PONG_TIMEOUTS", 1_000)
     async with cluster(tmp_path, 3) as made:
         leader = await made.leader()
         async with member(made, [each.http for each in made.coordinators]) as one:

@@ -65,11 +65,11 @@ def test_the_doctor_tells_a_table_that_is_too_large_from_one_that_is_not_vacuume
     monkeypatch.setattr(table, "BUCKET_DUE_BYTES", 2 * MIB)
     monkeypatch.setattr(table, "SLACK_BYTES", MIB)
     store.put("a", bytes(2 * MIB))
-    assert store.judged_size()[0]
+    assert store.check_size()[0]
     store.put("b", bytes(MIB // 2))
-    assert "cleancut store move" in store.judged_size()[2]
+    assert "cleancut store move" in store.check_size()[2]
     store.delete("a")
-    assert "be blocking vacuum" in store.judged_size()[2]
+    assert "be blocking vacuum" in store.check_size()[2]
 
 
 if __name__ == "__main__":

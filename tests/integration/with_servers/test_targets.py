@@ -103,7 +103,9 @@ async def test_listed_types_and_those_of_on_start_wait_for_any_kind_and_a_test_c
 
 async def test_participants_start_in_any_order_whatever_the_failure_policy(tmp_path, monkeypatch):
     # With such pauses, only the new topology can bring the next attempt.
-    monkeypatch.setattr("participant.agents.failures.policies.PATIENT", Retry(backoff=Backoff(first=600, maximum=600)))
+    monkeypatch.setattr(
+        "participant.agents.failures.policies.DEFAULT_RETRY", Retry(backoff=Backoff(first=600, maximum=600))
+    )
     policies = DeadLetter(), Stop(), Retry(attempts=1), Retry(order="sender")
     clerks: list[Any] = [Clerk(str(number)) for number in range(len(policies))]
     for clerk, policy in zip(clerks, policies, strict=True):

@@ -20,7 +20,7 @@ from participant.runtime.network.transports import handshake
 from participant.runtime.network.transports.memory import MemoryHub, MemoryTransport
 from participant.runtime.network.transports.mqtt import MqttSettings, MqttTransport
 from participant.runtime.network.transports.websocket.transport import PATH, WebSocketTransport
-from protocol.control.same_version import PROTOCOL_VERSION, WAY_OUT
+from protocol.control.same_version import PROTOCOL_VERSION, REMEDY
 from protocol.errors import ConfigError, ForgedFrame
 from protocol.ids import ChannelId, cluster_name, participant_id
 from protocol.keys import ClusterKeys
@@ -327,7 +327,7 @@ async def test_a_peer_of_another_version_is_refused_with_the_remedy(
     async with aiohttp.ClientSession() as session, session.ws_connect(b.address.replace("ws:", "http:") + PATH) as peer:
         await peer.send_bytes(hello)
         assert (await peer.receive()).type is aiohttp.WSMsgType.CLOSE
-    assert f"participant a speaks protocol version 1 and b speaks {PROTOCOL_VERSION}: {WAY_OUT}" in caplog.text
+    assert f"participant a speaks protocol version 1 and b speaks {PROTOCOL_VERSION}: {REMEDY}" in caplog.text
     assert not b_sink.up
 
 
@@ -456,7 +456,7 @@ async def test_time_in_which_the_loop_was_held_does_not_count_against_an_answer(
             loop.call_later(0.09, loop.call_soon, setattr, pings, "heard", True)
 
     pings = Pings(ping, 0.02)
-    await pings.silence()
+    await pings.wait_for_silence()
     assert sent == 3
 
 

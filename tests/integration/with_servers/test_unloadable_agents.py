@@ -8,9 +8,9 @@ import msgspec
 import pytest
 
 from participant import Agent, Context, handler, value, workspace
-from tests.drawn_files import append
+from tests.generated_files import append
 from tests.integration.with_servers.test_carried_agents import Count, StuckSink, take_epoch
-from tests.integration.with_servers.test_stand_ins import (  # noqa: F401 - short_leases is a fixture
+from tests.integration.with_servers.test_recovery_workers import (  # noqa: F401 - short_leases is a fixture
     Order,
     open_shop,
     order,

@@ -5,9 +5,9 @@ import shutil
 import pytest
 
 from participant import Context, handler, workspace
-from tests.drawn_files import append
 from tests.folders import read
-from tests.integration.with_servers.test_stand_ins import Guest, Order, open_shop, short_leases, vanish  # noqa: F401
+from tests.generated_files import append
+from tests.integration.with_servers.test_recovery_workers import Guest, Order, open_shop, short_leases, vanish  # noqa: F401
 from tests.waiting import until
 
 

@@ -10,7 +10,7 @@ import pytest
 from protocol.epochs.digests import snapshot_key
 from protocol.epochs.documents import decode_manifest
 from simulations.cluster.cluster import SimulatedCluster
-from simulations.faults.operators.requests import Wish
+from simulations.faults.operators.requests import Goal
 from simulations.options import Fault, Options, Run
 from simulations.oracles.liveness import demand_all_members, demand_commits
 from simulations.run import run
@@ -27,7 +27,7 @@ def options_of(**changes):
 @contextmanager
 def running(**changes):
     cluster = SimulatedCluster(options_of(**changes), Trace())
-    with cluster.surroundings():
+    with cluster.patched_environment():
         cluster.boot()
         demand_all_members(cluster)
         yield cluster
@@ -38,7 +38,7 @@ def test_an_epoch_with_a_whole_manifest_and_a_damaged_part_is_skipped(refuse):
     with running(recovery=True, refuse=refuse) as cluster:
         demand_commits(cluster, 2)
         history = cluster.oracles.history
-        *_, older, newest = cluster.operator.there()
+        *_, older, newest = cluster.operator.restorable_epochs()
         assert cluster.store.spoil(snapshot_key(decode_manifest(history.manifests[newest]).members[0].snapshot))
         assert cluster.crash_participant("p1", 100 * MS)
         demand_all_members(cluster)
@@ -70,10 +70,10 @@ def test_a_map_to_a_name_in_use_counts_as_wrong_only_if_the_epoch_holds_that_nam
     with running(recovery=True, elsewhere=True) as cluster:
         demand_commits(cluster, 1)
         operator, ledger = cluster.operator, cluster.log.leader.ledger
-        name_in_use = Wish(kind="wrong", variant=3)
+        name_in_use = Goal(kind="wrong", variant=3)
         assert operator._wrong(name_in_use, ledger)["renames"]
         # As if p2 had come after that epoch.
-        del cluster.oracles.history.started[operator.there()[-1]].agents["p2"]
+        del cluster.oracles.history.started[operator.restorable_epochs()[-1]].agents["p2"]
         requests = [operator._wrong(name_in_use, ledger) for _ in range(20)]
         named = {name for request in requests if request for name in request["renames"][0]}
         assert named.isdisjoint(ledger.state.participants["p2"].agents)

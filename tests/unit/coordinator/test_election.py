@@ -1,20 +1,20 @@
 """The rules of the lease row, without a database."""
 
-from coordinator.election import Election, Found, Head
+from coordinator.election import Election, Head, PollResult
 from protocol.limits import LEAD_NS, LEDGER_ROWS_APART, SEAT_NS, SILENCE_NS
 
 
 def follower(head, now=0):
     election = Election("b")
     election.silence_ns = LEAD_NS
-    assert election.looked(Found(head, "", ()), now, now)
+    assert election.polled(PollResult(head, "", ()), now, now)
     return election
 
 
 def leader(now=0):
     election = Election("a")
     election.silence_ns = LEAD_NS
-    election.looked(Found(Head(), "", ()), now, now)
+    election.polled(PollResult(Head(), "", ()), now, now)
     election.confirmed(election.take(now, above=0), now)
     return election
 
@@ -26,10 +26,10 @@ def append(election, *entries, now=0):
 
 def test_a_lease_is_free_only_after_a_poll_that_started_after_its_expiry():
     first = leader()
-    other, same = follower(first.head, now=5), Found(first.head, None, ())
-    other.looked(same, LEAD_NS + 4, 9 * LEAD_NS)
+    other, same = follower(first.head, now=5), PollResult(first.head, None, ())
+    other.polled(same, LEAD_NS + 4, 9 * LEAD_NS)
     assert not other.is_free
-    other.looked(same, LEAD_NS + 5, 9 * LEAD_NS)
+    other.polled(same, LEAD_NS + 5, 9 * LEAD_NS)
     assert other.is_free
     assert first.leads_until < LEAD_NS
 
@@ -37,7 +37,7 @@ def test_a_lease_is_free_only_after_a_poll_that_started_after_its_expiry():
 def test_each_heartbeat_restarts_the_wait():
     first = leader()
     other = follower(first.head)
-    other.looked(Found(append(first).after, None, ()), 2 * LEAD_NS, 2 * LEAD_NS)
+    other.polled(PollResult(append(first).after, None, ()), 2 * LEAD_NS, 2 * LEAD_NS)
     assert not other.is_free
 
 
@@ -61,7 +61,7 @@ def test_a_late_answer_neither_begins_a_term_nor_brings_one_back():
 
 def test_a_term_is_above_all_that_were_seen_and_above_the_ledgers():
     election = follower(Head(term=7))
-    election.looked(Found(Head(term=3), None, ()), 0, 0)
+    election.polled(PollResult(Head(term=3), None, ()), 0, 0)
     assert [election.take(0, above=above).after.term for above in (2, 20)] == [8, 21]
 
 
@@ -69,9 +69,9 @@ def test_a_replica_that_the_rows_do_not_continue_wants_the_dump():
     one, other = leader(), leader()
     append(one, "x")
     append(other, "y", "z")
-    for found in (Found(other.head, None, ["z"]), Found(other.head, None, []), Found(Head(), None, [])):
+    for found in (PollResult(other.head, None, ["z"]), PollResult(other.head, None, []), PollResult(Head(), None, [])):
         election = follower(one.head)
-        assert not election.looked(found, 0, 0)
+        assert not election.polled(found, 0, 0)
         assert election.wanted is None
 
 
@@ -79,8 +79,8 @@ def test_a_dump_leaves_the_entries_since_the_one_before():
     first = leader()
     dumps = [each for _ in range(2 * LEDGER_ROWS_APART + 1) if (each := append(first, "x")).dump]
     assert [each.forget for each in dumps] == [0, LEDGER_ROWS_APART]
-    assert Found(first.head, "dump", ["x"]).is_whole
-    assert not Found(first.head, "damp", ["x"]).is_whole
+    assert PollResult(first.head, "dump", ["x"]).is_intact
+    assert not PollResult(first.head, "damp", ["x"]).is_intact
 
 
 def test_a_leader_that_none_of_two_other_workers_reaches_stands_back_for_a_while():
@@ -95,7 +95,7 @@ def test_a_leader_that_none_of_two_other_workers_reaches_stands_back_for_a_while
     election, has_resigned = stands_back((2, False), (2, False), (2, False))
     assert has_resigned
     for now, may_take in ((4 * SEAT_NS + LEAD_NS, False), (6 * SEAT_NS, True)):
-        election.looked(Found(election.head, None, ()), now, now)
+        election.polled(PollResult(election.head, None, ()), now, now)
         assert election.may_take == may_take
 
 
@@ -104,7 +104,7 @@ def test_a_worker_that_has_long_been_without_a_session_lets_the_others_go_first(
         election = follower(leader().head)
         election.own_worker(0, has_session=has_session)
         for at in (released_at, now):
-            election.looked(Found(Head(term=1, beat=9), None, ()), at, at)
+            election.polled(PollResult(Head(term=1, beat=9), None, ()), at, at)
             election.own_worker(at, has_session=has_session)
         return election.may_take
 
@@ -115,7 +115,7 @@ def test_a_worker_that_has_long_been_without_a_session_lets_the_others_go_first(
 
 
 def look(election, now, head=None):
-    election.looked(Found(head or election.head, None, ()), now, now)
+    election.polled(PollResult(head or election.head, None, ()), now, now)
     return election
 
 

@@ -11,7 +11,7 @@ from protocol.epochs.packs import PackReader
 from protocol.epochs.tombstones import tombstone
 from protocol.errors import ConfigError
 from protocol.limits import KEPT_EPOCHS_MAX
-from simulations.components.retention.judge import HOUR
+from simulations.components.retention.oracle import HOUR
 from simulations.components.retention.world import StorageWorld
 
 NONE = Retention(keep_last=0, keep_hourly=0, keep_daily=0)
@@ -79,9 +79,9 @@ def test_a_cluster_without_an_identity_loses_nothing_before_it_is_given_rules(wo
 
 
 def test_the_rules_also_hold_for_epochs_that_the_ledger_has_forgotten(world):
-    world.judge._promised = set
+    world.oracle._promised = set
     world.run(12)
-    needed = world.judge.keys[4]
+    needed = world.oracle.keys[4]
     for number in range(1, 7):
         del world.ledger.state.epochs[number]
     world.bucket.objects[manifest_key(1)] = tombstone("sim", 1, "")
@@ -92,9 +92,9 @@ def test_the_rules_also_hold_for_epochs_that_the_ledger_has_forgotten(world):
 
 @pytest.mark.parametrize("prefix", ["epochs/", "snapshots/"])
 def test_a_forgotten_epoch_that_is_damaged_is_named_and_stays_until_it_is_fixed_or_given_up(world, prefix):
-    world.judge._promised = set
+    world.oracle._promised = set
     world.run(12)
-    objects, keys = world.bucket.objects, world.judge.keys
+    objects, keys = world.bucket.objects, world.oracle.keys
     key = min(key for key in keys[4] if key.startswith(prefix))
     for number in range(1, 12):
         del world.ledger.state.epochs[number]
@@ -127,7 +127,7 @@ def test_at_rest_the_store_gets_no_request_until_something_changes(world, change
     if change == "epoch":
         world.run(1)
     elif change == "rules":
-        world.leader.collector.look_soon()
+        world.leader.collector.collect_soon()
     elif change == "base":
         world.leader.collector.bases = dict.fromkeys(sessions, 5)
     else:
@@ -168,16 +168,16 @@ def test_old_fences_go_and_the_newest_epoch_cannot_be_given_up(world):
 
 def test_a_thorough_round_leaves_no_dead_chunk(world):
     world.run(5)
-    world.judge._promised = set
+    world.oracle._promised = set
     ask(world, give_up=frozenset({1, 2, 3}))
     assert ask(world, thorough=True)["repacked"]
     packs = [PackReader.from_bytes(data) for key, data in world.bucket.objects.items() if key.startswith("packs/")]
-    live = {ref for parts in world.judge.parts.values() for part in parts for ref in part.refs}
+    live = {ref for parts in world.oracle.parts.values() for part in parts for ref in part.refs}
     assert sum(len(pack.entries) for pack in packs) == len(live)
 
 
 def test_the_horizon_stays_before_a_rollback_while_an_epoch_is_kept_that_it_gave_up(world):
-    world.judge._promised = set
+    world.oracle._promised = set
     world.run(6)
     world._some_epoch = lambda: 3
     world._roll_back()

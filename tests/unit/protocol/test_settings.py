@@ -16,7 +16,7 @@ from protocol.errors import ConfigError
     [
         (settings.read_bool, True, [True, 1, "on", " Yes\r", '"True"']),
         (settings.read_bool, False, [False, 0, "OFF", "no", "'false'"]),
-        (settings.read_whole, 1000, [1000.0, "1000.0", "1_000", "1e3", " +1000 "]),
+        (settings.read_integer, 1000, [1000.0, "1000.0", "1_000", "1e3", " +1000 "]),
         (settings.read_duration_ms, 90_000, ["1m30s", "1 min 30 s", "1.5m", "90S", timedelta(seconds=90)]),
         (settings.read_size, 1536, [1536.0, "1.5KiB", "1536 bytes"]),
         (settings.read_size, 16_000_000, ["16MB", "16 mb"]),
@@ -35,8 +35,8 @@ def test_spellings_of_one_value_are_read_alike(read, meant, typed):
     ("read", "cause", "typed"),
     [
         (settings.read_bool, "true or false", ["ture", "", 2, None]),
-        (settings.read_whole, "thousands", ["1.000", "1,000", "1 000"]),
-        (settings.read_whole, "whole number", [True, 1.5, "nan", "1e999"]),
+        (settings.read_integer, "thousands", ["1.000", "1,000", "1 000"]),
+        (settings.read_integer, "whole number", [True, 1.5, "nan", "1e999"]),
         (settings.read_duration_ms, "duration", ["10", "1m30", "-1s", "1,5s", "1 month", ""]),
         (settings.read_duration_ms, "shorter", ["0.1ms"]),
         (settings.read_size, "size", ["16M", "-1", "MB"]),

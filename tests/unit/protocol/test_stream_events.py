@@ -2,7 +2,7 @@
 
 import pytest
 
-from protocol.streams import whole_events
+from protocol.streams import take_complete_events
 
 EVENTS = b'id: a-1\nevent: item\ndata: "x"\n\n: keep-alive\n\nid: end\nevent: reply\ndata: 1\n\n'
 
@@ -10,6 +10,6 @@ EVENTS = b'id: a-1\nevent: item\ndata: "x"\n\n: keep-alive\n\nid: end\nevent: re
 @pytest.mark.parametrize("size", [1, 2, 7, 31, 1_000])
 def test_only_whole_events_leave_the_buffer(size):
     data, buffer = EVENTS + b"id: half\n", bytearray()
-    taken = [whole_events(buffer, data[at : at + size]) for at in range(0, len(data), size)]
+    taken = [take_complete_events(buffer, data[at : at + size]) for at in range(0, len(data), size)]
     assert all(each.endswith(b"\n\n") for each in taken if each)
     assert (b"".join(taken), buffer) == (EVENTS, b"id: half\n")

@@ -19,7 +19,7 @@ from simulations.world.trace import Trace
 def cluster_with(*faults: Fault, nodes: int = 6):
     cluster = SimulatedCluster(Options(seed=3, nodes=nodes), Trace())
     injector = Injector(cluster)
-    with cluster.surroundings():
+    with cluster.patched_environment():
         cluster.boot()
         injector.inject(list(faults))
         yield cluster, injector

@@ -3,8 +3,8 @@
 import pytest
 
 from simulations.commands.simulate import run_command
-from simulations.faults.swarm import draw_faults, draw_options, draw_run
-from simulations.options import ASKED_FOR, TOPOLOGIES, WORKLOADS, Fault, Options, Run, decode_run, encode_run
+from simulations.faults.swarm import generate_faults, generate_options, generate_swarm_run
+from simulations.options import OPT_IN_WORKLOADS, TOPOLOGIES, WORKLOADS, Fault, Options, Run, decode_run, encode_run
 from simulations.world.event_queue import Process, StepsExhausted, World
 from simulations.world.prng import log_uniform, sample, shuffled, stream
 from simulations.world.probes import Probes
@@ -112,7 +112,7 @@ def test_a_replay_file_reads_back_and_strangers_are_refused():
 
 
 def test_of_many_seeds_some_have_no_fault_some_one_kind_and_most_several():
-    kinds = [len({fault.kind for fault in draw_run(seed).faults}) for seed in range(400)]
+    kinds = [len({fault.kind for fault in generate_swarm_run(seed).faults}) for seed in range(400)]
     assert 5 <= kinds.count(0) <= 50
     assert 30 <= kinds.count(1) <= 100
     assert max(kinds) > 10
@@ -120,8 +120,8 @@ def test_of_many_seeds_some_have_no_fault_some_one_kind_and_most_several():
 
 def test_no_fault_is_drawn_for_a_transport_that_cannot_have_it():
     for seed in range(200):
-        options = draw_options(seed)
-        found = {fault.kind for fault in draw_faults(options)}
+        options = generate_options(seed)
+        found = {fault.kind for fault in generate_faults(options)}
         assert not found & ({"half-open"} if options.broker else {"duplicate", "reorder", "lose"})
 
 
@@ -139,12 +139,12 @@ def test_an_isolated_member_has_no_channel_and_the_others_have_all():
 
 def test_the_command_offers_every_workload_and_topology():
     offered = {option.name: getattr(option.type, "choices", ()) for option in run_command.params}
-    assert tuple(offered["workload"]) == (*WORKLOADS, *ASKED_FOR)
+    assert tuple(offered["workload"]) == (*WORKLOADS, *OPT_IN_WORKLOADS)
     assert tuple(offered["topology"]) == TOPOLOGIES
 
 
 def test_a_seed_has_the_workload_that_is_asked_for_and_what_that_one_needs():
     for seed in range(20):
-        options = draw_options(seed, "growth")
+        options = generate_options(seed, "growth")
         assert options.workload == "growth"
         assert options.pack_bytes >= 16 * 1024, "an epoch of many tiny packs would never be durable in time"

@@ -5,10 +5,10 @@ import pytest
 from participant.snapshots.packing import PIECE_BYTES
 from protocol.limits import CHANNEL_WINDOW_BYTES, MIB
 from simulations.cluster.cluster import SimulatedCluster
-from simulations.faults.swarm import draw_options, draw_run
+from simulations.faults.swarm import generate_options, generate_swarm_run
 from simulations.options import Options
 from simulations.workloads.capacity import (
-    DRAWN_LOAD_MAX,
+    GENERATED_LOAD_MAX,
     LOAD_MAX,
     captured_ns,
     drained_ns,
@@ -30,7 +30,7 @@ def options_of(**changes):
 def played(options, seconds):
     """A world without faults, and how many messages its busiest channel was given and has brought."""
     cluster = SimulatedCluster(options, Trace(), workload_of)
-    with cluster.surroundings():
+    with cluster.patched_environment():
         cluster.boot()
         assert cluster.world.run(10 * SECOND, until=cluster.all_members)
         cluster.world.run(cluster.world.now + seconds * SECOND)
@@ -41,15 +41,15 @@ def played(options, seconds):
 @pytest.mark.parametrize("seed", [2005881, 2006150, 2007995, 2010833, 2014828, 2018814, 2019594, 2092149])
 def test_generated_traffic_stays_within_narrow_channel_capacity(seed):
     """Each of these seeds had drawn agents that say more."""
-    assert 0 < load(draw_run(seed).options) <= DRAWN_LOAD_MAX + 0.001
+    assert 0 < load(generate_swarm_run(seed).options) <= GENERATED_LOAD_MAX + 0.001
 
 
 def test_narrow_channels_are_drawn_anyway_and_wide_ones_slow_nobody_down():
     narrow = 0
     for seed in range(600):
-        options = draw_options(seed)
+        options = generate_options(seed)
         narrow += options.window_bytes == 1
-        assert load(options) <= DRAWN_LOAD_MAX + 0.001
+        assert load(options) <= GENERATED_LOAD_MAX + 0.001
         if options.window_bytes == CHANNEL_WINDOW_BYTES and max(options.reorder_bytes, options.frame_bytes) > MIB // 8:
             assert load(options) < 0.01
     assert narrow >= 5
@@ -61,7 +61,7 @@ def test_narrow_channels_are_drawn_anyway_and_wide_ones_slow_nobody_down():
 def test_actual_traffic_is_close_to_the_estimate(workload, topology):
     options = options_of(workload=workload, topology=topology, nodes=3)
     given, _ = played(options, 12)
-    computed = kind_of(options).says(options, targets_of(options)) * 12 * SECOND / options.tick_ns
+    computed = kind_of(options).messages_per_tick(options, targets_of(options)) * 12 * SECOND / options.tick_ns
     assert 0.6 * computed < given < 1.4 * computed
 
 
@@ -83,7 +83,7 @@ def test_slower_agents_have_the_load_that_worlds_are_drawn_with():
     options = options_of(nodes=2, window_bytes=1, frame_bytes=1, tick_ns=20 * MS)
     assert load(options) > LOAD_MAX
     slow_down(options)
-    assert load(options) == pytest.approx(DRAWN_LOAD_MAX, rel=0.01)
+    assert load(options) == pytest.approx(GENERATED_LOAD_MAX, rel=0.01)
     before = options.tick_ns
     slow_down(options)
     assert options.tick_ns == pytest.approx(before, rel=0.01)

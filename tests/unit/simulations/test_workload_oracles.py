@@ -3,12 +3,12 @@
 import pytest
 
 from protocol.epochs.manifest import AgentSnapshot, ChunkRef, FieldRef
-from simulations.oracles.cuts.transcripts import OnItsWay, Side, check_talk
+from simulations.oracles.cuts.transcripts import Side, Utterance, check_conversation
 from simulations.oracles.delivery.arrival import arrived, check_arrival
 from simulations.oracles.delivery.effects import check_recorded
 from simulations.oracles.delivery.memory import check_bound, check_sums
 from simulations.oracles.stored.chunks import ChunkLedger
-from simulations.oracles.stored.growth import OVERLAYS, Part, judge_growth
+from simulations.oracles.stored.growth import OVERLAYS, Part, check_growth
 from simulations.workloads.external.tools import Effects, Position
 from simulations.workloads.pipeline import MAGIC, Parcel, Sink, padding_of
 from simulations.world.violations import Violation
@@ -21,7 +21,7 @@ TEXTS = ("a", "b", "c", "d")
 
 
 def talk(left, right, *said, turns=True):
-    check_talk(7, "one.1-two.1", left, right, [OnItsWay(*each) for each in said], turns=turns)
+    check_conversation(7, "one.1-two.1", left, right, [Utterance(*each) for each in said], turns=turns)
 
 
 def test_transcripts_are_consistent_with_the_floor_in_flight_or_at_one_side():
@@ -106,7 +106,7 @@ def snapshot(*segments):
 
 def step(before, segments, *, written, touched, keys=100):
     fields = {"written": written, "touched": touched, "entries": dict.fromkeys(range(keys), b"")}
-    return judge_growth("here", before, snapshot(*segments), fields)
+    return check_growth("here", before, snapshot(*segments), fields)
 
 
 BASE = (("one", 500), ("two", 500))
@@ -180,13 +180,13 @@ def test_a_chunk_that_some_epoch_names_and_that_is_gone_or_another_is_a_violatio
     ledger = ChunkLedger()
     refs = (ChunkRef(chunk, name, 200),)
     ledger.name(3, refs)
-    ledger.demand_whole(OneObject(data))
+    ledger.demand_intact(OneObject(data))
     with pytest.raises(Violation, match="referenced since epoch 3, is no longer intact") as caught:
-        ledger.demand_whole(OneObject(data[:20] + b"\0" + data[21:]))
+        ledger.demand_intact(OneObject(data[:20] + b"\0" + data[21:]))
     assert caught.value.invariant == "I12"
     ledger.name(4, (ChunkRef("b3:" + "0" * 64, name, 7),))
     with pytest.raises(Violation, match="not in this pack"):
-        ledger.demand_whole(OneObject(data))
+        ledger.demand_intact(OneObject(data))
 
 
 # --- arrival and memory

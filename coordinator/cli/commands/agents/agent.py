@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING, Final
 import click
 
 from coordinator.cli.arguments.parameter_types import AGENT
-from coordinator.cli.arguments.settings import looks_at_cluster
+from coordinator.cli.arguments.settings import pass_session
 from coordinator.cli.commands.agents.dead_letters import forget, resume
 from coordinator.cli.commands.agents.history import history, list_agents
 from coordinator.cli.commands.agents.undo import copy, redo, undo
-from coordinator.cli.display.output import field, items, note, print_json, say, span
+from coordinator.cli.display.output import field, format_duration, items, note, print_json, say
 from coordinator.cli.exits import Exit, Failure
 
 if TYPE_CHECKING:
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 CANCEL_SECONDS: Final = 30.0
 MOVE_SECONDS: Final = 600.0
-AGAIN_SECONDS: Final = 0.2
+RETRY_SECONDS: Final = 0.2
 """Delay between attempts to start an epoch while another is in progress."""
 SHOWN_MAX: Final = 10
 
@@ -43,7 +43,7 @@ agent.add_command(copy)
 @agent.command(short_help="Cancel an agent's turn or a queued input.")
 @click.argument("name", type=AGENT, metavar="AGENT")
 @click.argument("token", required=False)
-@looks_at_cluster
+@pass_session
 def cancel(session: Session, *, name: AgentId, token: str | None) -> None:
     """Cancel the current turn of an agent, or the input that came with TOKEN.
 
@@ -72,7 +72,7 @@ def cancel(session: Session, *, name: AgentId, token: str | None) -> None:
 @agent.command(short_help="Move an agent to another participant.")
 @click.argument("name", type=AGENT, metavar="AGENT")
 @click.argument("participant")
-@looks_at_cluster
+@pass_session
 def move(session: Session, *, name: AgentId, participant: str) -> None:
     """Move an agent, with its state, its mailbox and its timers.
 
@@ -80,7 +80,7 @@ def move(session: Session, *, name: AgentId, participant: str) -> None:
     its kind. Work after that epoch is undone and done again.
     """
     seconds = session.given.timeout or MOVE_SECONDS
-    current_host = _demand_movable(session, name, participant)
+    current_host = _check_movable(session, name, participant)
     if current_host == participant:
         if session.as_json:
             print_json({"agent": name, "participant": participant, "moved": False})
@@ -112,10 +112,10 @@ def move(session: Session, *, name: AgentId, participant: str) -> None:
             shown=session.as_json,
         )
     if not session.as_json:
-        say(f"{name} is on {participant}; the cluster was paused for {span(field(document, 'took_ms'))}")
+        say(f"{name} is on {participant}; the cluster was paused for {format_duration(field(document, 'took_ms'))}")
 
 
-def _demand_movable(session: Session, name: AgentId, participant: str) -> str:
+def _check_movable(session: Session, name: AgentId, participant: str) -> str:
     """Validate the move before an epoch is taken for it, and return the agent's current host.
 
     Raises:
@@ -166,7 +166,7 @@ def _take_epoch(session: Session, name: AgentId, reason: str, seconds: float) ->
         except Failure as failure:
             if failure.code not in {"epoch-open", "too-soon"} or time.monotonic() > deadline:
                 raise
-            time.sleep(AGAIN_SECONDS)
+            time.sleep(RETRY_SECONDS)
             continue
         for warning in items(taken, "warnings"):
             note(f"warning: {warning}")

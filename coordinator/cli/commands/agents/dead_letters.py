@@ -8,15 +8,15 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from coordinator.cli.arguments.command_line import runnable
-from coordinator.cli.arguments.id_prefixes import row_of, whole_tokens
+from coordinator.cli.arguments.command_line import with_connection_flags
+from coordinator.cli.arguments.id_prefixes import expand_prefixes, row_of
 from coordinator.cli.arguments.parameter_types import AGENT
-from coordinator.cli.arguments.settings import looks_at_cluster
-from coordinator.cli.commands.agents.steps import WORD_SECONDS, task_command, tell_more, tell_unanswered
+from coordinator.cli.arguments.settings import pass_session
+from coordinator.cli.commands.agents.steps import DECISION_SECONDS, print_next_page, task_command, warn_unanswered
 from coordinator.cli.display.output import (
     field,
+    format_time,
     items,
-    moment,
     note,
     plural,
     print_json,
@@ -26,7 +26,7 @@ from coordinator.cli.display.output import (
     say,
 )
 from coordinator.cli.exits import Exit, Failure
-from coordinator.cli.sources.stopped import Stopped
+from coordinator.cli.sources.stopped import OfflineListings
 
 if TYPE_CHECKING:
     from coordinator.cli.arguments.settings import Session
@@ -51,13 +51,13 @@ def dead_letters() -> None:
 @_agent
 @click.option("--limit", type=click.IntRange(1, 1000), default=50, show_default=True, help="Maximum number of rows.")
 @click.option("--before", metavar="CURSOR", help="Show the next page, using the previous page's cursor.")
-@looks_at_cluster
+@pass_session
 def list_letters(session: Session, *, agent: AgentId | None, limit: int, before: str | None) -> None:
     """Dead letters with their ids and reasons, newest first."""
-    if session.stopped_local is None:
+    if session.offline_logs is None:
         document = session.client.get("dead-letters", query={"agent": agent, "limit": limit, "before": before})
     else:
-        stopped = Stopped(session, session.stopped_local)
+        stopped = OfflineListings(session, session.offline_logs)
         document = stopped.dead_letters(agent=agent or "", before=before or "", limit=limit)
     rows = items(document, "dead_letters")
     if session.as_json:
@@ -71,7 +71,7 @@ def list_letters(session: Session, *, agent: AgentId | None, limit: int, before:
                     field(row, "agent"),
                     field(row, "task"),
                     field(row, "source"),
-                    moment(field(row, "at_ms")),
+                    format_time(field(row, "at_ms")),
                     field(row, "attempts"),
                     _message(row),
                     field(row, "reason"),
@@ -83,18 +83,18 @@ def list_letters(session: Session, *, agent: AgentId | None, limit: int, before:
         )
         if sys.stdout.isatty():
             note(f"the first, with its traceback: `cleancut dead-letters show {rows[0]['id']}`")
-        tell_more(document)
+        print_next_page(document)
     else:
         say("no dead letters")
-    tell_unanswered(document)
+    warn_unanswered(document)
 
 
 @dead_letters.command()
 @click.argument("identity", metavar="ID")
-@looks_at_cluster
+@pass_session
 def show(session: Session, *, identity: str) -> None:
     """One dead letter, with its message, its task and the traceback of its last attempt."""
-    (identity,) = whole_tokens(session, "dead-letters", [identity])
+    (identity,) = expand_prefixes(session, "dead-letters", [identity])
     if (row := row_of(session, "dead-letters", identity)) is None:
         problem = f"no dead letter {identity} is listed"
         hint = "see `cleancut dead-letters list`"
@@ -106,10 +106,10 @@ def show(session: Session, *, identity: str) -> None:
         [
             ("agent", row["agent"]),
             ("message", f"{row['type']} {json.dumps(row['body'], ensure_ascii=False)} from {row['source']}"),
-            ("put aside", f"{moment(row['at_ms'])}, after {plural(row['attempts'], 'attempt')}"),
+            ("put aside", f"{format_time(row['at_ms'])}, after {plural(row['attempts'], 'attempt')}"),
             ("reason", row["reason"]),
-            ("task", field(row, "task") and runnable(task_command(row["task"]))),
-            ("try again", runnable(f"`cleancut dead-letters retry {identity}`")),
+            ("task", field(row, "task") and with_connection_flags(task_command(row["task"]))),
+            ("try again", with_connection_flags(f"`cleancut dead-letters retry {identity}`")),
         ]
     )
     if traceback := field(row, "traceback"):
@@ -120,7 +120,7 @@ def show(session: Session, *, identity: str) -> None:
 @_ids
 @_agent
 @_all
-@looks_at_cluster
+@pass_session
 def retry(session: Session, *, ids: tuple[str, ...], agent: AgentId | None, everything: bool) -> None:
     """Redeliver dead letters to their agents, oldest first.
 
@@ -133,7 +133,7 @@ def retry(session: Session, *, ids: tuple[str, ...], agent: AgentId | None, ever
 @_ids
 @_agent
 @_all
-@looks_at_cluster
+@pass_session
 def drop(session: Session, *, ids: tuple[str, ...], agent: AgentId | None, everything: bool) -> None:
     """Delete dead letters. They are never handled."""
     _decide(session, "drop", "dropped", _chosen(ids, agent, everything=everything))
@@ -141,22 +141,22 @@ def drop(session: Session, *, ids: tuple[str, ...], agent: AgentId | None, every
 
 @click.command()
 @click.argument("name", type=AGENT, metavar="AGENT")
-@looks_at_cluster
+@pass_session
 def resume(session: Session, *, name: AgentId) -> None:
     """Start a stopped agent again.
 
     It first retries the message that stopped it. If that still fails, it stops again.
     """
     document = session.client.call(
-        "POST", "agents", *name.split("/", 1), "resume", body={}, timeout=session.given.timeout or WORD_SECONDS
+        "POST", "agents", *name.split("/", 1), "resume", body={}, timeout=session.given.timeout or DECISION_SECONDS
     )
     done = f"{name} is resumed" if field(document, "resumed") else f"{name} is not stopped; nothing was done"
-    _tell(session, document, done)
+    _print_result(session, document, done)
 
 
 @click.command()
 @click.argument("name", type=AGENT, metavar="AGENT")
-@looks_at_cluster
+@pass_session
 def forget(session: Session, *, name: AgentId) -> None:
     """Delete an on-demand agent.
 
@@ -171,11 +171,13 @@ def forget(session: Session, *, name: AgentId) -> None:
         "forget",
         body={},
         repeatable=False,
-        timeout=session.given.timeout or WORD_SECONDS,
+        timeout=session.given.timeout or DECISION_SECONDS,
     )
     if not field(document, "forgotten") and field(document, "durable"):
         raise Failure(Exit.NOT_FOUND, f"there is no agent {name}", "see `cleancut agent list`", code="no-agent")
-    _tell(session, document, f"{name} is forgotten" if field(document, "forgotten") else f"there is no agent {name}")
+    _print_result(
+        session, document, f"{name} is forgotten" if field(document, "forgotten") else f"there is no agent {name}"
+    )
 
 
 def _chosen(ids: tuple[str, ...], agent: AgentId | None, *, everything: bool) -> dict[str, Any]:
@@ -188,11 +190,11 @@ def _chosen(ids: tuple[str, ...], agent: AgentId | None, *, everything: bool) ->
 
 def _decide(session: Session, verb: str, done: str, body: dict[str, Any]) -> None:
     if "ids" in body:
-        body["ids"] = whole_tokens(session, "dead-letters", body["ids"], agent=body.get("agent"))
+        body["ids"] = expand_prefixes(session, "dead-letters", body["ids"], agent=body.get("agent"))
     document = session.client.call(
-        "POST", "dead-letters", verb, body=body, repeatable=False, timeout=session.given.timeout or WORD_SECONDS
+        "POST", "dead-letters", verb, body=body, repeatable=False, timeout=session.given.timeout or DECISION_SECONDS
     )
-    _tell(session, document, f"{done} {plural(field(document, 'count'), 'dead letter')}")
+    _print_result(session, document, f"{done} {plural(field(document, 'count'), 'dead letter')}")
     unknown = items(document, "unknown")
     silent = items(document, "unanswered")
     if silent:
@@ -207,7 +209,7 @@ def _decide(session: Session, verb: str, done: str, body: dict[str, Any]) -> Non
         raise Failure(Exit.NOT_FOUND, problem, hint, code="no-dead-letter", shown=session.as_json)
 
 
-def _tell(session: Session, document: object, done: str) -> None:
+def _print_result(session: Session, document: object, done: str) -> None:
     if session.as_json:
         print_json(document)
     else:

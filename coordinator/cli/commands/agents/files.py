@@ -15,8 +15,8 @@ import click
 
 from coordinator.cli.arguments.by_time import by_time
 from coordinator.cli.arguments.parameter_types import AGENT, EPOCH
-from coordinator.cli.arguments.settings import looks_at_cluster
-from coordinator.cli.display.output import moment, note, plural, print_json, print_table, say, size
+from coordinator.cli.arguments.settings import pass_session
+from coordinator.cli.display.output import format_time, note, plural, print_json, print_table, say, size
 from coordinator.cli.exits import Exit, Failure
 from coordinator.cli.sources.epoch_hold import holding
 from coordinator.cli.sources.stored_epoch import reads_a_store
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from coordinator.cli.arguments.settings import Session
-    from coordinator.cli.sources.stored_files import Chosen
+    from coordinator.cli.sources.stored_files import SelectedTree
     from protocol.trees.nodes import Get, TreeEntry
 
 
@@ -39,7 +39,7 @@ def files() -> None:
 
 def _chooses_a_tree(function: Callable[..., None]) -> Callable[..., None]:
     for decorator in (
-        looks_at_cluster,
+        pass_session,
         reads_a_store,
         click.option("--field", help="The workspace, if the agent has several."),
         click.option(
@@ -53,10 +53,10 @@ def _chooses_a_tree(function: Callable[..., None]) -> Callable[..., None]:
     return function
 
 
-def _choose(session: Session, choice: dict[str, Any]) -> Chosen:
-    from coordinator.cli.sources.stored_files import Chosen
+def _choose(session: Session, choice: dict[str, Any]) -> SelectedTree:
+    from coordinator.cli.sources.stored_files import SelectedTree
 
-    return Chosen(session, **choice)
+    return SelectedTree(session, **choice)
 
 
 @files.command("list")
@@ -81,12 +81,14 @@ def list_files(session: Session, *, trees: bool, **choice: Any) -> None:  # noqa
     note(f"{plural(sum(row['kind'] != 'folder' for row in rows), 'file')} of {chosen}")
 
 
-def _list_trees(session: Session, chosen: Chosen) -> None:
+def _list_trees(session: Session, chosen: SelectedTree) -> None:
     rows = chosen.kept_trees()
     if session.as_json:
         print_json({**chosen.facts, "trees": rows})
     else:
-        print_table(("TREE", "TIME", "WHAT"), ((row["tree"][:15], moment(row["at_ms"]), row["what"]) for row in rows))
+        print_table(
+            ("TREE", "TIME", "WHAT"), ((row["tree"][:15], format_time(row["at_ms"]), row["what"]) for row in rows)
+        )
 
 
 @files.command()

@@ -8,15 +8,15 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from coordinator.cli.arguments.command_line import again
+from coordinator.cli.arguments.command_line import command_with
 from coordinator.cli.arguments.parameter_types import AGENT
-from coordinator.cli.arguments.settings import looks_at_cluster
-from coordinator.cli.commands.agents.steps import tell_unanswered
-from coordinator.cli.display.output import field, items, moment, note, plural, print_json, print_table, say
+from coordinator.cli.arguments.settings import pass_session
+from coordinator.cli.commands.agents.steps import warn_unanswered
+from coordinator.cli.display.output import field, format_time, items, note, plural, print_json, print_table, say
 from coordinator.cli.display.turns import details, headline, stopped_lookup
 from coordinator.cli.exits import Exit, Failure
 from coordinator.cli.sources.local import local_option, reader
-from coordinator.cli.sources.stopped import Stopped
+from coordinator.cli.sources.stopped import OfflineListings
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -36,7 +36,7 @@ HISTORY_SECONDS = 20.0
 )
 @click.option("--after", type=AGENT, metavar="AGENT", help="Show the next page, starting after this agent.")
 @local_option
-@looks_at_cluster
+@pass_session
 def list_agents(
     session: Session,
     *,
@@ -60,7 +60,7 @@ def list_agents(
             return
         print_table(
             ("AGENT", "PARTICIPANT", "TURNS LOGGED", "LAST"),
-            [(row["agent"], row["participant"], row["turns"], moment(row["last_turn_at_ms"])) for row in rows],
+            [(row["agent"], row["participant"], row["turns"], format_time(row["last_turn_at_ms"])) for row in rows],
             numbers=("TURNS LOGGED",),
         )
         return
@@ -71,8 +71,8 @@ def list_agents(
         "after": after,
     }
     document = session.client.read("agents", query=query)
-    if session.stopped_local is not None and items(document, "unanswered"):
-        document = Stopped(session, session.stopped_local).agents(document, request)
+    if session.offline_logs is not None and items(document, "unanswered"):
+        document = OfflineListings(session, session.offline_logs).agents(document, request)
     if session.as_json:
         print_json(document)
         return
@@ -85,9 +85,9 @@ def list_agents(
         say("no agents: no participant has registered yet, or no message has created one")
     if field(document, "more"):
         say(f"more: add --after {shlex.quote(str(field(document, 'after')))}")
-    if agents and session.stopped_local is not None:
+    if agents and session.offline_logs is not None:
         note("the program is not running, so agents may wait for more than this shows: see `cleancut task list`")
-    tell_unanswered(document)
+    warn_unanswered(document)
 
 
 def _print_agents(known: list[Any], states: dict[str, str]) -> None:
@@ -133,15 +133,15 @@ def _needs(agent: object) -> str:
 @click.option("--limit", type=click.IntRange(1, 1000), default=20, show_default=True, help="Number of turns to show.")
 @click.option("--before", type=click.IntRange(min=1), help="Only turns before the one with this number.")
 @local_option
-@looks_at_cluster
+@pass_session
 def history(session: Session, *, name: AgentId, limit: int, before: int | None, local: Path | None) -> None:
     """Turns of an agent with their steps, sends, timers and outputs, oldest first.
 
     With --local, or if the cluster keeps no history, they come from the turn log. That log exists with durability
     `turn`, and reaches back to the newest committed epoch.
     """
-    if local is None and session.stopped_local is not None and not session.client.get("policy")["keep_history_ms"]:
-        local = session.stopped_local
+    if local is None and session.offline_logs is not None and not session.client.get("policy")["keep_history_ms"]:
+        local = session.offline_logs
     if local is not None:
         document = reader().history_document(local, name, before=before or 0, limit=limit)
         if document is None:
@@ -170,16 +170,16 @@ def history(session: Session, *, name: AgentId, limit: int, before: int | None, 
     elif not turns:
         say(f"no turn of {name} is in the log of {field(document, 'participant')}")
     elif field(document, "more"):
-        say(f"older ones: {again(before=field(turns[0], 'number'))}")
+        say(f"older ones: {command_with(before=field(turns[0], 'number'))}")
     for turn in turns:
         at = field(turn, "at")
         origin = field(turn, "origin")
-        say(f"{moment(at // 1_000_000) if isinstance(at, int) else ''}  {headline(turn)}")
+        say(f"{format_time(at // 1_000_000) if isinstance(at, int) else ''}  {headline(turn)}")
         for line, _ in (*([(f"task {origin}", "")] if origin else []), *details(turn)):
             say(f"    {line}")
-    if field(document, "kept") and not before and (session.stopped_local is not None or sys.stdout.isatty()):
+    if field(document, "kept") and not before and (session.offline_logs is not None or sys.stdout.isatty()):
         note(f"turns that have not ended are not listed: see `cleancut task list --kind {name.partition('/')[0]}`")
-    tell_unanswered(document)
+    warn_unanswered(document)
 
 
 def waits_for(waiting: Any) -> str:  # noqa: ANN401 - JSON

@@ -7,13 +7,19 @@ from typing import TYPE_CHECKING
 
 import click
 
-from coordinator.cli.arguments.id_prefixes import whole_tokens
+from coordinator.cli.arguments.id_prefixes import expand_prefixes
 from coordinator.cli.arguments.parameter_types import AGENT
-from coordinator.cli.arguments.settings import looks_at_cluster
-from coordinator.cli.commands.agents.steps import WORD_SECONDS, parse_json, tell_more, tell_task, tell_unanswered
-from coordinator.cli.display.output import field, items, moment, print_json, print_table, say, span
+from coordinator.cli.arguments.settings import pass_session
+from coordinator.cli.commands.agents.steps import (
+    DECISION_SECONDS,
+    parse_json,
+    print_next_page,
+    print_task_hint,
+    warn_unanswered,
+)
+from coordinator.cli.display.output import field, format_duration, format_time, items, print_json, print_table, say
 from coordinator.cli.sources.local import local_option, reader
-from coordinator.cli.sources.stopped import Stopped
+from coordinator.cli.sources.stopped import OfflineListings
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -32,13 +38,13 @@ def questions() -> None:
 @click.option("--limit", type=click.IntRange(1, 1000), default=50, show_default=True, help="Maximum number of rows.")
 @click.option("--before", metavar="CURSOR", help="Show the next page, using the previous page's cursor.")
 @local_option
-@looks_at_cluster
+@pass_session
 def list_questions(
     session: Session, *, agent: AgentId | None, limit: int, before: str | None, local: Path | None
 ) -> None:
     """Open questions with their tokens, newest first."""
-    if local is None and session.stopped_local is not None:
-        stopped = Stopped(session, session.stopped_local)
+    if local is None and session.offline_logs is not None:
+        stopped = OfflineListings(session, session.offline_logs)
         document = stopped.steps("questions", agent=agent or "", before=before or "", limit=limit)
     elif local is not None:
         document = reader().questions_page(local, agent=agent or "", before=before or "", limit=limit)
@@ -58,25 +64,25 @@ def list_questions(
                         field(row, "token"),
                         field(row, "agent"),
                         field(row, "task"),
-                        moment(field(row, "claimed_at_ms")),
-                        span(field(row, "expires_in_ms")),
+                        format_time(field(row, "claimed_at_ms")),
+                        format_duration(field(row, "expires_in_ms")),
                         _text(field(row, "question")),
                     )
                     for row in rows
                 ],
                 spare=("ASKED", "TASK"),
             )
-            tell_task(rows)
+            print_task_hint(rows)
         else:
             say("no question is open")
-        tell_more(document)
-    tell_unanswered(document)
+        print_next_page(document)
+    warn_unanswered(document)
 
 
 @questions.command()
 @click.argument("token")
 @click.argument("answer", metavar="JSON")
-@looks_at_cluster
+@pass_session
 def answer(session: Session, *, token: str, answer: str) -> None:
     """Answer a question with a JSON value: true, 12, '"yes"', '{"cents": 5}'.
 
@@ -84,14 +90,14 @@ def answer(session: Session, *, token: str, answer: str) -> None:
     A unique prefix of TOKEN is enough.
     """
     value = parse_json("the answer", answer)
-    (token,) = whole_tokens(session, "questions", [token])
+    (token,) = expand_prefixes(session, "questions", [token])
     document = session.client.call(
         "POST",
         "questions",
         token,
         "answer",
         body={"answer": value},
-        timeout=session.given.timeout or WORD_SECONDS,
+        timeout=session.given.timeout or DECISION_SECONDS,
     )
     if session.as_json:
         print_json(document)

@@ -12,13 +12,13 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from coordinator.cli.arguments.command_line import again
-from coordinator.cli.arguments.id_prefixes import row_of, whole_tokens
+from coordinator.cli.arguments.command_line import command_with
+from coordinator.cli.arguments.id_prefixes import expand_prefixes, row_of
 from coordinator.cli.arguments.parameter_types import AGENT
-from coordinator.cli.arguments.settings import looks_at_cluster
+from coordinator.cli.arguments.settings import pass_session
 from coordinator.cli.commands.agents.steps_bulk import SETTLE_SECONDS, Filter, settle_matching
 from coordinator.cli.commands.agents.steps_gap import close_gap
-from coordinator.cli.display.output import field, items, moment, note, print_json, print_table, say
+from coordinator.cli.display.output import field, format_time, items, note, print_json, print_table, say
 from coordinator.cli.exits import Exit, Failure
 from coordinator.cli.sources.local import local_option, reader
 
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from coordinator.cli.arguments.settings import Session
     from protocol.ids import AgentId
 
-WORD_SECONDS = SETTLE_SECONDS
+DECISION_SECONDS = SETTLE_SECONDS
 CELL = 60
 
 
@@ -47,12 +47,12 @@ def effects() -> None:
 @click.option("--limit", type=click.IntRange(1, 1000), default=50, show_default=True, help="Maximum number of rows.")
 @click.option("--before", metavar="CURSOR", help="Show the next page, using the previous page's cursor.")
 @local_option
-@looks_at_cluster
+@pass_session
 def list_effects(
     session: Session, *, in_doubt: bool, agent: AgentId | None, limit: int, before: str | None, local: Path | None
 ) -> None:
     """List steps, newest first. With --local, read them from the folder of a running or stopped participant."""
-    local = local or session.stopped_local
+    local = local or session.offline_logs
     if local is not None:
         document = reader().effects_page(local, in_doubt=in_doubt, agent=agent or "", before=before or "", limit=limit)
         rows = items(document, "effects")
@@ -76,20 +76,20 @@ def list_effects(
                         field(step, "task"),
                         f"{field(step, 'name') or 'question'}#{field(step, 'ordinal')}",
                         state_of(step),
-                        moment(field(step, "claimed_at_ms")),
+                        format_time(field(step, "claimed_at_ms")),
                         field(step, "claimed_by"),
-                        _cut(field(step, "arguments")),
-                        _came_to(step),
+                        _truncate(field(step, "arguments")),
+                        _outcome(step),
                     )
                     for step in rows
                 ],
                 spare=("BY", "CLAIMED", "TASK", "ARGUMENTS"),
             )
-            tell_task(rows)
+            print_task_hint(rows)
         else:
             say("nothing is in doubt" if in_doubt else "no effects")
-        tell_more(document)
-    tell_unanswered(document)
+        print_next_page(document)
+    warn_unanswered(document)
 
 
 @effects.command()
@@ -105,7 +105,7 @@ def list_effects(
 @click.option("--left-over", is_flag=True, help="Filter: finished steps that changed code no longer reaches.")
 @click.option("--check", is_flag=True, help="Change nothing, and list the steps that would be settled.")
 @click.option("--yes", "-y", is_flag=True, help="Do not ask. Scripts need it with several tokens, a filter or --all.")
-@looks_at_cluster
+@pass_session
 def settle(
     session: Session,
     *,
@@ -139,7 +139,7 @@ def settle(
     body: dict[str, Any] = {"did_not_happen": True} if did_not_happen else {"take_recorded": True}
     if result is not None:
         body = {"result": parse_json("--result", result)}
-    named = frozenset(whole_tokens(session, "effects", tokens, in_doubt=1))
+    named = frozenset(expand_prefixes(session, "effects", tokens, in_doubt=1))
     if len(named) != 1 or check:
         settle_matching(session, wanted._replace(tokens=named), body, check=check, yes=yes)
         return
@@ -147,7 +147,7 @@ def settle(
     if not (yes or session.as_json) and sys.stdin.isatty() and sys.stderr.isatty():
         _confirm(row_of(session, "effects", token, in_doubt=1), result, did_not_happen=did_not_happen)
     document = session.client.call(
-        "POST", "effects", token, "settle", body=body, timeout=session.given.timeout or WORD_SECONDS
+        "POST", "effects", token, "settle", body=body, timeout=session.given.timeout or DECISION_SECONDS
     )
     if session.as_json:
         print_json(document)
@@ -193,18 +193,18 @@ def state_of(row: Any) -> str:  # noqa: ANN401 - JSON
     return f"{shown} (settled)" if field(row, "settled") else shown
 
 
-def _came_to(row: Any) -> str:  # noqa: ANN401 - JSON
+def _outcome(row: Any) -> str:  # noqa: ANN401 - JSON
     """Format a step's result, or the reason why it failed or is blocked."""
     if (
         isinstance(row, dict)
         and "result" in row
         and ((field(row, "state") == "done" and not field(row, "waits")) or not field(row, "why"))
     ):
-        return _cut(json.dumps(row["result"], ensure_ascii=False))
+        return _truncate(json.dumps(row["result"], ensure_ascii=False))
     return str(field(row, "why") or "")
 
 
-def _cut(text: object) -> str:
+def _truncate(text: object) -> str:
     shown = str(text or "")
     return shown if len(shown) <= CELL else f"{shown[: CELL - 3]}..."
 
@@ -229,7 +229,7 @@ def parse_json(label: str, text: str) -> Any:  # noqa: ANN401 - JSON
         raise Failure(Exit.USAGE, f"{label} is not JSON: {error}", hint) from None
 
 
-def tell_task(rows: list[Any]) -> None:
+def print_task_hint(rows: list[Any]) -> None:
     """On a terminal, suggest the command that shows the first row's task."""
     if (task := field(rows[0], "task")) and sys.stdout.isatty():
         note(f"to trace the first one: {task_command(task)}")
@@ -240,14 +240,14 @@ def task_command(task: str) -> str:
     return f"`cleancut task show {'-- ' * task.startswith('-')}{shlex.quote(task)}`"
 
 
-def tell_more(document: Any, **fixed: str) -> None:  # noqa: ANN401 - JSON
+def print_next_page(document: Any, **fixed: str) -> None:  # noqa: ANN401 - JSON
     """Print the command for the next page, if any. `fixed` pins relative options such as "2h" to absolute values."""
     cursor = field(document, "before")
     if field(document, "more") and cursor:
-        say(f"older ones: {again(**fixed, before=cursor)}")
+        say(f"older ones: {command_with(**fixed, before=cursor)}")
 
 
-def tell_unanswered(document: Any) -> None:  # noqa: ANN401 - JSON
+def warn_unanswered(document: Any) -> None:  # noqa: ANN401 - JSON
     """Warn about participants whose rows are missing from the listing."""
     for row in items(document, "unanswered"):
         note(f"cleancut: {field(row, 'participant')} is not in this list: {field(row, 'why')}")

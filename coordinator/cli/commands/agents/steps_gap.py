@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from coordinator.cli.arguments.id_prefixes import pages_of
-from coordinator.cli.arguments.settings import looks_at_cluster
+from coordinator.cli.arguments.settings import pass_session
 from coordinator.cli.commands.agents.steps_bulk import settle_rows
 from coordinator.cli.display.output import field, items, listed, note, plural, print_json, say
 from coordinator.cli.exits import Exit, Failure
@@ -27,7 +27,7 @@ _POLLS_MAX: Final = 30
 @click.command(name="close-gap")
 @click.argument("name")
 @click.option("--release", is_flag=True, help="Also run the steps that are in doubt only because of this gap.")
-@looks_at_cluster
+@pass_session
 def close_gap(session: Session, *, name: str, release: bool) -> None:
     """Confirm that the steps of a lost period are checked. The alert `gap` has the NAME.
 

@@ -9,11 +9,20 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from coordinator.cli.arguments.command_line import runnable
-from coordinator.cli.arguments.settings import looks_at_cluster
+from coordinator.cli.arguments.command_line import with_connection_flags
+from coordinator.cli.arguments.settings import pass_session
 from coordinator.cli.commands.agents.history import HISTORY_SECONDS
-from coordinator.cli.commands.agents.steps import tell_more, tell_unanswered
-from coordinator.cli.display.output import items, moment, note, plural, print_json, print_table, say, span
+from coordinator.cli.commands.agents.steps import print_next_page, warn_unanswered
+from coordinator.cli.display.output import (
+    format_duration,
+    format_time,
+    items,
+    note,
+    plural,
+    print_json,
+    print_table,
+    say,
+)
 from coordinator.cli.display.turns import details, headline, stopped_lookup, usage
 from coordinator.cli.exits import Exit, Failure
 from protocol.errors import ConfigError
@@ -47,7 +56,7 @@ def task() -> None:
 @click.option("--until", metavar="TIME", help="Only tasks with a turn up to this time.")
 @click.option("--limit", type=click.IntRange(1, 1000), default=50, show_default=True, help="Maximum number of rows.")
 @click.option("--before", metavar="CURSOR", help="Show the next page, using the previous page's cursor.")
-@looks_at_cluster
+@pass_session
 def list_command(
     session: Session,
     *,
@@ -67,9 +76,9 @@ def list_command(
     if (lookup := stopped_lookup(session, "", task=True)) is not None:
         import msgspec
 
-        from protocol.offline.tasks import list_tasks, wanted_by
+        from protocol.offline.tasks import list_tasks, parse_task_query
 
-        document = msgspec.to_builtins(list_tasks(lookup, wanted_by(query)))
+        document = msgspec.to_builtins(list_tasks(lookup, parse_task_query(query)))
     else:
         document = session.client.call(
             "GET", "tasks", query={**query}, timeout=session.given.timeout or HISTORY_SECONDS
@@ -82,11 +91,11 @@ def list_command(
         print_table(headings, list(map(_row, rows)), spare=("INPUT", "LABELS", "AGENT"))
     else:
         say("no task matches" if len(query) > 1 else "the history has no task")
-    tell_more(document, **{name: f"{value:013}" for name, value in times.items()})
+    print_next_page(document, **{name: f"{value:013}" for name, value in times.items()})
     if query.get("state") in {"waiting", "failed"} and since is None and not document.get("more"):
         others = "questions" if query["state"] == "waiting" else "dead-letters"
         note(f"This list reaches back as far as the history is kept. `cleancut {others} list` also has older ones.")
-    tell_unanswered(document)
+    warn_unanswered(document)
 
 
 def _time_ms(name: str, text: str) -> int:
@@ -109,7 +118,7 @@ def _time_ms(name: str, text: str) -> int:
 def _row(task: Any) -> tuple[str, ...]:  # noqa: ANN401 - JSON
     elsewhere = "" if task["at"] in {"", task["agent"]} else f"at {task['at']}"
     why = ": ".join(filter(None, (elsewhere, task["reason"])))
-    changed = moment(int(task["changed_ms"]))
+    changed = format_time(int(task["changed_ms"]))
     return task["token"], task["state"], changed, task["agent"], task["type"], _labels(task["labels"]), why
 
 
@@ -119,7 +128,7 @@ def _labels(labels: dict[str, str]) -> str:
 
 @task.command()
 @click.argument("token")
-@looks_at_cluster
+@pass_session
 def show(session: Session, *, token: str) -> None:
     """The turns that one input has led to, over all agents, as a tree with times, tokens and costs.
 
@@ -142,9 +151,9 @@ def show(session: Session, *, token: str) -> None:
     turns = items(document, "turns")
     began = document["began_ms"]
     agents = plural(len({turn["agent"] for turn in turns}), "agent")
-    took = span(max(0.1, document["ended_ms"] - began))
+    took = format_duration(max(0.1, document["ended_ms"] - began))
     used = usage(document["usage"])
-    say(f"task {token}: {plural(len(turns), 'turn')} of {agents} in {took}, from {moment(int(began))}")
+    say(f"task {token}: {plural(len(turns), 'turn')} of {agents} in {took}, from {format_time(int(began))}")
     if labels := document.get("labels"):
         say(f"labels: {_labels(labels)}")
     if used:
@@ -153,18 +162,18 @@ def show(session: Session, *, token: str) -> None:
         say(line)
     if document["more"]:
         say(
-            runnable(
+            with_connection_flags(
                 "later turns are left out; each agent has its own: "
                 f"`cleancut agent history {shlex.quote(turns[-1]['agent'])}`"
             )
         )
-    tell_unanswered(document)
+    warn_unanswered(document)
 
 
 def tree_lines(turns: list[Any], began: float) -> Iterator[str]:
     """The turns of a task, with their times since `began`."""
     for at, depth, text in _tree(turns):
-        when = f"{'+' if at >= began else '-'}{span(abs(at - began))}" if at else ""
+        when = f"{'+' if at >= began else '-'}{format_duration(abs(at - began))}" if at else ""
         yield f"{when:>13}  {'  ' * min(depth, _INDENTS_MAX)}{text}"
 
 

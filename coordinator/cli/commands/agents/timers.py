@@ -8,9 +8,18 @@ from typing import TYPE_CHECKING
 import click
 
 from coordinator.cli.arguments.parameter_types import AGENT
-from coordinator.cli.arguments.settings import looks_at_cluster
-from coordinator.cli.commands.agents.steps import tell_unanswered
-from coordinator.cli.display.output import field, items, moment, note, print_json, print_table, say, span
+from coordinator.cli.arguments.settings import pass_session
+from coordinator.cli.commands.agents.steps import warn_unanswered
+from coordinator.cli.display.output import (
+    field,
+    format_duration,
+    format_time,
+    items,
+    note,
+    print_json,
+    print_table,
+    say,
+)
 
 if TYPE_CHECKING:
     from coordinator.cli.arguments.settings import Session
@@ -26,13 +35,13 @@ def timers() -> None:
 @click.option("--agent", type=AGENT, metavar="KIND/NAME", help="Only this agent's.")
 @click.option("--kind", metavar="KIND", help="Only timers of agents of this kind.")
 @click.option("--limit", type=click.IntRange(1, 1000), default=50, show_default=True, help="Maximum number of rows.")
-@looks_at_cluster
+@pass_session
 def list_timers(session: Session, *, agent: AgentId | None, kind: str | None, limit: int) -> None:
     """List timers and schedules, soonest first, without waking sleeping agents.
 
     If the program is stopped, they are read from the newest epoch.
     """
-    if session.stopped_local is None:
+    if session.offline_logs is None:
         document = session.client.get("timers", query={"agent": agent, "kind": kind, "limit": limit})
     else:
         from protocol.control.operator_requests import ListAgents
@@ -55,8 +64,8 @@ def list_timers(session: Session, *, agent: AgentId | None, kind: str | None, li
             ("AT", "IN", "AGENT", "KEY", "EVERY", "SET BY", "MESSAGE"),
             [
                 (
-                    moment(row["at_ms"]),
-                    span(row["at_ms"] - now) if row["at_ms"] > now else "due",
+                    format_time(row["at_ms"]),
+                    format_duration(row["at_ms"] - now) if row["at_ms"] > now else "due",
                     *(field(row, name) or "" for name in ("agent", "key", "every", "set_by", "type")),
                 )
                 for row in rows
@@ -67,4 +76,4 @@ def list_timers(session: Session, *, agent: AgentId | None, kind: str | None, li
             note("there are later ones: raise --limit, or give --agent or --kind")
     else:
         say("no timer is known")
-    tell_unanswered(document)
+    warn_unanswered(document)

@@ -7,14 +7,14 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from coordinator.cli.arguments.parameter_types import AGENT
-from coordinator.cli.arguments.settings import looks_at_cluster
+from coordinator.cli.arguments.settings import pass_session
 from coordinator.cli.display.output import note, print_json, safe, say
 from coordinator.cli.exits import Exit, Failure
 
 if TYPE_CHECKING:
     from coordinator.cli.arguments.settings import Session
 
-ORDER_SECONDS: Final = 130.0
+COMMAND_SECONDS: Final = 130.0
 
 _check = click.option("--check", is_flag=True, help="Change nothing, and show the differences.")
 _alone = click.option("--alone", is_flag=True, help="Leave all other agents as they are.")
@@ -35,13 +35,13 @@ _when_busy = click.option(
 @_alone
 @_overwrite
 @_when_busy
-@looks_at_cluster
+@pass_session
 def undo(session: Session, *, name: str, **body: object) -> None:
     """Revert an agent's fields, timers and files to before the input with TOKEN, or before its newest input.
 
     Agents that have worked for it since are reverted too. Steps and outputs are not undone. Its kind needs undo=.
     """
-    _order(session, name, "undo", body, "undone; `cleancut agent redo` takes that back until the next message")
+    _send_command(session, name, "undo", body, "undone; `cleancut agent redo` takes that back until the next message")
 
 
 @click.command(short_help="Reverse an agent's last undo.")
@@ -50,10 +50,10 @@ def undo(session: Session, *, name: str, **body: object) -> None:
 @_alone
 @_overwrite
 @_when_busy
-@looks_at_cluster
+@pass_session
 def redo(session: Session, *, name: str, **body: object) -> None:
     """Reverse an agent's last undo, unless it has handled a message since. No handler runs again."""
-    _order(session, name, "redo", body, "redone")
+    _send_command(session, name, "redo", body, "redone")
 
 
 @click.command(short_help="Create an agent as a copy of another.")
@@ -61,15 +61,15 @@ def redo(session: Session, *, name: str, **body: object) -> None:
 @click.argument("to", type=AGENT, metavar="NEW")
 @click.option("--before", metavar="TOKEN", help="Copy it as it was before this input.")
 @click.option("--no-timers", is_flag=True, help="Leave out its timers, which otherwise fire at both agents.")
-@looks_at_cluster
+@pass_session
 def copy(session: Session, *, name: str, no_timers: bool, **body: object) -> None:
     """Create the agent NEW with the fields, timers and files of AGENT, which keeps running. The kind needs undo=."""
     if no_timers:
         body["timers"] = False
-    _order(session, name, "copy", body, f"copied from {name}")
+    _send_command(session, name, "copy", body, f"copied from {name}")
 
 
-def _order(session: Session, agent: str, verb: str, given: dict[str, Any], done: str) -> None:
+def _send_command(session: Session, agent: str, verb: str, given: dict[str, Any], done: str) -> None:
     """Send the command `verb` and print its report. `done` is the success message."""
     import msgspec
 
@@ -82,7 +82,7 @@ def _order(session: Session, agent: str, verb: str, given: dict[str, Any], done:
         verb,
         body={key: value for key, value in given.items() if value is not None},
         repeatable=bool(given.get("check")),
-        timeout=session.given.timeout or ORDER_SECONDS,
+        timeout=session.given.timeout or COMMAND_SECONDS,
     )
     report = msgspec.convert(document, UndoReport)
     if session.as_json:

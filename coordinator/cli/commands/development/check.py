@@ -15,12 +15,12 @@ import click
 
 from coordinator.cli.arguments.by_time import by_time
 from coordinator.cli.arguments.parameter_types import EPOCH_OR_FILE
-from coordinator.cli.arguments.settings import looks_at_cluster
+from coordinator.cli.arguments.settings import pass_session
 from coordinator.cli.arguments.user_code import agents_of, load
 from coordinator.cli.commands.epochs.verify import verified
 from coordinator.cli.commands.recovery.folder_copy import copy_of
 from coordinator.cli.display.interruptions import print_interruptions
-from coordinator.cli.display.output import field, items, moment, plural, print_json, say
+from coordinator.cli.display.output import field, format_time, items, plural, print_json, say
 from coordinator.cli.exits import Exit, Failure
 from coordinator.cli.sources.stored_epoch import open_epoch, reads_a_store
 from protocol.errors import SnapshotError
@@ -56,7 +56,7 @@ _LEVELS: Final = {"problem": "problem", "untried": "not tried", "warning": "warn
 @click.option("--allow-untried", is_flag=True, help="Exit with 0 even if something could not be checked.")
 @click.option("--allow-cloudpickle", is_flag=True, help="Load pickled state. That runs code from the source.")
 @reads_a_store
-@looks_at_cluster
+@pass_session
 def check(
     session: Session,
     *,
@@ -124,7 +124,7 @@ def check(
             report = trial.of_epoch(opened, epoch, local)
             since = ""
             if running := [row.participant for row in manifest.members if not row.left]:
-                since = f"what has happened since {moment(manifest.started_at // 1_000_000)} is not in {source}"
+                since = f"what has happened since {format_time(manifest.started_at // 1_000_000)} is not in {source}"
                 why = _logs_behind(session, running) if number is None and (folder or database) else ""
                 if why and folder and not database and _all_have_left(session, opened, manifest):
                     since = ""
@@ -140,7 +140,7 @@ def check(
             document["interruptions"] = interruptions
         print_json(document)
     else:
-        _tell(report, by_level, since)
+        _print_report(report, by_level, since)
     if by_level["problem"]:
         problem = f"this code is incompatible with {source}: {plural(len(by_level['problem']), 'problem')}"
         raise Failure(Exit.FAILED, problem, "nothing was changed; fix the code", code="unfit", shown=session.as_json)
@@ -168,7 +168,7 @@ def _logs_behind(session: Session, running: list[str]) -> str:
     except (Failure, SnapshotError) as error:
         return f"the coordinators cannot be asked whether {running[0]} has crashed ({error})"
     # In a stopped cluster, no coordinator was left to mark the last workers as lost.
-    gone = {"lost"} if session.stopped_local is None else {field(row, "state") for row in listed} - {"left"}
+    gone = {"lost"} if session.offline_logs is None else {field(row, "state") for row in listed} - {"left"}
     lost = [field(row, "id") for row in listed if field(row, "state") in gone]
     return next((f"{name} is lost" for name in lost if name in running), "")
 
@@ -204,7 +204,7 @@ def _load(spec: str) -> object:
         raise Failure(Exit.FAILED, failure.message, "nothing was changed; fix the code", code="unfit") from cause
 
 
-def _tell(report: Any, by_level: dict[str, list[Any]], since: str) -> None:  # noqa: ANN401 - imported by name
+def _print_report(report: Any, by_level: dict[str, list[Any]], since: str) -> None:  # noqa: ANN401 - imported by name
     for level, findings in by_level.items():
         for finding in findings[:_SHOWN_MAX]:
             who = finding.agent + (f" and {finding.count - 1} more" if finding.count > 1 else "")

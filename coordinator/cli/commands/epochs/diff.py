@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from coordinator.cli.arguments.parameter_types import AGENT, EPOCH
-from coordinator.cli.arguments.settings import looks_at_cluster
+from coordinator.cli.arguments.settings import pass_session
 from coordinator.cli.display.output import note, plural, print_json, say
 from coordinator.cli.exits import Exit, Failure
 from coordinator.cli.sources.stored_epoch import open_epoch, reads_a_store
@@ -34,7 +34,7 @@ _SIGNS: Final = {"added": "+", "removed": "-", "changed": "~"}
 )
 @click.option("--exit-code", is_flag=True, help="Exit with status 1 if anything differs.")
 @reads_a_store
-@looks_at_cluster
+@pass_session
 def diff(
     session: Session,
     *,

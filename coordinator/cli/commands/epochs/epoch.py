@@ -13,19 +13,20 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from coordinator.cli.arguments.by_time import by_time
-from coordinator.cli.arguments.command_line import again, runnable
+from coordinator.cli.arguments.command_line import command_with, with_connection_flags
 from coordinator.cli.arguments.parameter_types import AGENT, EPOCH, EPOCH_OR_START, RENAME, SAVEPOINT, read_at
-from coordinator.cli.arguments.settings import look_up, looks_at_cluster
+from coordinator.cli.arguments.settings import epoch_before, pass_session
 from coordinator.cli.commands.epochs.diff import diff
 from coordinator.cli.commands.epochs.export import export
 from coordinator.cli.commands.epochs.import_epoch import import_epoch
-from coordinator.cli.commands.epochs.savepoints import demand_free, give_name, number_of, pin, unpin
-from coordinator.cli.display.agent_state import ENTRIES_SHOWN, tell_agents, tell_state
+from coordinator.cli.commands.epochs.savepoints import give_name, number_of, pin, require_unused_name, unpin
+from coordinator.cli.display.agent_state import ENTRIES_SHOWN, print_agents, print_state
 from coordinator.cli.display.output import (
     field,
+    format_duration,
+    format_time,
     items,
     listed,
-    moment,
     note,
     plural,
     print_json,
@@ -33,10 +34,9 @@ from coordinator.cli.display.output import (
     print_table,
     say,
     size,
-    span,
 )
 from coordinator.cli.exits import Exit, Failure
-from coordinator.cli.sources.stored_epoch import UNDONE, tell_if_undone
+from coordinator.cli.sources.stored_epoch import UNDONE, warn_if_undone
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -74,11 +74,11 @@ epoch.add_command(unpin)
 @click.option("--before", type=click.IntRange(min=1), help="Only epochs older than this one.")
 @click.option("--at", metavar="TIME", help='Begin with the newest epoch before "14:01" or "2h ago".')
 @click.option("--named", is_flag=True, help="Only savepoints.")
-@looks_at_cluster
+@pass_session
 def list_epochs(session: Session, *, limit: int, before: int | None, at: str | None, named: bool) -> None:
     """Epochs, newest first: open, committed and aborted ones."""
     if at is not None:
-        after = look_up(session, read_at(at), {}) + 1
+        after = epoch_before(session, read_at(at), {}) + 1
         before = min(after, before or after)
     query: dict[str, object] = {"limit": limit, "before": before, "named": 1 if named else None}
     document = session.client.read("epochs", query=query)
@@ -95,8 +95,8 @@ def list_epochs(session: Session, *, limit: int, before: int | None, at: str | N
             (
                 field(row, "epoch"),
                 "undone" if field(row, "undone") and not field(row, "abort") else field(row, "state"),
-                moment(field(row, "started_at_ms")),
-                span(field(row, "duration_ms")),
+                format_time(field(row, "started_at_ms")),
+                format_duration(field(row, "duration_ms")),
                 _reported(row),
                 size(field(row, "state_bytes")),
                 size(field(row, "new_bytes")),
@@ -108,15 +108,15 @@ def list_epochs(session: Session, *, limit: int, before: int | None, at: str | N
         ],
         numbers=("EPOCH", "TOOK", "MEMBERS", "STATE SIZE", "NEW", "IN-FLIGHT"),
         spare=("IN-FLIGHT", "NEW", "MEMBERS", "STATE SIZE"),
-        without=session.needless,
+        without=session.hidden_fields,
     )
     if field(document, "more"):
-        say(f"older ones: {again(before=field(rows[-1], 'epoch'))}")
+        say(f"older ones: {command_with(before=field(rows[-1], 'epoch'))}")
 
 
 @epoch.command()
 @click.argument("number", type=EPOCH, metavar="EPOCH")
-@looks_at_cluster
+@pass_session
 def show(session: Session, *, number: int | str) -> None:
     """Show the details of one epoch."""
     document = session.client.read("epochs", number)
@@ -134,9 +134,9 @@ def show(session: Session, *, number: int | str) -> None:
             ),
             ("removed", "by retention: it cannot be restored" if field(document, "retired") else None),
             ("started because", field(document, "reason")),
-            ("started", moment(field(document, "started_at_ms"))),
-            ("ended", moment(field(document, "ended_at_ms")) or None),
-            ("took", span(field(document, "duration_ms")) or None),
+            ("started", format_time(field(document, "started_at_ms"))),
+            ("ended", format_time(field(document, "ended_at_ms")) or None),
+            ("took", format_duration(field(document, "duration_ms")) or None),
             ("term", listed(field(document, "terms")) or field(document, "term")),
             ("incarnation", field(document, "incarnation")),
             ("topology", field(document, "topology")),
@@ -146,7 +146,7 @@ def show(session: Session, *, number: int | str) -> None:
             ("manifest", field(document, "manifest")),
             ("aborted", abort_line(document) or None),
         ],
-        session.needless,
+        session.hidden_fields,
     )
     members = field(document, "members")
     if isinstance(members, dict) and members:
@@ -158,7 +158,7 @@ def show(session: Session, *, number: int | str) -> None:
                     name,
                     field(member, "session"),
                     field(member, "phase"),
-                    span(field(member, "reported_ms")),
+                    format_duration(field(member, "reported_ms")),
                     size(field(member, "state_bytes")),
                     size(field(member, "new_bytes")),
                     field(member, "in_flight"),
@@ -167,7 +167,7 @@ def show(session: Session, *, number: int | str) -> None:
                 for name, member in sorted(members.items())
             ],
             numbers=("SESSION", "REPORTED AFTER", "STATE SIZE", "NEW", "IN-FLIGHT"),
-            without=session.needless,
+            without=session.hidden_fields,
         )
 
 
@@ -195,13 +195,13 @@ def _start(session: Session, reason: str, *, wait: bool) -> Any:  # noqa: ANN401
 @click.option("--reason", default="manual", show_default=True, help="Reason, recorded with the epoch.")
 @click.option("--wait/--no-wait", default=True, show_default=True, help="Wait until it commits or aborts.")
 @click.option("--name", type=SAVEPOINT, help="Make it a savepoint of this name, once it is committed.")
-@looks_at_cluster
+@pass_session
 def trigger(session: Session, *, reason: str, wait: bool, name: str | None) -> None:
     """Start an epoch as soon as any open epoch and the pause after it have ended."""
     if name is not None:
         if not wait:
             raise click.UsageError("--name cannot be combined with --no-wait: only a committed epoch can be named")
-        demand_free(session, name)
+        require_unused_name(session, name)
     document = _start(session, reason, wait=wait)
     for warning in items(document, "warnings"):
         note(f"warning: {warning}")
@@ -228,7 +228,7 @@ def trigger(session: Session, *, reason: str, wait: bool, name: str | None) -> N
     if not session.as_json:
         if field(document, "state") == "committed":
             saved = "" if name is None else f"; it is savepoint {name}, and is kept"
-            say(f"epoch {number} committed in {span(field(document, 'duration_ms'))}{saved}")
+            say(f"epoch {number} committed in {format_duration(field(document, 'duration_ms'))}{saved}")
         else:
             say(f"epoch {number} {field(document, 'state') or 'started'}")
 
@@ -236,7 +236,7 @@ def trigger(session: Session, *, reason: str, wait: bool, name: str | None) -> N
 @epoch.command()
 @click.argument("number", type=EPOCH, metavar="EPOCH")
 @click.option("--reason", default="operator", show_default=True, help="Reason, recorded with the epoch.")
-@looks_at_cluster
+@pass_session
 def abort(session: Session, *, number: int | str, reason: str) -> None:
     """Abort an open epoch. A sealed epoch can be aborted only while its commit is blocked."""
     if not isinstance(number, int):
@@ -248,7 +248,7 @@ def abort(session: Session, *, number: int | str, reason: str) -> None:
     say(f"epoch {number} is aborted")
 
 
-def on_a_store(function: Callable[..., None]) -> Callable[..., None]:
+def offline_options(function: Callable[..., None]) -> Callable[..., None]:
     """The options of commands that also work without a coordinator."""
     function = click.option(
         "--offline", is_flag=True, help="Read the store of --dir, CLEANCUT_DIR or CLEANCUT_STORE; ask no coordinator."
@@ -277,8 +277,8 @@ def on_a_store(function: Callable[..., None]) -> Callable[..., None]:
 )
 @click.option("--leave-out-all", is_flag=True, help="Skip all input that arrived after the epoch.")
 @click.option("--app", multiple=True, metavar="MODULE:AGENTS", help="Code to import for an offline --check.")
-@on_a_store
-@looks_at_cluster
+@offline_options
+@pass_session
 def restore(
     session: Session,
     *,
@@ -312,10 +312,10 @@ def restore(
       cleancut epoch restore latest --map worker/old=worker/new --yes
     """  # noqa: D301 - click needs a literal backspace
     from protocol.errors import LimitExceeded
-    from protocol.restore.leaving_out import Choice
+    from protocol.restore.leaving_out import InputExclusion
 
     try:
-        choice = Choice.of({"leave_out": [*leave_out], "leave_out_all": leave_out_all})
+        choice = InputExclusion.of({"leave_out": [*leave_out], "leave_out_all": leave_out_all})
     except LimitExceeded as error:
         raise click.UsageError(str(error)) from None
     if choice and (store or offline):
@@ -346,7 +346,7 @@ def restore(
 
     restoring.restore(
         session,
-        restoring.Wanted(
+        restoring.RestoreOptions(
             number=number,
             reason=reason,
             renames=mapped,
@@ -375,7 +375,7 @@ def restore(
     is_flag=True,
     help="Run steps with repeatable=True, such as model calls. Tools are not confined to the fork.",
 )
-@looks_at_cluster
+@pass_session
 def fork(
     session: Session,
     *,
@@ -403,13 +403,13 @@ def fork(
     """  # noqa: D301 - click needs a literal backspace
     from coordinator.cli.commands.epochs import fork as forking
 
-    target = forking.place_of(cluster, store, fork_secret_file, into)
+    target = forking.resolve_target(cluster, store, fork_secret_file, into)
     forking.fork(session, number, target, from_store=from_store, from_cluster=from_cluster, do_repeatable=do_repeatable)
 
 
 @epoch.command(short_help="Explain what an epoch waited for.")
 @click.argument("number", type=EPOCH, metavar="EPOCH")
-@looks_at_cluster
+@pass_session
 def why(session: Session, *, number: int | str) -> None:
     """Explain what a committed, aborted or open epoch waited for."""
     document = session.client.read("epochs", number, "why")
@@ -418,7 +418,7 @@ def why(session: Session, *, number: int | str) -> None:
         return
     for sentence in items(document, "sentences"):
         say(sentence)
-    _tell_waiting(session)
+    _print_waiting(session)
     phases = items(document, "phases")
     if phases:
         say()
@@ -429,7 +429,7 @@ def why(session: Session, *, number: int | str) -> None:
                     field(phase, "participant") or "(leader)",
                     field(phase, "phase"),
                     field(phase, "channel"),
-                    span(field(phase, "ms")),
+                    format_duration(field(phase, "ms")),
                 )
                 for phase in phases
             ],
@@ -437,7 +437,7 @@ def why(session: Session, *, number: int | str) -> None:
         )
 
 
-def _tell_waiting(session: Session) -> None:
+def _print_waiting(session: Session) -> None:
     """List agents that are waiting for a decision. They never block an epoch, but operators look here first."""
     try:
         waiting = field(session.client.get("status"), "waiting")
@@ -448,7 +448,11 @@ def _tell_waiting(session: Session) -> None:
         return  # the epoch's own sentences are printed already
     stuck = [row for row in rows if field(row, "waits")]
     if stuck:
-        say(runnable("These agents need a decision, but do not block epochs (`cleancut steps list --in-doubt`):"))
+        say(
+            with_connection_flags(
+                "These agents need a decision, but do not block epochs (`cleancut steps list --in-doubt`):"
+            )
+        )
     for row in stuck:
         say(f"  {field(row, 'why')}")
 
@@ -458,8 +462,8 @@ def _tell_waiting(session: Session) -> None:
 @click.option(
     "--deep/--shallow", default=True, show_default=True, help="Read every chunk, or only manifest and local snapshots."
 )
-@on_a_store
-@looks_at_cluster
+@offline_options
+@pass_session
 def verify(
     session: Session, *, number: int | str, deep: bool, store: str | None, cluster: str | None, offline: bool
 ) -> None:
@@ -480,7 +484,7 @@ def verify(
         report = session.client.call("POST", "epochs", which, "verify", body={"deep": deep}, timeout=seconds)
     if session.as_json:
         print_json(report)
-    _tell_report(report, as_json=session.as_json)
+    _print_report(report, as_json=session.as_json)
 
 
 @epoch.command(short_help="The decoded state of an agent in an epoch.")
@@ -494,8 +498,8 @@ def verify(
     help=f"Entries to show per map and list [{ENTRIES_SHOWN}; with --json all].",
 )
 @click.option("--offset", type=click.IntRange(min=0), default=0, help="Number of entries to skip.")
-@on_a_store
-@looks_at_cluster
+@offline_options
+@pass_session
 def state(
     session: Session,
     *,
@@ -529,7 +533,7 @@ def state(
                 opened, number, agent, keys, Page(field=name, key=key, offset=offset, limit=limit)
             )
         )
-        tell_if_undone(session, opened, document["epoch"])
+        warn_if_undone(session, opened, document["epoch"])
     elif agent is None:
         document = session.client.read("epochs", number, "agents")
     else:
@@ -548,9 +552,9 @@ def state(
     if session.as_json:
         print_json(document)
     elif agent is None:
-        tell_agents(document)
+        print_agents(document)
     else:
-        tell_state(document, offset=offset, limit=limit or ENTRIES_SHOWN)
+        print_state(document, offset=offset, limit=limit or ENTRIES_SHOWN)
 
 
 # --- words ----------------------------------------------------------------------------------------------------------
@@ -590,10 +594,10 @@ def _messages(count: object) -> str | None:
 def _timings(timings: Any) -> str:  # noqa: ANN401 - JSON
     if not isinstance(timings, dict):
         return ""
-    return ", ".join(f"{phase} {span(ms)}" for phase, ms in timings.items())
+    return ", ".join(f"{phase} {format_duration(ms)}" for phase, ms in timings.items())
 
 
-def _tell_report(report: Any, *, as_json: bool) -> None:  # noqa: ANN401 - JSON
+def _print_report(report: Any, *, as_json: bool) -> None:  # noqa: ANN401 - JSON
     """Print a verification report.
 
     Raises:

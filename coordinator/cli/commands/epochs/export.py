@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO, Final
 import click
 
 from coordinator.cli.arguments.parameter_types import AGENT, EPOCH
-from coordinator.cli.arguments.settings import looks_at_cluster
+from coordinator.cli.arguments.settings import pass_session
 from coordinator.cli.arguments.user_code import load
 from coordinator.cli.display.output import note, print_json, say, size
 from coordinator.cli.exits import Exit, Failure
@@ -49,7 +49,7 @@ SUFFIXES: Final = {
     "--redact", metavar="MODULE:FUNCTION", help="Function that returns each row redacted, or None to omit it."
 )
 @reads_a_store
-@looks_at_cluster
+@pass_session
 def export(
     session: Session,
     *,

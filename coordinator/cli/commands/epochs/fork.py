@@ -32,7 +32,7 @@ _NOT_CONFINED: Final = (
 )
 
 
-class ForkHome(NamedTuple):
+class ForkTarget(NamedTuple):
     """Store, name and secret of a fork."""
 
     cluster: str
@@ -43,7 +43,7 @@ class ForkHome(NamedTuple):
 def fork(
     session: Session,
     number: int | str,
-    place: ForkHome,
+    place: ForkTarget,
     *,
     from_store: str | None,
     from_cluster: str | None,
@@ -125,7 +125,7 @@ def fork(
     note("then start its coordinators with this cluster, store and secret, and participants that host its agents")
 
 
-def open_target(place: ForkHome, *, encrypt: bool) -> tuple[ClusterName, ObjectStore, ClusterKeys, str]:
+def open_target(place: ForkTarget, *, encrypt: bool) -> tuple[ClusterName, ObjectStore, ClusterKeys, str]:
     """Name, store, keys and identity of a fork. With `encrypt`, a store without epochs is encrypted first."""
     from protocol.epochs.digests import EPOCHS_PREFIX
     from protocol.ids import cluster_name
@@ -150,7 +150,7 @@ def open_target(place: ForkHome, *, encrypt: bool) -> tuple[ClusterName, ObjectS
     return name, open_store(place.store, name, secret_file=place.secret_file), keys, identity
 
 
-def place_of(cluster: str | None, store: str | None, secret_file: Path | None, into: Path | None) -> ForkHome:
+def resolve_target(cluster: str | None, store: str | None, secret_file: Path | None, into: Path | None) -> ForkTarget:
     """Resolve the fork's destination from the options, or from a folder created by `keys init`.
 
     Raises:
@@ -172,7 +172,7 @@ def place_of(cluster: str | None, store: str | None, secret_file: Path | None, i
     secret = secret_file or description.get("secret_file")
     if secret is None:
         secret = Path(f"{name}.secret")
-    return ForkHome(str(name), str(location), Path(secret))
+    return ForkTarget(str(name), str(location), Path(secret))
 
 
 def _secret_of(path: Path, original: Path | None) -> bool:

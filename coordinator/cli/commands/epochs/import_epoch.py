@@ -6,11 +6,11 @@ from pathlib import Path
 
 import click
 
-from coordinator.cli.commands.epochs.fork import open_target, place_of
+from coordinator.cli.commands.epochs.fork import open_target, resolve_target
 from coordinator.cli.commands.epochs.verify import FILE, verified
 from coordinator.cli.display.output import note, print_json, say
 from coordinator.cli.exits import Exit, Failure
-from protocol.system.folder import DESCRIPTION_NAME, FolderLock, begin_folder, read_description
+from protocol.system.folder import DESCRIPTION_NAME, FolderLock, initialize_folder, read_description
 
 
 @click.command(name="import", short_help="Create a cluster from an exported epoch.")
@@ -41,8 +41,8 @@ def import_epoch(*, file: Path, into: Path, key: Path | None, trust: bool, live:
         raise click.UsageError("give --key with the original's `cleancut keys public`, or --trust: state may hold code")
     with verified(file, key) as archive:
         origin = read_outline(archive, archive.epoch).cluster
-        _take(into, origin)
-        name, target, keys, identity = open_target(place_of(None, None, None, into), encrypt=False)
+        _claim_folder(into, origin)
+        name, target, keys, identity = open_target(resolve_target(None, None, None, into), encrypt=False)
         report = make_fork(
             archive, archive.epoch, None, target, name, keys, identity=identity, dry_run=not live, imported=True
         )
@@ -59,7 +59,7 @@ def import_epoch(*, file: Path, into: Path, key: Path | None, trust: bool, live:
     note(f"start {first}your program with folder={str(into)!r}")
 
 
-def _take(folder: Path, cluster: str) -> None:
+def _claim_folder(folder: Path, cluster: str) -> None:
     """Create and lock the folder. Refuse a used one, because coordinators that have run would ignore the epoch."""
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     lock = FolderLock(folder)
@@ -67,4 +67,4 @@ def _take(folder: Path, cluster: str) -> None:
     if not lock.acquire() or any(folder.glob("coordinator/journal")) or any(folder.glob("data-*/raft")):
         raise Failure(Exit.REFUSED, f"a cluster has run in {folder} already", "name a new folder", code="exists")
     if not (folder / DESCRIPTION_NAME).exists():
-        begin_folder(folder, cluster)
+        initialize_folder(folder, cluster)

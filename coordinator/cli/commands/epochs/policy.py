@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from coordinator.cli.arguments.parameter_types import DURATION, SIZE, SettingKind
-from coordinator.cli.arguments.retention import given_rules, keep_options, rules_in_words
-from coordinator.cli.arguments.settings import looks_at_cluster
+from coordinator.cli.arguments.retention import describe_retention, given_rules, keep_options
+from coordinator.cli.arguments.settings import pass_session
 from coordinator.cli.commands.operations.cluster import policy_line
-from coordinator.cli.display.output import plural, print_json, print_pairs, say, size, span
+from coordinator.cli.display.output import format_duration, plural, print_json, print_pairs, say, size
 from coordinator.cli.exits import Failure
 from protocol.limits import CONCURRENT_EPOCHS_MAX
 from protocol.settings import read_number
@@ -32,7 +32,7 @@ def policy() -> None:
 
 
 @policy.command()
-@looks_at_cluster
+@pass_session
 def show(session: Session) -> None:
     """The policy as it is now, the interval that it has chosen, and why."""
     document = session.client.read("policy")
@@ -95,7 +95,7 @@ def show(session: Session) -> None:
     "--keep-history", type=DURATION, help="Keep the records of turns this long (30d); 0s: none, and delete all."
 )
 @keep_options
-@looks_at_cluster
+@pass_session
 def set_policy(
     session: Session,
     *,
@@ -160,7 +160,7 @@ def set_policy(
     if kind is None and implied_kinds:
         changes["kind"] = implied_kinds[0]
     document = session.client.call("PUT", "policy", body=changes)
-    if keep_history and session.stopped_local is None:
+    if keep_history and session.offline_logs is None:
         # Participants receive the setting with the next epoch, and an idle cluster would not start one.
         with suppress(Failure):
             session.client.call("POST", "epochs", body={"reason": "history", "wait": True}, repeatable=False)
@@ -169,7 +169,7 @@ def set_policy(
         return
     say(f"policy is now: {policy_line(document)}")
     if rules:
-        say(f"it keeps: {rules_in_words(document)}")
+        say(f"it keeps: {describe_retention(document)}")
     if keep_history is not None:
         say(f"history: {_history(keep_history)}")
 
@@ -177,25 +177,25 @@ def set_policy(
 def _history(keep_ms: Any) -> str:  # noqa: ANN401 - JSON
     if not keep_ms:
         return "off; `cleancut policy set --keep-history 30d` turns it on"
-    return f"kept for {span(keep_ms) if keep_ms % 86_400_000 else plural(keep_ms // 86_400_000, 'day')}"
+    return f"kept for {format_duration(keep_ms) if keep_ms % 86_400_000 else plural(keep_ms // 86_400_000, 'day')}"
 
 
 def _timing(document: dict[str, Any], chosen: dict[str, Any] | None) -> list[tuple[str, object]]:
     get = document.get
-    rows: list[tuple[str, object]] = [("interval", span(get("interval_ms")))]
+    rows: list[tuple[str, object]] = [("interval", format_duration(get("interval_ms")))]
     if get("kind") == "event":
         rows += [
-            ("outputs wait", span(get("output_wait_ms")) if get("output_wait_ms") else "off"),
+            ("outputs wait", format_duration(get("output_wait_ms")) if get("output_wait_ms") else "off"),
             ("after turns", get("after_turns") or "off"),
             ("after bytes", size(get("after_bytes")) if get("after_bytes") else "off"),
         ]
     elif get("kind") == "adaptive":
         rows = [
             ("overhead", f"{get('overhead_percent', 0):g} %"),
-            ("interval", f"{span(get('min_interval_ms'))} to {span(get('max_interval_ms'))}"),
+            ("interval", f"{format_duration(get('min_interval_ms'))} to {format_duration(get('max_interval_ms'))}"),
         ]
     if chosen is not None:
-        rows.append(("chosen", f"{span(chosen['interval_ms'])}: {chosen['why']}"))
+        rows.append(("chosen", f"{format_duration(chosen['interval_ms'])}: {chosen['why']}"))
         if chosen["idle"]:
             rows.append(("next epoch", "none until something changes: the newest one holds everything"))
     return rows
@@ -207,15 +207,15 @@ def _print(document: Any, chosen: dict[str, Any] | None) -> None:  # noqa: ANN40
         [
             ("kind", get("kind")),
             *_timing(document if isinstance(document, dict) else {}, chosen),
-            ("pause", span(get("pause_ms"))),
-            ("deadline", span(get("deadline_ms"))),
+            ("pause", format_duration(get("pause_ms"))),
+            ("deadline", format_duration(get("deadline_ms"))),
             ("tolerable failures", get("tolerable_failures") or "no limit"),
             ("open at one time", get("max_concurrent")),
-            ("keeps", None if get("keep_all") is None else rules_in_words(document)),
+            ("keeps", None if get("keep_all") is None else describe_retention(document)),
             ("history", None if get("keep_history_ms") is None else _history(get("keep_history_ms"))),
             ("recovery", get("recovery")),
-            ("silence timeout", span(get("silence_timeout_ms"))),
-            ("takeover after", span(get("takeover_after_ms")) if get("takeover_after_ms") else "never"),
+            ("silence timeout", format_duration(get("silence_timeout_ms"))),
+            ("takeover after", format_duration(get("takeover_after_ms")) if get("takeover_after_ms") else "never"),
             ("durability", get("durability")),
             ("damaged epoch", _fallback(get("fallback"))),
             ("rollbacks at most", _rollbacks(get("max_rollbacks"), get("rollback_window_ms"))),
@@ -228,4 +228,4 @@ def _fallback(fallback: Any) -> str | None:  # noqa: ANN401 - JSON
 
 
 def _rollbacks(most: Any, window: Any) -> str:  # noqa: ANN401 - JSON
-    return f"{most} in {span(window)}" if most else "no limit"
+    return f"{most} in {format_duration(window)}" if most else "no limit"

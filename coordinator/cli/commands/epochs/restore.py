@@ -11,24 +11,24 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import click
 
-from coordinator.cli.arguments.parameter_types import named
+from coordinator.cli.arguments.parameter_types import is_savepoint_name
 from coordinator.cli.commands.epochs.restore_check import (
     CHECK_SECONDS,
-    demand_ok,
+    describe_target,
     folder_plan,
-    place_of,
-    tell_inputs,
-    tell_outside,
+    print_external,
+    print_inputs,
+    require_restorable,
 )
 from coordinator.cli.commands.epochs.savepoints import number_of
-from coordinator.cli.display.output import field, items, note, plural, print_json, say, span
+from coordinator.cli.display.output import field, format_duration, items, note, plural, print_json, say
 from coordinator.cli.exits import Exit, Failure
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from coordinator.cli.arguments.settings import Session
-    from protocol.restore.leaving_out import Choice
+    from protocol.restore.leaving_out import InputExclusion
 
 BEGIN_SECONDS: Final = 60.0
 """Timeout for starting a restore. Sealed epochs must commit first, and lost participants must be detected."""
@@ -38,7 +38,7 @@ SHOWN_MAX: Final = 8
 """Maximum number of epochs listed by number."""
 
 
-class Wanted(NamedTuple):
+class RestoreOptions(NamedTuple):
     """The options of the restore command."""
 
     number: int | str
@@ -48,10 +48,10 @@ class Wanted(NamedTuple):
     allow_unclaimed: bool
     wait: bool
     yes: bool
-    choice: Choice
+    choice: InputExclusion
 
 
-def restore(session: Session, wanted: Wanted) -> None:
+def restore(session: Session, wanted: RestoreOptions) -> None:
     """Carry out the command.
 
     Raises:
@@ -72,7 +72,7 @@ def restore(session: Session, wanted: Wanted) -> None:
             f"see what it would do: `cleancut epoch restore {wanted.number} --check`" if number else "",
             code="not-confirmed",
         )
-    _tell_consequences(session, wanted, number, stopped=stopped)
+    _preview(session, wanted, number, stopped=stopped)
     if asks and not click.confirm(
         "Take all agents back?" if session.one_folder else "Take the whole cluster back?", default=False, err=True
     ):
@@ -81,7 +81,7 @@ def restore(session: Session, wanted: Wanted) -> None:
         "POST",
         "epochs",
         # A name may stand for another epoch by now. The user agreed to the one that was shown.
-        (number or "start") if named(wanted.number) or wanted.choice else wanted.number,
+        (number or "start") if is_savepoint_name(wanted.number) or wanted.choice else wanted.number,
         "restore",
         body={
             "reason": wanted.reason,
@@ -95,10 +95,10 @@ def restore(session: Session, wanted: Wanted) -> None:
     )
     if stopped:
         rollback["state"] = "at-next-start"
-    document = _end_of(session, rollback) if wanted.wait else rollback
+    document = _wait_for_rollback(session, rollback) if wanted.wait else rollback
     if session.as_json:
         print_json(document)
-    _tell_end(session, document)
+    _print_result(session, document)
 
 
 def _resolved(session: Session, number: int | str) -> int:
@@ -111,7 +111,7 @@ def _resolved(session: Session, number: int | str) -> int:
     return number_of(session, number)
 
 
-def _tell_consequences(session: Session, wanted: Wanted, number: int, *, stopped: bool) -> None:
+def _preview(session: Session, wanted: RestoreOptions, number: int, *, stopped: bool) -> None:
     """Print what the restore would discard, and check that it would succeed.
 
     Raises:
@@ -146,10 +146,10 @@ def _tell_consequences(session: Session, wanted: Wanted, number: int, *, stopped
             raise
         note(f"epoch {number} is damaged: {failure.message}")
         return
-    demand_ok(session, plan)
+    require_restorable(session, plan)
     for kind in ("output", "effect"):
-        tell_outside(plan, kind, tell=note)
-    tell_inputs(plan, tell=note)
+        print_external(plan, kind, tell=note)
+    print_inputs(plan, tell=note)
     dropped = [field(row, "agent") for row in items(plan, "agents") if field(row, "fate") == "unclaimed"]
     if dropped:
         note(f"discarded, since no participant can host them: {', '.join(map(str, dropped))}")
@@ -157,7 +157,7 @@ def _tell_consequences(session: Session, wanted: Wanted, number: int, *, stopped
         note(str(line))
 
 
-def _end_of(session: Session, rollback: Any) -> Any:  # noqa: ANN401 - JSON
+def _wait_for_rollback(session: Session, rollback: Any) -> Any:  # noqa: ANN401 - JSON
     """Poll until the rollback ends, and return its final status.
 
     Raises:
@@ -181,7 +181,7 @@ def _end_of(session: Session, rollback: Any) -> Any:  # noqa: ANN401 - JSON
             raise Failure(
                 Exit.FAILED,
                 f"{_name(session, incarnation)} has not begun yet: {field(document, 'state')}",
-                f"the restore continues; {_look(session)}",
+                f"the restore continues; {_status_hint(session)}",
                 code="still-restoring",
             )
         time.sleep(POLL_SECONDS)
@@ -196,14 +196,14 @@ def _name(session: Session, incarnation: int) -> str:
     return "the new start" if session.one_folder else f"incarnation {incarnation}"
 
 
-def _look(session: Session) -> str:
+def _status_hint(session: Session) -> str:
     return "see `cleancut status`" if session.one_folder else "see `cleancut status --incarnations`"
 
 
-def _tell_end(session: Session, document: Any) -> None:  # noqa: ANN401 - JSON
+def _print_result(session: Session, document: Any) -> None:  # noqa: ANN401 - JSON
     incarnation = field(document, "incarnation")
     state = field(document, "state")
-    target = place_of(document)
+    target = describe_target(document)
     if state in {"failed", "superseded"}:
         failure = field(document, "failure")
         cause = f"{field(failure, 'participant')}: {field(failure, 'cause')}" if isinstance(failure, dict) else state
@@ -211,7 +211,7 @@ def _tell_end(session: Session, document: Any) -> None:  # noqa: ANN401 - JSON
         raise Failure(
             Exit.INCONSISTENT if corrupt else Exit.FAILED,
             f"{_name(session, incarnation)} from {target} did not begin: {cause}",
-            _look(session),
+            _status_hint(session),
             code=f"restore-{state}",
             shown=session.as_json,
         )
@@ -221,7 +221,7 @@ def _tell_end(session: Session, document: Any) -> None:  # noqa: ANN401 - JSON
         say(f"all agents and their workspaces go back to {target} when the program starts")
         return
     members = plural(int(field(document, "members_count") or 0), "participant")
-    took = f" in {span(field(document, 'took_ms'))}" if state == "done" else f", {state}"
+    took = f" in {format_duration(field(document, 'took_ms'))}" if state == "done" else f", {state}"
     who = "all agents are" if session.one_folder else f"incarnation {incarnation}: {members}"
     say(f"{who} back at {target}{took}")
     for old, new in (field(document, "map") or {}).items():

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 from coordinator.cli.arguments.user_code import agents_of, load
 from coordinator.cli.display.output import field, items, plural, print_json, print_table, safe, say
 from coordinator.cli.exits import Exit, Failure
-from protocol.restore.leaving_out import UNKNOWN_HINT, Choice
+from protocol.restore.leaving_out import UNKNOWN_HINT, InputExclusion
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -36,7 +36,7 @@ def check(
     offline: bool = False,
     allow_unclaimed: bool = False,
     renames: Mapping[str, str] | None = None,
-    choice: Choice,
+    choice: InputExclusion,
 ) -> None:
     """Print the plan of a restore.
 
@@ -90,8 +90,8 @@ def check(
     if session.as_json:
         print_json(document)
     else:
-        _tell(document)
-    demand_ok(session, document)
+        _print_plan(document)
+    require_restorable(session, document)
     if damaged := field(document, "damaged"):
         raise Failure(
             Exit.INCONSISTENT,
@@ -101,15 +101,15 @@ def check(
             shown=session.as_json,
         )
     if not session.as_json:
-        say(f"{place_of(document)} can be restored")
+        say(f"{describe_target(document)} can be restored")
 
 
-def place_of(document: Any) -> str:  # noqa: ANN401 - JSON
+def describe_target(document: Any) -> str:  # noqa: ANN401 - JSON
     """Describe the target of a plan or rollback."""
     return f"epoch {field(document, 'epoch')}" if field(document, "epoch") else "the start"
 
 
-def demand_ok(session: Session, document: Any) -> None:  # noqa: ANN401 - JSON
+def require_restorable(session: Session, document: Any) -> None:  # noqa: ANN401 - JSON
     """Refuse a plan that has problems.
 
     Raises:
@@ -121,7 +121,7 @@ def demand_ok(session: Session, document: Any) -> None:  # noqa: ANN401 - JSON
         more = f" (and {len(problems) - 1} more)" if len(problems) > 1 else ""
         raise Failure(
             Exit.REFUSED,
-            f"{place_of(document)} would not be restored: {first}{more}",
+            f"{describe_target(document)} would not be restored: {first}{more}",
             f"nothing was touched; {UNKNOWN_HINT}"
             if field(document, "inputs", "unknown")
             else "nothing was touched; start participants with the right code, or see --allow-unclaimed",
@@ -148,7 +148,7 @@ def load_codes(places: Sequence[str]) -> tuple[list[AgentCode], dict[str, str] |
     codes: dict[str, AgentCode] = {}
     only_objects = True
     for place in places:
-        for agent in _found(place):
+        for agent in _load_agents(place):
             code = getattr(agent, _CODE)()
             codes[code.kind] = code
             if isinstance(agent, type):
@@ -158,7 +158,7 @@ def load_codes(places: Sequence[str]) -> tuple[list[AgentCode], dict[str, str] |
     return list(codes.values()), declared if only_objects and declared else None
 
 
-def _found(spec: str) -> list[Any]:
+def _load_agents(spec: str) -> list[Any]:
     value = load("--app", spec, "agents", agents_of)
     listed: list[Any] = []
     if isinstance(value, dict):
@@ -179,7 +179,7 @@ def _is_many(value: object) -> bool:
 def folder_plan(
     session: Session,
     epoch: int,
-    choice: Choice,
+    choice: InputExclusion,
     app: Sequence[str] = (),
     renames: Mapping[str, str] | None = None,
     *,
@@ -238,7 +238,7 @@ def offline_plan(
     return replace(plan, unread=reader.unread())
 
 
-def _tell(document: Any) -> None:  # noqa: ANN401 - JSON
+def _print_plan(document: Any) -> None:  # noqa: ANN401 - JSON
     rows = items(document, "agents")
     print_table(
         ("AGENT", "FATE", "WAS ON", "STATE", "WHY"),
@@ -252,8 +252,8 @@ def _tell(document: Any) -> None:  # noqa: ANN401 - JSON
     if isinstance(counts, dict):
         say(", ".join(f"{count} {fate}" for fate, count in counts.items() if count) or "no agents")
     for kind in ("output", "effect"):
-        tell_outside(document, kind)
-    tell_inputs(document)
+        print_external(document, kind)
+    print_inputs(document)
     for line in items(document, "notes"):
         say(f"note: {line}")
 
@@ -277,7 +277,7 @@ def _why(line: Any) -> str:  # noqa: ANN401 - JSON
     return "; ".join(parts)
 
 
-def tell_outside(document: Any, kind: str, *, tell: Callable[[str], None] = say) -> None:  # noqa: ANN401 - JSON
+def print_external(document: Any, kind: str, *, tell: Callable[[str], None] = say) -> None:  # noqa: ANN401 - JSON
     """Print the outputs or steps that reached external systems after the epoch."""
     count = field(document, f"{kind}s_after")
     if not isinstance(count, int):
@@ -293,7 +293,7 @@ def tell_outside(document: Any, kind: str, *, tell: Callable[[str], None] = say)
         tell(f"  and {count - LISTED} more")
 
 
-def tell_inputs(document: Any, *, tell: Callable[[str], None] = say) -> None:  # noqa: ANN401 - JSON
+def print_inputs(document: Any, *, tell: Callable[[str], None] = say) -> None:  # noqa: ANN401 - JSON
     """Print how much input arrived after the epoch, and which of it is skipped."""
     inputs = field(document, "inputs")
     count = field(inputs, "count")

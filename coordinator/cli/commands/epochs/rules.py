@@ -14,7 +14,7 @@ import click
 
 from coordinator.cli.arguments.by_time import by_time
 from coordinator.cli.arguments.parameter_types import EPOCH
-from coordinator.cli.arguments.settings import looks_at_cluster
+from coordinator.cli.arguments.settings import pass_session
 from coordinator.cli.arguments.user_code import load
 from coordinator.cli.commands.epochs.diff import print_changes
 from coordinator.cli.display.output import field, items, note, plural, print_json, print_table, say
@@ -37,7 +37,7 @@ def rules() -> None:
 
 
 @rules.command("list")
-@looks_at_cluster
+@pass_session
 def list_rules(session: Session) -> None:
     """The rules of the cluster, each with its newest verdict."""
     document = session.client.read("rules")
@@ -50,10 +50,10 @@ def list_rules(session: Session) -> None:
         rows = [[field(rule, name) or "" for name in names] for rule in items(document, "rules")]
         print_table([name.upper().replace("_", " ") for name in names], rows, numbers=("EPOCH", "LAST HELD"))
         for rule in items(document, "rules"):
-            _tell_way_on(rule)
+            _print_hints(rule)
 
 
-def _tell_way_on(rule: Any) -> None:  # noqa: ANN401 - JSON
+def _print_hints(rule: Any) -> None:  # noqa: ANN401 - JSON
     name = rule["rule"]
     if breach := field(rule, "breach"):
         times = (
@@ -67,7 +67,7 @@ def _tell_way_on(rule: Any) -> None:  # noqa: ANN401 - JSON
 
 @rules.command()
 @click.argument("name")
-@looks_at_cluster
+@pass_session
 def release(session: Session, *, name: str) -> None:
     """Release the outputs that a rule withholds, up to the newest epoch. Later outputs are still withheld."""
     # Not repeated if the answer is lost: the second time would release further epochs.
@@ -80,7 +80,7 @@ def release(session: Session, *, name: str) -> None:
 
 @rules.command()
 @click.argument("name")
-@looks_at_cluster
+@pass_session
 def forget(session: Session, *, name: str) -> None:
     """Remove a rule whose hosts are permanently gone, and release the outputs that it withholds."""
     document = session.client.call("DELETE", "rules", name, repeatable=False)
@@ -94,7 +94,7 @@ def forget(session: Session, *, name: str) -> None:
 @click.option("--app", required=True, metavar="MODULE:NAME", help="A rule or a list of rules, such as shop:rules.")
 @click.option("--since", type=EPOCH, default=1, help="Start with this epoch, or with the one that --at names.")
 @reads_a_store
-@looks_at_cluster
+@pass_session
 def check(session: Session, *, app: str, since: int | str, store: str | None, cluster: str | None) -> None:
     """Find the first kept epoch that breaks each rule, and show its difference to the one before.
 

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from coordinator.cli.arguments.parameter_types import EPOCH, SAVEPOINT, named
-from coordinator.cli.arguments.settings import looks_at_cluster
+from coordinator.cli.arguments.parameter_types import EPOCH, SAVEPOINT, is_savepoint_name
+from coordinator.cli.arguments.settings import pass_session
 from coordinator.cli.display.output import field, items, listed, print_json, say
 from coordinator.cli.exits import Exit, Failure
 
@@ -24,7 +24,7 @@ _HOW_TO_FREE = "choose another name, or remove this one first: `cleancut epoch u
 @click.command()
 @click.argument("number", type=EPOCH, metavar="EPOCH")
 @click.argument("name", type=SAVEPOINT)
-@looks_at_cluster
+@pass_session
 def pin(session: Session, *, number: int | str, name: str) -> None:
     """Name a committed epoch, and keep it: a savepoint.
 
@@ -50,7 +50,7 @@ def pin(session: Session, *, number: int | str, name: str) -> None:
 
 @click.command()
 @click.argument("name", type=SAVEPOINT)
-@looks_at_cluster
+@pass_session
 def unpin(session: Session, *, name: str) -> None:
     """Remove a savepoint name. Without a name, its epoch is subject to normal retention."""
     # Not repeated if the answer is lost: the second answer would say that there is no such name.
@@ -72,7 +72,7 @@ def give_name(session: Session, number: int, name: str) -> Any:  # noqa: ANN401 
     return session.client.call("POST", "epochs", number, "pin", body={"name": name})
 
 
-def demand_free(session: Session, name: str) -> None:
+def require_unused_name(session: Session, name: str) -> None:
     """Make sure that the name is free, before an epoch is taken for it.
 
     Raises:
@@ -107,7 +107,7 @@ def number_of(session: Session, number: int | str, *, cluster: str = "") -> int:
     except Failure as failure:
         if failure.exit is not Exit.UNREACHABLE:
             raise
-        subject = f"what savepoint {number} is" if named(number) else "which epoch is the latest"
+        subject = f"what savepoint {number} is" if is_savepoint_name(number) else "which epoch is the latest"
         hint = "or give the epoch's number"
         raise Failure(
             failure.exit,

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from coordinator.cli.arguments.settings import looks_at_cluster
-from coordinator.cli.display.output import moment, print_json, say
+from coordinator.cli.arguments.settings import pass_session
+from coordinator.cli.display.output import format_time, print_json, say
 from coordinator.cli.exits import Exit, Failure
 from protocol.errors import ObjectCorrupt
 from protocol.system.reading import read_small
@@ -26,7 +26,7 @@ FILE: Final = click.Path(path_type=Path, exists=True, dir_okay=False)
 
 @click.command()
 @click.option("--out", type=click.Path(path_type=Path), help="File to create. Default: standard output.")
-@looks_at_cluster
+@pass_session
 def public(session: Session, *, out: Path | None) -> None:
     """Print the cluster's public key, for `cleancut verify`. It is safe to share."""
     from protocol.epochs.signatures import public_pem
@@ -78,7 +78,7 @@ def verify(*, files: tuple[Path, ...], key: Path, chain: bool, as_json: bool) ->
         follows = f"; it follows epoch {epoch['follows']}" if epoch["follows"] else ""
         say(
             f"{epoch['file']} is intact and authentic: "
-            f"epoch {epoch['epoch']} of {epoch['cluster']}, {moment(epoch['started_at_ms'])}{follows}"
+            f"epoch {epoch['epoch']} of {epoch['cluster']}, {format_time(epoch['started_at_ms'])}{follows}"
         )
 
 

@@ -6,11 +6,21 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from coordinator.cli.arguments.command_line import runnable
-from coordinator.cli.arguments.settings import looks_at_cluster
+from coordinator.cli.arguments.command_line import with_connection_flags
+from coordinator.cli.arguments.settings import pass_session
 from coordinator.cli.display.alerts import alerts_line, print_alerts
-from coordinator.cli.display.output import field, items, listed, plural, print_json, print_pairs, print_table, say, span
-from coordinator.restart_words import in_words
+from coordinator.cli.display.output import (
+    field,
+    format_duration,
+    items,
+    listed,
+    plural,
+    print_json,
+    print_pairs,
+    print_table,
+    say,
+)
+from coordinator.restart_estimate import describe_restart
 from protocol.ids import participant_id
 
 if TYPE_CHECKING:
@@ -25,11 +35,11 @@ _fresh_option = click.option(
 @click.command()
 @click.option("--incarnations", is_flag=True, help="List rollbacks with their causes, epochs and timings.")
 @_fresh_option
-@looks_at_cluster
+@pass_session
 def status(session: Session, *, fresh: bool, incarnations: bool) -> None:
     """The cluster at a glance: coordinators, participants, alerts, epochs, policy."""
     if incarnations:
-        _tell_incarnations(session, fresh=fresh)
+        _print_incarnations(session, fresh=fresh)
         return
     document = session.client.read("status", strict=fresh)
     if session.as_json:
@@ -40,7 +50,7 @@ def status(session: Session, *, fresh: bool, incarnations: bool) -> None:
     open_now = epochs.get("open") or []
     no_leader = "an election is in progress, or no quorum of coordinators runs"
     if session.database is not None:
-        no_leader = "an election is in progress" if session.stopped_local is None else "no worker runs"
+        no_leader = "an election is in progress" if session.offline_logs is None else "no worker runs"
     alerts = alerts_line(field(document, "alerts"))
     recovery = _recovery_line(field(document, "recovery"))
     problems = items(document, "problems")
@@ -51,7 +61,7 @@ def status(session: Session, *, fresh: bool, incarnations: bool) -> None:
         # The cause is already printed among the problems. Keep STOPPED, which scripts look for.
         recovery = recovery.partition(":")[0]
     running = _participants_line(counts, field(document, "participants_expected"))
-    if session.stopped_local is not None:
+    if session.offline_logs is not None:
         running = "none runs"
         recovery = _recovery_line(field(document, "recovery"))
         problems = []
@@ -60,12 +70,12 @@ def status(session: Session, *, fresh: bool, incarnations: bool) -> None:
             recovery = "not running; it resumes when started"
     for problem in problems:
         name = field(problem, "name")
-        detail = runnable(field(problem, "detail"))
+        detail = with_connection_flags(field(problem, "detail"))
         # These details name their own subject, so they need no prefix.
         named = name == "decisions" or (folder_mode and field(document, "alerts", "totals", name))
         label = "WAITS" if name == "decisions" else "WRONG"
         pair = label, detail if named else f"{name}: {detail}"
-        print_pairs([pair, ("", runnable(field(problem, "hint") or "") or None)])
+        print_pairs([pair, ("", with_connection_flags(field(problem, "hint") or "") or None)])
     if problems:
         say()
     print_pairs(
@@ -76,13 +86,16 @@ def status(session: Session, *, fresh: bool, incarnations: bool) -> None:
             ("elections", field(document, "elections", "summary") or None),
             ("fork of", _origin_line(field(document, "fork_of"))),
             ("incarnation", field(document, "incarnation")),
-            ("state" if folder_mode else "recovery", runnable(recovery)),
-            ("restart", next((in_words(restart, alone=folder_mode) for restart in items(document, "restarts")), None)),
+            ("state" if folder_mode else "recovery", with_connection_flags(recovery)),
+            (
+                "restart",
+                next((describe_restart(restart, alone=folder_mode) for restart in items(document, "restarts")), None),
+            ),
             ("takeover", None if folder_mode else _takeover_line(field(document, "takeover"))),
             ("topology", field(document, "topology")),
             ("participants", running),
             ("replaced", listed([field(row, "id") for row in items(document, "participants_replaced")]) or None),
-            ("alerts", runnable(alerts)),
+            ("alerts", with_connection_flags(alerts)),
             ("waiting", _waiting_line(field(document, "waiting"))),
             ("newest epoch", epochs.get("newest") or "none yet"),
             ("epochs committed", epochs.get("committed")),
@@ -95,11 +108,11 @@ def status(session: Session, *, fresh: bool, incarnations: bool) -> None:
             ("policy", policy_line(field(document, "policy"))),
             ("version", field(document, "version")),
         ],
-        session.needless,
+        session.hidden_fields,
     )
     if field(document, "struggling"):
         say(f"WARNING: {plural(int(epochs.get('failures_in_a_row') or 0), 'epoch')} in a row aborted")
-    print_alerts(field(document, "alerts"), session.needless)
+    print_alerts(field(document, "alerts"), session.hidden_fields)
     coordinators = items(document, "coordinators")
     if coordinators and session.home is None:
         say()
@@ -121,7 +134,7 @@ def status(session: Session, *, fresh: bool, incarnations: bool) -> None:
 
 @click.group(invoke_without_command=True)
 @_fresh_option
-@looks_at_cluster
+@pass_session
 def participants(session: Session, *, fresh: bool) -> None:
     """The participants and what they are doing."""
     context = click.get_current_context()
@@ -158,7 +171,7 @@ def participants(session: Session, *, fresh: bool) -> None:
 
 @participants.command()
 @click.argument("name")
-@looks_at_cluster
+@pass_session
 def forget(session: Session, *, name: str) -> None:
     """Remove a participant that has left or was abandoned from the listings.
 
@@ -174,7 +187,7 @@ def forget(session: Session, *, name: str) -> None:
 
 @click.command()
 @_fresh_option
-@looks_at_cluster
+@pass_session
 def topology(session: Session, *, fresh: bool) -> None:
     """Members and channels of the current topology."""
     document = session.client.read("topology", strict=fresh)
@@ -248,10 +261,10 @@ def _waiting_line(waiting: Any) -> str | None:  # noqa: ANN401 - JSON
         parts.append(f"{plural(count, 'agent')} for a decision: {shown}; see `cleancut steps list --in-doubt`")
     if questions:
         parts.append(f"{plural(questions, 'question')} open; see `cleancut questions list`")
-    return runnable("; ".join(parts)) or None
+    return with_connection_flags("; ".join(parts)) or None
 
 
-def _tell_incarnations(session: Session, *, fresh: bool) -> None:
+def _print_incarnations(session: Session, *, fresh: bool) -> None:
     document = session.client.read("incarnations", strict=fresh)
     if session.as_json:
         print_json(document)
@@ -268,10 +281,10 @@ def _tell_incarnations(session: Session, *, fresh: bool) -> None:
                 field(rollback, "epoch") or "start",
                 field(rollback, "state"),
                 f"{field(rollback, 'restored_count')}/{field(rollback, 'members_count')}",
-                span(field(rollback, "waited_ms")),
-                span(field(rollback, "fence_ms")),
-                span(field(rollback, "took_ms")),
-                span(_slowest(field(rollback, "members"))),
+                format_duration(field(rollback, "waited_ms")),
+                format_duration(field(rollback, "fence_ms")),
+                format_duration(field(rollback, "took_ms")),
+                format_duration(_slowest(field(rollback, "members"))),
                 _cause(rollback),
             )
             for rollback in known
@@ -318,17 +331,17 @@ def policy_line(policy: Any) -> str:  # noqa: ANN401 - JSON
     if not isinstance(policy, dict):
         return str(policy or "")
     if policy.get("kind") == "manual":
-        return f"manual, deadline {span(policy.get('deadline_ms'))}"
+        return f"manual, deadline {format_duration(policy.get('deadline_ms'))}"
     if policy.get("kind") == "event":
-        interval = span(policy.get("interval_ms"))
-        return f"event, within {interval} of a change, pause at least {span(policy.get('pause_ms'))}"
+        interval = format_duration(policy.get("interval_ms"))
+        return f"event, within {interval} of a change, pause at least {format_duration(policy.get('pause_ms'))}"
     if policy.get("kind") == "adaptive":
-        bounds = f"{span(policy.get('min_interval_ms'))} to {span(policy.get('max_interval_ms'))}"
+        bounds = f"{format_duration(policy.get('min_interval_ms'))} to {format_duration(policy.get('max_interval_ms'))}"
         return f"adaptive, overhead {policy.get('overhead_percent', 0):g} %, every {bounds}"
     return (
-        f"{policy.get('kind')}, every {span(policy.get('interval_ms'))}, "
-        f"pause at least {span(policy.get('pause_ms'))}, "
-        f"deadline {span(policy.get('deadline_ms'))}"
+        f"{policy.get('kind')}, every {format_duration(policy.get('interval_ms'))}, "
+        f"pause at least {format_duration(policy.get('pause_ms'))}, "
+        f"deadline {format_duration(policy.get('deadline_ms'))}"
     )
 
 
@@ -349,5 +362,5 @@ def _yes(value: object) -> str:
 
 
 def _age(milliseconds: object) -> str:
-    text = span(milliseconds)
+    text = format_duration(milliseconds)
     return f"{text} ago" if text else ""

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from coordinator.cli.arguments.settings import looks_at_cluster
+from coordinator.cli.arguments.settings import pass_session
 from coordinator.cli.display.output import items, note, print_json, print_table, say
 from coordinator.cli.exits import Exit, Failure
 from protocol.errors import ConfigError
@@ -24,13 +24,13 @@ if TYPE_CHECKING:
     from coordinator.cli.arguments.settings import Session
     from coordinator.config import PeerConfig
 
-_LOOK_SECONDS: Final = 0.2
+_POLL_SECONDS: Final = 0.2
 Group = dict[str, dict[str, Any]]
 """Id -> its row in the API's answer."""
 
 
 @click.group(invoke_without_command=True)
-@looks_at_cluster
+@pass_session
 def coordinators(session: Session) -> None:
     """The coordinators of the group; add or remove one while the cluster runs."""
     context = click.get_current_context()
@@ -43,7 +43,7 @@ def coordinators(session: Session) -> None:
 @coordinators.command()
 @click.argument("newcomer", metavar="ID=HOST:RAFTPORT:HTTPPORT")
 @click.option("--wait", is_flag=True, help="Wait until it has started, caught up and become a voter.")
-@looks_at_cluster
+@pass_session
 def add(session: Session, *, newcomer: str, wait: bool) -> None:
     """Add one coordinator. It counts for the quorum only when it has caught up.
 
@@ -67,7 +67,7 @@ def add(session: Session, *, newcomer: str, wait: bool) -> None:
         note(f"{name} was removed before, so its certificate needs generationQualifier={generation} in its subject")
     body = {"raft": str(peer.raft), "http": str(peer.http)}
     group = _group(session.client.call("PUT", "coordinators", name, body=body))
-    _describe(session, add=body["http"])
+    _update_description(session, add=body["http"])
     if group.get(name, {}).get("role") == "joining":
         note(
             f"start it with: cleancut coordinator --config {shlex.quote(str(settings))}"
@@ -83,7 +83,7 @@ def add(session: Session, *, newcomer: str, wait: bool) -> None:
 
 @coordinators.command()
 @click.argument("name", metavar="ID")
-@looks_at_cluster
+@pass_session
 def remove(session: Session, *, name: str) -> None:
     """Remove one coordinator, even the leader or one that is down. If it is running, it exits.
 
@@ -93,9 +93,9 @@ def remove(session: Session, *, name: str) -> None:
     if coordinator_id(name) not in group:
         raise Failure(Exit.NOT_FOUND, f"{name} is not in the group, which has {', '.join(group)}", code="not-found")
     address = group[name]["address"]
-    session.client.also_ask(member["address"] for member in group.values())
+    session.client.add_addresses(member["address"] for member in group.values())
     session.client.call("DELETE", "coordinators", name)
-    _describe(session, remove=address, others=[member["address"] for member in group.values()])
+    _update_description(session, remove=address, others=[member["address"] for member in group.values()])
     _show(session, _until(session, lambda now: now.get(name, {}).get("role") != "leaving"))
     note(f"{name} is out of the group, and its certificate is revoked; wipe the cluster's secret from its machine")
 
@@ -106,7 +106,7 @@ def _group(document: object) -> Group:
 
 def _until(session: Session, done: Callable[[Group], bool]) -> Group:
     while not done(group := _group(session.client.read("coordinators", strict=True))):
-        time.sleep(_LOOK_SECONDS)
+        time.sleep(_POLL_SECONDS)
     return group
 
 
@@ -130,7 +130,7 @@ def _show(session: Session, group: Group) -> None:
         say(f"{len(group)} coordinators survive no more failures than {len(group) - 1}: add or remove one more")
 
 
-def _describe(session: Session, *, add: str = "", remove: str = "", others: list[str] | None = None) -> None:
+def _update_description(session: Session, *, add: str = "", remove: str = "", others: list[str] | None = None) -> None:
     """Bring the folder's list of coordinators up to date. Addresses of proxies stay."""
     if session.folder is None or not session.description.get("coordinators"):
         return

@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING
 
 import click
 
-from coordinator.cli.arguments.command_line import runnable
-from coordinator.cli.arguments.settings import looks_at_cluster
+from coordinator.cli.arguments.command_line import with_connection_flags
+from coordinator.cli.arguments.settings import pass_session
 from coordinator.cli.display.output import field, items, plural, print_json, print_table, safe, say, size
 from coordinator.cli.exits import Exit, Failure, as_failure
 from protocol.errors import SnapshotError
@@ -44,7 +44,7 @@ class Check:
 
 
 @click.command()
-@looks_at_cluster
+@pass_session
 def doctor(session: Session) -> None:
     """Diagnose common problems and suggest fixes."""
     checks = list(_checks(session))
@@ -53,21 +53,21 @@ def doctor(session: Session) -> None:
     if session.as_json:
         print_json({"ok": not failed, "checks": [asdict(check) for check in checks]})
     else:
-        checks = _for_people(session, checks)
+        checks = _for_display(session, checks)
         print_table(
             ("CHECK", "", "WHAT WAS FOUND"),
             [
                 (
                     check.name,
                     _status(check),
-                    runnable(check.detail),
+                    with_connection_flags(check.detail),
                 )
                 for check in checks
             ],
         )
         for check in checks:
             if check.hint and not check.ok:
-                say(f"{check.name}: {runnable(check.hint)}")
+                say(f"{check.name}: {with_connection_flags(check.hint)}")
     if failed:
         exit_code = Exit.UNREACHABLE if answering and not any(check.ok for check in answering) else Exit.FAILED
         names = ", ".join(check.name for check in failed)
@@ -82,10 +82,10 @@ def _status(check: Check) -> str:
     return "WAITS" if check.name == "decisions" else "WRONG"
 
 
-def _for_people(session: Session, checks: list[Check]) -> list[Check]:
+def _for_display(session: Session, checks: list[Check]) -> list[Check]:
     """In folder mode, hide passing cluster checks and label the embedded coordinator "program"."""
     try:
-        needless = session.needless
+        needless = session.hidden_fields
     except SnapshotError:
         return checks  # another check already reports this error
     kept = (check for check in checks if not (check.ok and check.name in needless))
@@ -106,7 +106,7 @@ def _checks(session: Session) -> Iterator[Check]:
     except SnapshotError as error:
         yield Check(name="coordinators", ok=False, detail=str(error), hint=as_failure(error).hint)
         return
-    if session.stopped_local is not None:
+    if session.offline_logs is not None:
         yield Check(name="program", ok=False, detail=f"does not run in {places[0]}", hint="start it")
         return
     from coordinator.cli.sources.client import NoAnswer, folder_nearby
@@ -223,12 +223,12 @@ def _store_probe(session: Session, where: str) -> Check:
 
 def _certificates_here(session: Session) -> Iterator[Check]:
     """Check the certificates in the folder, since a coordinator with an expired one cannot be queried."""
-    from coordinator.certificate_ends import RENEW, judged, of_file
+    from coordinator.certificate_expiry import RENEW, of_file, summarize
 
     folder = session.given.folder or session.env.get("CLEANCUT_DIR")
     paths = sorted(Path(folder).expanduser().glob("tls/*.pem")) if folder else []
     try:
-        ok, detail = judged((of_file("tls", path, authorities=path.stem == "ca") for path in paths), time.time())
+        ok, detail = summarize((of_file("tls", path, authorities=path.stem == "ca") for path in paths), time.time())
     except SnapshotError as error:
         ok = False
         detail = str(error)

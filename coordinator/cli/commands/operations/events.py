@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from coordinator.cli.arguments.command_line import runnable
-from coordinator.cli.arguments.settings import looks_at_cluster
-from coordinator.cli.display.output import field, moment, note, say
+from coordinator.cli.arguments.command_line import with_connection_flags
+from coordinator.cli.arguments.settings import pass_session
+from coordinator.cli.display.output import field, format_time, note, say
 from coordinator.cli.exits import Exit, Failure
 from coordinator.cli.sources.client import ROUND_PAUSE_SECONDS
 
@@ -29,7 +29,7 @@ EVENT_BYTES_MAX = 1 << 20
 @click.command()
 @click.option("--since", type=click.IntRange(min=0), help="Start after this number; 0: with the oldest that is kept.")
 @click.option("--count", type=click.IntRange(min=1), help="Exit after this many events.")
-@looks_at_cluster
+@pass_session
 def events(session: Session, *, since: int | None, count: int | None) -> None:
     """Stream cluster events until Ctrl-C.
 
@@ -43,7 +43,11 @@ def events(session: Session, *, since: int | None, count: int | None) -> None:
         elif kind == "gap":
             say(f"({field(event, 'missed')} events were missed)")
         elif kind != "stream":
-            say(runnable(line_of(event if session.one_folder is None else _of_one_folder(event, session.needless))))
+            say(
+                with_connection_flags(
+                    line_of(event if session.one_folder is None else _of_one_folder(event, session.hidden_fields))
+                )
+            )
         if kind not in {"stream", "gap"}:
             shown += 1
             if shown == count:
@@ -97,4 +101,4 @@ def line_of(event: dict[str, Any]) -> str:
         for name, value in event.items()
         if name not in {"seq", "kind", "at_ms"} and value is not None
     )
-    return f"{event.get('seq')!s:>6}  {moment(event.get('at_ms'))}  {event.get('kind')}  {rest}".rstrip()
+    return f"{event.get('seq')!s:>6}  {format_time(event.get('at_ms'))}  {event.get('kind')}  {rest}".rstrip()

@@ -87,12 +87,12 @@ def coordinator(
         },
     )
     if check:
-        from coordinator.certificate_ends import RENEW, judged, of_coordinator
+        from coordinator.certificate_expiry import RENEW, of_coordinator, summarize
         from protocol.errors import ConfigError
 
         certificates = of_coordinator(config)
         now = time.time()
-        ok, detail = judged(certificates, now)
+        ok, detail = summarize(certificates, now)
         if not all(certificate.holds(now) for certificate in certificates):
             raise ConfigError("certificates", f"{detail}; {RENEW}")
         if not ok:

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
-from coordinator.cli.arguments.settings import looks_at_cluster
+from coordinator.cli.arguments.settings import pass_session
 
 if TYPE_CHECKING:
     from coordinator.cli.arguments.settings import Session
@@ -20,7 +20,7 @@ PORT: Final = 7480
 )
 @click.option("--open/--no-open", "opens", default=True, help="Open a browser, or only print the link [open].")
 @click.option("--read-only", is_flag=True, help="Disable all changes, as with a viewer token.")
-@looks_at_cluster
+@pass_session
 def ui(session: Session, *, port: int | None, opens: bool, read_only: bool) -> None:
     """Serve the web UI for a folder, a database or a cluster, until Ctrl-C.
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
-from coordinator.cli.arguments.settings import Session, folder_of_session, looks_at_cluster
+from coordinator.cli.arguments.settings import Session, folder_of_session, pass_session
 from coordinator.cli.commands.storage.store_copy import open_target
 from coordinator.cli.display.output import listed, note, plural, print_json, say, size
 from coordinator.cli.display.progress import epoch_progress
@@ -29,7 +29,7 @@ from protocol.system.folder import (
 
 if TYPE_CHECKING:
     from protocol.keys import ClusterKeys
-    from protocol.offline.copy import Copied
+    from protocol.offline.copy import CopyResult
     from protocol.ports import ObjectStore
 
 EPOCH_SECONDS: Final = 60.0
@@ -37,7 +37,7 @@ EPOCH_SECONDS: Final = 60.0
 
 @click.command(short_help="Back up a folder or cluster, even while it runs.")
 @click.argument("dest")
-@looks_at_cluster
+@pass_session
 def backup(session: Session, *, dest: str) -> None:
     """Back up the epochs, savepoints, settings, keys and local participant logs of --dir to the folder DEST.
 
@@ -60,7 +60,7 @@ def backup(session: Session, *, dest: str) -> None:
     if keys is None or not cluster:
         raise ConfigError("--dir", f"{folder / DESCRIPTION_NAME} must name the cluster and its secret")
     stored = [Path(root, cluster)] if (root := folder_of(store.url)) else []
-    path = _take(dest, [folder, *stored])
+    path = _claim_folder(dest, [folder, *stored])
     last = read_index("DEST", path)
     if last is not None and last.cluster != cluster:
         raise Failure(Exit.REFUSED, f"{path} is a backup of cluster {last.cluster}", "name another folder")
@@ -132,7 +132,7 @@ def backup(session: Session, *, dest: str) -> None:
         raise Failure(Exit.INCONSISTENT, problem, "`cleancut store check` says what is wrong", shown=True)
 
 
-def copy_epochs(source: ObjectStore, target: ObjectStore, keys: ClusterKeys, *, repair: bool) -> Copied:
+def copy_epochs(source: ObjectStore, target: ObjectStore, keys: ClusterKeys, *, repair: bool) -> CopyResult:
     """Copy all epochs that the source has now."""
     from protocol.offline.copy import Copier
     from protocol.storage.listing import list_sizes
@@ -146,7 +146,7 @@ def copy_epochs(source: ObjectStore, target: ObjectStore, keys: ClusterKeys, *, 
         raise Failure(Exit.REFUSED, f"{conflict.key}: {conflict.reason}") from None
 
 
-def _take(dest: str, copied: list[Path]) -> Path:
+def _claim_folder(dest: str, copied: list[Path]) -> Path:
     """Create the backup folder, and lock it until the command exits."""
     from protocol.settings import read_path
 

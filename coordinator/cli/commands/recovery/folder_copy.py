@@ -14,14 +14,14 @@ from coordinator.cli.exits import Exit, Failure
 from protocol.system import folder as names
 
 if TYPE_CHECKING:
-    from coordinator.cli.sources.folder_mode import OneFolder
+    from coordinator.cli.sources.folder_mode import FolderSource
 
 _COPIES_MAX: Final = 20
 _OWN: Final = {names.DESCRIPTION_NAME, names.SECRET_NAME, names.KEYRING_NAME, names.LOCAL_NAME, names.COORDINATOR_NAME}
 """Cleancut's entries other than the store. The rest are the user's files, which are not copied."""
 
 
-def copy_of(original: OneFolder) -> Path | None:
+def copy_of(original: FolderSource) -> Path | None:
     """Return a temporary copy that lasts until the command exits.
 
     Returns None if the store or logs are outside the folder, because starting the copy would write to them.

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from coordinator.cli.arguments.settings import looks_at_cluster
+from coordinator.cli.arguments.settings import pass_session
 from coordinator.cli.display.output import note, print_json, say
 from coordinator.cli.sources.local import reader
 from protocol.errors import ConfigError
@@ -41,7 +41,7 @@ def log() -> None:
 )
 @click.option("--redis", metavar="URL", help="The setting effects=, if the steps are in Redis.")
 @click.option("--cluster", help="The cluster's name, if --dir is not given.")
-@looks_at_cluster
+@pass_session
 def move(session: Session, *, url: str, local: Path | None, redis: str | None, cluster: str | None) -> None:
     """Copy input, turns, steps and questions into PostgreSQL, and fence the old logs.
 

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from coordinator.cli.arguments.settings import parse_places
+from coordinator.cli.arguments.settings import parse_api_addresses
 from coordinator.cli.display.output import note, plural, print_json, say
 from coordinator.cli.exits import Exit, Failure
 from coordinator.cli.sources.coordinator_data import coordinators_in, first_listening
@@ -22,7 +22,7 @@ from protocol.system.folder import DESCRIPTION_NAME, LOCAL_NAME, FolderLock, loc
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from coordinator.cli.commands.recovery.moving import OldPlace
+    from coordinator.cli.commands.recovery.moving import MoveSource
 
 
 @click.command(short_help="Move a folder or a cluster into a database.")
@@ -68,7 +68,7 @@ def move(
     for option, given in (("--to", url), ("--log", log or url)):
         if not names_postgres(given):
             raise ConfigError(option, "must be a URL like postgresql://user:password@host:port/database")
-    old = _stopped_place(folder, config, [read_path("--local", path) for path in local])
+    old = _lock_source(folder, config, [read_path("--local", path) for path in local])
     old = old._replace(database=log, redis=bare(redis), given_up=without)
     old = old._replace(logs=[path for path in old.logs if path.name not in without])
     moving = Move(old, url, store_beside(url, read_location("--store", store)) if store else "")
@@ -87,9 +87,9 @@ def move(
         note(line)
 
 
-def _stopped_place(named: str | None, config: str | None, roots: Sequence[Path]) -> OldPlace:
+def _lock_source(named: str | None, config: str | None, roots: Sequence[Path]) -> MoveSource:
     """Describe the source, check that it is stopped, and hold its local locks until the command exits."""
-    from coordinator.cli.commands.recovery.moving import OldPlace
+    from coordinator.cli.commands.recovery.moving import MoveSource
     from coordinator.config import load_config
     from coordinator.runtime.data_folder import DataDir
 
@@ -97,7 +97,7 @@ def _stopped_place(named: str | None, config: str | None, roots: Sequence[Path])
     addresses = set[tuple[str, int]]()
     if config:
         settings = load_config(read_path("--config", config), env=os.environ)
-        old = OldPlace(
+        old = MoveSource(
             settings.cluster, settings.store, settings.secret_file, None, alone=False, coordinators=[settings]
         )
     elif named:
@@ -114,8 +114,10 @@ def _stopped_place(named: str | None, config: str | None, roots: Sequence[Path])
         name = cluster_name(described["cluster"])
         secret_file = Path(described["secret_file"])
         alone = bool(described.get("embedded"))
-        old = OldPlace(name, described["store"], secret_file, folder, alone, coordinators_in(folder, name))
-        places = (place for text in described.get("coordinators", ()) for place in parse_places("coordinators", text))
+        old = MoveSource(name, described["store"], secret_file, folder, alone, coordinators_in(folder, name))
+        places = (
+            place for text in described.get("coordinators", ()) for place in parse_api_addresses("coordinators", text)
+        )
         addresses = {(place.host, place.port) for place in places}
         roots = [*filter(Path.is_dir, [folder / described.get("local", LOCAL_NAME)]), *roots]
     else:

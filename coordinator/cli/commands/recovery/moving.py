@@ -27,7 +27,7 @@ from coordinator.ledger.moving import carried_over, hand_to_workers, logs_needed
 from coordinator.policy import PolicySettings
 from coordinator.runtime.database.service import POLICY
 from coordinator.runtime.disasters.raft_folder import agreed_ledger
-from coordinator.runtime.disasters.recovery import make_anew
+from coordinator.runtime.disasters.recovery import rebuild_ledger
 from coordinator.runtime.disasters.traces import read_traces
 from coordinator.runtime.embedded.journal import LedgerJournal
 from coordinator.runtime.embedded.service import POLICY as FOLDER_POLICY
@@ -35,7 +35,7 @@ from protocol.epochs.digests import manifest_key
 from protocol.epochs.stored import StoredEpoch, read_outline
 from protocol.errors import ConfigError
 from protocol.keys import ClusterKeys, read_secret
-from protocol.postgres.cluster import TABLES, create_own_schema, found_cluster, read_cluster
+from protocol.postgres.cluster import TABLES, create_cluster, create_own_schema, read_cluster
 from protocol.postgres.pool import Pool
 from protocol.restore.forks import read_fork
 from protocol.storage import connect, moving, ready
@@ -56,7 +56,7 @@ if TYPE_CHECKING:
     from protocol.ids import ClusterName
 
 
-class OldPlace(NamedTuple):
+class MoveSource(NamedTuple):
     """The deployment to migrate. The caller has checked that none of its coordinators is running."""
 
     cluster: ClusterName
@@ -77,7 +77,7 @@ class OldPlace(NamedTuple):
 class Move:
     """One migration. `store` is the target store, or "" for a table. Methods block, and raise `SnapshotError`."""
 
-    def __init__(self, old: OldPlace, url: str, store: str) -> None:
+    def __init__(self, old: MoveSource, url: str, store: str) -> None:
         self._old = old
         self._url = url
         self._store = store
@@ -93,7 +93,7 @@ class Move:
         """Migrate, and return the ledger written to the database, or None if the move was already complete."""
         old = self._old
         url = self._url
-        before = moving.described(self._source)
+        before = moving.read_format(self._source)
         if "move" in before and before["move"] != self._logs.name_of_move(url, old.cluster):
             raise Failure(
                 Exit.REFUSED, f"{old.cluster} has moved to {before['ledger_in']}", "use that instead", code="moved"
@@ -101,34 +101,34 @@ class Move:
         with closing(Pool(url, setting="--to", tables=TABLES)) as pool:
             if "move" in before and read_cluster(pool) is not None:
                 return None
-            _demand_no_cluster(pool)
+            _require_no_cluster(pool)
             if "move" in before and not is_same_store(chosen := before.get("store_in", url), self._store or url):
                 raise ConfigError("--store", f"this move started with the store {shown(chosen)}; use it")
             ledger = self._ledger()
             identity = ledger.state.identity or old.cluster
-            self._demand_all_logs(ledger, identity)
+            self._require_all_logs(ledger, identity)
             create_own_schema(pool)
             target = connect(self._store or url, old.cluster, writable=True)
             copies = not self._stays and (
-                "move" not in before or moving.is_filling(target) or not moving.described(target)
+                "move" not in before or moving.is_filling(target) or not moving.read_format(target)
             )
             name = self._logs.begin_move(url, old.cluster)
             with epoch_progress("copying", unit="objects") as progress:
                 if copies:
                     moving.mirror(self._source, target, progress)
-                _demand_no_cluster(pool)
-                self._close_old_place(name)
+                _require_no_cluster(pool)
+                self._close_source(name)
                 self._move_logs(identity)
                 if copies:
                     moving.mirror(self._source, target, progress)
             ledger = self._ledger()
             if copies:
-                moving.demand_equal(self._source, target)
+                moving.require_equal(self._source, target)
                 moving.mark(target, closed="")
             held = self._logs.held_in(url, old.cluster, identity)
             hand_to_workers(ledger, self._policy(ledger.policy), held, at=time.time_ns())
-            if found_cluster(pool, old.cluster, self._store, self._secret, ledger.dump()).secret != self._secret:
-                _demand_no_cluster(pool)
+            if create_cluster(pool, old.cluster, self._store, self._secret, ledger.dump()).secret != self._secret:
+                _require_no_cluster(pool)
             return ledger
 
     def _ledger(self) -> Ledger:
@@ -148,11 +148,9 @@ class Move:
                 for candidate in own
                 if not traces.copy or candidate.state.key_changes >= _key_changes(traces.copy)
             ]
-            rebuilt = make_anew(store, self._keys, old.cluster, ahead, lambda *_: None, at=time.time_ns())
-            ledger, lacks = (
-                rebuilt.ledger,
-                "epochs are damaged or missing" if rebuilt.damaged or rebuilt.lost_epochs else "",
-            )
+            rebuilt = rebuild_ledger(store, self._keys, old.cluster, ahead, lambda *_: None, at=time.time_ns())
+            ledger = rebuilt.ledger
+            lacks = "epochs are damaged or missing" if rebuilt.damaged or rebuilt.lost_epochs else ""
         elif (epoch := ledger.lineage.recovery_epoch) and not exists(store, manifest_key(epoch)):
             lacks = f"the store lacks epoch {epoch}"
         else:
@@ -162,7 +160,7 @@ class Move:
             raise Failure(Exit.INCONSISTENT, f"{old.cluster} has lost data: {lacks}", hint)
         return ledger
 
-    def _demand_all_logs(self, ledger: Ledger, identity: str) -> None:
+    def _require_all_logs(self, ledger: Ledger, identity: str) -> None:
         """Check for missing logs before the source is closed. Afterwards they would look like lost disks."""
         old = self._old
         available = {*old.given_up, *self._logs.at_hand(old.logs, old.cluster, identity, self._url, old.database)}
@@ -183,7 +181,7 @@ class Move:
                     hint = f"name it with {option}. If it is lost, or the workers keep using it: --without {name}"
                     raise Failure(Exit.REFUSED, f"the effect ledger {name} is not available", hint, code="incomplete")
 
-    def _close_old_place(self, name: str) -> None:
+    def _close_source(self, name: str) -> None:
         where = shown(self._url)
         folder = self._old.folder
         closed = "" if self._stays else f"has moved to {where}: go on with database="
@@ -243,7 +241,7 @@ def _key_changes(copy: LedgerCopy) -> int:
     return int(json.loads(copy.ledger)["state"].get("key_changes", 0))
 
 
-def _demand_no_cluster(pool: Pool) -> None:
+def _require_no_cluster(pool: Pool) -> None:
     if (existing := read_cluster(pool)) is not None:
         hint = "name a schema of its own: CREATE SCHEMA other, and ?schema=other in the URL"
         raise Failure(Exit.REFUSED, f"{pool.where} has the cluster {existing.name} already", hint, code="exists")

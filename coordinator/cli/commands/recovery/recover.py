@@ -15,10 +15,10 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from coordinator.cli.arguments.settings import Session, folder_of_session, looks_at_cluster, parse_places
+from coordinator.cli.arguments.settings import Session, folder_of_session, parse_api_addresses, pass_session
 from coordinator.cli.commands.recovery.backup import copy_epochs
 from coordinator.cli.commands.storage.store_copy import open_target
-from coordinator.cli.display.output import listed, moment, note, plural, print_json, say
+from coordinator.cli.display.output import format_time, listed, note, plural, print_json, say
 from coordinator.cli.display.progress import epoch_progress
 from coordinator.cli.exits import Exit, Failure
 from coordinator.cli.sources.coordinator_data import coordinators_in, first_listening, own_ledgers
@@ -69,7 +69,7 @@ if TYPE_CHECKING:
     is_flag=True,
     help="With --database: it replaces the original and has every commit, as after pg_upgrade. Opens no gap.",
 )
-@looks_at_cluster
+@pass_session
 def recover(
     session: Session,
     *,
@@ -125,7 +125,7 @@ def _recover_database(
     from msgspec.structs import replace
 
     from coordinator.runtime.database.recovery import accept_as_lossless, recover_rows
-    from protocol.postgres.cluster import TABLES, demand_whole, read_unchecked
+    from protocol.postgres.cluster import TABLES, read_unchecked, require_complete_tables
     from protocol.postgres.continuity import Verdict, verdict
     from protocol.postgres.pool import Pool
     from protocol.postgres.witness import Witness
@@ -141,7 +141,7 @@ def _recover_database(
         problem = f"{pool.where} has Cleancut's tables in two schemas, and this URL leads to the schema cleancut"
         hint = "add ?schema=cleancut or ?schema=public, here and for the workers, or drop the unwanted tables"
         raise Failure(Exit.REFUSED, problem, hint)
-    demand_whole(pool)
+    require_complete_tables(pool)
     if (cluster := read_unchecked(pool)) is None:
         raise Failure(Exit.NOT_FOUND, f"{pool.where} has no cluster", "restore its dump first, with pg_restore")
     read = Witness(pool).read()
@@ -177,7 +177,7 @@ def _recover_database(
         )
     if recovered is None:
         raise in_use
-    _tell(session, recovered, None, [])
+    _print_result(session, recovered, None, [])
     if (origin := recovered.ledger.state.origin) is not None and origin.dry_run:
         note("it is a copy in dry-run: it does no steps, and delivers no outputs. Start its workers")
     else:
@@ -192,10 +192,10 @@ def _recover_database(
 def _recover_files(session: Session, backup: Path | None, config: Path | None) -> None:
     from coordinator.config import load_config
     from coordinator.ledger.recovery import mark_gap
-    from coordinator.runtime.disasters.backup_files import bring_back, files_of
+    from coordinator.runtime.disasters.backup_files import files_of, restore_files
     from coordinator.runtime.disasters.copies import copy_of
-    from coordinator.runtime.disasters.recovery import make_anew
-    from coordinator.runtime.embedded.journal import write_anew
+    from coordinator.runtime.disasters.recovery import rebuild_ledger
+    from coordinator.runtime.embedded.journal import replace_ledger
     from protocol.epochs.ledger_copy import write_copy
     from protocol.ids import cluster_name
 
@@ -208,13 +208,13 @@ def _recover_files(session: Session, backup: Path | None, config: Path | None) -
         cluster = settings.cluster
         url = settings.store
         folder = config.parent
-        _demand_stopped((peer.http.host, peer.http.port) for peer in map(settings.member, settings.members))
+        _require_stopped((peer.http.host, peer.http.port) for peer in map(settings.member, settings.members))
     else:
         folder = folder_of_session(session)
         files = folder if backup is None or index is None else files_of(backup, index.number)
-        described = _take(folder, files)
+        described = _claim_folder(folder, files)
         if backup is not None and index is not None:
-            brought = bring_back(backup, index, folder)
+            brought = restore_files(backup, index, folder)
         cluster = cluster_name(session.description.get("cluster", ""))
         url = session.description.get("store", "")
         alone = folder if described.get("embedded") else None
@@ -226,7 +226,7 @@ def _recover_files(session: Session, backup: Path | None, config: Path | None) -
     store = session.open_store(url, cluster)
     with epoch_progress("reading") as progress:
         try:
-            recovered = make_anew(
+            recovered = rebuild_ledger(
                 store,
                 keys,
                 cluster,
@@ -241,9 +241,9 @@ def _recover_files(session: Session, backup: Path | None, config: Path | None) -
     evidence = _evidence(recovered, local_root(folder / LOCAL_NAME, cluster), index, brought)
     mark_gap(recovered.ledger.state, evidence, at=time.time_ns())
     if alone is not None:
-        write_anew(alone, recovered.ledger)
+        replace_ledger(alone, recovered.ledger)
     write_copy(store, keys, copy_of(recovered.ledger.state, recovered_at=0 if alone else time.time_ns()))
-    _tell(session, recovered, index, brought)
+    _print_result(session, recovered, index, brought)
     note(
         "start the program" if alone else "start all coordinators; running participants will exit and must be restarted"
     )
@@ -259,7 +259,7 @@ def _index_of(backup: Path) -> Index:
     return index
 
 
-def _take(folder: Path, files: Path) -> dict[str, Any]:
+def _claim_folder(folder: Path, files: Path) -> dict[str, Any]:
     """Check that `folder` is not in use and belongs to the same cluster as `files`. Returns its description."""
     is_there = (folder / DESCRIPTION_NAME).exists()
     described = read_description("--dir", folder if is_there else files)
@@ -272,9 +272,11 @@ def _take(folder: Path, files: Path) -> dict[str, Any]:
         raise Failure(Exit.REFUSED, problem, "move it away, or name a new folder", code="exists")
     if not described.get("embedded"):
         places = (
-            parse_places("coordinators", ",".join(described["coordinators"])) if "coordinators" in described else ()
+            parse_api_addresses("coordinators", ",".join(described["coordinators"]))
+            if "coordinators" in described
+            else ()
         )
-        _demand_stopped((place.host, place.port) for place in places)
+        _require_stopped((place.host, place.port) for place in places)
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     if described.get("embedded"):
         lock = FolderLock(folder)
@@ -284,7 +286,7 @@ def _take(folder: Path, files: Path) -> dict[str, Any]:
     return described
 
 
-def _demand_stopped(addresses: Iterable[tuple[str, int]]) -> None:
+def _require_stopped(addresses: Iterable[tuple[str, int]]) -> None:
     if address := first_listening(addresses):
         raise Failure(Exit.REFUSED, f"a coordinator runs at {address}", "stop all coordinators first", code="in-use")
 
@@ -319,7 +321,7 @@ def _evidence(recovered: Recovered, local: Path, index: Index | None, brought: l
     return Evidence(
         originals=[folder.name for folder in folders if (folder / LOG_NAME).is_dir() and is_original(folder)],
         brought_back=_logs_among(brought),
-        backup="" if index is None else moment(index.taken_at),
+        backup="" if index is None else format_time(index.taken_at),
         promises_steps=index is not None and index.format == 1,
         horizon=recovered.horizon,
     )
@@ -329,7 +331,7 @@ def _logs_among(brought: list[str]) -> list[str]:
     return [Path(name).name for name in brought if Path(name).parts[0] == LOCAL_NAME]
 
 
-def _tell(session: Session, recovered: Recovered, index: Index | None, brought: list[str]) -> None:
+def _print_result(session: Session, recovered: Recovered, index: Index | None, brought: list[str]) -> None:
     state = recovered.ledger.state
     epoch = recovered.ledger.lineage.recovery_epoch
     logs = _logs_among(brought)
@@ -354,7 +356,7 @@ def _tell(session: Session, recovered: Recovered, index: Index | None, brought: 
     if index is not None and (logs or epoch <= index.epoch):
         theirs = f"the logs of {listed(logs)} are the backup's: later input is lost, and " if logs else ""
         warnings.append(
-            f"the backup is of {moment(index.taken_at)}; {theirs}outputs since then may be delivered again"
+            f"the backup is of {format_time(index.taken_at)}; {theirs}outputs since then may be delivered again"
             + ("" if logs else " where a sink has forgotten them")
         )
     if (gap := state.gaps.open) is not None:
@@ -371,7 +373,7 @@ def _tell(session: Session, recovered: Recovered, index: Index | None, brought: 
         print_json({**document, "brought_back": brought, "warnings": warnings})
     else:
         base = state.epochs.get(epoch)
-        place = "the start" if base is None else f"epoch {base.epoch} of {moment(base.started_at // 1_000_000)}"
+        place = "the start" if base is None else f"epoch {base.epoch} of {format_time(base.started_at // 1_000_000)}"
         say(f"{state.cluster} resumes from {place}" + ("" if state.leap is None else ", and from the turn logs"))
         say(
             f"kept: {plural(len(recovered.ledger.retirement.kept()), 'epoch')}; "

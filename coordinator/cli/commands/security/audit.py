@@ -6,10 +6,10 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from coordinator.cli.arguments.command_line import again
+from coordinator.cli.arguments.command_line import command_with
 from coordinator.cli.arguments.parameter_types import SINCE
-from coordinator.cli.arguments.settings import looks_at_cluster
-from coordinator.cli.display.output import field, items, listed, moment, note, plural, print_json, print_table, say
+from coordinator.cli.arguments.settings import pass_session
+from coordinator.cli.display.output import field, format_time, items, listed, note, plural, print_json, print_table, say
 
 if TYPE_CHECKING:
     from coordinator.cli.arguments.settings import Session
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     "--before", type=click.IntRange(min=0), metavar="MS", help="Show the next page, using the previous page's cursor."
 )
 @click.option("--limit", type=click.IntRange(1, 1000), default=50, show_default=True, help="Rows per kind.")
-@looks_at_cluster
+@pass_session
 def audit(
     session: Session, *, kind: str | None, who: str | None, since: int | None, before: int | None, limit: int
 ) -> None:
@@ -50,7 +50,7 @@ def audit(
     else:
         say("no entries")
     for entry_kind, cursor in (field(document, "before") or {}).items():
-        note(f"older ones: {again(kind=entry_kind, before=cursor)}")
+        note(f"older ones: {command_with(kind=entry_kind, before=cursor)}")
     if unverified := items(document, "unverified"):
         note(
             f"left out: {plural(len(unverified), 'object')}, "
@@ -64,4 +64,4 @@ def _row(entry: dict[str, Any]) -> tuple[object, ...]:
     count = entry["count"]
     who = f"{name} ({role})" if name else role or ("stranger" if entry["kind"] == "stranger" else "")
     outcome = entry["outcome"] if count == 1 else f"{count} times {entry['outcome']}"
-    return moment(entry["at_ms"]), who, entry["source"], entry["server"], entry["what"], outcome
+    return format_time(entry["at_ms"]), who, entry["source"], entry["server"], entry["what"], outcome

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
-from coordinator.cli.arguments.settings import looks_at_cluster
+from coordinator.cli.arguments.settings import pass_session
 from coordinator.cli.display.output import listed, note, plural, print_json, say
 from coordinator.cli.display.store_versions import note_earlier_versions
 from coordinator.cli.exits import Exit, Failure
@@ -26,7 +26,7 @@ _OBJECTS_PER_NOTE: Final = 1_000
 
 @click.command(short_help="Encrypt the store, including future writes.")
 @reads_a_store
-@looks_at_cluster
+@pass_session
 def encrypt(session: Session, *, store: str | None, cluster: str | None) -> None:
     """Encrypt the store and all future writes with the keyring's newest key.
 
@@ -43,7 +43,7 @@ def encrypt(session: Session, *, store: str | None, cluster: str | None) -> None
     keyring = _keyring(session)
     first = not getattr(opened, "encrypted", False)
     if first:
-        demand_stopped(session, "turn encryption on")
+        require_stopped(session, "turn encryption on")
     _encrypt(session, opened, keyring)
     if first:
         note(f"copy {keyring} to each machine, and keep a backup: without it no epoch can be read")
@@ -54,7 +54,7 @@ def encrypt(session: Session, *, store: str | None, cluster: str | None) -> None
     "--prepare", is_flag=True, help="Only add the key. Copy the keyring to each machine, then run `keys encrypt`."
 )
 @reads_a_store
-@looks_at_cluster
+@pass_session
 def rotate(session: Session, *, prepare: bool, store: str | None, cluster: str | None) -> None:
     """Add a key to the keyring, and re-encrypt the store with it. The cluster can keep running."""
     from protocol.storage.keyring import add_key
@@ -84,7 +84,7 @@ def _keyring(session: Session) -> Path:
     return path
 
 
-def demand_stopped(session: Session, purpose: str) -> None:
+def require_stopped(session: Session, purpose: str) -> None:
     """Refuse if the cluster is running, because its processes would keep using the old keys."""
     if session.one_folder is not None:
         lock = FolderLock(session.one_folder.path)

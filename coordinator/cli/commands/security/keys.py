@@ -132,9 +132,9 @@ def init(
     if source is not None and durability:
         raise click.UsageError("with --from the cluster keeps the folder's durability: leave --durability out")
     if source is not None:
-        from coordinator.runtime.embedded.growth import Growth
+        from coordinator.runtime.embedded.growth import ClusterConversion
 
-        growth = context.with_resource(Growth(source, folder))
+        growth = context.with_resource(ClusterConversion(source, folder))
         if name != growth.cluster and context.get_parameter_source("name") is not click.core.ParameterSource.DEFAULT:
             raise ConfigError("--cluster", f"the epochs in {source} are of cluster {growth.cluster}; leave it out")
         name = growth.cluster

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from coordinator.cli.arguments.settings import looks_at_cluster
+from coordinator.cli.arguments.settings import pass_session
 from coordinator.cli.display.output import print_json, say
 from protocol.errors import ConfigError
 from protocol.ids import cluster_name, participant_id
@@ -29,7 +29,7 @@ def mqtt() -> None:
     metavar="USER=ID,...",
     help="A broker login that differs from the participant id, or is shared. USER=* allows any id.",
 )
-@looks_at_cluster
+@pass_session
 def acl(session: Session, *, cluster: str | None, logins: tuple[str, ...]) -> None:
     """Rules for mosquitto's acl_file: a participant writes only as itself, and reads only what is meant for it.
 

@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from coordinator.cli.arguments.parameter_types import DURATION
-from coordinator.cli.arguments.settings import looks_at_cluster
+from coordinator.cli.arguments.settings import pass_session
 from coordinator.cli.commands.security.certificates import renew_folder
-from coordinator.cli.display.output import items, moment, note, print_json, print_table, say
+from coordinator.cli.display.output import format_time, items, note, print_json, print_table, say
 from coordinator.cli.exits import Exit, Failure
 
 if TYPE_CHECKING:
@@ -36,10 +36,10 @@ def issue(
         ConfigError: There can be no such token.
         Failure: The cluster refused, or it is unreachable and no secret is available.
     """
-    from protocol.tokens import LIFE_MS, new_grant, token_of
+    from protocol.tokens import LIFETIME_MS, new_grant, token_of
 
     cluster = session.description.get("cluster") or session.env.get("CLEANCUT_CLUSTER", "")
-    life_ms = LIFE_MS if life_ms is None else life_ms
+    life_ms = LIFETIME_MS if life_ms is None else life_ms
     grant = new_grant(cluster, name, role, time.time_ns() // 1_000_000, life_ms, kinds=kinds, agent=agent)
     body = {"name": name, "role": role, "life_ms": life_ms, "kinds": grant.kinds, "agent": agent}
     try:
@@ -87,7 +87,7 @@ def _delivery(session: Session, out: Path | None) -> Iterator[Callable[[str, dic
 @click.option("--agent", metavar="KIND/NAME", help="A client reaches only this agent.")
 @click.option("--id", "participant", help="Restrict the token to this participant. Default: any participant.")
 @_OUT
-@looks_at_cluster
+@pass_session
 def token(
     session: Session,
     role: str,
@@ -137,7 +137,7 @@ def token(
 
 
 @click.command()
-@looks_at_cluster
+@pass_session
 def ca(session: Session) -> None:
     """Print the certificate that a client with a token needs as its ca_file. It is no secret."""
     if session.database is not None:
@@ -150,7 +150,7 @@ def ca(session: Session) -> None:
 
 
 @click.command("list")
-@looks_at_cluster
+@pass_session
 def list_keys(session: Session) -> None:
     """List named tokens and keys, with their rights, expiry and revocation state."""
     document = session.client.read("keys")
@@ -164,7 +164,7 @@ def list_keys(session: Session) -> None:
 
 def _row(key: dict[str, Any]) -> tuple[object, ...]:
     bound = key["agent"] or ", ".join(key["kinds"])
-    return key["name"], key["role"], bound, key["state"], moment(key["ends_at_ms"]), key["issued_by"]
+    return key["name"], key["role"], bound, key["state"], format_time(key["ends_at_ms"]), key["issued_by"]
 
 
 @click.command()
@@ -172,7 +172,7 @@ def _row(key: dict[str, Any]) -> tuple[object, ...]:
 @click.option("--for", "life", type=DURATION, help="The new token expires after this long [as long as the one before].")
 @click.option("--revoke-old", is_flag=True, help="Revoke the earlier tokens of the name at once.")
 @_OUT
-@looks_at_cluster
+@pass_session
 def renew(session: Session, what: str, *, life: int | None, revoke_old: bool, out: Path | None) -> None:
     """Create a new token for NAME, or renew the certificates in FOLDER/tls.
 
@@ -197,7 +197,7 @@ def renew(session: Session, what: str, *, life: int | None, revoke_old: bool, ou
 @click.command()
 @click.argument("name")
 @click.option("--unlisted", is_flag=True, help="Accept a name missing from `keys list`, such as one issued offline.")
-@looks_at_cluster
+@pass_session
 def revoke(session: Session, name: str, *, unlisted: bool) -> None:
     """Revoke all tokens or keys of NAME. Its open requests and connections end within seconds."""
     document = session.client.call("POST", "keys", name, "revoke", body={"unlisted": unlisted})

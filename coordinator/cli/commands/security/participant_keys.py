@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from coordinator.cli.arguments.settings import looks_at_cluster
-from coordinator.cli.commands.security.encryption import demand_stopped
+from coordinator.cli.arguments.settings import pass_session
+from coordinator.cli.commands.security.encryption import require_stopped
 from coordinator.cli.commands.security.named_tokens import issue
 from coordinator.cli.display.output import note, plural, print_json, say
 from coordinator.cli.exits import Exit, Failure
@@ -31,7 +31,7 @@ FORMER_SUFFIX: Final = ".former"
 
 
 @click.command()
-@looks_at_cluster
+@pass_session
 def separate(session: Session) -> None:
     """Switch a cluster from a shared secret to one key per participant. Stop all its processes first.
 
@@ -55,7 +55,7 @@ def separate(session: Session) -> None:
     "--into", required=True, type=click.Path(path_type=Path), help="The participant's folder; made if missing."
 )
 @click.option("--days", type=click.IntRange(1, 3650), default=365, show_default=True, help="How long the key is valid.")
-@looks_at_cluster
+@pass_session
 def participant(session: Session, name: str, *, into: Path, days: int) -> None:
     """Write all that one participant needs, for Participant(folder=DIR). Its key lets it be NAME, and nothing more.
 
@@ -183,7 +183,7 @@ def _separate(session: Session, keys: ClusterKeys, path: Path) -> tuple[int, lis
     from protocol.separate_keys import secret_file
 
     if _listens(session):
-        demand_stopped(session, "give participants keys of their own")
+        require_stopped(session, "give participants keys of their own")
     store = _store(session)
     epochs, doubted = ([], []) if store is None else _signed_epochs(store, keys)
     records = [] if store is None else _signed_records(store, keys)

@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from coordinator.cli.arguments.settings import Session, looks_at_cluster
-from coordinator.cli.commands.epochs.epoch import on_a_store
+from coordinator.cli.arguments.settings import Session, pass_session
+from coordinator.cli.commands.epochs.epoch import offline_options
 from coordinator.cli.display.output import items, listed, note, plural, print_json, say, size
 from coordinator.cli.display.progress import epoch_progress
 from coordinator.cli.exits import Exit, Failure
@@ -26,8 +26,8 @@ _FINDINGS_SHOWN: Final = 30
 @click.option(
     "--deep/--shallow", default=True, show_default=True, help="Read every pack, or only check that it is there."
 )
-@on_a_store
-@looks_at_cluster
+@offline_options
+@pass_session
 def check(session: Session, *, deep: bool, store: str | None, cluster: str | None, offline: bool) -> None:
     """Verify every retained epoch, and count unreferenced objects. Exit code 4: something is damaged.
 
@@ -75,7 +75,7 @@ def check(session: Session, *, deep: bool, store: str | None, cluster: str | Non
         "findings": [{**msgspec.to_builtins(finding), "epochs": epochs} for finding, epochs in findings.items()],
         "orphans": None if result.orphans is None else result.orphans | leftovers,
     }
-    (print_json if session.as_json else _tell)(document)
+    (print_json if session.as_json else _print_report)(document)
     if not findings:
         return
     if all(finding.kind == "unreadable" and not finding.detail.startswith("EIO") for finding in findings):
@@ -122,7 +122,7 @@ def _check_records(store: ObjectStore, sizes: Mapping[str, int], keys: ClusterKe
     return into.findings
 
 
-def _tell(document: dict[str, Any]) -> None:
+def _print_report(document: dict[str, Any]) -> None:
     whole, damaged, findings, orphans = (document[name] for name in ("whole", "damaged", "findings", "orphans"))
     say(f"{document['store']}: {plural(document['objects'], 'object')}, {size(document['bytes'])}")
     for finding in findings[:_FINDINGS_SHOWN]:

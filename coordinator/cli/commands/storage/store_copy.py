@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from coordinator.cli.arguments.settings import Session, looks_at_cluster, only_cluster
+from coordinator.cli.arguments.settings import Session, only_cluster, pass_session
 from coordinator.cli.display.output import note, plural, print_json, say, size
 from coordinator.cli.display.progress import epoch_progress
 from coordinator.cli.exits import Exit, Failure
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 @click.argument("target")
 @click.option("--cluster", help="Cluster in SOURCE; not needed where it holds only one.")
 @click.option("--repair", is_flag=True, help="Also verify TARGET, and rewrite damaged or missing objects.")
-@looks_at_cluster
+@pass_session
 def copy(session: Session, *, source: str, target: str, cluster: str | None, repair: bool) -> None:
     """Copy a cluster's epochs and history from the store SOURCE to the store TARGET: for a backup, or to move.
 

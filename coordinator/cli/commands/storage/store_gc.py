@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from coordinator.cli.arguments.retention import given_rules, keep_options
-from coordinator.cli.arguments.settings import looks_at_cluster
+from coordinator.cli.arguments.settings import pass_session
 from coordinator.cli.display.output import listed, plural, print_json, say, size
 from coordinator.cli.display.store_versions import note_earlier_versions
 
@@ -25,7 +25,7 @@ _WAIT_SECONDS: Final = 3_610.0
 )
 @click.option("--thorough", is_flag=True, help="Leave no dead chunk in any pack. This may rewrite most of the store.")
 @keep_options
-@looks_at_cluster
+@pass_session
 def gc(session: Session, *, dry_run: bool, thorough: bool, give_up: tuple[int, ...], **keep: int | None) -> None:
     """Remove what no kept epoch needs. The leader also does this by itself.
 

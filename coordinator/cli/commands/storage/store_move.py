@@ -61,7 +61,7 @@ def move(*, target: str, url: str, as_json: bool) -> None:
             moving.mark(new, closed="")
         if wanted and has_table(pool, TABLE):
             table = connect(url, cluster.name, writable=True)
-            if moving.described(table).get("store_in") == new.url and moving.described(new):
+            if moving.read_format(table).get("store_in") == new.url and moving.read_format(new):
                 for key in {*table.list("")} - {FORMAT_KEY}:
                     table.delete(key)
     if as_json:
@@ -87,6 +87,6 @@ def _switch(pool: Pool, old: ObjectStore, new: ObjectStore, setting: str) -> Non
         closed = f"has moved to {new.url}; if `cleancut store move` was interrupted, run it again"
         moving.mark(old, closed=closed, store_in=new.url)
         moving.mirror(old, new, progress)
-    moving.demand_equal(old, new)
+    moving.require_equal(old, new)
     if not pool.run_once(_SWITCH, store=setting, beat=beat):
         raise in_use

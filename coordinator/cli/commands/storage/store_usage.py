@@ -8,8 +8,8 @@ import click
 
 from coordinator.cli.arguments.by_time import by_time
 from coordinator.cli.arguments.parameter_types import EPOCH
-from coordinator.cli.arguments.settings import Session, looks_at_cluster
-from coordinator.cli.commands.epochs.epoch import on_a_store
+from coordinator.cli.arguments.settings import Session, pass_session
+from coordinator.cli.commands.epochs.epoch import offline_options
 from coordinator.cli.display.output import listed, plural, print_json, print_pairs, print_table, say, size
 from coordinator.cli.display.progress import epoch_progress
 from coordinator.cli.exits import Exit, Failure
@@ -29,8 +29,8 @@ _KINDS: Final = ("epoch", "participant", "agent")
     show_default=True,
     help="Maximum rows per table; 0: all. Ignored with --json.",
 )
-@on_a_store
-@looks_at_cluster
+@offline_options
+@pass_session
 def usage(
     session: Session,
     *,
@@ -47,7 +47,7 @@ def usage(
     """
     import msgspec
 
-    from coordinator.cli.arguments.parameter_types import named
+    from coordinator.cli.arguments.parameter_types import is_savepoint_name
     from coordinator.cli.commands.epochs.savepoints import number_of
     from coordinator.cli.sources.offline import note_old_listings, present
     from protocol.offline.usage import measure_usage
@@ -58,7 +58,9 @@ def usage(
     if number is None:
         note_old_listings(opened)
     else:
-        only = present(opened, number_of(session, number) if named(number) and not (store or offline) else number)
+        only = present(
+            opened, number_of(session, number) if is_savepoint_name(number) and not (store or offline) else number
+        )
     with epoch_progress("counting") as progress:
         report = measure_usage(opened, dict(list_sizes(opened, "")), only=only, progress=progress)
     if only is not None:

@@ -38,16 +38,16 @@ WAIT_SECONDS: Final = 10
 NOT_REACHED: Final = "not-reached"
 UNKNOWN_OUTCOME: Final = "unknown-outcome"
 _PAUSE_SECONDS: Final = 0.2
-_QUIET_SECONDS: Final = 10.0
+_WARN_AFTER_SECONDS: Final = 10.0
 """A client logs a warning after failing for this long. Elections and most restarts take less."""
-_HOSTS_COME_SECONDS: Final = 10.0
+_HOST_STARTUP_SECONDS: Final = 10.0
 """After an outage or cluster start, how long a client retries ``no-agent`` while more participants register."""
 _HOST_SECONDS: Final = 4.0
 """Response timeout for idempotent input. The host may be frozen, and its agents may have moved."""
 _LIST_SECONDS: Final = 3.0
 _PROBE_SECONDS: Final = 10.0
 """A host loads its routes with the first request."""
-_SHUN_SECONDS: Final = 30.0
+_AVOID_SECONDS: Final = 30.0
 """How long an unresponsive worker is skipped, if there are others. The database keeps listing it for a while."""
 _SMALL_BYTES: Final = 64 << 10
 """A larger body is written in pieces, so that it does not hold the event loop."""
@@ -55,7 +55,7 @@ _OPEN: Final[set[aiohttp.ClientSession]] = set()
 """Keeps open sessions alive, so that the event loop can close those of an unreferenced link gracefully."""
 
 
-class Entrance(NamedTuple):
+class Endpoints(NamedTuple):
     """The addresses of the API and the credentials for it."""
 
     urls: tuple[str, ...]
@@ -82,38 +82,40 @@ class ApiLink:
 
     def __init__(
         self,
-        find: Callable[[], Entrance | Awaitable[Entrance]],
+        find: Callable[[], Endpoints | Awaitable[Endpoints]],
         *,
         patient: bool = False,
         direct: bool = True,
         hosts: Callable[[bool], Awaitable[Hosts]] | None = None,
     ) -> None:
-        self._given = find
-        self._told: tuple[str, ...] = ()
+        self._discover = find
+        self._advertised_urls: tuple[str, ...] = ()
         """Coordinator URLs from the latest response. They may be newer than the configured ones."""
         self._hosts = hosts
         advice = "" if not patient else ". With direct=False a client does not try"
         self._finder = HostFinder(self._list_hosts, self._probe, advice) if direct else None
         self._patient = patient
-        self._entrance: Entrance | None = None
-        self._turn = self._hops = 0
+        self._endpoints: Endpoints | None = None
+        self._rotation = self._hops = 0
         self._retries: dict[asyncio.AbstractEventLoop, RetryQueue] = {}
         self._sessions: dict[tuple[int, asyncio.AbstractEventLoop], tuple[aiohttp.ClientSession, Any]] = {}
         """By process and loop."""
         self._workers = False
         """Whether a response showed that the servers are database-mode workers."""
         self._silent: dict[aiohttp.ClientSession, SilentServers] = {}
-        self._shunned: dict[str, float] = {}
-        self.trouble = ""
+        self._avoid_until: dict[str, float] = {}
+        self.last_failure = ""
         """Why the last request failed, or "" if it succeeded."""
         self._warn_at: float | None = None
 
-    async def _find(self) -> Entrance:
-        result = self._given()
-        entrance = result if isinstance(result, Entrance) else await result
+    async def _find(self) -> Endpoints:
+        result = self._discover()
+        entrance = result if isinstance(result, Endpoints) else await result
         # An advertised URL must not downgrade a TLS configuration to plain HTTP.
         plain = all(url.startswith("http://") for url in entrance.urls)
-        advertised = (url for url in self._told if url.startswith("https://") or (plain and url.startswith("http://")))
+        advertised = (
+            url for url in self._advertised_urls if url.startswith("https://") or (plain and url.startswith("http://"))
+        )
         return entrance._replace(urls=tuple(dict.fromkeys((*entrance.urls, *advertised))))
 
     async def ask(
@@ -155,7 +157,7 @@ class ApiLink:
                 code = getattr(error, "code", NOT_REACHED if self._patient else "")
                 may_have_arrived |= code == UNKNOWN_OUTCOME
                 if code in {NOT_REACHED, UNKNOWN_OUTCOME}:
-                    startup_deadline = loop.time() + _HOSTS_COME_SECONDS * self._patient
+                    startup_deadline = loop.time() + _HOST_STARTUP_SECONDS * self._patient
                 elif code != "no-agent" or loop.time() >= startup_deadline:
                     raise
                 if (may_have_arrived and not repeatable) or (deadline is not None and loop.time() >= deadline):
@@ -201,9 +203,9 @@ class ApiLink:
         from participant.runtime.api.calling import connectors
 
         try:
-            entrance = self._entrance = self._entrance or await self._find()
+            entrance = self._endpoints = self._endpoints or await self._find()
         except Refused as error:
-            raise self._failed(self._turn, error) from None
+            raise self._failed(self._rotation, error) from None
         data = None if body is None else msgspec.json.encode(body)
         finder = self._finder
         may_give_up = (brief or method == "GET") and len(data or b"") <= _SMALL_BYTES
@@ -217,17 +219,17 @@ class ApiLink:
                     ) as response,
                 ):
                     if response.status < 300 and HOST_HEADER in response.headers:
-                        self.trouble = ""
+                        self.last_failure = ""
                         yield response
                         return
                     await self._refused_by_host(finder, url, response)
             except (TimeoutError, aiohttp.ClientError, ValueError) as error:
                 finder.directory.failed(url, time.monotonic(), probe=False)
                 if not connectors.was_not_sent(error):
-                    self.trouble = f"the host of {agent} at {url}: {describe(error)}"
-                    raise Refused(UNKNOWN_OUTCOME, self.trouble) from None
-        rotation = self._turn
-        url = self._in_turn(entrance)[0]
+                    self.last_failure = f"the host of {agent} at {url}: {describe(error)}"
+                    raise Refused(UNKNOWN_OUTCOME, self.last_failure) from None
+        rotation = self._rotation
+        url = self._rotated_urls(entrance)[0]
         name = entrance.name or f"coordinator {url.partition('//')[2]}"
         try:
             async with (
@@ -242,26 +244,26 @@ class ApiLink:
             why = f"{name} has a certificate that is not trusted ({error.certificate_error}): is ca_file the cluster's?"
             raise self._failed(rotation, Refused(NOT_REACHED, why)) from None
         except (TimeoutError, aiohttp.ClientError, ValueError) as error:
-            self._shun(entrance, url)
+            self._avoid(entrance, url)
             why = f"{name} {error}" if isinstance(error, connectors.NoProgram) else f"{name}: {describe(error)}"
             raise self._failed(
                 rotation, Refused(NOT_REACHED if connectors.was_not_sent(error) else UNKNOWN_OUTCOME, why)
             ) from None
 
-    def _in_turn(self, entrance: Entrance) -> tuple[str, ...]:
+    def _rotated_urls(self, entrance: Endpoints) -> tuple[str, ...]:
         """Return the coordinator URLs in the order in which to try them."""
         now = time.monotonic()
-        urls = tuple(url for url in entrance.urls if self._shunned.get(url, now) <= now) or entrance.urls
-        first = self._turn % len(urls)
+        urls = tuple(url for url in entrance.urls if self._avoid_until.get(url, now) <= now) or entrance.urls
+        first = self._rotation % len(urls)
         return urls[first:] + urls[:first]
 
-    def _shun(self, entrance: Entrance, url: str) -> None:
+    def _avoid(self, entrance: Endpoints, url: str) -> None:
         if entrance.workers or self._workers:
-            listed = {worker: until for worker, until in self._shunned.items() if worker in entrance.urls}
-            self._shunned = listed | {url: time.monotonic() + _SHUN_SECONDS}
+            listed = {worker: until for worker, until in self._avoid_until.items() if worker in entrance.urls}
+            self._avoid_until = listed | {url: time.monotonic() + _AVOID_SECONDS}
 
     async def _watching(
-        self, entrance: Entrance, url: str, to_host: HostFinder | None = None
+        self, entrance: Endpoints, url: str, to_host: HostFinder | None = None
     ) -> AbstractAsyncContextManager[None]:
         """Detect a frozen server during a request. Only database mode fails over fast enough to benefit."""
         if not (entrance.workers or self._workers):
@@ -284,7 +286,7 @@ class ApiLink:
 
     async def _send(
         self,
-        entrance: Entrance,
+        entrance: Endpoints,
         method: str,
         url: str,
         query: Mapping[str, str] | None,
@@ -312,7 +314,7 @@ class ApiLink:
         )
         self._workers |= WORKERS_HEADER in response.headers
         if to_host is None and (advertised := response.headers.get("Cleancut-Coordinators")):
-            self._told = tuple(advertised.split(","))
+            self._advertised_urls = tuple(advertised.split(","))
         return response
 
     async def _refused_by_host(self, finder: HostFinder, url: str, response: aiohttp.ClientResponse) -> None:
@@ -328,25 +330,27 @@ class ApiLink:
 
     async def _list_hosts(self) -> tuple[Hosts, bool]:
         try:
-            entrance = self._entrance or await self._find()
+            entrance = self._endpoints or await self._find()
         except ConfigError as error:
             raise Refused(NOT_REACHED, str(error)) from None
         plain = all(map(is_plain_loopback, entrance.urls))
         if self._hosts is not None:
             return await self._hosts(plain), plain
-        for url in self._in_turn(entrance):
+        for url in self._rotated_urls(entrance):
             with suppress(Refused):
                 return await self._get_hosts(entrance, url, {"tls": str(int(not plain))}, _LIST_SECONDS), plain
-            self._shun(entrance, url)
+            self._avoid(entrance, url)
         if entrance.workers:
-            self._entrance = None  # a deploy replaces them all
+            self._endpoints = None  # a deploy replaces them all
         raise Refused(NOT_REACHED, "no coordinator returned the list of hosts")
 
     async def _probe(self, url: str, agent: str) -> None:
-        await self._get_hosts(self._entrance or await self._find(), url, {"agent": agent}, _PROBE_SECONDS, self._finder)
+        await self._get_hosts(
+            self._endpoints or await self._find(), url, {"agent": agent}, _PROBE_SECONDS, self._finder
+        )
 
     async def _get_hosts(
-        self, entrance: Entrance, url: str, query: Mapping[str, str], seconds: float, to_host: HostFinder | None = None
+        self, entrance: Endpoints, url: str, query: Mapping[str, str], seconds: float, to_host: HostFinder | None = None
     ) -> Hosts:
         import aiohttp
 
@@ -379,34 +383,34 @@ class ApiLink:
         if self._patient and error.get("starting"):
             return self._failed(rotation, Refused(NOT_REACHED, reason))
         if status == 401:
-            self._entrance = None  # The folder may have been recreated with a new secret.
-        self.trouble = reason if code == "overloaded" else ""
+            self._endpoints = None  # The folder may have been recreated with a new secret.
+        self.last_failure = reason if code == "overloaded" else ""
         return Overloaded(reason) if code == "overloaded" else Refused(code, reason)
 
     def _failed(self, rotation: int, error: Refused) -> Refused:
         now = asyncio.get_running_loop().time()
-        if not self.trouble:
-            self._warn_at = now + _QUIET_SECONDS
+        if not self.last_failure:
+            self._warn_at = now + _WARN_AFTER_SECONDS
         elif self._patient and self._warn_at is not None and now > self._warn_at:
             self._warn_at = None
-            log.warning("a client has waited for %g s and is still retrying: %s", _QUIET_SECONDS, error)
-        self.trouble = str(error)
-        self._entrance = None
+            log.warning("a client has waited for %g s and is still retrying: %s", _WARN_AFTER_SECONDS, error)
+        self.last_failure = str(error)
+        self._endpoints = None
         # Concurrent failures at one coordinator advance the rotation only once.
-        if self._turn == rotation:
-            self._turn += 1
+        if self._rotation == rotation:
+            self._rotation += 1
         return error
 
     def _answered(self, rotation: int, count: int, leads: str | None) -> None:
         """Record a success. Try each coordinator once to find the leader, which saves a hop; a proxy may hide it."""
-        self.trouble = ""
+        self.last_failure = ""
         if leads == "1":
             self._hops = 0
-        elif self._turn == rotation and self._hops < count - 1 and not self._workers:
-            self._turn = rotation + 1
+        elif self._rotation == rotation and self._hops < count - 1 and not self._workers:
+            self._rotation = rotation + 1
             self._hops += 1
 
-    async def _session(self, entrance: Entrance) -> aiohttp.ClientSession:
+    async def _session(self, entrance: Endpoints) -> aiohttp.ClientSession:
         key = os.getpid(), asyncio.get_running_loop()
         if key not in self._sessions:
             for other, (session, _) in list(self._sessions.items()):
@@ -414,12 +418,12 @@ class ApiLink:
                     self._sessions.pop(other, None)
                     self._silent.pop(session, None)
                     _OPEN.discard(session)
-            owner = self._keep(key, entrance)
+            owner = self._own_session(key, entrance)
             self._sessions[key] = await anext(owner), owner
         return self._sessions[key][0]
 
-    async def _keep(
-        self, key: tuple[int, asyncio.AbstractEventLoop], entrance: Entrance
+    async def _own_session(
+        self, key: tuple[int, asyncio.AbstractEventLoop], entrance: Endpoints
     ) -> AsyncGenerator[aiohttp.ClientSession, None]:
         """Own a session. ``asyncio.run`` closes open generators, so a short-lived event loop leaks no sockets."""
         import aiohttp

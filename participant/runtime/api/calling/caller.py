@@ -13,12 +13,12 @@ from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import urlsplit
 
 from participant.agents.calls.answer_types import schema_of
-from participant.agents.calls.answers import failure_sentence, value_of
+from participant.agents.calls.answers import failure_message, value_of
 from participant.agents.calls.errors import CallCancelled, CallFailed, CallTimeout
 from participant.agents.hosting.cancelling import WhenBusy, check_when_busy
 from participant.agents.steps.rules import nanoseconds
 from participant.logs.inputs import check_token
-from participant.runtime.api.calling.api_link import WAIT_SECONDS, ApiLink, Entrance
+from participant.runtime.api.calling.api_link import WAIT_SECONDS, ApiLink, Endpoints
 from participant.runtime.api.calling.remote import Feed, Remote
 from participant.runtime.api.ingress.input_log import Taken
 from participant.runtime.api.ingress.replies import Outcome
@@ -37,14 +37,14 @@ if TYPE_CHECKING:
     from participant.runtime.api.ingress.input_gate import InputGate
     from participant.runtime.api.ingress.replies import Replies
     from participant.runtime.api.ingress.streams import Streams
-    from participant.runtime.base.news import News
+    from participant.runtime.base.notifier import Notifier
     from participant.runtime.network.connection.client import Control
     from participant.runtime.shared.core import Core
     from protocol.headers import Headers
 
 
 _NOT_YET: Final = Outcome(PENDING)
-_NOT_TOLD: Final = Outcome(PENDING)
+_MAYBE_READ: Final = Outcome(PENDING)
 """Only the agent's host knows whether the message is a read, and it cannot be asked now."""
 _PAUSE_SECONDS: Final = 0.2
 _ASK_AGAIN_SECONDS: Final = 1
@@ -52,7 +52,7 @@ _POST_SECONDS: Final = 30
 """How long to retry reaching an agent's host. This covers an election or a participant restart."""
 
 
-class OutsideCaller(Part):
+class ExternalCaller(Part):
     """Makes calls to agents on behalf of the application code that owns this participant.
 
     Args:
@@ -75,7 +75,7 @@ class OutsideCaller(Part):
         self._token = host_api.keys.participant_token(core.id)
         # With separate keys a host takes only tickets, and those come with the coordinators' list.
         hosts = None if host_api.keys.separate else lambda plain: host_api.hosts(plain=plain)
-        self._link = ApiLink(self._entrance, hosts=hosts)
+        self._link = ApiLink(self._endpoints, hosts=hosts)
 
     async def take(
         self, agent: str, message: object, token: str, when_busy: WhenBusy, *, call: bool = False, headers: Headers = ()
@@ -96,7 +96,7 @@ class OutsideCaller(Part):
                 return taken
         return await self._gate.take(agent, message, token, call=call, when_busy=when_busy, headers=headers)
 
-    def demand_no_read(self, agent: str, message: object) -> None:
+    def reject_read(self, agent: str, message: object) -> None:
         """Raise `Refused` if a message is known to be a read, of which no reply is kept."""
         reads = self._gate.reads
         cls = type(message)
@@ -153,13 +153,13 @@ class OutsideCaller(Part):
                     outcome = Outcome(PENDING, reason=f"{core.id} is being restored")
                     await asyncio.sleep(_PAUSE_SECONDS)
                 core.lifetime.check()
-                self._demand_way(agent)
+                self._require_route(agent)
                 while outcome.state == PENDING and not core.lifetime.ended.is_set():
                     # Until the host reports whether the message is a read, do both: log it as input, so an ordinary
                     # message is durable, and try it as a read, so a read does not queue behind the agent's turns.
                     read = await self._read(agent, message, headers) if may_be_read else None
                     may_be_read = read is not None
-                    if read is not None and read is not _NOT_TOLD:
+                    if read is not None and read is not _MAYBE_READ:
                         outcome = read
                         retry_hint = "It is a read, so you can just call again"
                         continue
@@ -198,7 +198,7 @@ class OutsideCaller(Part):
         return value_of(outcome.answer, agent, wanted=wanted, request=type(message), module="__main__")
 
     async def _read(self, agent: str, message: object, headers: Headers) -> Outcome | None:
-        """Try a call as a read. Returns None if it is not one, and `_NOT_TOLD` if unknown. Retry if it is pending."""
+        """Try a call as a read. Returns None if it is not one, and `_MAYBE_READ` if unknown. Retry if it is pending."""
         reads = self._gate.reads
         router = self._core.machine.router
         if not reads.may_be_read(agent, type(message)):
@@ -208,11 +208,11 @@ class OutsideCaller(Part):
         if is_read is False:
             return None
         if is_read is None and not router.reaches(agent):
-            return _NOT_TOLD
+            return _MAYBE_READ
         reason = f"{agent} is moving between hosts"
         if self._is_here(agent):
             if (answer := await reads.answer(reads.request(agent, name, version, body, headers))) is not None:
-                failed = Outcome(FAILED, reason=failure_sentence(agent, b"", answer.reason, read=True))
+                failed = Outcome(FAILED, reason=failure_message(agent, b"", answer.reason, read=True))
                 return Outcome(ANSWERED, answer) if answer.value or answer.error else failed
         else:
             try:
@@ -221,12 +221,12 @@ class OutsideCaller(Part):
                 code = getattr(error, "code", "")
                 reason = str(error)
                 if code == "not-a-read":
-                    reads.told(agent, name, is_read=False)
+                    reads.record_host_answer(agent, name, is_read=False)
                     return None
                 if is_read is None:
-                    return _NOT_TOLD
+                    return _MAYBE_READ
             else:
-                reads.told(agent, name, is_read=True)
+                reads.record_host_answer(agent, name, is_read=True)
                 assert isinstance(outcome, Outcome), "any other message is refused"
                 return outcome
         await asyncio.sleep(_PAUSE_SECONDS)
@@ -242,7 +242,7 @@ class OutsideCaller(Part):
         return Feed(Remote(self._link, agent), token)
 
     async def read_stream(
-        self, agent: str, feed: Feed, request: bytes, after: str, seconds: float, news: News
+        self, agent: str, feed: Feed, request: bytes, after: str, seconds: float, news: Notifier
     ) -> list[Event] | None:
         """The next events of a call's stream, wherever it is. None: the agent's host was not reached."""
         if self._is_here(agent) or not isinstance(self._control, ControlClient) or self._core.lifetime.ended.is_set():
@@ -258,7 +258,7 @@ class OutsideCaller(Part):
     def _is_here(self, agent: str) -> bool:
         return agent in self._core.machine.router.shards or self._core.roster.get(agent) is not None
 
-    def _demand_way(self, agent: str) -> None:
+    def _require_route(self, agent: str) -> None:
         if not isinstance(self._control, ControlClient) and not self._is_here(agent):
             shards = self._core.machine.router.shards
             named = islice((host.id for host in self._core.roster.hosts if host.id not in shards), 10)
@@ -267,19 +267,19 @@ class OutsideCaller(Part):
 
     def _remote(self, agent: str) -> Remote:
         self._core.lifetime.check()
-        self._demand_way(agent)
+        self._require_route(agent)
         return Remote(self._link, agent)
 
-    def _entrance(self) -> Entrance:
+    def _endpoints(self) -> Endpoints:
         control = self._control
         if not isinstance(control, ControlClient) or self._core.lifetime.ended.is_set():
             raise Refused("ended", f"{self._core.id} has no connection to coordinators")
         addresses = map(urlsplit, control.urls)
         urls = (f"{'https' if url.scheme in {'https', 'wss'} else 'http'}://{url.netloc}" for url in addresses)
-        return Entrance(tuple(urls), self._token, control.tls, workers=control.of_workers)
+        return Endpoints(tuple(urls), self._token, control.tls, workers=control.of_workers)
 
     async def _fetch(self, remote: Remote, request: bytes, token: str, feed: Feed | None, seconds: int) -> Outcome:
-        self._demand_way(remote.agent)
+        self._require_route(remote.agent)
         if self._core.lifetime.ended.is_set():
             return Outcome(PENDING)
         if feed is None:

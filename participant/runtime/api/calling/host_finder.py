@@ -68,8 +68,8 @@ class HostFinder:
         self._probe = probe
         self._advice = advice
         self._authority = ""
-        self._said = self._list_failed = False
-        self._looks: dict[tuple[int, asyncio.AbstractEventLoop, str], tuple[asyncio.Task[None], float]] = {}
+        self._warned = self._list_failed = False
+        self._lookups: dict[tuple[int, asyncio.AbstractEventLoop, str], tuple[asyncio.Task[None], float]] = {}
         """By process, loop and URL: the task, and until when requests wait for it."""
 
     async def url(self, agent: str) -> str:
@@ -77,7 +77,7 @@ class HostFinder:
         directory = self.directory
         host = directory.host_of(agent)
         if directory.wants_list(host, time.monotonic()):
-            self._begin(_LIST, lambda: self._get_list(agent))
+            self._start_lookup(_LIST, lambda: self._get_list(agent))
         if url := directory.url(host):
             return url
         if directory.hosts is None and not self._list_failed:
@@ -108,21 +108,21 @@ class HostFinder:
     def _probe_host_of(self, agent: str) -> Host | None:
         host = self.directory.host_of(agent)
         if host is not None and host.url is None and self._advice and host.address.startswith("mqtt"):
-            self._say(f"{host.participant} has no port, since it is reached through a broker")
+            self._warn_once(f"{host.participant} has no port, since it is reached through a broker")
         if host is not None and host.url and self.directory.wants_probe(host, time.monotonic()):
             url = host.url
-            self._begin(url, lambda: self._try(host.participant, url, agent))
+            self._start_lookup(url, lambda: self._try(host.participant, url, agent))
         return host
 
-    def _begin(self, url: str, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
+    def _start_lookup(self, url: str, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
         key = os.getpid(), asyncio.get_running_loop(), url
-        if key not in self._looks:
+        if key not in self._lookups:
             task = asyncio.create_task(work(), name="look for an agent's host", context=contextvars.Context())
-            self._looks[key] = task, time.monotonic() + _FIRST_SECONDS
-            task.add_done_callback(lambda _: self._looks.pop(key, None))
+            self._lookups[key] = task, time.monotonic() + _FIRST_SECONDS
+            task.add_done_callback(lambda _: self._lookups.pop(key, None))
 
     async def _wait(self, url: str) -> None:
-        task, until = self._looks.get((os.getpid(), asyncio.get_running_loop(), url), (None, 0))
+        task, until = self._lookups.get((os.getpid(), asyncio.get_running_loop(), url), (None, 0))
         if task is not None and (left := until - time.monotonic()) > 0:
             await asyncio.wait({task}, timeout=left)
 
@@ -145,13 +145,13 @@ class HostFinder:
             await self._probe(url, agent)
         except (Refused, Overloaded) as error:
             if self.directory.failed(url, time.monotonic(), probe=True):
-                self._say(f"{participant} is unreachable ({error})")
+                self._warn_once(f"{participant} is unreachable ({error})")
         else:
             self.directory.reached(url)
 
-    def _say(self, why: str) -> None:
-        if not self._said:
-            self._said = True
+    def _warn_once(self, why: str) -> None:
+        if not self._warned:
+            self._warned = True
             log.warning(
                 "%s. Requests for its agents go through the coordinators, so they take longer and wait out elections%s",
                 why,
@@ -161,7 +161,7 @@ class HostFinder:
     async def close(self) -> None:
         """End the tasks of this event loop."""
         here = os.getpid(), asyncio.get_running_loop()
-        if tasks := [task for key, (task, _) in list(self._looks.items()) if key[:2] == here]:
+        if tasks := [task for key, (task, _) in list(self._lookups.items()) if key[:2] == here]:
             for task in tasks:
                 task.cancel()
             await asyncio.wait(tasks)

@@ -54,7 +54,7 @@ async def until_quiet(check: Callable[[], Awaitable[Work]], seconds: float | Non
         raise TimeoutError(f"the team is not quiet after {seconds} s: {'; '.join(left)}") from None
 
 
-async def look_from(core: Core, events: EventStream, store: ObjectStore, *, timers: bool) -> Work:
+async def check_for_work(core: Core, events: EventStream, store: ObjectStore, *, timers: bool) -> Work:
     """Return the work left in the next committed epoch that this participant cuts after this call."""
     await core.lifetime.wait(core.lifetime.member)
     committed = asyncio.ensure_future(_committed_after(core, events, core.machine.newest_epoch))

@@ -14,11 +14,11 @@ from participant.runtime.api.calling.api_link import WAIT_SECONDS
 from participant.runtime.api.calling.retry_queue import new_backoff
 from participant.runtime.api.ingress.input_log import Taken, TakenInVain
 from participant.runtime.api.ingress.replies import Outcome
-from participant.runtime.base.news import News
+from participant.runtime.base.notifier import Notifier
 from protocol.calls import ANSWERED, CANCELLED, FAILED, NO_REPLY, PENDING, decode_answer
 from protocol.errors import Overloaded, Refused, SnapshotError
 from protocol.ids import MessageId
-from protocol.streams import ITEM, whole_events
+from protocol.streams import ITEM, take_complete_events
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -27,16 +27,16 @@ if TYPE_CHECKING:
     from participant.runtime.base.backoff import Backoff
     from protocol.headers import Headers
 
-_ENDS: Final = {"call-cancelled": CANCELLED, "call-failed": FAILED, "read-failed": FAILED, NO_REPLY: FAILED}
-_LOOK_SECONDS: Final = 1.0
+_TERMINAL_STATES: Final = {"call-cancelled": CANCELLED, "call-failed": FAILED, "read-failed": FAILED, NO_REPLY: FAILED}
+_POLL_SECONDS: Final = 1.0
 """How often a streaming caller checks whether the agent has moved to its own participant, or that has stopped."""
 _LAST_READ_SECONDS: Final = 0.2
 _DIAGNOSIS_SECONDS: Final = 0.5
-_NEVER: Final = frozenset({"wrong-token", "wrong-role", "bad-value"})
+_PERMANENT_ERRORS: Final = frozenset({"wrong-token", "wrong-role", "bad-value"})
 """Error codes that a retry cannot fix."""
 
 
-class Awaited(NamedTuple):
+class PendingCall(NamedTuple):
     """A call that was accepted but not answered within the request's wait."""
 
     id: bytes
@@ -65,7 +65,7 @@ class Remote:
         once: bool = False,
         headers: Headers = (),
         **settings: str | bool,
-    ) -> Taken | Outcome | Awaited:
+    ) -> Taken | Outcome | PendingCall:
         """Send the agent a message. A read-only call returns its outcome immediately.
 
         The first attempt waits `wait` seconds for the reply. Retries do not wait: the host limits waiting requests,
@@ -88,11 +88,11 @@ class Remote:
                 seconds=seconds,
             )
         except Refused as error:
-            if error.code not in _ENDS:
+            if error.code not in _TERMINAL_STATES:
                 raise
-            return Outcome(_ENDS[error.code], reason=str(error))
+            return Outcome(_TERMINAL_STATES[error.code], reason=str(error))
         if response.get("state") == PENDING:
-            return Awaited(bytes.fromhex(response["message"]))
+            return PendingCall(bytes.fromhex(response["message"]))
         if "position" not in response:
             return _answered(response["reply"])
         taken = Taken(MessageId(bytes.fromhex(response["message"])), response["position"], response["duplicate"])
@@ -151,12 +151,12 @@ class Remote:
     async def after_refusal(self, error: Overloaded | Refused) -> Outcome:
         """Convert an error to the outcome of an accepted call. Backs off first if the call is still pending."""
         code = getattr(error, "code", "")
-        if code in _NEVER:
+        if code in _PERMANENT_ERRORS:
             raise error
-        if code not in _ENDS:
+        if code not in _TERMINAL_STATES:
             self._backoff = self._backoff or new_backoff()
             await self.link.pause(self._backoff.next())
-        return Outcome(_ENDS.get(code, PENDING), reason=str(error))
+        return Outcome(_TERMINAL_STATES.get(code, PENDING), reason=str(error))
 
 
 class Feed:
@@ -172,9 +172,9 @@ class Feed:
         self._following: asyncio.Task[Outcome] | None = None
         self._begun = asyncio.Event()
         self._after = ""
-        self._news = News()
+        self._news = Notifier()
 
-    async def read(self, request: bytes, after: str, seconds: float, news: News) -> list[Event] | None:
+    async def read(self, request: bytes, after: str, seconds: float, news: Notifier) -> list[Event] | None:
         """See `Stream`. The wait may be cancelled, and nothing is lost."""
         if self._following is None or after != self._after:
             self.close()  # some items may have been read in another way
@@ -197,13 +197,13 @@ class Feed:
     async def reply(self) -> Outcome:
         """As `Remote.reply`, while somebody calls `read`."""
         with suppress(TimeoutError):
-            async with asyncio.timeout(_LOOK_SECONDS):
+            async with asyncio.timeout(_POLL_SECONDS):
                 await self._begun.wait()
         if (following := self._following) is not None:
-            await asyncio.wait({following}, timeout=_LOOK_SECONDS)
+            await asyncio.wait({following}, timeout=_POLL_SECONDS)
             if following.done() and not following.cancelled():
                 return following.result()
-        return Outcome(PENDING, reason=self._remote.link.trouble)
+        return Outcome(PENDING, reason=self._remote.link.last_failure)
 
     def close(self) -> None:
         """Close the connection."""
@@ -224,13 +224,13 @@ class Feed:
                     buffer = bytearray()
                     last = None
                     async for piece in response.content.iter_any():
-                        frames = whole_events(buffer, piece).split(b"\n\n")
+                        frames = take_complete_events(buffer, piece).split(b"\n\n")
                         events = [_event(frame) for frame in frames if frame.startswith(b"id")]
                         if events and events[-1].name in {"reply", "failed"}:
                             last = events.pop()
                         if events:
                             await self._batches.put(events)
-                            self._news.tell()
+                            self._news.notify()
                             after = events[-1].id
             except (Overloaded, Refused) as error:
                 outcome = await remote.after_refusal(error)

@@ -11,7 +11,7 @@ import contextvars
 from typing import Final
 
 from participant.runtime.base.backoff import Backoff
-from protocol.streams import Pace
+from protocol.streams import RateLimiter
 
 _FIRST_SECONDS: Final = 0.25
 _BACKOFF_SECONDS_MAX: Final = 30.0
@@ -34,7 +34,7 @@ class RetryQueue:
         self._waiting: dict[asyncio.Future[None], None] = {}
         """In arrival order, so that they take turns as the probe."""
         self._timer: asyncio.TimerHandle | None = None
-        self._pace = Pace()
+        self._pace = RateLimiter()
         self._since = 0.0
 
     async def wait(self, seconds: float) -> None:

@@ -11,11 +11,11 @@ from participant.agents.calls.answer_types import as_defined_now, schema_of
 from participant.agents.calls.answers import value_of
 from participant.agents.calls.errors import CallTimeout
 from participant.agents.streaming import STREAMED_TYPES, WORDS, Event, Missed, Restarted, Words
-from participant.runtime.base.news import News
+from participant.runtime.base.notifier import Notifier
 from participant.state.warn_once import warn_once
 from protocol.calls import Answer
 from protocol.errors import LocalProtocolError, UndecodableMessage
-from protocol.streams import ITEM, MISSED, RESTARTED, place_of
+from protocol.streams import ITEM, MISSED, RESTARTED, parse_event_id
 
 log = logging.getLogger("cleancut.participant")
 
@@ -40,14 +40,14 @@ class Stream:
         message: object,
         *,
         call: Callable[[Callable[[bytes], None]], Awaitable[Any]],
-        read: Callable[[bytes, str, float, News], Awaitable[list[Event] | None]],
+        read: Callable[[bytes, str, float, Notifier], Awaitable[list[Event] | None]],
         close: Callable[[], None],
         item: object = None,
         after: str = "",
     ) -> None:
         # `call` passes the message id to its callback once the message is accepted. `read` takes that id, the last
         # event id, a timeout and a wakeup signal. It returns None, after a delay, if the host is unreachable.
-        place_of(after)
+        parse_event_id(after)
         if item is not None:
             schema_of(item)
         self._agent = agent
@@ -91,8 +91,8 @@ class Stream:
         taken: asyncio.Future[bytes] = loop.create_future()
         call = asyncio.ensure_future(self._call(taken.set_result))
         call.add_done_callback(lambda _: call.cancelled() or call.exception())  # the listener may have gone
-        news = News()
-        call.add_done_callback(news.tell)
+        news = Notifier()
+        call.add_done_callback(news.notify)
         try:
             await asyncio.wait({call, taken}, return_when=asyncio.FIRST_COMPLETED)
             failed_reads = 0

@@ -39,7 +39,7 @@ class Backpressure:
         self._largest = ""
         self._valid_until = 0
 
-    def demand_room(self, agent: str) -> None:
+    def require_capacity(self, agent: str) -> None:
         """Raise `Overloaded` unless input for this agent can be accepted now."""
         core = self._core
         router = core.machine.router

@@ -4,7 +4,7 @@ It reuses the coordinator's routes and access checks, and imports them on the fi
 
 Rules:
     * Input is accepted and replies are released only for an agent that is here and not moving, and only after
-      `LeaseKeeper.confirm` has ruled out a takeover. Refused clients fall back to the coordinators.
+      `LeaseManager.confirm` has ruled out a takeover. Refused clients fall back to the coordinators.
     * Answered calls that are in no epoch yet are reported to the leader, which lists them if a takeover undoes them.
 
 `answer_probe` serves ``/livez`` and ``/healthz``. These probes arrive every few seconds without an access token or TLS,
@@ -24,7 +24,7 @@ import msgspec
 
 from participant.runtime.base.part import Part
 from participant.runtime.base.threads import in_thread
-from participant.runtime.network.transports.shared_port import PROBE, Shares
+from participant.runtime.network.transports.shared_port import PROBE, SharesPort
 from protocol.calls import ELSEWHERE
 from protocol.channels.addresses import process_of
 from protocol.control.hosts import NOT_HERE, Hosts, hosts_of, keeps, needs_authority
@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from participant.runtime.api.ingress.streams import Streams
     from participant.runtime.network.connection.in_database import WorkerControl
     from participant.runtime.shared.core import Core
-    from participant.runtime.shared.lease import LeaseKeeper
+    from participant.runtime.shared.lease import LeaseManager
     from participant.runtime.shared.resources import Resources
     from protocol.audit import AuditEntry
     from protocol.control.hosts import HostServer
@@ -53,12 +53,12 @@ _ROUTES: Final = "coordinator.runtime.api.at_host"
 """Loaded by name, because the two packages do not import each other."""
 _DOUBT_NS: Final = 1_000_000_000
 """After a failed lease confirmation, requests are refused immediately for this long."""
-_LOOK_SECONDS: Final = 1.0
+_POLL_SECONDS: Final = 1.0
 """How often a waiting stream listener checks whether its agent has moved."""
-_TELL_SECONDS: Final = 0.02
+_REPORT_SECONDS: Final = 0.02
 """The minimum interval between reports of answered calls."""
-_TELL_AGAIN_SECONDS: Final = 0.5
-_TOLD_AT_ONCE: Final = 1_000
+_REPORT_RETRY_SECONDS: Final = 0.5
+_REPORT_BATCH: Final = 1_000
 
 _SECONDS_MAX: Final = 5.0
 _HEAD_BYTES_MAX: Final = 8_192
@@ -71,7 +71,7 @@ class HostApi(Part):
         self,
         core: Core,
         resources: Resources,
-        lease: LeaseKeeper,
+        lease: LeaseManager,
         gate: InputGate,
         replies: Replies,
         streams: Streams,
@@ -97,10 +97,10 @@ class HostApi(Part):
         self._authority = ""
         self._running = False
         self._doubted_until = 0
-        self._untold: dict[bytes, None] = {}
-        self._telling: asyncio.TimerHandle | None = None
+        self._unreported: dict[bytes, None] = {}
+        self._report_timer: asyncio.TimerHandle | None = None
         self._counts = dict.fromkeys(("direct_inputs", "direct_replies"), 0)
-        if isinstance(self._wire, Shares):
+        if isinstance(self._wire, SharesPort):
             self._wire.share_port(self._serve)
 
     async def _serve(self, connected: socket.socket, *, tls: bool) -> None:
@@ -122,7 +122,7 @@ class HostApi(Part):
         if not core.lifetime.member.is_set():
             return ["it is not a member of the cluster yet"]
         if getattr(self._control, "of_workers", False):
-            if self._log is not None and self._log.space.lacking:
+            if self._log is not None and self._log.space.wait_reason:
                 return ["it cannot commit to the database"]
             if reasons := cast("WorkerControl", self._control).unready:
                 return list(reasons)
@@ -158,7 +158,7 @@ class HostApi(Part):
         if not (await self._is_current() and self.has(request.agent)):
             return Ingested(session=0, request=0, code=NOT_HERE)
         self._counts["direct_inputs"] += 1
-        return await self._gate.take_asked(request)
+        return await self._gate.take_request(request)
 
     async def reply(self, what: ReadReply) -> dict[str, Any]:
         document = await self._replies.document(what)
@@ -169,9 +169,9 @@ class HostApi(Part):
             return {"state": ELSEWHERE}
         self._counts["direct_replies"] += "reply" in document
         if "unsaved" in document:
-            self._untold[what.message] = None
-            if self._telling is None:
-                self._tell()
+            self._unreported[what.message] = None
+            if self._report_timer is None:
+                self._report_answered()
         return document
 
     async def events(self, listener: Listener, seconds: float) -> list[dict[str, Any]]:
@@ -180,7 +180,7 @@ class HostApi(Part):
         end = loop.time() + seconds
         while True:
             left = max(0.0, end - loop.time())
-            events: list[dict[str, Any]] = json.loads(await self._streams.page(listener, min(left, _LOOK_SECONDS)))
+            events: list[dict[str, Any]] = json.loads(await self._streams.page(listener, min(left, _POLL_SECONDS)))
             if events or loop.time() >= end or not self.has(listener.agent):
                 return events
 
@@ -195,20 +195,20 @@ class HostApi(Part):
     def refused(self, entry: AuditEntry) -> None:
         self._lease.guard.refused(entry)
 
-    def _tell(self) -> None:
-        self._telling = None
+    def _report_answered(self) -> None:
+        self._report_timer = None
         unsaved = self._replies.answered.unsaved
-        pause = _TELL_SECONDS
-        batch = list(islice(self._untold, _TOLD_AT_ONCE))
+        pause = _REPORT_SECONDS
+        batch = list(islice(self._unreported, _REPORT_BATCH))
         if not batch or self._core.lifetime.closed:
             return
         calls = tuple((message_id, unsaved[message_id]) for message_id in batch if message_id in unsaved)
         if not calls or self._control.send(CallsAnswered(session=self._core.machine.session, calls=calls)):
             for message_id in batch:
-                del self._untold[message_id]
+                del self._unreported[message_id]
         else:
-            pause = _TELL_AGAIN_SECONDS
-        self._telling = asyncio.get_running_loop().call_later(pause, self._tell)
+            pause = _REPORT_RETRY_SECONDS
+        self._report_timer = asyncio.get_running_loop().call_later(pause, self._report_answered)
 
     def entered(self, effect: EnterTopology) -> None:
         self._running = True
@@ -221,8 +221,8 @@ class HostApi(Part):
         return dict(self._counts)
 
     async def close(self) -> None:
-        if self._telling is not None:
-            self._telling.cancel()
+        if self._report_timer is not None:
+            self._report_timer.cancel()
         if self._server is not None:
             await self._server.close()
 

@@ -17,12 +17,12 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
-from participant.agents.hosting.cancelling import Named, WhenBusy, in_the_way, work_of
+from participant.agents.hosting.cancelling import CancelTarget, WhenBusy, cancellable_messages, messages_to_cancel
 from participant.agents.messaging.messages import encode_envelope, too_long
-from participant.logs.inputs import Passed, check_token, process_message_ids, token_hash, token_message_id
+from participant.logs.inputs import RelayProgress, check_token, process_message_ids, token_hash, token_message_id
 from participant.machine.events import MessageIngested
 from participant.runtime.api.ingress.input_log import InputLog, Taken, TakenInVain, refusal_code
-from participant.runtime.persistence.disk.folder import Life
+from participant.runtime.persistence.disk.folder import WriterId
 from participant.snapshots.takeover import renamed_delivery
 from protocol.calls import CANCEL_TYPE, SIGNAL, UNDO_PREFIX, encode
 from protocol.control.messages import Ingested
@@ -154,13 +154,13 @@ class InputGate:
         headers: Headers = (),
     ) -> Taken:
         """See `Participant.ingest`. With `call`, the agent keeps its reply."""
-        self._demand_room(agent)
+        self._require_capacity(agent)
         name, version, body = self._program.registry.encode(message)
         return await self._take(agent, name, -version if call else version, body, token, when_busy, headers)
 
     async def cancel(self, agent: str, token: str, by: Headers = ((ORDERED_BY, PROGRAM),)) -> bytes:
         """See `Participant.cancel`. Returns the id of the message, if that runs or waits here."""
-        self._demand_staying()
+        self._require_accepting()
         core = self._core
         target = agent_id(agent)
         found = b""
@@ -169,10 +169,12 @@ class InputGate:
 
         def work() -> dict[bytes, int]:
             unrouted = [message for message, _ in core.machine.router.unrouted if message.target == target]
-            messages = work_of(core.roster.get(target), (*unrouted, *self._coming(target)), self.asleep(target))
+            messages = cancellable_messages(
+                core.roster.get(target), (*unrouted, *self._coming(target)), self.asleep(target)
+            )
             return {message.id: message.commits for message in messages if not message.type.startswith(UNDO_PREFIX)}
 
-        def cancels() -> list[Named]:
+        def cancels() -> list[CancelTarget]:
             nonlocal found
             here = work()
             named = token_message_id(token_hash(core.cluster_identity(), token)) if token else next(iter(here), b"")
@@ -188,18 +190,20 @@ class InputGate:
         if (refusal := core.machine.refusal(target, 0)) is not None:
             raise refusal
         if self.log is None:
-            self._order_volatile(target, cancels(), by)
+            self._cancel_volatile(target, cancels(), by)
         else:
-            await self._logged(self.log.add_order(target, cancels, enters, by))
+            await self._logged(self.log.add_cancellation(target, cancels, enters, by))
         return found
 
     def _coming(self, target: AgentId) -> list[Envelope]:
         return [] if self.log is None else self.log.coming(target)
 
-    def _in_the_way(self, target: AgentId, when_busy: WhenBusy) -> list[Named]:
-        return in_the_way(target, self._core.roster.get(target), self._coming(target), when_busy, self.asleep(target))
+    def _in_the_way(self, target: AgentId, when_busy: WhenBusy) -> list[CancelTarget]:
+        return messages_to_cancel(
+            target, self._core.roster.get(target), self._coming(target), when_busy, self.asleep(target)
+        )
 
-    def _order_volatile(self, target: AgentId, named: list[Named], by: Headers) -> None:
+    def _cancel_volatile(self, target: AgentId, named: list[CancelTarget], by: Headers) -> None:
         if named:
             self._enter_volatile(target, CANCEL_TYPE, SIGNAL, encode(named), by)
 
@@ -209,20 +213,20 @@ class InputGate:
 
     def take_volatile(self, agent: str, message: object, headers: Headers = ()) -> None:
         """See `Participant.ingest_nowait`."""
-        self._demand_staying()
-        self._backpressure.demand_room(agent)
+        self._require_accepting()
+        self._backpressure.require_capacity(agent)
         name, version, body = self._program.registry.encode(message)
         self._enter_volatile(agent, name, version, body, headers)
 
     def take_volatile_or_log(self, agent: str, name: str, version: int, body: bytes, headers: Headers = ()) -> None:
         """`take_volatile` for a thread that has encoded the message, and has not waited."""
         try:
-            self._demand_room(agent)
+            self._require_capacity(agent)
             self._enter_volatile(agent, name, version, body, headers)
         except SnapshotError as error:
             log.warning("dropped an ingest_nowait message for %a from another thread: %s", agent, error)
 
-    async def take_asked(self, request: Ingest) -> Ingested | None:
+    async def take_request(self, request: Ingest) -> Ingested | None:
         """Accept input from the HTTP API. Returns the response, or None if it is unknown whether it was accepted."""
         ignored: list[str] = []
         try:
@@ -237,7 +241,9 @@ class InputGate:
             if not request.encoded:
                 held = self._program.versions.hold_json(request.agent, name, version, body)
                 name, version, body = held or self._program.registry.encode_json(name, version, body, ignored)
-            if (request.call or request.read) and (read := await self.reads.asked(request, name, version, body)):
+            if (request.call or request.read) and (
+                read := await self.reads.serve_request(request, name, version, body)
+            ):
                 return Ingested(
                     session=request.session,
                     request=request.request,
@@ -267,7 +273,7 @@ class InputGate:
     async def _take(
         self, agent: str, name: str, version: int, body: bytes, token: str, when_busy: WhenBusy, headers: Headers
     ) -> Taken:
-        self._demand_room(agent)
+        self._require_capacity(agent)
         target = agent_id(agent)
         cancels = None if when_busy == "wait" else partial(self._in_the_way, target, when_busy)
         if self.log is None:
@@ -277,7 +283,7 @@ class InputGate:
                     f"{self._core.id} keeps no input: give it a folder for local files (local=...) to use tokens",
                 )
             if cancels is not None:
-                self._order_volatile(target, cancels(), BY_NEWER_INPUT)
+                self._cancel_volatile(target, cancels(), BY_NEWER_INPUT)
             return Taken(self._enter_volatile(agent, name, version, body, headers), 0, duplicate=False)
         refusal = self._core.machine.refusal(target, len(body))
         if refusal is not None:
@@ -304,12 +310,12 @@ class InputGate:
         self._core.lifetime.check()
         return added
 
-    def _demand_room(self, agent: str) -> None:
+    def _require_capacity(self, agent: str) -> None:
         """Raise if no input can be taken now. This comes first, so that a refused input has had no effect."""
-        self._demand_staying()
-        self._backpressure.demand_room(agent)
+        self._require_accepting()
+        self._backpressure.require_capacity(agent)
 
-    def _demand_staying(self) -> None:
+    def _require_accepting(self) -> None:
         core = self._core
         machine = core.machine
         if core.lifetime.ended.is_set() or machine.leaving or machine.suspending or self.closed:
@@ -355,13 +361,13 @@ class InputGate:
             delivery = renamed_delivery(delivery, self.renames)
         elif ancestry.named and taken_in != ancestry.incarnation:
             target = delivery[0].target
-            called = ancestry.called(target, taken_in)
+            called = ancestry.current_name(target, taken_in)
             delivery = renamed_delivery(delivery, {target: called} if called != target else {})
-        if self._turn_log is not None and not self._core.machine.has_had(delivery[0]):
+        if self._turn_log is not None and not self._core.machine.is_duplicate(delivery[0]):
             self._turn_log.taken(self.position, delivery[1])
         self._core.feed(MessageIngested(delivery))
         if self._relay is not None:
-            self._relay.look_soon()
+            self._relay.schedule_check()
 
     async def finish(self) -> None:
         """Give the input of a participant without agents a moment to arrive, before the participant stops."""
@@ -399,7 +405,7 @@ class InputGate:
             ticket = self.log.hold(epoch=None, ancestry=machine.ancestry)
         else:
             ticket = self.log.hold(epoch=epoch, position=position, began=began, ancestry=machine.ancestry)
-        life = Life(machine.incarnation, machine.session)
+        life = WriterId(machine.incarnation, machine.session)
         restore = partial(self.log.restore, life, ticket, newest_epoch=machine.newest_epoch)
         name = "input begins" if epoch is None else "input comes again"
         self._core.tasks.spawn(self._let_in(restore, joins=epoch is None), name=name)
@@ -435,7 +441,7 @@ class InputGate:
 class _Sample(NamedTuple):
     """Progress that can be recorded once every channel has acknowledged the item count in `sent`."""
 
-    passed: Passed
+    passed: RelayProgress
     topology: Topology | None
     sent: list[tuple[SendingEnd, int]]
 
@@ -453,34 +459,34 @@ class Relay:
         self._timer: Cancellable | None = None
         self._sample: _Sample | None = None
 
-    def look_soon(self, after_ns: int = RELAY_NOTE_NS) -> None:
+    def schedule_check(self, after_ns: int = RELAY_NOTE_NS) -> None:
         """Schedule a progress check, unless one is pending."""
         if self._timer is None:
             clock = self._core.clock
-            self._timer = clock.call_at(Instant(clock.now() + after_ns), self._look)
+            self._timer = clock.call_at(Instant(clock.now() + after_ns), self._check)
 
-    def _look(self) -> None:
+    def _check(self) -> None:
         self._timer = None
         if self._core.lifetime.ended.is_set():
             return
-        self._note()
-        if self._log.passed != Passed(self._log.position):
-            self.look_soon(RELAY_WAITING_NOTE_NS if self._core.machine.unrouted_bytes else RELAY_NOTE_NS)
+        self._record_progress()
+        if self._log.passed != RelayProgress(self._log.position):
+            self.schedule_check(RELAY_WAITING_NOTE_NS if self._core.machine.unrouted_bytes else RELAY_NOTE_NS)
 
     def close(self) -> None:
         """Record the final progress."""
         if self._timer is not None:
             self._timer.cancel()
-        self._note()
+        self._record_progress()
 
-    def _note(self) -> None:
+    def _record_progress(self) -> None:
         if not self._log.takes_input:
             return
         machine = self._core.machine
         waiting = tuple(message.id for message, _ in machine.router.unrouted if message.source == OUTSIDE)
         peers = machine.router.peers()
         sent = [(peer.sending, peer.sending.sent + len(peer.waiting)) for peer in peers if peer.sending]
-        now = _Sample(Passed(self._log.position, waiting), machine.topology, sent)
+        now = _Sample(RelayProgress(self._log.position, waiting), machine.topology, sent)
         earlier = self._sample
         # Under load some input is always in flight, so fall back to an earlier sample.
         if now.arrived:

@@ -33,9 +33,9 @@ from participant.logs.inputs import (
     InputRecord,
     InputsMissing,
     JoinRecord,
-    Known,
     MarkRecord,
-    Passed,
+    RelayProgress,
+    TokenEntry,
     TokensRecord,
     check_same,
     check_token,
@@ -67,12 +67,12 @@ from protocol.system.failpoints import fp
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
 
-    from participant.agents.hosting.cancelling import Named
+    from participant.agents.hosting.cancelling import CancelTarget
     from participant.logs.inputs import InputDigests, LogRecord
-    from participant.logs.later_input import Sieve
+    from participant.logs.later_input import InputFilter
     from participant.logs.parts import Extent
     from participant.machine.events import Delivery
-    from participant.runtime.persistence.disk.folder import Life, LocalFolder
+    from participant.runtime.persistence.disk.folder import LocalFolder, WriterId
     from participant.runtime.persistence.disk.log import Log
     from protocol.errors import FencedError, SnapshotError, StoreError
     from protocol.headers import Headers
@@ -129,7 +129,7 @@ class InputLog(Part):
         enters: Gives a message to the machine. Called on the event loop with the message, and the incarnation in which
             it was taken (0: not known). Meanwhile `position` is the position of this message.
         mint: Makes the id of the message for an input without a token.
-        had: Digest of an input that an agent here has received, by the id of its message (`HadInputs.digest`).
+        had: Digest of an input that an agent here has received, by the id of its message (`ReceivedInputs.digest`).
         digests: Computes the digests by which a repeated input is recognised.
         failed: Called once when nothing can be written any more.
         bytes_max: Limit for the size of the log.
@@ -195,10 +195,10 @@ class InputLog(Part):
         """Set when all older input has entered, so that new input can be taken."""
         self._ticket = 0
         self._left_out: tuple[LeftOut, ...] = ()
-        self._sieve: Sieve | None = None
+        self._sieve: InputFilter | None = None
         self.position = 0
         """Position of the newest input that has entered."""
-        self._goes_on = False
+        self._resumed = False
         """Whether a turn log was replayed. If so, the join record exists, unless a crash prevented writing it."""
         self._membership_from = 0
         """Position after which the input of this membership entered."""
@@ -221,7 +221,7 @@ class InputLog(Part):
         return not self._closed and (self._entering or (not self._held and bool(self._waiting)))
 
     @property
-    def orders_ahead(self) -> bool:
+    def cancellations_pending(self) -> bool:
         """Whether a cancellation is still to be replayed. No turn may start until then, as it may be the target."""
         return self._entering and self.position < self._index.last_order
 
@@ -250,7 +250,7 @@ class InputLog(Part):
         await self._log.log.open()
         await self._catch_up()
 
-    async def taken_over(self, life: Life | None = None) -> None:
+    async def taken_over(self, life: WriterId | None = None) -> None:
         """Read what the previous writer appended since `open`. If `life` is given, fence that writer first.
 
         A supervisor may start this process while the previous one is still acknowledging input.
@@ -323,9 +323,9 @@ class InputLog(Part):
         self.halt()
         self._cuts.clear()
         self._cut_records.clear()
-        self._index.enter(self._of())
+        self._index.enter(self._stored_identity())
         self.position = self.enters_after(epoch, position, ancestry) if began is None or position is None else position
-        self._goes_on = began is not None
+        self._resumed = began is not None
         self._left_out = () if ancestry is None else ancestry.left_out
         self._sieve = None
         self._membership_from = self.position if began is None else began
@@ -338,7 +338,7 @@ class InputLog(Part):
             return self._begins_at(epoch, ancestry)
         return position
 
-    def _of(self) -> str:
+    def _stored_identity(self) -> str:
         identity = self._cluster()
         return "" if identity == self._name else identity
 
@@ -380,7 +380,7 @@ class InputLog(Part):
 
         return await asyncio.to_thread(later_inputs, self._records, epoch, rules)
 
-    async def restore(self, life: Life, ticket: int, *, newest_epoch: int = 0) -> int:
+    async def restore(self, life: WriterId, ticket: int, *, newest_epoch: int = 0) -> int:
         """Replay the input after the position set by `hold`, then accept new input.
 
         Fresh agents get no replay, unless rollbacks undid this participant's earlier memberships while it was down.
@@ -408,7 +408,7 @@ class InputLog(Part):
         if ticket == self._ticket:
             self._entering = False
 
-    async def _restore(self, life: Life, ticket: int, newest_epoch: int) -> int:
+    async def _restore(self, life: WriterId, ticket: int, newest_epoch: int) -> int:
         await self._begin(life, ticket)
         position = self.position
         first = self._log.extent.first
@@ -418,41 +418,41 @@ class InputLog(Part):
             self.lost = self.lost or f"{lost}: what was acknowledged after it is lost"
             log.warning("%s: %s: what was acknowledged after it is lost", self._log.where, lost)
             carried = self._index.carried(self._log.next)
-            self._log.start_anew([encode_record(carried)], first=position + 1)
+            self._log.reset_with([encode_record(carried)], first=position + 1)
             await self._log.wait_durable(position + 1)
-            self._demand(ticket)
+            self._check_ticket(ticket)
         elif first > position + 1:
             log.warning("%s", InputsMissing(self._log.where, wanted=position + 1, first=first))
             self.lost = f"the restore continued without the inputs from {position + 1} to {first - 1}"
             self._index.forget(position + 1, first)
             self.position = first - 1
-        if not (self._goes_on and self._index.joined_from(self._membership_from, life.incarnation)):
+        if not (self._resumed and self._index.joined_from(self._membership_from, life.incarnation)):
             if self._relays and not 0 <= self.passed.position <= self.position:
                 # After the join record below, only this record shows the next process what is still to be relayed.
-                self.note_passed(Passed(self.position, self.passed.waiting))
+                self.note_passed(RelayProgress(self.position, self.passed.waiting))
             # If a rollback undoes this incarnation and goes to an epoch without this participant, its input begins at
             # this record.
-            record = JoinRecord(newest_epoch, self._membership_from, life.incarnation, self._of())
+            record = JoinRecord(newest_epoch, self._membership_from, life.incarnation, self._stored_identity())
             number = self._log.append(encode_record(record))
             self._index.apply(number, record)
             await self._log.wait_durable(number)
-            self._demand(ticket)
+            self._check_ticket(ticket)
         await self._write_unpassed(first, ticket)
         self._writable.set()
         if self._left_out:
             await self._make_sieve(ticket)
         count = await self._replay(ticket)
-        self._let_go(ticket)
+        self._open_for_input(ticket)
         return count
 
     async def _make_sieve(self, ticket: int) -> None:
-        from participant.logs.later_input import Sieve, cuts_in
+        from participant.logs.later_input import InputFilter, cuts_in
 
         oldest = self._index.taken_in(self.position + 1)
         epochs = {rule.epoch for rule in self._left_out if not rule.named and rule.incarnation > oldest}
         cuts = await asyncio.to_thread(cuts_in, self._records, epochs)
-        self._demand(ticket)
-        self._sieve = Sieve(self._left_out, cuts)
+        self._check_ticket(ticket)
+        self._sieve = InputFilter(self._left_out, cuts)
 
     async def _write_unpassed(self, first: int, ticket: int) -> None:
         """Re-append input that an earlier relaying process may not have delivered, so that it is replayed."""
@@ -471,18 +471,18 @@ class InputLog(Part):
                         written.add(message)
                         if number <= end:
                             to_resend.append(record)
-            self._demand(ticket)
+            self._check_ticket(ticket)
             for record in to_resend:
                 self._log.append(encode_record(InputRecord(b"", record.digest, record.envelope)))
             if gone := len(waiting - written):
                 log.warning("%s: %d inputs that waited for a host were dropped to free space", self._log.where, gone)
-        self.note_passed(Passed(end) if self._relays else NO_RELAY)
+        self.note_passed(RelayProgress(end) if self._relays else NO_RELAY)
         if self.passed != passed:
             await self._log.wait_durable(self._log.next - 1)
-            self._demand(ticket)
+            self._check_ticket(ticket)
 
     @property
-    def passed(self) -> Passed:
+    def passed(self) -> RelayProgress:
         """The latest recorded relay progress."""
         return self._index.passed
 
@@ -491,27 +491,27 @@ class InputLog(Part):
         """Whether all older input has entered, and records can be written."""
         return not self._held and self._log.log.failure is None
 
-    def note_passed(self, passed: Passed) -> None:
+    def note_passed(self, passed: RelayProgress) -> None:
         """Record how much input has reached its hosts. Losing this record in a crash only causes more resends."""
         if passed != self.passed:
             record = TokensRecord((), passed=passed)
             self._index.apply(self._log.append(encode_record(record)), record)
 
-    async def _begin(self, life: Life, ticket: int) -> None:
+    async def _begin(self, life: WriterId, ticket: int) -> None:
         """Wait for the disk, then write as this process in the new incarnation."""
-        self._demand(ticket)
+        self._check_ticket(ticket)
         if self._truncating is not None:
             await asyncio.wait({self._truncating})
         await self._log.wait_durable()
-        self._demand(ticket)
+        self._check_ticket(ticket)
         await self.taken_over(life)
-        self._demand(ticket)
-        self._index.enter(self._of())
+        self._check_ticket(ticket)
+        self._index.enter(self._stored_identity())
         self.begun = True
         # Inputs that were written and have not entered are in the log, so they enter from there.
         self._waiting.clear()
 
-    def _demand(self, ticket: int) -> None:
+    def _check_ticket(self, ticket: int) -> None:
         if self._ticket != ticket or self._closed:
             raise RecoveryError(f"{self._participant}: a newer incarnation has superseded this restore")
 
@@ -524,7 +524,7 @@ class InputLog(Part):
         batches = self._log.read(position)
         count = 0
         while (batch := await asyncio.to_thread(next, batches, None)) is not None:
-            self._demand(ticket)
+            self._check_ticket(ticket)
             records = decode_records(bytes(batch.body), self._log.where)
             for number, record in inputs_of(batch.first, records):
                 if position < number <= end:
@@ -532,13 +532,13 @@ class InputLog(Part):
                     count += 1
                     if count % REPLAYED_AT_ONCE == 0:
                         await asyncio.sleep(0)
-                        self._demand(ticket)
-        self._demand(ticket)
+                        self._check_ticket(ticket)
+        self._check_ticket(ticket)
         self._counts["replayed"] += count
         return count
 
-    def _let_go(self, ticket: int) -> None:
-        self._demand(ticket)
+    def _open_for_input(self, ticket: int) -> None:
+        self._check_ticket(ticket)
         self._held = False
         self._open.set()
         self._let_enter()
@@ -567,7 +567,7 @@ class InputLog(Part):
         body: bytes,
         *,
         token: str = "",
-        cancels: Callable[[], list[Named]] | None = None,
+        cancels: Callable[[], list[CancelTarget]] | None = None,
         headers: Headers = (),
     ) -> Taken:
         """Take an input. When this returns, the input is durable and has entered.
@@ -609,23 +609,23 @@ class InputLog(Part):
         data = encode_envelope(envelope)
         if len(data) > MESSAGE_BYTES_MAX:
             raise too_long(type_name, len(data))
-        self._check_room(len(data))
+        self._check_capacity(len(data))
         if cancels is not None and (named := cancels()):
-            self._append_order(target, named, BY_NEWER_INPUT)
+            self._append_cancellation(target, named, BY_NEWER_INPUT)
         number = self._append(InputRecord(hashed, digests[0], data), envelope)
         self._let_enter()
         await self._log.wait_durable(number)
         self._counts["taken"] += 1
         return Taken(identity, number, duplicate=False)
 
-    async def add_order(
-        self, target: AgentId, cancels: Callable[[], list[Named]], enters: Callable[[], None], by: Headers = ()
+    async def add_cancellation(
+        self, target: AgentId, cancels: Callable[[], list[CancelTarget]], enters: Callable[[], None], by: Headers = ()
     ) -> None:
         """Log a cancellation. `cancels` is called once the log is writable, and `enters` just before delivery."""
         await self._wait_open()
         if named := cancels():
-            self._check_room(0)
-            number = self._append_order(target, named, by)
+            self._check_capacity(0)
+            number = self._append_cancellation(target, named, by)
             self._ordering[number] = enters
             try:
                 self._let_enter()
@@ -642,7 +642,7 @@ class InputLog(Part):
         if self._closed:
             raise Refused("ended", f"{self._participant} has ended")
 
-    def _append_order(self, target: AgentId, named: list[Named], by: Headers) -> int:
+    def _append_cancellation(self, target: AgentId, named: list[CancelTarget], by: Headers) -> int:
         cancellation = Envelope(self._mint(), OUTSIDE, target, CANCEL_TYPE, SIGNAL, encode_record(named), headers=by)
         return self._append(InputRecord(b"", b"", encode_envelope(cancellation)), cancellation)
 
@@ -654,14 +654,14 @@ class InputLog(Part):
         self._waiting_bytes += len(record.envelope)
         return number
 
-    def _known_here(self, identity: MessageId, digests: tuple[bytes, ...]) -> Known | None:
+    def _known_here(self, identity: MessageId, digests: tuple[bytes, ...]) -> TokenEntry | None:
         had = self._had(identity)
         if had is None:
             return None
         check_same(had, *digests)
-        return Known(digests[0], 0)
+        return TokenEntry(digests[0], 0)
 
-    def _check_room(self, size: int) -> None:
+    def _check_capacity(self, size: int) -> None:
         used = self.size + self._waiting_bytes
         if self._waiting_bytes + size > WAITING_BYTES_MAX:
             self._counts["refused"] += 1
@@ -707,7 +707,7 @@ class InputLog(Part):
         number = self._cut_records[epoch] = self._log.append(encode_record(record))
         self._index.apply(number, record)
 
-    async def noted(self, epoch: int) -> None:
+    async def wait_cut_durable(self, epoch: int) -> None:
         """Wait until the log says which inputs an epoch holds. The participant reports its part only after that.
 
         After a rollback, input that came after the cut must be replayed. A participant that is in the epoch finds the
@@ -753,11 +753,11 @@ class InputLog(Part):
 
     def _truncate(self, *, full: bool = False) -> None:
         if self._truncating is None and not self._closed:
-            work = self._tidy(full=full)
+            work = self._compact(full=full)
             self._truncating = asyncio.get_running_loop().create_task(work, name="delete old input")
             self._truncating.add_done_callback(self._truncated)
 
-    async def _tidy(self, *, full: bool) -> None:
+    async def _compact(self, *, full: bool) -> None:
         grown = self._log.appended_bytes >= self._truncate_at
         await self._delete(full=full)
         if grown and self.size > LONG_BYTES:

@@ -24,7 +24,7 @@ import msgspec
 
 from participant.agents.agent import Agent
 from participant.agents.calls.answer_types import encode_answer, returned_by
-from participant.agents.calls.answers import failure_sentence, rejection, rejection_in
+from participant.agents.calls.answers import failure_message, rejection, rejection_in
 from participant.agents.hosting.host import decode_envelope
 from participant.agents.hosting.in_threads import THREAD_HOOKS
 from participant.agents.messaging import redefinition
@@ -88,7 +88,7 @@ _HEAD_BYTES_MAX: Final = 4096
 """Bytes reserved for the envelope of an answer."""
 
 
-class _Asked:
+class _ReadContext:
     def __init__(self, request: Envelope, wall: Callable[[], int]) -> None:
         self.message_id = request.id
         self.source = request.source
@@ -121,7 +121,7 @@ class Reads(Part):
         self._loading = asyncio.Semaphore(WAKE_READERS_MAX)
         self._hosted = {kind: cls for cls in program.classes for kind in cls.__cleancut_kinds__}
         self._declared: dict[str, type[Agent]] = {agent.id: type(agent) for agent in program.agents}
-        self._told: dict[tuple[str, str], bool] = {}
+        self._reported: dict[tuple[str, str], bool] = {}
         """Whether (kind, message type) is a read, as reported by a host in the current topology."""
         self._halts = self._count = self._failures = 0
         self.serving: set[tuple[bytes, int]] = set()
@@ -149,7 +149,7 @@ class Reads(Part):
         """Whether an agent is not here, and a restore or a handover that is under way may bring it."""
         core = self._core
         machine = self._core.machine
-        if self._scheduler.running and not machine.router.is_away(agent):
+        if self._scheduler.running and not machine.router.is_moving(agent):
             return False
         stays = not (core.lifetime.ended.is_set() or machine.leaving or machine.suspending)
         known = agent in self._declared or agent.partition("/")[0] in self._program.factories
@@ -178,7 +178,7 @@ class Reads(Part):
         """A cheap filter for `is_read` that spares ordinary calls from encoding the message."""
         cls = self.class_of(agent_id(agent))
         if cls is None:
-            return _as_classes_say(agent.partition("/")[0], message, redefinition.definitions) is not False
+            return _is_read_by_classes(agent.partition("/")[0], message, redefinition.definitions) is not False
         return _has_reads(cls) or message.__module__ == "protocol.undo.orders"
 
     def is_read(self, agent: str, name: str, version: int, message: type | None = None) -> bool | None:
@@ -188,12 +188,12 @@ class Reads(Part):
         if (cls := self.class_of(agent)) is not None:
             return _has_reads(cls) and self._handler(cls, name, version) is not None
         kind = agent.partition("/")[0]
-        declared = None if message is None else _as_classes_say(kind, message, redefinition.definitions)
-        return self._told.get((kind, name), declared)
+        declared = None if message is None else _is_read_by_classes(kind, message, redefinition.definitions)
+        return self._reported.get((kind, name), declared)
 
-    def told(self, agent: str, name: str, *, is_read: bool) -> None:
+    def record_host_answer(self, agent: str, name: str, *, is_read: bool) -> None:
         """Cache a host's report of whether this message type is a read."""
-        self._told[agent.partition("/")[0], name] = is_read
+        self._reported[agent.partition("/")[0], name] = is_read
 
     def _handler(self, cls: type[Agent], name: str, version: int) -> Handler | None:
         registry = self._program.registry
@@ -223,7 +223,7 @@ class Reads(Part):
                     continue
                 try:
                     if request.type == LOOK_TYPE:
-                        if (seen := await self._look(agent, request.body)) is not None:
+                        if (seen := await self._query_undo(agent, request.body)) is not None:
                             return Answer(request.id, to, *_encoded(seen, Any, agent), read=True)
                     elif (instance := await self._agent(agent)) is not None:
                         self._count += 1
@@ -239,16 +239,16 @@ class Reads(Part):
             await asyncio.sleep(_PAUSE_SECONDS)
         return None
 
-    async def _look(self, agent: str, body: bytes) -> object:
+    async def _query_undo(self, agent: str, body: bytes) -> object:
         """Answer an undo preview query. This wakes the agent for its timers and files. Returns None to retry."""
-        from participant.agents.undo import looks
+        from participant.agents.undo import queries
         from protocol.undo.orders import Look
 
         keeps = (self.class_of(agent) or Agent).__cleancut_undo__
         host = (self._core.roster.get(agent) or self._sleepers.wake(agent)) if keeps else None
         if host is not None and (host.stored is not None or host.beginning or host.lacks_code):
             return None
-        return await looks.answer(agent, keeps, host, msgspec.msgpack.decode(body, type=Look))
+        return await queries.answer(agent, keeps, host, msgspec.msgpack.decode(body, type=Look))
 
     async def _run_with_files(self, agent: Agent, request: Envelope) -> tuple[str, bytes]:
         """A workspace is fetched only for a read that asks for its folder."""
@@ -276,7 +276,7 @@ class Reads(Part):
             raise LocalProtocolError(f"{type(agent).__name__} has no read-only handler for {name!r} at {self._core.id}")
         known = registry.find(name, version) or registry.generic_among(agent.__cleancut_handlers__, name, version)
         assert known is not None, "it has a handler"
-        asked = _Asked(request, self._scheduler.calls.time_of_day)
+        asked = _ReadContext(request, self._scheduler.calls.time_of_day)
         body = registry.converted(name, version, request.body)
         value = entry.function(agent, asked, known.schema.read(body, registry.fields_elsewhere.get(name, ())))
         if inspect.iscoroutine(value):
@@ -342,7 +342,7 @@ class Reads(Part):
         """Build the envelope for an external caller's read."""
         return Envelope(os.urandom(MESSAGE_ID_BYTES), OUTSIDE, agent_id(agent), name, -version, body, headers=headers)
 
-    async def asked(self, request: Ingest, name: str, version: int, body: bytes) -> tuple[str, bytes] | None:
+    async def serve_request(self, request: Ingest, name: str, version: int, body: bytes) -> tuple[str, bytes] | None:
         """Serve an API request. Returns `Ingested.message` and `Ingested.reply`, or None if it is not a read.
 
         Raises:
@@ -373,7 +373,7 @@ class Reads(Part):
         if answer.value or answer.error:
             document = document_of(cls, answer, raw=request.encoded)
         else:
-            document = {"state": FAILED, "reason": failure_sentence(agent, b"", answer.reason, read=True)}
+            document = {"state": FAILED, "reason": failure_message(agent, b"", answer.reason, read=True)}
         data = msgspec.json.encode(document)
         if len(data) + _HEAD_BYTES_MAX > CONTROL_BYTES_MAX:
             raise LimitExceeded(f"the reply has {len(data)} bytes as JSON; the limit is {CONTROL_BYTES_MAX}")
@@ -411,14 +411,14 @@ class Reads(Part):
                 # A departing participant or shard must send nothing after its final cut.
                 sends = scheduler.running and not scheduler.paused and agent not in scheduler.held
                 if answer is not None and sends and halts == self._halts and self._core.machine.router.is_here(agent):
-                    scheduler.calls.tell(agent, request.source, ANSWER_TYPE, answer)
+                    scheduler.calls.send_signal(agent, request.source, ANSWER_TYPE, answer)
         finally:
             self.serving.discard((request.id, halts))
             self._core.wake()
 
     def entered(self, effect: EnterTopology) -> None:
         """See `Part`. A new host may have other code."""
-        self._told.clear()
+        self._reported.clear()
         if effect.first:
             self._take_waiting(self._core.roster.hosts)
 
@@ -461,7 +461,7 @@ _has_reads: Final[Callable[[Any], bool]] = lru_cache(1024)(_any_read)
 
 
 @lru_cache(1024)
-def _as_classes_say(kind: str, message: type, _definitions: int) -> bool | None:
+def _is_read_by_classes(kind: str, message: type, _definitions: int) -> bool | None:
     """Whether the imported agent classes handle this as a read. None if none handles it, or if they disagree."""
     classes = cast("list[type[Agent]]", list(subclasses_of(Agent)))
     entries = (_entry(cls, message) for cls in classes if kind in cls.__cleancut_kinds__)

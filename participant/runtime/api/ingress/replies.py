@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
-from participant.agents.calls.answers import FORGOTTEN, failure_sentence
+from participant.agents.calls.answers import FORGOTTEN, failure_message
 from participant.logs.inputs import came_with_token, token_hash, token_message_id
 from participant.machine.events import EpochWanted
 from participant.runtime.api.ingress.reply_json import document_of
@@ -77,7 +77,7 @@ class Outcome(NamedTuple):
     reason: str = ""
 
 
-class _Left(NamedTuple):
+class _CachedOutcome(NamedTuple):
     """An outcome cached briefly after its agent was deleted or dropped the reply. It is not saved in epochs."""
 
     agent: str
@@ -121,12 +121,12 @@ class Replies(Part):
         self.answered = AnsweredCalls()
         self.after_recover = False
         """True after ``cleancut recover``, when it is unknown which calls were answered. Enables `delivered`."""
-        self._again: dict[bytes, AnsweredCall] = {}
+        self._maybe_answered: dict[bytes, AnsweredCall] = {}
         self._named = 0
-        """How many calls in `_again` have been reported."""
+        """How many calls in `_maybe_answered` have been reported."""
         self._stored = StoredReplies(core, sleepers, store)
-        self._left: OrderedDict[bytes, _Left] = OrderedDict()
-        self._left_bytes = 0
+        self._cached: OrderedDict[bytes, _CachedOutcome] = OrderedDict()
+        self._cached_bytes = 0
         self._failing: dict[bytes, str] = {}
         """Calls that are tried again -> the error of their last attempt."""
         self._waking: dict[str, dict[bytes, None]] = {}
@@ -139,13 +139,13 @@ class Replies(Part):
         # A client that polls by repeating its request would otherwise retry for ever, and never see a rejection.
         if request in self._retried:
             return
-        outcome = self._look(agent, request, new=True)
+        outcome = self._current_outcome(agent, request, new=True)
         host = self._core.roster.get(agent)
         if host is None or not host.agent.__cleancut_retry_points__:
             return
         if agent in self._waking:
             await self.wait(agent, request, 0)
-            outcome = self._look(agent, request, new=True)
+            outcome = self._current_outcome(agent, request, new=True)
             host = self._core.roster.get(agent)
         if host is not None and outcome.answer is not None and outcome.answer.retryable and retry(host, request):
             self._logged.pop(request, None)
@@ -166,7 +166,7 @@ class Replies(Part):
         Raises:
             SnapshotError: The log of turns does not work.
         """
-        if self._is_logged(request) and (outcome := self._look(agent, request, new=new)).state == ANSWERED:
+        if self._is_logged(request) and (outcome := self._current_outcome(agent, request, new=new)).state == ANSWERED:
             self._note_answered(agent, request, token)
             return outcome
         loop = asyncio.get_running_loop()
@@ -178,7 +178,7 @@ class Replies(Part):
         try:
             while True:
                 changed.clear()
-                outcome = self._look(agent, request, new=new)
+                outcome = self._current_outcome(agent, request, new=new)
                 until = deadline
                 if outcome.state in {ELSEWHERE, NO_REPLY}:
                     return outcome
@@ -226,14 +226,16 @@ class Replies(Part):
         if not surely:
             until = self._core.clock.now() + FORGOTTEN_REPLY_NS
             size = len(answer.value) + len(answer.error)
-            self._left[answer.request] = _Left(agent, type(host.agent), Outcome(ANSWERED, answer), until, size)
-            self._left_bytes += size
+            self._cached[answer.request] = _CachedOutcome(
+                agent, type(host.agent), Outcome(ANSWERED, answer), until, size
+            )
+            self._cached_bytes += size
 
-    def _look(self, agent: str, request: bytes, *, new: bool) -> Outcome:
+    def _current_outcome(self, agent: str, request: bytes, *, new: bool) -> Outcome:
         core = self._core
         if not self._running:
             return Outcome(PENDING)
-        if (cached := self._left_of(request)) is not None and cached.agent == agent:
+        if (cached := self._cached_outcome(request)) is not None and cached.agent == agent:
             return cached.outcome
         host = core.roster.get(agent)
         if host is None and self._scheduler.running:
@@ -251,7 +253,7 @@ class Replies(Part):
         if answer is not None:
             return _outcome(agent, answer)
         if letter := host.letters.get(request):
-            return Outcome(FAILED, reason=failure_sentence(agent, request, letter.reason))
+            return Outcome(FAILED, reason=failure_message(agent, request, letter.reason))
         if new or core.machine.inputs.digest(request) is None or _waits_at(host, request):
             return Outcome(PENDING)
         return Outcome(NO_REPLY, reason=NO_REPLY_REASON)
@@ -326,7 +328,9 @@ class Replies(Part):
                 return {"state": PENDING, "agent": sleeper.agent, "message": request.hex()}
         if core.machine.inputs.digest(request) is None:
             return {"state": ELSEWHERE}
-        agent = cached.agent if (cached := self._left_of(request)) is not None else self._stored.agent_of(request)
+        agent = (
+            cached.agent if (cached := self._cached_outcome(request)) is not None else self._stored.agent_of(request)
+        )
         if agent is None and may_read:
             await self._stored.read(_STORE_SECONDS)
             return await self._find(token, may_read=False)
@@ -337,7 +341,7 @@ class Replies(Part):
     async def _read(self, query: ReadReply) -> dict[str, Any]:
         state, answer, reason = await self.wait(query.agent, query.message, query.wait_ms / 1000, token=query.called)
         host = self._core.roster.get(query.agent)
-        cached = self._left.get(query.message)
+        cached = self._cached.get(query.message)
         cls: type[Agent] | None = None
         if host is not None:
             cls = type(host.agent)
@@ -367,7 +371,7 @@ class Replies(Part):
         if len(self._failing) > REPLIES_MAX:
             del self._failing[next(iter(self._failing))]
 
-    def look_again(self, agent: str) -> None:
+    def recheck_callers(self, agent: str) -> None:
         """Notify the callers that were waiting for this agent to finish waking."""
         self._wake(self._waking.pop(agent, ()))
 
@@ -380,27 +384,28 @@ class Replies(Part):
             if not awaited_only or answer.request in self._waiting
         }
         outcomes |= {
-            request: Outcome(FAILED, reason=failure_sentence(host.id, request, FORGOTTEN)) for request in dropped
+            request: Outcome(FAILED, reason=failure_message(host.id, request, FORGOTTEN)) for request in dropped
         }
         until = self._core.clock.now() + FORGOTTEN_REPLY_NS
         self._expire()
-        self._left.update(
-            (request, _Left(host.id, type(host.agent), outcome, until)) for request, outcome in outcomes.items()
+        self._cached.update(
+            (request, _CachedOutcome(host.id, type(host.agent), outcome, until))
+            for request, outcome in outcomes.items()
         )
-        self.look_again(host.id)
+        self.recheck_callers(host.id)
 
-    def _left_of(self, request: bytes) -> _Left | None:
+    def _cached_outcome(self, request: bytes) -> _CachedOutcome | None:
         self._expire()
-        return self._left.get(request)
+        return self._cached.get(request)
 
     def _expire(self) -> None:
-        while self._left:
-            request, oldest = next(iter(self._left.items()))
-            fits = len(self._left) <= REPLIES_MAX and self._left_bytes - oldest.size <= REPLIES_BYTES_MAX
+        while self._cached:
+            request, oldest = next(iter(self._cached.items()))
+            fits = len(self._cached) <= REPLIES_MAX and self._cached_bytes - oldest.size <= REPLIES_BYTES_MAX
             if request in self._waiting or (fits and oldest.until > self._core.clock.now()):
                 return
-            self._left_bytes -= oldest.size
-            del self._left[request]
+            self._cached_bytes -= oldest.size
+            del self._cached[request]
 
     def entered(self, effect: EnterTopology) -> None:
         if effect.first:
@@ -419,18 +424,18 @@ class Replies(Part):
     def delivered(self, deliveries: Iterable[Delivery]) -> None:
         """Report calls that were accepted before `cleancut recover`, because they may already have been answered."""
         core = self._core
-        had = len(self._again)
+        had = len(self._maybe_answered)
         for message, _ in deliveries:
             is_old = message.source == OUTSIDE and message.is_call and message.taken_in < core.machine.incarnation
-            if is_old and len(self._again) < ANSWERED_CALLS_MAX:
+            if is_old and len(self._maybe_answered) < ANSWERED_CALLS_MAX:
                 call = AnsweredCall(core.id, 0, message.taken_in, 0, message.target, message.origin)
-                self._again.setdefault(message.id, call)
-        if self._named == had < len(self._again):
-            asyncio.get_running_loop().call_soon(self._name_undone)
+                self._maybe_answered.setdefault(message.id, call)
+        if self._named == had < len(self._maybe_answered):
+            asyncio.get_running_loop().call_soon(self._report_undone)
 
-    def _name_undone(self) -> None:
-        calls = list(self._again.values())[self._named :]
-        self._named = len(self._again)
+    def _report_undone(self) -> None:
+        calls = list(self._maybe_answered.values())[self._named :]
+        self._named = len(self._maybe_answered)
         self.answered.add_undone(calls, self._core.clock.now())
         for line in undone_lines(calls):
             log.warning("%s", line)
@@ -464,8 +469,8 @@ class Replies(Part):
         self._halts += 1
         self._unsaved.clear()
         self._retried.clear()
-        self._left.clear()
-        self._left_bytes = 0
+        self._cached.clear()
+        self._cached_bytes = 0
         self._cuts.clear()
         self._logged.clear()
         self._settle(0)
@@ -481,7 +486,7 @@ class Replies(Part):
 
 def _outcome(agent: str, answer: Answer) -> Outcome:
     if answer.reason == CANCELLED:
-        return Outcome(CANCELLED, reason=failure_sentence(agent, answer.request, CANCELLED))
+        return Outcome(CANCELLED, reason=failure_message(agent, answer.request, CANCELLED))
     if answer.reason.startswith(LEFT_OUT):
         return Outcome(CANCELLED, reason=f"the call of {agent} was {answer.reason}")
     return Outcome(ANSWERED, answer)

@@ -31,16 +31,16 @@ from participant.agents.streaming import (
     without_buffer,
 )
 from participant.runtime.api.ingress.reply_json import model_json
-from participant.runtime.base.news import News
+from participant.runtime.base.notifier import Notifier
 from participant.runtime.base.part import Part
-from participant.runtime.execution.replay.strands import this_thread
+from participant.runtime.execution.replay.children import this_thread
 from participant.state.warn_once import warn_once
 from protocol.calls import CALL, encode
 from protocol.control.messages import Consulted
 from protocol.envelope import OUTSIDE
 from protocol.epochs.contents import decode_value
 from protocol.limits import (
-    CIRCLE_AGENTS_MAX,
+    CYCLE_AGENTS_MAX,
     STREAM_ITEM_BYTES_MAX,
     STREAM_KEPT_NS,
     STREAM_PEER_BYTES_PER_SECOND,
@@ -89,8 +89,8 @@ class Streams(Part):
         self._filled: OrderedDict[bytes, Buffer] = OrderedDict()
         """The non-empty buffers, least recently written first."""
         self._size = 0
-        self._listeners: dict[bytes, set[News]] = {}
-        self._asked: News | None = None
+        self._listeners: dict[bytes, set[Notifier]] = {}
+        self._asked: Notifier | None = None
         """Ends the coordinator's current long poll."""
         self._leaving: dict[str, list[_Passed]] = {}
         self._leaving_bytes = 0
@@ -154,7 +154,7 @@ class Streams(Part):
 
     def _pass_up(self, message: Envelope | None, record: Record) -> None:
         """Forward a streamed record up the call chain of `message`."""
-        for _ in range(len(self._core.roster.hosts) + CIRCLE_AGENTS_MAX):  # Bounded, because calls can form a cycle.
+        for _ in range(len(self._core.roster.hosts) + CYCLE_AGENTS_MAX):  # Bounded, because calls can form a cycle.
             if message is None or not message.is_call:
                 return
             if message.source == OUTSIDE:
@@ -237,7 +237,7 @@ class Streams(Part):
         while self._size > STREAMS_BYTES_MAX:
             self._empty(next(iter(self._filled)))
         for news in self._listeners.get(call.id, ()):
-            news.tell()
+            news.notify()
 
     def _empty(self, call: bytes) -> None:
         if (buffer := self._filled.pop(call, None)) is not None:
@@ -268,7 +268,7 @@ class Streams(Part):
         self._size = 0
         for listeners in self._listeners.values():
             for news in listeners:
-                news.tell()
+                news.notify()
 
     def statistics(self) -> dict[str, int]:
         return {"stream_items": self._items, "stream_bytes": self._size}
@@ -282,7 +282,7 @@ class Streams(Part):
         return without_buffer(last_id) if self._core.machine.router.is_here(agent) else []
 
     async def _wait(
-        self, calls: Sequence[bytes], news: News, seconds: float, poll: Callable[[], list[Any]]
+        self, calls: Sequence[bytes], news: Notifier, seconds: float, poll: Callable[[], list[Any]]
     ) -> list[Any]:
         """Return the result of `poll`. If it is empty, wait for activity on these streams and poll once more."""
         if (results := poll()) or not seconds:
@@ -298,20 +298,20 @@ class Streams(Part):
                     del self._listeners[call]
         return poll()
 
-    async def read(self, agent: str, call: bytes, last_id: str, seconds: float, news: News) -> list[Event]:
+    async def read(self, agent: str, call: bytes, last_id: str, seconds: float, news: Notifier) -> list[Event]:
         """Return the next events of a local stream, waiting up to `seconds` if there are none."""
         return await self._wait((call,), news, seconds, lambda: self._after(agent, call, last_id))
 
     async def page(self, listener: Listener, seconds: float) -> bytes:
         """As `read`, in JSON."""
-        events = await self.read(listener.agent, listener.message, listener.after, seconds, News())
+        events = await self.read(listener.agent, listener.message, listener.after, seconds, Notifier())
         return msgspec.json.encode([_shown(event, raw=listener.raw) for event in events])
 
     async def serve(self, asked: Consult, query: ReadStreams) -> Consulted:
         """Serve a coordinator's long poll. It lists all current listeners, so it supersedes the previous poll."""
         if self._asked is not None:
-            self._asked.tell()
-        news = self._asked = News()
+            self._asked.notify()
+        news = self._asked = Notifier()
 
         def poll() -> list[tuple[int, msgspec.Raw]]:
             pages = []

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 
 class ActivityReporter(Part):
-    """The reports of one participant. The driver calls `received` and `look` only while `on` is set."""
+    """The reports of one participant. The driver calls `received` and `report` only while `on` is set."""
 
     def __init__(self, core: Core, *, control: Control, turns: Callable[[], int], logged: bool) -> None:
         self._core = core
@@ -41,7 +41,7 @@ class ActivityReporter(Part):
         self.stop()
         self.on = triggers is not None
         self._meter.watch(triggers)
-        self.look()
+        self.report()
 
     def received(self, deliveries: Iterable[Delivery]) -> None:
         """Count the bytes delivered to local agents."""
@@ -52,37 +52,37 @@ class ActivityReporter(Part):
         if not self._logged:
             self._outputs += 1
 
-    def look(self) -> None:
+    def report(self) -> None:
         """Report what the leader does not know yet."""
         if not self.on:
             return
-        report = self._meter.look(self._core.machine.session, self._counts(), self._core.clock.now())
+        report = self._meter.poll(self._core.machine.session, self._counts(), self._core.clock.now())
         if report is not None:
             self._control.send(report)
-        if self._timer is None and (at := self._meter.look_at) is not None:
-            self._timer = self._core.clock.call_at(at, self._time_came)
+        if self._timer is None and (at := self._meter.next_poll_at) is not None:
+            self._timer = self._core.clock.call_at(at, self._on_timer)
 
-    def _time_came(self) -> None:
+    def _on_timer(self) -> None:
         self._timer = None
-        self.look()
+        self.report()
 
     def _counts(self) -> Counts:
         return Counts(self._turns(), self._bytes, self._outputs)
 
     def cut(self, epoch: Epoch) -> None:
         self._meter.cut(epoch, self._counts())
-        self.look()
+        self.report()
 
     def committed(self, epoch: Epoch) -> None:
         self._meter.committed(epoch)
 
     def dropped(self, epoch: Epoch) -> None:
         self._meter.dropped(epoch)
-        self.look()
+        self.report()
 
     def halt(self) -> None:
         self._meter.halt(self._counts())
-        self.look()
+        self.report()
 
     def stop(self) -> None:
         self.on = False

@@ -51,7 +51,7 @@ if TYPE_CHECKING:
     from participant.runtime.execution.turns.held_messages import HeldMessages
     from participant.runtime.shared.core import Core
     from participant.runtime.shared.event_stream import EventStream
-    from participant.runtime.shared.lease import LeaseKeeper
+    from participant.runtime.shared.lease import LeaseManager
     from participant.runtime.shared.program import Program
     from participant.runtime.shared.resources import Resources
     from protocol.control.messages import FromCoordinator, Heartbeat
@@ -74,7 +74,7 @@ class CoordinatorLink:
         retention: Retention,
         activity: ActivityReporter,
         history: Recorder,
-        lease: LeaseKeeper,
+        lease: LeaseManager,
         departure: Departure,
         output_delivery: OutputDelivery,
         input_log: InputLog | None,
@@ -129,7 +129,7 @@ class CoordinatorLink:
             message = msgspec.structs.replace(message, base=self._retention.base)
         self._control.send(message)
         if isinstance(message, EpochFailed):
-            self._events.tell(EpochPartFailed(epoch=message.epoch, phase=message.phase, cause=message.cause))
+            self._events.publish(EpochPartFailed(epoch=message.epoch, phase=message.phase, cause=message.cause))
 
     def register_message(self) -> Register:
         """The message with which this participant registers.
@@ -145,7 +145,7 @@ class CoordinatorLink:
             error = RecoveryError(f"{core.id}: another process has started a turn log here meanwhile; start again")
             core.end(error)
             raise error
-        unfit = None if self._turn_log is None or machine.session else self._turn_log.unfit
+        unfit = None if self._turn_log is None or machine.session else self._turn_log.incompatible
         if self._shared_log is not None and not machine.session and (machine.resumption or unfit):
             # If a recovery worker has advanced the log, registering with stale state would roll back or lose input.
             self._shared_log.check()
@@ -191,7 +191,7 @@ class CoordinatorLink:
                 self.stand_in(message)
             return
         if isinstance(message, Registered | GapsChanged) and self._gaps and message.term >= core.machine.term:
-            self._gaps.told(message.gaps)
+            self._gaps.update(message.gaps)
         if isinstance(message, Registered | CatalogsChanged) and message.term >= core.machine.term:
             self._held_messages.update(message.catalogs)
         if isinstance(message, GapsChanged | CatalogsChanged):
@@ -204,7 +204,7 @@ class CoordinatorLink:
                     self._rules[message.rule].ask(message)
             return
         if isinstance(message, Revoked):
-            self._lease.guard.told(message)
+            self._lease.guard.on_response(message)
             return
         if (
             isinstance(message, EpochCommitted)
@@ -212,10 +212,10 @@ class CoordinatorLink:
             and self._input_log is not None
         ):
             self._input_log.keeps(message.kept, message.horizon)
-        self._departure.alone_since = None
+        self._departure.disconnected_since = None
         core.feed(ControlArrived(message=message))
         if isinstance(message, EpochCommitted) and not core.lifetime.closed:
-            self._retention.told(message)
+            self._retention.on_epoch_committed(message)
         if (
             isinstance(message, Registered | StartEpoch | LeaseRenewed)
             and (message.term, message.session) == (core.machine.term, core.machine.session)
@@ -224,18 +224,18 @@ class CoordinatorLink:
             if isinstance(message, Registered):
                 self._output_delivery.cleared(message.clearance)
             if not isinstance(message, StartEpoch):
-                self._lease.told(message)
+                self._lease.on_leader_message(message)
             if not isinstance(message, LeaseRenewed):
                 self._activity.watch(message.triggers)
                 self._history.switch(on=message.history)
 
     def control_disconnected(self, reason: str) -> None:
         """Handle a lost connection. The client reconnects automatically."""
-        self._departure.alone_since = self._core.clock.now()
+        self._departure.disconnected_since = self._core.clock.now()
         self._lease.lease.disconnected()
         self._requests.disconnected()
         log.info("connection to the coordinators lost: %s", reason)
-        self._events.tell(Lost(reason=reason))
+        self._events.publish(Lost(reason=reason))
 
     def control_ended(self, error: SnapshotError) -> None:
         """The connection has ended for good."""

@@ -44,7 +44,7 @@ async def clusters_durability(config: ParticipantConfig, resources: Resources, g
     token = resources.keys.participant_token(config.participant_id)
     warned = False
     while not (mode := await _ask_all(control, token)) and config.durability != "turn" and not given_up():
-        if not await has_log_of_turns(resources):
+        if not await has_turn_log(resources):
             break
         if not warned:
             warned = True
@@ -58,7 +58,7 @@ async def clusters_durability(config: ParticipantConfig, resources: Resources, g
     return mode if mode in {"epoch", "turn"} else config.durability
 
 
-async def has_log_of_turns(resources: Resources) -> bool:
+async def has_turn_log(resources: Resources) -> bool:
     """Whether an earlier process left a turn log."""
     from participant.runtime.persistence.disk.turn_base import BASE_NAME
 
@@ -104,7 +104,7 @@ class SecondStart:
         return await work()
 
 
-def again_after_a_second_start(method: Method) -> Method:
+def retry_after_restart(method: Method) -> Method:
     """Decorate a `Participant` method so that it survives a durability restart or a worker's rejoin."""
 
     @functools.wraps(method)

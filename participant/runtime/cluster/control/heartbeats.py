@@ -58,9 +58,9 @@ class Heartbeats:
             return None
         for progress in self._core.machine.still_recording():
             self._control.send(progress)
-        self._scrubber.look()
+        self._scrubber.poll()
         beat = self._core.machine.heartbeat()
-        listed, count, questions = OperatorAnswers.waiting(self._scheduler.troubled(), WAITING_LISTED_MAX)
+        listed, count, questions = OperatorAnswers.waiting(self._scheduler.needing_attention(), WAITING_LISTED_MAX)
         if beat is None:
             return None
         questions += self._sleeping.count()
@@ -78,12 +78,12 @@ class Heartbeats:
             beat, waiting=listed, waiting_count=count, questions=questions, alerts=alerts, base=self._retention.base
         )
 
-    def say_ending(self) -> None:
+    def report_shutdown(self) -> None:
         """Report, now and in later heartbeats, that a shutdown signal arrived. Coordinators may be stopping too."""
         self._ending = True
-        self.say_who_waits()
+        self.report_waiting()
 
-    def say_who_waits(self) -> None:
+    def report_waiting(self) -> None:
         """Send a heartbeat now, so that the leader sees promptly which agents are waiting for an operator."""
         beat = self.message()
         if beat is not None:

@@ -167,7 +167,7 @@ class Membership(Part):
         self._output_delivery.enter(machine.incarnation, machine.session)
         if not core.lifetime.member.is_set() and self._awaits_agents():
             return  # Applications assume that a member's agents are running.
-        self._events.tell(
+        self._events.publish(
             Member(session=machine.session, topology=topology.version, participants=topology.participants())
         )
         core.lifetime.member.set()
@@ -204,9 +204,9 @@ class Membership(Part):
                 self._undone_from(member) if fresh else self._epoch, machine.ancestry, machine.line, member.shards
             )
         if effect.resumed:
-            self._events.tell(Resumed(session=machine.session, turns=self.turns_recovered))
+            self._events.publish(Resumed(session=machine.session, turns=self.turns_recovered))
         if effect.restored:
-            self._events.tell(Restored(epoch=self._epoch, incarnation=machine.incarnation))
+            self._events.publish(Restored(epoch=self._epoch, incarnation=machine.incarnation))
 
     def _undone_from(self, member: ClusterMember) -> int:
         """The epoch from which a joining member may replay steps. Steps that are never replayed are kept forever."""
@@ -223,14 +223,14 @@ class Membership(Part):
         incarnation = core.machine.incarnation
         session = core.machine.session
         if effect.resumed:
-            turn_log.go_on(hosts, incarnation=incarnation, session=session)
-            self._tell_agents()
+            turn_log.continue_log(hosts, incarnation=incarnation, session=session)
+            self._notify_restored()
             self._output_delivery.restored(hosts, epoch=self._epoch)
         elif effect.restored:
             turn_log.start_over(
                 hosts, incarnation=incarnation, session=session, identity=core.minted_identity(), order=self._order
             )
-            core.tasks.spawn(self._tell_released(self._epoch), name="what was released beyond the epoch")
+            core.tasks.spawn(self._report_released(self._epoch), name="what was released beyond the epoch")
         else:
             turn_log.start_over(
                 hosts,
@@ -241,7 +241,7 @@ class Membership(Part):
                 fresh_of=member.fresh_of,
             )
 
-    def _tell_agents(self) -> None:
+    def _notify_restored(self) -> None:
         """Have `on_restored` called, after this participant alone has restarted from its log."""
         core = self._core
         now = core.clock.now()
@@ -256,9 +256,9 @@ class Membership(Part):
                 overdue=overdue,
                 session=core.machine.session,
             )
-            host.come_back(core.cluster_identity(), restoration, ())
+            host.finish_restore(core.cluster_identity(), restoration, ())
 
-    async def _tell_released(self, epoch: int) -> None:
+    async def _report_released(self, epoch: int) -> None:
         """Report outputs and steps after the epoch of a rollback. They have left the cluster, and are not undone."""
         request = Inspect(session=self._core.machine.session, request=0, epoch=epoch)
         try:
@@ -278,6 +278,6 @@ class Membership(Part):
             epoch,
             listed,
         )
-        self._events.tell(
+        self._events.publish(
             ReleasedBeyond(epoch=epoch, outputs=released.outputs, effects=released.effects, notes=released.notes)
         )

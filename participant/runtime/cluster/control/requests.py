@@ -76,7 +76,7 @@ class Requests:
             self._control.send(answer)
 
     async def _take_input(self, request: Ingest, connection: int) -> None:
-        answer = await self._gate.take_asked(request)
+        answer = await self._gate.take_request(request)
         if answer is not None:
             self._send(answer, connection)
 
@@ -105,5 +105,5 @@ class Requests:
             return
         answer = await self._operator_answers.answer(request)
         if isinstance(request.what, SettleEffect | AnswerQuestion | DecideLetters | ResumeAgent | ForgetAgent):
-            self._heartbeats.say_who_waits()
+            self._heartbeats.report_waiting()
         self._send(answer, connection)

@@ -10,7 +10,7 @@ import asyncio
 import logging
 from typing import TYPE_CHECKING, Final, cast
 
-from participant.logs.parts import Life
+from participant.logs.parts import WriterId
 from participant.runtime.base.part import Part
 from protocol.errors import FencedError, StoreError
 
@@ -59,7 +59,7 @@ class Retention(Part):
         self._expires_at = 0
         self._shared_log = cast("DatabaseFolder | None", shared_log)
         self._deleting: asyncio.Task[None] | None = None
-        self._first_at_rest = 0
+        self._first_suspended_epoch = 0
         """The first epoch that was cut after the agents had been suspended; 0: none."""
 
     @property
@@ -75,7 +75,7 @@ class Retention(Part):
     def cut(self, epoch: Epoch) -> None:
         self._open[epoch] = self._committed
         if self._core.machine.suspending:
-            self._first_at_rest = self._first_at_rest or epoch
+            self._first_suspended_epoch = self._first_suspended_epoch or epoch
 
     def committed(self, epoch: Epoch) -> None:
         if self._open.pop(epoch, None) is not None:
@@ -86,9 +86,9 @@ class Retention(Part):
 
     def halt(self) -> None:
         self._open.clear()
-        self._began = self._committed = self._first_at_rest = 0
+        self._began = self._committed = self._first_suspended_epoch = 0
 
-    def told(self, message: EpochCommitted) -> None:
+    def on_epoch_committed(self, message: EpochCommitted) -> None:
         """Advance the horizon, if the running agents were part of this epoch. Call this after the state machine."""
         horizon = message.horizon
         ancestry = self._core.machine.ancestry
@@ -109,8 +109,8 @@ class Retention(Part):
     async def left(self) -> None:
         """After a handover, mark the shared log for later deletion if a committed epoch contains all of its input."""
         machine = self._core.machine
-        if self._shared_log is not None and 0 < self._first_at_rest <= self._committed:
-            life = Life(machine.incarnation, machine.session)
+        if self._shared_log is not None and 0 < self._first_suspended_epoch <= self._committed:
+            life = WriterId(machine.incarnation, machine.session)
             try:
                 await asyncio.to_thread(self._shared_log.note_left, life, machine.newest_epoch)
             except (StoreError, FencedError) as error:

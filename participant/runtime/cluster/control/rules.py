@@ -10,7 +10,7 @@ import logging
 from typing import TYPE_CHECKING
 
 from participant.agents.messaging.messages import MessageRegistry
-from participant.rules.rule import Judge, Verdict
+from participant.rules.rule import RuleEvaluator, Verdict
 from participant.runtime.base.threads import SerialThread
 from protocol.control.alerts import one_line
 from protocol.control.messages import RuleAnswered
@@ -35,7 +35,7 @@ class RuleHost:
         self._control = control
         own = MessageRegistry(registry.types())  # the other one belongs to the event loop
         own.sent = registry.sent
-        self._judge = Judge(rule, store, own)
+        self._judge = RuleEvaluator(rule, store, own)
         self._asked: asyncio.Queue[AskRule] = asyncio.Queue(1)
         self._logged: tuple[str, str] = HELD, ""
         core.tasks.spawn(self._serve(), name=f"rule {rule.name}")
@@ -66,11 +66,11 @@ class RuleHost:
                 if verdict is None:
                     detail = f"it has not ended within {seconds:g} s, and is still at epoch {running_epoch}"
                     verdict = Verdict(rule.name, request.epoch, UNKNOWN, detail)
-                self._tell(request, verdict)
+                self._report(request, verdict)
         finally:
             thread.shutdown(wait=False)
 
-    def _tell(self, request: AskRule, verdict: Verdict) -> None:
+    def _report(self, request: AskRule, verdict: Verdict) -> None:
         name = verdict.rule
         detail = one_line(verdict.says)
         slow = self._judge.series.slow

@@ -28,7 +28,7 @@ from protocol.limits import RESUME_RETRY_NS
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from participant.agents.persistence.compatibility import Tried
+    from participant.agents.persistence.compatibility import LoadResult
     from participant.runtime.persistence.epochs.loader import Loaded
     from participant.runtime.shared.core import Core
     from participant.runtime.shared.program import Program
@@ -54,7 +54,7 @@ class Admission(Part):
         self._versions = {kind: cls.state_version for cls in program.classes for kind in cls.__cleancut_kinds__}
         self._why = "" if program.agentless else _UNTRIED
         self._cause = ""
-        """The detailed cause of a failed trial, for operators. `_why` is the public reason."""
+        """The detailed cause of a failed trial, for operators. `_explain_read_error` is the public reason."""
         self._trial: asyncio.Task[None] | None = None
         self._again_at = 0
         self._migrates: set[tuple[str, int]] = set()
@@ -92,7 +92,7 @@ class Admission(Part):
         for agent, problem in _unloadable(loaded).items():
             raise Declined(f"agent {agent}: {problem}")
 
-    async def demand(self, epoch: int, loaded: Loaded) -> None:
+    async def require_compatible(self, epoch: int, loaded: Loaded) -> None:
         """Check that the on-demand agents loaded from this epoch may run here.
 
         Raises:
@@ -110,15 +110,15 @@ class Admission(Part):
             if record.state_version < versions.get(kind, 0) and (kind, record.state_version) not in self._migrates:
                 unverified.add(kind)
         try:
-            incompatible = await self._unfit(epoch) if unverified or rolling_out else {}
+            incompatible = await self._incompatible_kinds(epoch) if unverified or rolling_out else {}
         except (ObjectCorrupt, ObjectMissing) as error:
             # The loaded state is intact. Corruption in another member's snapshot must not block it.
             log.warning("%s cannot try its migrations on epoch %d: %s", self._core.id, epoch, error)
             return
         for kind, example in incompatible.items():
             if kind in rolling_out or (kind in unverified and example.outcome == "raises"):
-                self._why = _told_to_probes(kind)
-                self._cause = _told_to_operators(example)
+                self._why = _probe_message(kind)
+                self._cause = _operator_message(example)
                 raise RecoveryError(self._cause)
         if unverified and not incompatible:
             self._why = self._cause = ""
@@ -130,11 +130,9 @@ class Admission(Part):
     async def _try_newest(self) -> None:
         try:
             epoch = await in_thread(self._newest_epoch)
-            incompatible = [*(await self._unfit(epoch)).values()] if epoch else []
+            incompatible = [*(await self._incompatible_kinds(epoch)).values()] if epoch else []
             why, cause = (
-                (_told_to_probes(incompatible[0].kind), _told_to_operators(incompatible[0]))
-                if incompatible
-                else ("", "")
+                (_probe_message(incompatible[0].kind), _operator_message(incompatible[0])) if incompatible else ("", "")
             )
             self._again_at = self._core.clock.now() + RESUME_RETRY_NS
         except SnapshotError as error:
@@ -156,8 +154,8 @@ class Admission(Part):
             return ancestry.through[0][1] if ancestry.through else 0
         return epoch
 
-    async def _unfit(self, epoch: int) -> dict[str, Tried]:
-        from participant.agents.persistence.compatibility import unfit_kinds
+    async def _incompatible_kinds(self, epoch: int) -> dict[str, LoadResult]:
+        from participant.agents.persistence.compatibility import incompatible_kinds
         from participant.runtime.cluster.hosting.trial import try_samples
 
         store = self._resources.store
@@ -167,9 +165,9 @@ class Admission(Part):
             self._program, store, epoch, keys, participant=self._core.id, allow_cloudpickle=pickles
         )
         self._migrates.update((result.kind, result.version) for result in tried if result.outcome == "loads")
-        return unfit_kinds([result for result in tried if not self._would_carry(result)])
+        return incompatible_kinds([result for result in tried if not self._would_carry(result)])
 
-    def _would_carry(self, tried: Tried) -> bool:
+    def _would_carry(self, tried: LoadResult) -> bool:
         """State that no member can run must not keep this host from being ready: that would block every deploy."""
         router = self._core.machine.router
         if not self._program.carries(tried.agent) or self._core.machine.topology is None:
@@ -186,12 +184,12 @@ def _unloadable(loaded: Loaded) -> dict[str, str]:
     return {host.id: host.carried.problem for host in hosts if host.carried and host.carried.problem}
 
 
-def _told_to_probes(kind: str) -> str:
+def _probe_message(kind: str) -> str:
     """Probes are unauthenticated, so this reveals no agent name or state."""
     return f"its code cannot load the agents of the kind {kind}; its log says why"
 
 
-def _told_to_operators(example: Tried) -> str:
+def _operator_message(example: LoadResult) -> str:
     return (
         f"this code loads no agent of the kind {example.kind} in version {example.version}, such as {example.agent}: "
         f"{example.why}. Start other code; `cleancut check` tries it first"

@@ -17,7 +17,7 @@ from participant.machine.events import SuspendedLoaded
 from participant.runtime.base.part import Part
 from participant.runtime.cluster.hosting.admission import Declined
 from participant.runtime.persistence.epochs.loader import failure_kind
-from participant.snapshots.filed import Filed
+from participant.snapshots.filed import SleeperIndex
 from protocol.channels.resumption import UnfitLog
 from protocol.control.alerts import one_line
 from protocol.control.messages import Resume
@@ -44,7 +44,7 @@ log = logging.getLogger("cleancut.participant")
 ORDER_NAME: Final = "arriving"
 
 
-class _Noted(msgspec.Struct):
+class _SavedCommand(msgspec.Struct):
     """The last acknowledged `Resume` command (`order`) and when it arrived (`came`)."""
 
     order: Resume
@@ -80,7 +80,7 @@ class Arrival(Part):
         """Set if suspected poison messages are tracked across hosts."""
         self._notes: dict[str, Shards] = {}
         self.asleep: dict[str, AgentSnapshot] = {}
-        self.filed = Filed()
+        self.filed = SleeperIndex()
         self.loaded: list[AgentHost] = []
         """Agents that wait for the topology that places them here."""
 
@@ -95,7 +95,7 @@ class Arrival(Part):
         """Abandon the current arrival."""
         self.loaded = []
         self.asleep = {}
-        self.filed = Filed()
+        self.filed = SleeperIndex()
         if self._loading is not None:
             self._loading.cancel()
 
@@ -115,7 +115,7 @@ class Arrival(Part):
             await self.suspects.recover()
         data = await asyncio.to_thread(self._shared_log.get, ORDER_NAME)
         try:
-            saved = msgspec.msgpack.decode(data or b"", type=_Noted)
+            saved = msgspec.msgpack.decode(data or b"", type=_SavedCommand)
         except msgspec.MsgspecError:
             return
         command = saved.order
@@ -131,9 +131,9 @@ class Arrival(Part):
             except Exception as error:  # an agent's own restore() may raise anything
                 if (kind := failure_kind(error)) == "store":
                     raise
-                failure = self._tell(command, error)
+                failure = self._log_failure(command, error)
                 if kind == "unfit":
-                    turn_log.unfit = UnfitLog(log_ends, one_line(failure, REASON_CHARS_MAX))
+                    turn_log.incompatible = UnfitLog(log_ends, one_line(failure, REASON_CHARS_MAX))
 
     async def _load(self, command: Resume) -> None:
         received_at = read_clocks()
@@ -143,10 +143,10 @@ class Arrival(Part):
             log.warning("%s leaves shards to other hosts, if any can run them: %s", self._core.id, error)
             event = SuspendedLoaded(ticket=command.ticket, failure=str(error), declined=True)
         except Exception as error:  # noqa: BLE001 - an agent's own restore() may raise anything
-            event = SuspendedLoaded(ticket=command.ticket, failure=self._tell(command, error))
+            event = SuspendedLoaded(ticket=command.ticket, failure=self._log_failure(command, error))
         if self._shared_log is not None and self._turn_log is not None and not event.failure:
             try:
-                saved = _Noted(command, received_at, await self._turn_log.arrived_durably())
+                saved = _SavedCommand(command, received_at, await self._turn_log.arrived_durably())
                 await asyncio.to_thread(self._shared_log.replace, ORDER_NAME, msgspec.msgpack.encode(saved))
             except SnapshotError as error:
                 self._core.end(error)
@@ -162,7 +162,7 @@ class Arrival(Part):
         self.filed = loaded.filed
         return SuspendedLoaded(ticket=command.ticket, unrouted=loaded.unrouted, inputs=loaded.input_tokens)
 
-    def _tell(self, command: Resume, error: Exception) -> str:
+    def _log_failure(self, command: Resume, error: Exception) -> str:
         """Log and return why the agents cannot be loaded."""
         ours = isinstance(error, SnapshotError)
         failure = str(error) if ours else f"{type(error).__name__}: {error}"
@@ -193,7 +193,7 @@ class Arrival(Part):
         count = len(hosts) + len(self.asleep) + len(self.filed)
         self._sleepers.adopt(self.asleep.values(), self.filed)
         self.asleep = {}
-        self.filed = Filed()
+        self.filed = SleeperIndex()
         if not command.part.snapshot:
             why = "no participant declares it, and this one accepts its kind. Use hosts= to create agents immediately"
             log.warning("%s is creating %s: %s", core.id, ", ".join(command.agents), why)

@@ -11,7 +11,7 @@ from contextlib import nullcontext, suppress
 from typing import TYPE_CHECKING, Final
 
 from participant.agents.steps.drain import deadlines
-from participant.effects.reach import is_shared
+from participant.effects.coverage import is_shared
 from participant.machine.events import EpochWanted, LeaveRequested, SuspendRequested
 from participant.runtime.execution.steps.gate import Drain
 from protocol.shards import NO_SHARDS, Shards
@@ -38,7 +38,7 @@ _PASS_ON_SECONDS: Final = 20.0
 """The time limit for a recovery worker to prepare its agents for the handover."""
 _ALONE_NS: Final = 5 * 10**9
 """How long an exiting process waits for unreachable coordinators. An election or a restart takes less."""
-_LOOK_SECONDS: Final = 0.1
+_POLL_SECONDS: Final = 0.1
 """Conditions are also polled, because there is no notification when a turn starts waiting for an answer."""
 
 
@@ -70,11 +70,11 @@ class Departure:
         self._drained = drained
         """Waits until no message is left to handle, and all outputs have reached their sinks."""
         self._left = left
-        self._news = asyncio.Event()
+        self._changed = asyncio.Event()
         self._one_caller = asyncio.Lock()
-        self.waits = False
-        """Whether a handover is in progress, so that the driver must call `look`."""
-        self.alone_since: int | None = None
+        self.in_progress = False
+        """Whether a handover is in progress, so that the driver must call `notify`."""
+        self.disconnected_since: int | None = None
         """When the connection to the coordinators was lost; None: there is one."""
         self._last = False
         self._warns_of_suspended = False
@@ -84,9 +84,9 @@ class Departure:
         self.over = False
         """The coordinators have let the participant go."""
 
-    def look(self) -> None:
+    def notify(self) -> None:
         """Recheck the condition that the shutdown is waiting for."""
-        self._news.set()
+        self._changed.set()
 
     async def discard(self, *, seconds: float, drain: bool) -> None:
         """Leave, and take the agents out of the cluster. See `Participant.leave`."""
@@ -115,7 +115,7 @@ class Departure:
         except TimeoutError:
             missing = "it is not a member" if self._core.machine.topology is None else "no epoch has saved its agents"
             why = f" within {seconds:g} s: {missing}; `cleancut doctor` says why"
-            if self._in_vain():
+            if self._should_give_up():
                 self._scheduler.halt()
                 why = ", since no coordinator answers: end them after the participants, or at the same moment"
             raise TimeoutError(
@@ -130,7 +130,7 @@ class Departure:
     async def _hand_over(self, drain: Drain, *, handle_messages: bool) -> None:
         until = drain.until
         machine = self._core.machine
-        self._gate.closed = self.waits = True
+        self._gate.closed = self.in_progress = True
         try:
             # A rollback restarts the agents, so they must then be drained again.
             while await self._until(lambda: self._settled() and not machine.suspending):
@@ -147,14 +147,14 @@ class Departure:
                     self._suspend(need_ledger)
         finally:
             # Once the agents are suspended, the halted scheduler and the machine keep them so.
-            self._gate.closed = self._scheduler.paused = self.waits = False
+            self._gate.closed = self._scheduler.paused = self.in_progress = False
             self._core.wake()
 
-    async def pass_on(self) -> None:
+    async def hand_over_without_running(self) -> None:
         """Hand over as soon as this is a member, without running a turn. Used after recovering a lost process's log."""
         machine = self._core.machine
         loop = asyncio.get_running_loop()
-        self._gate.closed = self._scheduler.paused = self.waits = True
+        self._gate.closed = self._scheduler.paused = self.in_progress = True
         while await self._until(lambda: self._settled() and not machine.suspending):
             incarnation = machine.incarnation
             end = loop.time() + _PASS_ON_SECONDS
@@ -187,9 +187,9 @@ class Departure:
         # If the class here declares no workspace, only the saved record shows that a waking agent has one.
         return not any(host.stored and (host.files or host.stored.files) for host in self._core.roster.hosts)
 
-    def _in_vain(self) -> bool:
+    def _should_give_up(self) -> bool:
         """Whether to give up: the process is exiting, its turns are done, and no coordinator is reachable."""
-        since = self.alone_since
+        since = self.disconnected_since
         alone = since is not None and self._core.clock.now() - since >= _ALONE_NS
         return self._last and alone and self._is_quiet()
 
@@ -250,7 +250,7 @@ class Departure:
     async def _file_agents(self, deadline: float) -> None:
         if self._sleepers.crowded:
             filing = self._core.tasks.spawn(self._sleepers.file_all(), name="put idle agents to sleep")
-            filing.add_done_callback(lambda _: self.look())
+            filing.add_done_callback(lambda _: self.notify())
             try:
                 await self._until(filing.done, deadline)
             finally:
@@ -335,14 +335,14 @@ class Departure:
         while not self._core.lifetime.ended.is_set():
             if condition():
                 return True
-            if self._in_vain():
+            if self._should_give_up():
                 raise TimeoutError
             if loop.time() >= deadline:
                 break
-            self._news.clear()
+            self._changed.clear()
             with suppress(TimeoutError):
-                async with asyncio.timeout(_LOOK_SECONDS):
-                    await self._news.wait()
+                async with asyncio.timeout(_POLL_SECONDS):
+                    await self._changed.wait()
         return False
 
     def end(self, _effect: EndSuspended) -> None:

@@ -2,7 +2,7 @@
 
 An older copy either does not list the last process (`participant.runtime.persistence.disk.processes`), or contains less
 than that process reported writing (`protocol.control.written`). Its effect ledger is then renamed, so that no agent
-trusts it to contain all of its steps (`participant.effects.reach`).
+trusts it to contain all of its steps (`participant.effects.coverage`).
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ class FolderCheck(Part):
         self._steps = steps
         self._input_log = input_log
         self._effects = effects
-        self._say_alerts = say_alerts
+        self._report_alerts = say_alerts
         self.processes = FolderProcesses(folder, boot_id) if boot_id.endswith(NOTED) else None
         self._checking = asyncio.Lock()
         self._checked = False
@@ -103,21 +103,21 @@ class FolderCheck(Part):
         """
         machine = self._core.machine
         async with self._checking:
-            if self._checked or not (late or machine.folder_lacks):
+            if self._checked or not (late or machine.folder_lost_data):
                 return
             found = machine.found
-            if machine.folder_lacks:
+            if machine.folder_lost_data:
                 # The process before may have gone on writing after this one had started.
                 await self._input_log.taken_over()
                 found = await asyncio.to_thread(self.read)
-            replacement = await asyncio.to_thread(self._judge, found, late=late)
+            replacement = await asyncio.to_thread(self._detect_replacement, found, late=late)
             self._checked = True
         if replacement and machine.was_lost:
             self._input_log.lost = f"it has restarted with {replacement}, without the input since the newest epoch"
             log.warning("%s: %s", self._core.id, self._input_log.lost)
-            self._say_alerts()
+            self._report_alerts()
 
-    def _judge(self, found: Written, *, late: bool) -> str:
+    def _detect_replacement(self, found: Written, *, late: bool) -> str:
         """Describe what has replaced the last process's folder, or return "" if it is the same. Blocks."""
         machine = self._core.machine
         processes = self.processes

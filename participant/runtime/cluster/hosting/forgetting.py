@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from participant.agents.calls.answers import FORGOTTEN
 from participant.agents.failures.policies import DeadLettered
-from participant.agents.persistence.forgetting import forgotten_host, left_to_next, pass_journals
+from participant.agents.persistence.forgetting import forgotten_host, inherited_messages, pass_journals
 from participant.agents.persistence.shard_notes import RENEWED
 from participant.runtime.base.part import Part
 from protocol.shards import Shards
@@ -59,7 +59,7 @@ class Forgetting(Part):
 
     def after_turn(self, host: AgentHost) -> None:
         """Delete an agent whose `ctx.forget` turn has committed. Its waiting messages go to a fresh agent."""
-        waiting = left_to_next(host)
+        waiting = inherited_messages(host)
         if host.letters:
             log.warning("agent %s is forgotten with %d dead letters", host.id, len(host.letters))
         self._replies.forgotten(host, ())
@@ -68,7 +68,7 @@ class Forgetting(Part):
         if (new := self._core.roster.get(host.id)) is not None:
             pass_journals(host, new)
 
-    def at_once(self, agent: str) -> bool:
+    def forget_now(self, agent: str) -> bool:
         """Forget an agent with all its messages, whatever it is doing. Returns False if there is none."""
         turn = self._sleepers.turn_of(agent)
         host = self._core.roster.get(agent) or (None if turn is None else self._sleepers.wake(agent))
@@ -82,7 +82,7 @@ class Forgetting(Part):
                 self._steps.forgotten(host, turn)
             for message, data in calls:
                 letter = DeadLettered(agent=host.id, message=message, data=data, reason=FORGOTTEN, attempts=0, at=0)
-                self._scheduler.calls.given_up(host, letter)
+                self._scheduler.calls.dead_lettered(host, letter)
             self._replies.forgotten(host, [message.id for message, _ in calls], awaited_only=True)
         self._end(agent, host, dropped=dropped)
         return True

@@ -56,7 +56,7 @@ class OnDemand:
         # After a rollback another message may arrive first, yet the steps of `on_start` must keep their ids. So the
         # message id is used only if needed to distinguish this agent from a deleted predecessor.
         host.start_fresh(core.cluster_identity(), int.from_bytes(message.id) if core.roster.notes.renewed(agent) else 0)
-        host.has_done(core.roster.notes.ledgers(agent))
+        host.add_unreachable_ledgers(core.roster.notes.ledgers(agent))
         if self._turn_log is not None:
             self._turn_log.begun(host)
         self._forgetting.pass_outputs(host)

@@ -34,9 +34,9 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("cleancut.participant")
 
-_REST_SECONDS: Final = 2.0
+_ROUND_SECONDS: Final = 2.0
 """The length of one round of a drain. Shards that are ready wait at most this long for the others."""
-_LOOK_SECONDS: Final = 0.02
+_POLL_SECONDS: Final = 0.02
 _FIRST_PAUSE_SECONDS: Final = 0.25
 _PAUSE_SECONDS_MAX: Final = 60.0
 _AGAIN_SECONDS_MAX: Final = 3600.0
@@ -143,7 +143,7 @@ class ShardRelease(Part):
         """Choose shards to release: those that need another member's code, or else the excess over the fair share."""
         machine = self._core.machine
         mine = self._core.machine.router.shards
-        if machine.topology is None or machine.leaving or machine.suspending or self._departure.waits:
+        if machine.topology is None or machine.leaving or machine.suspending or self._departure.in_progress:
             return NO_SHARDS
         misplaced = among & Shards.around(host.id for host in self._core.roster.hosts if self._runs_elsewhere(host))
         if misplaced and mine - misplaced:  # the ledger lets no member release all of its shards
@@ -178,19 +178,19 @@ class ShardRelease(Part):
                 chosen = self._surplus(chosen & self._core.machine.router.shards & self._still_draining())
                 drain.agents = chosen
                 if chosen:
-                    await asyncio.sleep(_LOOK_SECONDS)
+                    await asyncio.sleep(_POLL_SECONDS)
 
     def _still_draining(self) -> Shards:
         """Shards with a turn that works or is suspended. Others gain nothing from a longer drain."""
         if self._steps is None:
             return NO_SHARDS
-        return Shards.around(self._scheduler.at_work() | self._steps.gate.agents_suspended())
+        return Shards.around(self._scheduler.working_agents() | self._steps.gate.agents_suspended())
 
     async def _release_ready(self, chosen: Shards, pause: float) -> None:
         """Hand over those of the chosen shards that become ready within one round."""
         scheduler = self._scheduler
         scheduler.hold(chosen)
-        await self._rest(chosen)
+        await self._wait_idle(chosen)
         await self._departure.save_outside_edits(chosen, asyncio.get_running_loop().time() + LEAVE_SECONDS)
         chosen -= self._busy(chosen)
         scheduler.hold(chosen)
@@ -206,21 +206,21 @@ class ShardRelease(Part):
             self._core.feed(ReleaseRequested(shards=chosen, shared_ledger=not self._departure.has_own_ledger))
             await self._gone.wait()
 
-    async def _rest(self, shards: Shards) -> None:
+    async def _wait_idle(self, shards: Shards) -> None:
         loop = asyncio.get_running_loop()
-        deadline = loop.time() + _REST_SECONDS
+        deadline = loop.time() + _ROUND_SECONDS
         while self._busy(shards) and loop.time() < deadline:
             waiting = self._turn_log is None and any(
                 _delivers(host) and host.id in shards for host in self._core.roster.hosts
             )
             if waiting and not self._core.machine.open_epochs:
                 self._core.feed(EpochWanted(reason="outputs are to be released before their shards move"))
-            await asyncio.sleep(_LOOK_SECONDS)
+            await asyncio.sleep(_POLL_SECONDS)
 
     def _busy(self, among: Shards) -> Shards:
         """Shards with a turn that does more than wait for an answer, or with outputs that no sink has yet."""
         return among & Shards.around(
-            (*self._scheduler.at_work(), *(host.id for host in self._core.roster.hosts if _delivers(host)))
+            (*self._scheduler.working_agents(), *(host.id for host in self._core.roster.hosts if _delivers(host)))
         )
 
     async def _bound(self) -> Shards:

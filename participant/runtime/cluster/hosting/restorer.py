@@ -13,14 +13,14 @@ from typing import TYPE_CHECKING
 
 from participant.agents.hosting.host import AgentHost
 from participant.agents.persistence.shard_notes import ShardNotes
-from participant.effects.reach import unnamed
+from participant.effects.coverage import unnamed
 from participant.logs.inputs import digests_with
 from participant.machine.events import IncarnationPersisted, LocalNotRestored, LocalRestored
 from participant.runtime.base.part import Part
-from participant.runtime.persistence.disk.folder import Life
-from participant.runtime.persistence.epochs.beginning import Beginning
+from participant.runtime.persistence.disk.folder import WriterId
+from participant.runtime.persistence.epochs.initial_state import InitialState
 from participant.runtime.persistence.epochs.loader import EpochLoader, failure_kind
-from participant.snapshots.filed import Filed
+from participant.snapshots.filed import SleeperIndex
 from participant.snapshots.takeover import Numbers
 from participant.state.encoding.serializers import allow_own_pickle
 from protocol.errors import FencedError, RecoveryError, SnapshotError
@@ -110,7 +110,7 @@ class Restorer(Part):
         """All agents that were ever here. If an agent leaves and comes back, its object is used again."""
         self._taken: dict[str, None] = {}
         """Agents that came from other participants."""
-        self.beginning = Beginning.of(hosts, program.cut_clock)
+        self.beginning = InitialState.of(hosts, program.cut_clock)
         """The initial state of the agents that the program declares."""
         self._beginnings = dict.fromkeys(self._known, self.beginning)
         self._allow_cloudpickle = config.allow_cloudpickle
@@ -125,7 +125,7 @@ class Restorer(Part):
             make=program.make,
             sleeps=config.idle_after is not None,
             new_scratch=sleepers.new_scratch,
-            fresh=self._begin_again,
+            fresh=self._start_fresh,
             covers=covers,
             digests=digests_with(program.registry),
         )
@@ -179,7 +179,7 @@ class Restorer(Part):
                 self.forget()
         else:
             self._output_delivery.check(recovered.hosts)
-            self._be_here(
+            self._install(
                 recovered.hosts, recovered.shards.notes, recovered.shards.asleep.values(), recovered.shards.filed
             )
             self.input_position = recovered.input_position
@@ -192,12 +192,12 @@ class Restorer(Part):
 
     def forget(self) -> None:
         """Return to the agents that the program declares, all of them fresh."""
-        self._be_here(self._core.roster.declared, ShardNotes())
+        self._install(self._core.roster.declared, ShardNotes())
         self.input_position = None
         self.input_tokens = ()
         self.input_from = None
         for host in self._known.values():
-            self._make_again(host, self._core.clock.now())
+            self._reset_state(host, self._core.clock.now())
             host.turns = 0
 
     def persist(self, incarnation: int, session: int, *, returns: bool) -> None:
@@ -210,7 +210,7 @@ class Restorer(Part):
         """
         late = returns and not self._began_here
         self._core.tasks.spawn(
-            self._persist(Life(incarnation, session), late=late), name=f"enter incarnation {incarnation}"
+            self._persist(WriterId(incarnation, session), late=late), name=f"enter incarnation {incarnation}"
         )
 
     def restore(self, command: Restore) -> None:
@@ -234,9 +234,9 @@ class Restorer(Part):
         wanted = frozenset(member.agents)
         declared = [host for host in self._core.roster.declared if host.id in wanted]
         given = [self._host_of(agent) for agent in sorted(wanted.difference(host.id for host in declared))]
-        self._be_here([*declared, *given], self._core.roster.notes)
+        self._install([*declared, *given], self._core.roster.notes)
         for host in self._core.roster.hosts:
-            host.descend(host.id if ancestry is None else ancestry.first_name(host.id))
+            host.set_lineage(host.id if ancestry is None else ancestry.first_name(host.id))
             host.start_fresh(self._identity, self._fresh.number(host.id))
             if returns:
                 self._note_first_ledger(host)
@@ -245,7 +245,7 @@ class Restorer(Part):
         """Load suspended agents, while the others run. Raises as `EpochLoader.load`."""
         loaded = await self.loader.load_suspended(command)
         self._admission.leave_to_newer_code(loaded)
-        await self._admission.demand(command.part.epoch, loaded)
+        await self._admission.require_compatible(command.part.epoch, loaded)
         self._output_delivery.check(loaded.hosts)
         if not command.last_resort:
             self._admission.leave_to_other_hosts(loaded)
@@ -260,7 +260,7 @@ class Restorer(Part):
 
     # --- inside -------------------------------------------------------------------------------------------------------
 
-    async def _persist(self, life: Life, *, late: bool) -> None:
+    async def _persist(self, life: WriterId, *, late: bool) -> None:
         assert self._input_log is not None, "an incarnation is persisted only with local storage"
         try:
             if self._folder_check is not None:
@@ -286,7 +286,7 @@ class Restorer(Part):
         began = self._core.clock.now()
         try:
             loaded = await self._load(command)
-            await self._admission.demand(command.epoch, loaded)
+            await self._admission.require_compatible(command.epoch, loaded)
             self._output_delivery.check(loaded.hosts)
             if self._input_log is not None:
                 await self._input_log.check(
@@ -296,14 +296,14 @@ class Restorer(Part):
                 await self._turns.wait_idle()
                 if command.note and self._input_log is not None:
                     position = self._input_log.enters_after(command.epoch, loaded.input_position, command.ancestry)
-                    await self._turns.note_order(command, position)
+                    await self._turns.save_restore_command(command, position)
         except SnapshotError as error:
             self._failed(command, failure_kind(error), str(error))
         except Exception as error:  # an agent's own restore() or factory may raise anything
             log.exception("incarnation %d: could not load the local snapshot", command.incarnation)
             self._failed(command, failure_kind(error), f"{type(error).__name__}: {error}")
         else:
-            self._be_here(loaded.hosts, loaded.notes, loaded.asleep.values(), loaded.filed)
+            self._install(loaded.hosts, loaded.notes, loaded.asleep.values(), loaded.filed)
             self.input_position = loaded.input_position
             self.input_tokens = loaded.input_tokens
             self.input_from = None
@@ -326,17 +326,17 @@ class Restorer(Part):
         log.error("incarnation %d: epoch %d cannot be restored here: %s", command.incarnation, command.epoch, cause)
         self._core.feed(LocalNotRestored(incarnation=command.incarnation, kind=kind, cause=cause))
 
-    def _be_here(
+    def _install(
         self,
         hosts: Sequence[AgentHost],
         notes: ShardNotes,
         asleep: Iterable[AgentSnapshot] = (),
-        filed: Filed | None = None,
+        filed: SleeperIndex | None = None,
     ) -> None:
         self._core.roster.replace(hosts, notes)
         self._epoch_writer.renew()
         self._sleepers.halt()
-        self._sleepers.adopt(asleep, Filed() if filed is None else filed)
+        self._sleepers.adopt(asleep, SleeperIndex() if filed is None else filed)
 
     def _host_of(self, agent: str) -> AgentHost:
         """The host of an agent that is placed here. It is made if there is none."""
@@ -349,17 +349,17 @@ class Restorer(Part):
             raise RecoveryError(f"agent {agent} is placed on {self._core.id}, which knows no agents of kind {kind}")
         self._known[host.id] = host
         self._taken[host.id] = None
-        self._beginnings[host.id] = Beginning.of([host], self._program.cut_clock)
+        self._beginnings[host.id] = InitialState.of([host], self._program.cut_clock)
         return host
 
-    def _make_again(self, host: AgentHost, now: int) -> None:
+    def _reset_state(self, host: AgentHost, now: int) -> None:
         """Give an agent the state that its ``__init__`` made."""
         allowed = allow_own_pickle() if self._allow_cloudpickle else None
         self._beginnings[host.id].load(host, now=now, allowed=allowed)
 
-    def _begin_again(self, host: AgentHost, now: int) -> None:
+    def _start_fresh(self, host: AgentHost, now: int) -> None:
         """Start an agent fresh, because it is not in the epoch."""
-        self._make_again(host, now)
+        self._reset_state(host, now)
         host.start_fresh(self._identity, self._fresh.number(host.id))
         self._note_first_ledger(host)
 
@@ -367,4 +367,4 @@ class Restorer(Part):
         """Put a restarted agent's earlier steps in doubt, unless the current effect ledger contains them."""
         begun = unnamed("" if host.id in self._taken else self._core.id, 0)
         if not self._covers(begun):
-            host.has_done((begun,))
+            host.add_unreachable_ledgers((begun,))

@@ -84,7 +84,7 @@ class Scrubber(Part):
     def statistics(self) -> dict[str, int]:
         return {"scrub_rounds": self.rounds}
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Call this periodically. An idle cluster commits no epochs, but its objects can still be damaged."""
         if self._scheduler.running:
             rarely = distant(self._store) is not None and not self._alarmed
@@ -120,7 +120,7 @@ class Scrubber(Part):
                 await _read(self._read_layer, name)
             except _DAMAGE as error:
                 if name in capturer.snapshot_objects():  # else the collector may have taken it
-                    capturer.doubted = name
+                    capturer.suspect_object = name
                     self._ask_for_epoch(capturer, error)
                 return
 

@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Final
 
 from participant.agents.hosting.host import AgentHost, decode_envelope
 from participant.agents.hosting.placeholder import NO_STATE
-from participant.agents.persistence.compatibility import Tried
-from participant.agents.persistence.loading import load_fields, needs_turn, stand_in
+from participant.agents.persistence.compatibility import LoadResult
+from participant.agents.persistence.loading import load_fields, needs_turn, scratch_agent
 from participant.agents.persistence.migration_turn import decode_old_state
 from participant.agents.persistence.migrations import MigrationFailed
 from participant.runtime.base.threads import in_thread
@@ -42,7 +42,7 @@ SAMPLES_MAX: Final = 256
 """Agents of one kind, version and set of fields that a host tries, once one has failed."""
 
 
-def try_state(program: Program, record: AgentSnapshot, saved: SavedAgent, allowed: PickleAllowed | None) -> Tried:
+def try_state(program: Program, record: AgentSnapshot, saved: SavedAgent, allowed: PickleAllowed | None) -> LoadResult:
     """Load the state of an agent that the program declares, or whose kind it hosts."""
     version = record.state_version
     fields = saved.fields
@@ -55,21 +55,21 @@ def try_state(program: Program, record: AgentSnapshot, saved: SavedAgent, allowe
         if (declared := program.declared_classes.get(record.id)) is None:
             agent = AgentHost(program.factories[kind](name), program.registry, CutClock()).agent
         else:
-            agent = stand_in(declared, record.id)  # the arguments of its `__init__` are not known
+            agent = scratch_agent(declared, record.id)  # the arguments of its `__init__` are not known
         if needs_turn(agent, version):
-            return Tried(record.id, version, "untried", "its migration awaits")
+            return LoadResult(record.id, version, "untried", "its migration awaits")
         load_fields(agent, fields, version, allowed)
     except RecoveryError as error:
         why = str(error).removeprefix(f"agent {record.id}: ")
-        return Tried(record.id, version, "raises" if isinstance(error, MigrationFailed) else "refused", why)
+        return LoadResult(record.id, version, "raises" if isinstance(error, MigrationFailed) else "refused", why)
     except (Exception, SystemExit) as error:  # noqa: BLE001 - an agent's own __init__ may raise anything
-        return Tried(record.id, version, "refused", f"it cannot be constructed: {describe(error)}")
-    return Tried(record.id, version, "loads")
+        return LoadResult(record.id, version, "refused", f"it cannot be constructed: {describe(error)}")
+    return LoadResult(record.id, version, "loads")
 
 
 async def try_samples(
     program: Program, store: ObjectStore, epoch: int, keys: ClusterKeys, *, participant: str, allow_cloudpickle: bool
-) -> list[Tried]:
+) -> list[LoadResult]:
     """Try one agent of each form that the program may get from an epoch. If one fails, try more of each.
 
     Raises:
@@ -82,11 +82,11 @@ async def try_samples(
         allowed = allow_pickle(manifest, keys, allow_cloudpickle=True)
     read = partial(ChunkReader(store).join, size_max=CONTENT_BYTES_MAX)
 
-    async def attempt(record: AgentSnapshot) -> Tried:
+    async def attempt(record: AgentSnapshot) -> LoadResult:
         try:
             saved = await in_thread(read_agent, record, read)
         except (ObjectCorrupt, ObjectMissing) as error:
-            return Tried(record.id, record.state_version, "untried", str(error))
+            return LoadResult(record.id, record.state_version, "untried", str(error))
         return try_state(program, record, saved, allowed)
 
     tried = [await attempt(records[0]) for records in forms]

@@ -109,7 +109,7 @@ def quiet_row(agent: str, state_version: int) -> dict[str, Any]:
 def _row(agent: str, host: AgentHost | None, sleepers: Sleepers, calls: CallRunner) -> dict[str, Any]:
     if host is None:
         record = sleepers.record(agent)
-        return quiet_row(agent, record.state_version) | put_away_row(record.waits)
+        return quiet_row(agent, record.state_version) | sleeping_turn_row(record.waits)
     turn = host.parked
     message = _current(host)
     return quiet_row(agent, (host.stored or host.agent).state_version) | {
@@ -119,11 +119,11 @@ def _row(agent: str, host: AgentHost | None, sleepers: Sleepers, calls: CallRunn
         "stopped": host.dead,
         "dead_letters": len(host.letters),
         **({} if message is None else {"turn": _turn(message)}),
-        **put_away_row(host.away),
+        **sleeping_turn_row(host.away),
     }
 
 
-def put_away_row(turn: SleepingTurn | None) -> dict[str, Any]:
+def sleeping_turn_row(turn: SleepingTurn | None) -> dict[str, Any]:
     """Return the row fields for a turn that was suspended when its agent went to sleep."""
     if turn is None:
         return {}

@@ -16,14 +16,14 @@ import msgspec
 
 from participant.agents.steps.interrupted import resumable_tools, retries_by_itself
 from participant.agents.steps.rules import DidNotHappen, encode_given
+from participant.effects.documents import cursor, shown_asleep, shown_effect, shown_question, standing
 from participant.effects.entries import Kind, State, is_declined
-from participant.effects.shown import cursor, shown_asleep, shown_effect, shown_question, standing
 from participant.runtime.base.threads import in_thread
 from participant.runtime.cluster.operators.agent_now import agent_now
 from participant.runtime.cluster.operators.failure_answers import answer_failures
 from participant.runtime.execution.steps.interrupted_questions import pending_inputs
 from participant.runtime.execution.steps.settlement import Happened, TakeRecorded, input_token_of, settle
-from participant.state.encoding.json_schema import json_schema, misfit
+from participant.state.encoding.json_schema import explain_invalid, json_schema
 from protocol.control.messages import Consulted, WaitingAgent
 from protocol.control.operator_requests import (
     CLAIMED,
@@ -429,4 +429,4 @@ def _value(schema: Schema | None, text: bytes, label: str) -> object:
         # type has left.
         return plain if schema.is_encoding_of(msgspec.msgpack.encode(plain), value) else value
     except Exception as error:  # noqa: BLE001 - a class's own __post_init__ or validation may raise anything
-        raise Refused("bad-value", misfit(error, label, schema)) from None
+        raise Refused("bad-value", explain_invalid(error, label, schema)) from None

@@ -80,7 +80,7 @@ class Failures(Part):
         self._turn_log = turn_log
         self._events = events
         self._versions = versions
-        self._say_who_waits = say_who_waits
+        self._send_heartbeat = say_who_waits
         """Sends a heartbeat at once."""
         self._running = False
         self._waiting: dict[asyncio.Future[bool], set[int]] = {}
@@ -109,7 +109,7 @@ class Failures(Part):
             if cause is None or not (cause.full or cause.code == _code_of(host)):
                 self._resume(host, "its code has changed")
             else:
-                log.warning("agent %s is still stopped: %s", host.id, _way_out(host))
+                log.warning("agent %s is still stopped: %s", host.id, _stop_advice(host))
 
     # --- what fails ---------------------------------------------------------------------------------------------------
 
@@ -139,14 +139,14 @@ class Failures(Part):
                 outcome.traceback,
             )
             if turn_log is not None:
-                turn_log.put_aside(letter)
+                turn_log.dead_lettered(letter)
             self._keep(host, letter)
             return
         cause = StopCause(reason=reason, code=_code_of(host))
         dead_letters.stop(host, cause)
         if turn_log is not None:
             turn_log.stopped(outcome, cause, tuple(host.journals.get(outcome.message.turn_id, {}).values()))
-        self._tell_stopped(host, outcome)
+        self._report_stopped(host, outcome)
 
     def undelivered(self, effect: DeadLetter) -> None:
         """Store an undeliverable message as a dead letter of its target if that is local, or else of its sender."""
@@ -171,8 +171,8 @@ class Failures(Part):
 
     def _keep(self, host: AgentHost, letter: Letter) -> None:
         was_stopped = host.dead
-        dead_letters.put_aside(host, letter)
-        self._scheduler.note(host)
+        dead_letters.store_dead_letter(host, letter)
+        self._scheduler.flag(host)
         self.count += 1
         event = dead_lettered(host, letter)
         log.warning(
@@ -182,18 +182,18 @@ class Failures(Part):
             letter.reason,
             event.id,
         )
-        self._events.tell(event)
+        self._events.publish(event)
         if len(host.letters) == 1:
             self._report_soon()
         if host.dead and not was_stopped:
             reason = stop_reason(host)
-            self._tell_stopped(
+            self._report_stopped(
                 host, Stopped(agent=host.id, message=event.message, reason=reason, attempts=0, at=event.at)
             )
 
-    def _tell_stopped(self, host: AgentHost, event: Stopped) -> None:
-        log.error("agent %s has stopped: %s", host.id, _way_out(host))
-        self._events.tell(event)
+    def _report_stopped(self, host: AgentHost, event: Stopped) -> None:
+        log.error("agent %s has stopped: %s", host.id, _stop_advice(host))
+        self._events.publish(event)
         self._report_soon()
 
     def _report_soon(self) -> None:
@@ -203,13 +203,13 @@ class Failures(Part):
 
     def _report(self) -> None:
         self._reporting = None
-        self._say_who_waits()
+        self._send_heartbeat()
 
     # --- looking ------------------------------------------------------------------------------------------------------
 
     def alerts(self) -> Iterator[Alert]:
         scheduler = self._scheduler
-        for host in scheduler.troubled() if scheduler.running else self._core.roster.hosts:
+        for host in scheduler.needing_attention() if scheduler.running else self._core.roster.hosts:
             if host.dead:
                 yield Alert(kind=STOPPED, agent=host.id, detail=stop_reason(host))
             if host.letters:
@@ -220,7 +220,7 @@ class Failures(Part):
     def statistics(self) -> dict[str, int]:
         return {"dead_letters": self.count}
 
-    def about(self, agent: str, message: bytes) -> str:
+    def describe_dead_letter(self, agent: str, message: bytes) -> str:
         """Explain to a sender that its repeated input is a dead letter. Returns "" if it is not one."""
         host = self._core.roster.get(agent)
         letter = None if host is None else host.letters.get(message)
@@ -237,7 +237,7 @@ class Failures(Part):
         Raises:
             Refused: The agents do not run, so their state does not count.
         """
-        self._demand_running()
+        self._require_running()
         wanted = None if ids is None else frozenset((ids,) if isinstance(ids, str) else ids)
         return [
             (host, letter)
@@ -253,10 +253,10 @@ class Failures(Part):
         self, letters: list[tuple[AgentHost, Letter]], *, retry: bool, seconds: float, by: str = PROGRAM
     ) -> Decided:
         """Retry or drop the result of `find`, and wait up to `seconds` for the decision to be durable."""
-        self._demand_staying()
+        self._require_not_leaving()
         by_host: dict[AgentHost, list[bytes]] = {}
         for host, letter in letters:
-            self._demand_not_moving(host.id)
+            self._require_not_moving(host.id)
             by_host.setdefault(host, []).append(letter.message.id)
         for host, identities in by_host.items():
             self._apply(host, identities, retry=retry, by=by)
@@ -265,7 +265,7 @@ class Failures(Part):
     def _apply(self, host: AgentHost, identities: list[bytes], *, retry: bool, by: str) -> None:
         was_stopped = host.dead
         event = DeadLettersRetried if retry else DeadLettersDropped
-        self._events.tell(event(agent=host.id, ids=tuple(identity.hex() for identity in identities)))
+        self._events.publish(event(agent=host.id, ids=tuple(identity.hex() for identity in identities)))
         log.info("agent %s: %d dead letters are %s", host.id, len(identities), "retried" if retry else "dropped")
         for identity in identities:
             self._log(DecidedRecord(host.id, identity, retry))
@@ -276,7 +276,7 @@ class Failures(Part):
             else:
                 dead_letters.drop(host, identity)
         if was_stopped and not host.dead:
-            self._goes_on(host, "it has room for dead letters again")
+            self._announce_resumed(host, "it has room for dead letters again")
 
     def _retry(self, host: AgentHost, identity: bytes) -> None:
         delivery = dead_letters.retry(host, identity)
@@ -308,14 +308,14 @@ class Failures(Part):
         return True
 
     async def resume(self, agent: str, *, seconds: float, by: str = PROGRAM) -> Decided:
-        self._demand_running()
-        self._demand_staying()
+        self._require_running()
+        self._require_not_leaving()
         host = self._core.roster.get(agent)
         if agent in self._sleepers.asleep:
             return Decided(count=0, durable=True)
         if host is None:
             raise Refused("no-agent", f"{self._core.id} does not host {agent[:200]!a}")
-        self._demand_not_moving(agent)
+        self._require_not_moving(agent)
         if not host.dead:
             return Decided(count=0, durable=True)
         if host.letters.full:
@@ -323,7 +323,7 @@ class Failures(Part):
         if host.whole is not None:
             # It may have stopped because its restore() failed. Then it still has the changes of the failed turn.
             try:
-                host.whole.give_to_agent()
+                host.whole.restore_agent()
             except Exception as error:
                 problem = f"{agent} stays stopped: its restore() failed: {one_line(describe(error))}"
                 raise Refused("cannot-resume", problem) from error
@@ -331,39 +331,39 @@ class Failures(Part):
         return Decided(count=1, durable=await self._durable(seconds))
 
     async def forget(self, agent: str, *, seconds: float) -> Decided:
-        self._demand_running()
-        self._demand_staying()
+        self._require_running()
+        self._require_not_leaving()
         if agent not in self._core.machine.router.shards:
             raise Refused("no-agent", f"{self._core.id} does not host {agent[:200]!a} on demand")
-        self._demand_not_moving(agent)
+        self._require_not_moving(agent)
         # Also wait if there is none: it may have been forgotten a moment ago.
-        return Decided(count=int(self._forgetting.at_once(agent)), durable=await self._durable(seconds))
+        return Decided(count=int(self._forgetting.forget_now(agent)), durable=await self._durable(seconds))
 
     def _resume(self, host: AgentHost, reason: str, by: str = "") -> None:
         if host.history is not None and host.mailbox:
             host.history.decided(host, host.mailbox[0][0], RETRIED, by, "" if by else reason)
         self._log(ResumedRecord(host.id))
         dead_letters.resume(host)
-        self._goes_on(host, reason)
+        self._announce_resumed(host, reason)
 
-    def _goes_on(self, host: AgentHost, reason: str) -> None:
+    def _announce_resumed(self, host: AgentHost, reason: str) -> None:
         log.warning("agent %s is restarting: %s", host.id, reason)
-        self._events.tell(AgentResumed(agent=host.id, reason=reason))
-        self._scheduler.look_at(host.id)
+        self._events.publish(AgentResumed(agent=host.id, reason=reason))
+        self._scheduler.reschedule(host.id)
 
     def _log(self, record: UndeliveredRecord | DecidedRecord | ResumedRecord) -> None:
         if self._turn_log is not None:
             self._turn_log.add(record)
 
-    def _demand_running(self) -> None:
+    def _require_running(self) -> None:
         if not self._running:
             raise Refused("not-running", f"the agents of {self._core.id} are not running")
 
-    def _demand_not_moving(self, agent: str) -> None:
+    def _require_not_moving(self, agent: str) -> None:
         if agent in self._scheduler.held:
             raise Refused("not-running", f"{agent} is moving to another host; try again in a moment")
 
-    def _demand_staying(self) -> None:
+    def _require_not_leaving(self) -> None:
         if self._core.machine.leaving or self._core.machine.suspending:
             raise Refused("not-running", f"{self._core.id} is leaving the cluster")
 
@@ -441,7 +441,7 @@ def _code_of(host: AgentHost) -> str:
     return code_digest(cls)
 
 
-def _way_out(host: AgentHost) -> str:
+def _stop_advice(host: AgentHost) -> str:
     if host.stop_cause is not None and host.stop_cause.full:
         return stop_reason(host)
     command = f"cleancut agent resume {shlex.quote(host.id)}"

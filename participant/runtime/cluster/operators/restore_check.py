@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence
 
     from participant.effects.entries import Entry
-    from participant.runtime.cluster.operators.state_check import Unfit
+    from participant.runtime.cluster.operators.state_check import Incompatibilities
     from participant.runtime.execution.steps.runner import StepRunner
     from participant.sinks.base import Sink
     from protocol.control.messages import Inspect
@@ -33,7 +33,7 @@ async def inspect(
     factories: Mapping[str, Callable[[str], Agent]],
     sinks: Sequence[Sink],
     steps: StepRunner | None,
-    check: Callable[[Mapping[str, type[Agent]]], Unfit] | None = None,
+    check: Callable[[Mapping[str, type[Agent]]], Incompatibilities] | None = None,
 ) -> Inspected:
     """Answer the coordinators' request for this check.
 

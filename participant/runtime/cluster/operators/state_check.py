@@ -30,7 +30,7 @@ SECONDS_MAX: Final = 25.0
 """Time limit of the check. The coordinators wait a little longer for the answer."""
 
 
-class Unfit(NamedTuple):
+class Incompatibilities(NamedTuple):
     """States and messages that could not be restored."""
 
     states: tuple[tuple[str, str], ...] = ()
@@ -51,7 +51,7 @@ def check_states(
     allow_cloudpickle: bool,
     shards: Shards = NO_SHARDS,
     samples: bool = False,
-) -> Unfit:
+) -> Incompatibilities:
     """Check agents of an epoch. Blocks.
 
     Args:
@@ -66,7 +66,7 @@ def check_states(
         samples: See `EpochReader`.
     """
     if not agents and not shards:
-        return Unfit()
+        return Incompatibilities()
     deadline = monotonic() + SECONDS_MAX
     try:
         reader = EpochReader.open(store, Epoch(epoch), samples=samples)
@@ -87,16 +87,16 @@ def check_states(
                     continue
                 if monotonic() > deadline:
                     note = f"{len(wanted)} agents' states were not decoded in {SECONDS_MAX:.0f} s: they may not fit"
-                    return Unfit(tuple(states), tuple(messages), (note,))
+                    return Incompatibilities(tuple(states), tuple(messages), (note,))
                 wanted.remove(snapshot.id)
                 try:
                     refuse_foreign_pickles(keys, member.participant, (snapshot,))
                     check_fields(cls, snapshot.id, read_fields(snapshot, reader.read), snapshot.state_version, allowed)
                 except RecoveryError as error:
                     states.append((snapshot.id, str(error).removeprefix(f"agent {snapshot.id}: ")))
-        return Unfit(tuple(states), tuple(messages))
+        return Incompatibilities(tuple(states), tuple(messages))
     except (StoreError, SnapshotError) as error:
-        return Unfit(notes=(f"the epoch's states cannot be read here: {error}",))
+        return Incompatibilities(notes=(f"the epoch's states cannot be read here: {error}",))
 
 
 def _undecodable(reader: EpochReader, agents: set[str], registry: MessageRegistry) -> list[tuple[str, str]]:

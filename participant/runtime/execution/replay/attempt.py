@@ -20,7 +20,7 @@ from protocol.calls import CALL
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from participant.agents.replay.history import Sight, Trail
+    from participant.agents.replay.history import ReplayEvent, ReplayHistory
     from participant.agents.steps.rules import StepCall
     from protocol.epochs.journal import Position
 
@@ -33,29 +33,29 @@ class Attempt:
     def __init__(self) -> None:
         self.raised: list[tuple[Exception, Position]] = []
         """The errors delivered to the handler, with the positions of their calls."""
-        self._rests = 0
+        self._pinned = 0
         """The number of the latest call that depends on the events before it, and so pins them in the history."""
         self._may_retry: set[Position] = set()
         self._failed: dict[Position, int] = {}
         """Steps that have ended without a result, with their numbers."""
 
-    def rests(self, number: int) -> None:
+    def pin(self, number: int) -> None:
         """Pin the events before this call, because it finished or a person or another agent may have acted on it."""
-        self._rests = max(self._rests, number)
+        self._pinned = max(self._pinned, number)
 
-    def has_no_result(self, step: StepCall, position: Position, number: int, error: Exception | None) -> None:
+    def record_no_result(self, step: StepCall, position: Position, number: int, error: Exception | None) -> None:
         """Record that a step raised `error`, or was abandoned or is still running if `error` is None."""
         if isinstance(error, StepFailed):
             self._failed[position] = number
             return
         if step.has_steps or not (step.harmless or isinstance(error, NotDone)):
-            self.rests(number)
+            self.pin(number)
         if step.idempotent or step.resolve is not None or isinstance(error, NotDone):
             self._may_retry.add(position)
 
-    def forgets(
-        self, error: BaseException, trail: Trail, calls: int, *, again: bool, behind: bool
-    ) -> Callable[[Sight], bool]:
+    def drop_filter(
+        self, error: BaseException, trail: ReplayHistory, calls: int, *, again: bool, behind: bool
+    ) -> Callable[[ReplayEvent], bool]:
         """Return a predicate that selects the replay events to drop.
 
         Args:
@@ -70,11 +70,11 @@ class Attempt:
         causes = list(_causes(error, raised, _CAUSES_MAX))
         fatal = {raised[id(cause)] for cause in causes if id(cause) in raised}
         if any(isinstance(cause, TimeoutError) and id(cause) not in raised for cause in causes):
-            fatal.update([event.of for event in trail.sights[: trail.at] if event.of[0] == LIMIT][-1:])
+            fatal.update([event.of for event in trail.events[: trail.at] if event.of[0] == LIMIT][-1:])
         # A failed step also pins earlier events, except the one that ended this attempt: it would end the next too.
-        pinned = max([self._rests, *(number for position, number in self._failed.items() if position not in fatal)])
+        pinned = max([self._pinned, *(number for position, number in self._failed.items() if position not in fatal)])
 
-        def should_drop(event: Sight) -> bool:
+        def should_drop(event: ReplayEvent) -> bool:
             after_last_call = event.begun >= calls and not trail.ahead
             is_fatal = event.of in fatal
             unpinned = after_last_call or (event.begun >= pinned and not (behind or trail.ahead))

@@ -3,7 +3,7 @@
 A turn can be cancelled while it is not running: it is parked, awaits a retry, or was lost in a crash. It is then
 replayed up to where it stopped, so that its handler can clean up. Until the handler receives the cancellation, every
 call without a recorded outcome is blocked. After that, only the child tasks and threads that have not received it are
-blocked (`participant.runtime.execution.replay.strands`).
+blocked (`participant.runtime.execution.replay.children`).
 
 Blocking an unfinished step also hides its nested steps, but an adapter's cleanup must know about a sub-agent's payment.
 So a step that is a method of an object with ``__cleancut_catches_up__`` is replayed too, if it is safe to call again.
@@ -15,12 +15,12 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from participant.agents.hosting.cancelling import MARK
-from participant.runtime.execution.replay.order import Wait
+from participant.runtime.execution.replay.sequencer import Wait
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from participant.runtime.execution.replay.order import Order
+    from participant.runtime.execution.replay.sequencer import Sequencer
 
 
 class Cancellation(Wait):
@@ -32,39 +32,39 @@ class Cancellation(Wait):
         seen: The handler already received it before the commit that started this turn.
     """
 
-    __slots__ = ("_begun", "_interrupt", "_order", "came_late", "seen", "was_seen")
+    __slots__ = ("_calls_at_delivery", "_interrupt", "_order", "came_late", "seen", "was_seen")
 
-    def __init__(self, order: Order, interrupt: Callable[[], None], *, seen: bool) -> None:
+    def __init__(self, order: Sequencer, interrupt: Callable[[], None], *, seen: bool) -> None:
         super().__init__(MARK)
         self._order = order
         self._interrupt = interrupt
-        self._begun = 0
+        self._calls_at_delivery = 0
         self.seen = seen
-        self.came_late = order.begun > 0
+        self.came_late = order.calls_started > 0
         """Whether the run had already started calls, so that not all of them were blocked."""
         self.was_seen = False
         """Whether an earlier run received the cancellation, and may have started its cleanup."""
-        self.give = self._give
+        self.deliver = self._deliver
         if not seen:
             order.ready(self)
 
     @property
-    def tidies_up(self) -> bool:
+    def is_cleaning_up(self) -> bool:
         """Whether the handler has started a step, a question or a call since it received the cancellation."""
-        return self.seen and self._order.begun > self._begun
+        return self.seen and self._order.calls_started > self._calls_at_delivery
 
     def is_known_to(self, task: object) -> bool:
         """Whether this task has received the cancellation."""
-        return self.seen and not self._order.strands.is_unaware(task)
+        return self.seen and not self._order.children.is_unaware(task)
 
     def is_unaware(self, wait: Wait) -> bool:
         """Whether the code making this call is still running as if the turn were not cancelled."""
         return not wait.released and not self.is_known_to(wait.task)
 
-    def _give(self) -> None:
+    def _deliver(self) -> None:
         order = self._order
         if order.closed:
             return
         self.seen = order.cancelled = True
-        self._begun = order.begun
+        self._calls_at_delivery = order.calls_started
         self._interrupt()

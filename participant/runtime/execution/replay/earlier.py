@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from participant.agents.failures.failed_steps import round_of
-from participant.agents.replay.history import Made, Page, Trail, decode_page, decode_traits
+from participant.agents.replay.history import Page, RecordedCall, ReplayHistory, decode_page, decode_traits
 from participant.agents.steps.matching import Matcher
-from participant.agents.steps.nested import Before
+from participant.agents.steps.nested import EarlierNestedCalls
 from participant.effects.entries import WITHDRAWN, Kind, State, plain_name, step_around
 from protocol.calls import CALL, CANCELLED, decode_note
 from protocol.epochs.journal import TRAIL, Position
@@ -34,7 +34,7 @@ LAST_CALL: Final = "its last call was "
 _OWN_RECORDS: Final = frozenset({Kind.STEP.value, Kind.QUESTION.value})
 
 
-class Earlier(msgspec.Struct):
+class EarlierRuns(msgspec.Struct):
     """The calls of earlier runs, by their positions."""
 
     tokens: dict[Position, str] = {}
@@ -49,22 +49,22 @@ class Earlier(msgspec.Struct):
     """The calls that have no successful result."""
     alike: dict[tuple[str, str, bytes, bool], list[Position]] = {}
     """Journal positions, indexed by kind, name, intent, and whether the call had a key."""
-    sights: int = 0
+    event_count: int = 0
     """The number of replay events that earlier runs recorded."""
 
 
 def read_earlier(
     turn_id: bytes, journal: dict[Position, FinishedStep], entries: list[Entry], failures: int, past: int
-) -> tuple[Earlier, Trail, Matcher]:
+) -> tuple[EarlierRuns, ReplayHistory, Matcher]:
     """Parse a turn's records. `failures` counts its failed attempts, and `past` is the agent's history digest."""
     pages = _pages(step.result for step in journal.values() if step.kind == TRAIL)
     in_ledger = _pages(entry.result for entry in entries if entry.kind is Kind.TRAIL)
-    history = Trail(pages, in_ledger, failures, past)
-    earlier = Earlier(sights=len(history.sights))
+    history = ReplayHistory(pages, in_ledger, failures, past)
+    earlier = EarlierRuns(event_count=len(history.events))
     known = {record.position: record for record in history.calls}
     finished = {step.position: step.intent for step in journal.values() if step.kind in _OWN_RECORDS}
     by_order = False
-    claims: dict[Position, Made] = {}
+    claims: dict[Position, RecordedCall] = {}
     for position, step in journal.items():
         earlier.alike.setdefault((step.kind, step.name, step.intent, bool(step.key)), []).append(position)
     earlier.failed = {step.position for step in journal.values() if step.state != State.DONE}
@@ -83,7 +83,7 @@ def read_earlier(
         if not entry.traits:
             by_order = by_order or position not in known
             continue
-        record = claims[position] = Made(position, entry.intent, decode_traits(entry.traits))
+        record = claims[position] = RecordedCall(position, entry.intent, decode_traits(entry.traits))
         history.failures = max(history.failures, record.traits.failures)
         if position not in known:
             known[position] = record
@@ -95,10 +95,10 @@ def read_earlier(
     return earlier, history, Matcher(known.values(), raised | finished, claims, by_order=by_order)
 
 
-def begun_in(journal: Collection[FinishedStep], entries: Collection[Entry]) -> Before:
+def begun_in(journal: Collection[FinishedStep], entries: Collection[Entry]) -> EarlierNestedCalls:
     """Summarize which steps earlier runs started inside each step, from the journal and the nested ledger entries."""
     pages = _pages(step.result for step in journal if step.kind == TRAIL)
-    summary = Before()
+    summary = EarlierNestedCalls()
     calls = {(record.position[1], record.traits.repeatable) for page in pages for record in page.calls}
     calls.update((entry.name, bool(entry.traits) and decode_traits(entry.traits).repeatable) for entry in entries)
     for name, _ in calls:

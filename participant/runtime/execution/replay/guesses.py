@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
 
     from participant.agents.context import Context
-    from participant.agents.replay.history import Made
+    from participant.agents.replay.history import RecordedCall
     from participant.agents.steps.matching import Matcher
     from participant.agents.steps.rules import Call
 
@@ -46,7 +46,7 @@ def place_by_input(context: Context, call: Call) -> Rejected | None:
     for record in records:
         if _token_of(context, record) in run.top.have_run:
             matcher.inputs.has_steps(record)
-    match = matcher.at_last(call, has_acted=bool(records) and _may_have_acted(context))
+    match = matcher.match_by_position(call, has_acted=bool(records) and _may_have_acted(context))
     if call.borrows:
         call.diverged = "refuse"
         # An acceptance stays valid if the input changes again, or a prompt with a random id could never continue.
@@ -69,7 +69,7 @@ def is_contested(context: Context, call: Call) -> bool:
     return bool(run.matcher.inputs.contested(call, has_acted=True)) and _may_have_acted(context)
 
 
-def _token_of(context: Context, record: Made) -> str:
+def _token_of(context: Context, record: RecordedCall) -> str:
     run: Any = context.run
     host: Any = context.host
     token: str = run.tokens.get(record.position) or host.steps.dispatcher.token_at(host, context, record.position, 0)

@@ -26,15 +26,15 @@ from participant.agents.replay.history import LIMIT, PAUSE
 from participant.agents.replay.lanes import LANE, NO_LANE, ONE_LANE
 from participant.agents.steps.rules import INNER
 from participant.runtime.base.asyncio_internals import expire_with_timer, timeout_handle
-from participant.runtime.execution.replay.order import Wait
+from participant.runtime.execution.replay.children import ChildThread
 from participant.runtime.execution.replay.run import run_of
-from participant.runtime.execution.replay.strands import ThreadStrand
+from participant.runtime.execution.replay.sequencer import Wait
 from participant.state.fields import TURN_CONTEXT
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
-    from participant.runtime.execution.replay.order import Order
+    from participant.runtime.execution.replay.sequencer import Sequencer
 
 _ANYIO: Final = "anyio._backends._asyncio"
 _KINDS: Final = {"asyncio.futures": PAUSE, "asyncio.tasks": LIMIT, "asyncio.timeouts": LIMIT, _ANYIO: LIMIT}
@@ -43,7 +43,7 @@ _collecting: Final[list[int]] = []
 """The thread in which the garbage collector runs now, if any."""
 
 
-def _turn() -> Context | None:
+def _current_turn() -> Context | None:
     """Return the context of the handler, or of the step with nested steps, whose code is running now."""
     context = INNER.get() or TURN_CONTEXT.get()
     if context is ONE_LANE.get() or (_collecting and get_ident() in _collecting):
@@ -58,12 +58,12 @@ def in_own_lane(make: Callable[..., asyncio.Task[Any]], variables: contextvars.C
         make: Creates the task. For a lane, it receives the uninitialized task object to use.
         variables: The context passed to ``create_task``, if any.
     """
-    context = _turn()
+    context = _current_turn()
     if context is None:
         return make()
-    order = run_of(context).order
+    order = run_of(context).sequencer
     lane = context.current_lane().task()
-    lanes = order.strands.lanes
+    lanes = order.children.lanes
     # A task from before a commit keeps its name, as it would if the handler had restarted.
     while context.committed and (other := lanes.get(lane.name)) is not None and not other.done():
         lane = context.current_lane().task()
@@ -77,29 +77,29 @@ def in_own_lane(make: Callable[..., asyncio.Task[Any]], variables: contextvars.C
         LANE.reset(before)
     if (parent := asyncio.current_task(order.loop)) is not None:
         order.tasks[parent] = None
-        order.strands.adopt(task, parent)
+        order.children.adopt(task, parent)
     order.add_task(task)
     return task
 
 
 def watch_timers(loop: asyncio.AbstractEventLoop) -> None:
     """Intercept the timers and threads of handlers on this loop. Idempotent and cheap."""
-    if isinstance(loop.call_at, _Setter):
+    if isinstance(loop.call_at, _TimerHook):
         return
     with contextlib.suppress(AttributeError):  # a loop that takes no attributes: its timers are not seen
-        loop.call_at = _Setter(loop.call_at, loop.time)  # type: ignore[method-assign,assignment]
+        loop.call_at = _TimerHook(loop.call_at, loop.time)  # type: ignore[method-assign,assignment]
         loop.run_in_executor = partial(_in_pool, loop.run_in_executor)  # type: ignore[method-assign,assignment]
         loop.call_soon_threadsafe = partial(_from_any_thread, loop.call_soon_threadsafe)  # type: ignore[method-assign,assignment]
         if not isinstance(loop, asyncio.BaseEventLoop):
             # uvloop's does not go through `call_at`.
-            loop.call_later = _Setter(loop.call_later, float)  # type: ignore[method-assign,assignment]
+            loop.call_later = _TimerHook(loop.call_later, float)  # type: ignore[method-assign,assignment]
 
 
 def unwatch_timers(loop: asyncio.AbstractEventLoop) -> None:
     """Undo `watch_timers`. A hook that another library has wrapped since stays, and passes all calls through."""
     for name in ("call_at", "call_later", "run_in_executor", "call_soon_threadsafe"):
         hook = getattr(loop, name)
-        if isinstance(hook, _Setter):
+        if isinstance(hook, _TimerHook):
             restore_method(loop, name, hook.original)
         elif isinstance(hook, partial) and hook.func in {_in_pool, _from_any_thread}:
             restore_method(loop, name, hook.args[0])
@@ -149,10 +149,10 @@ def _from_any_thread(real: Callable[..., Any], /, *call: object, **options: obje
 
 def _in_pool(real: Callable[..., Any], executor: object, func: Callable[..., object], *arguments: object) -> object:
     """Wraps ``run_in_executor``. A process pool gets the function unwrapped, because it has to pickle it."""
-    if not (executor is None or isinstance(executor, ThreadPoolExecutor)) or (turn := _turn()) is None:
+    if not (executor is None or isinstance(executor, ThreadPoolExecutor)) or (turn := _current_turn()) is None:
         return real(executor, func, *arguments)
-    thread = ThreadStrand()
-    run_of(turn).order.strands.adopt(thread, asyncio.current_task())
+    thread = ChildThread()
+    run_of(turn).sequencer.children.adopt(thread, asyncio.current_task())
     return thread.start(partial(real, executor), func, *arguments)
 
 
@@ -166,7 +166,7 @@ def _intercept_expired_timeouts() -> Callable[[], None]:
     def with_a_timer(self: asyncio.Timeout, when: float | None) -> None:
         reschedule(self, when)
         handle = timeout_handle(self)
-        if handle is not None and when is not None and not isinstance(handle, _Timer) and _turn() is not None:
+        if handle is not None and when is not None and not isinstance(handle, _Timer) and _current_turn() is not None:
             expire_with_timer(self, when)
 
     def undo() -> None:
@@ -177,7 +177,7 @@ def _intercept_expired_timeouts() -> Callable[[], None]:
     return undo
 
 
-class _Setter:
+class _TimerHook:
     """Wraps ``call_at`` or ``call_later``. `now` returns the value of their first argument that means no delay."""
 
     __slots__ = ("_now", "original")
@@ -193,19 +193,19 @@ class _Setter:
         *arguments: object,
         context: contextvars.Context | None = None,
     ) -> object:
-        turn = _turn()
+        turn = _current_turn()
         kind = None if turn is None else _KINDS.get(getattr(callback, "__module__", ""))
         if turn is None or kind is None:
             return self.original(when, callback, *arguments, context=context)
         if callback.__module__ == _ANYIO:
-            callback = partial(_end_scope, callback)
+            callback = partial(_expire_scope, callback)
         lane = turn.current_lane()
         run = run_of(turn)
-        order = run.order
+        order = run.sequencer
         while (position := (kind, lane.name, lane.count(kind), b"")) in order.timers:
             pass  # a timer from before a commit keeps its number
         timer = _Timer(order, Wait(position, when - self._now()), callback, arguments)
-        timer.handle = self.original(when, timer.run_out, context=context)
+        timer.handle = self.original(when, timer.expire, context=context)
         if (task := asyncio.current_task()) is not None:
             order.add_task(task)
         if len(order.timers) > 1:
@@ -214,7 +214,7 @@ class _Setter:
         return timer
 
 
-def _end_scope(check: Callable[[], object]) -> None:
+def _expire_scope(check: Callable[[], object]) -> None:
     """Expire an anyio cancel scope.
 
     Its timer callback rechecks the deadline, so firing early must move the deadline.
@@ -234,20 +234,20 @@ class _Timer:
     """Read by ``call_later``."""
 
     def __init__(
-        self, order: Order, wait: Wait, callback: Callable[..., object], arguments: tuple[object, ...]
+        self, order: Sequencer, wait: Wait, callback: Callable[..., object], arguments: tuple[object, ...]
     ) -> None:
         self._order = order
         self._wait: Wait | None = wait
         self._callback = callback
         self._arguments = arguments
         self.handle: asyncio.TimerHandle
-        wait.give = self._fire
-        order.timers[wait.of] = wait
+        wait.deliver = self._fire
+        order.timers[wait.position] = wait
 
-    def run_out(self) -> None:
+    def expire(self) -> None:
         # Before the turn's first call, a timer can only race against another timer.
         order = self._order
-        if self._wait is not None and (order.begun or len(order.timers) > 1) and not order.closed:
+        if self._wait is not None and (order.calls_started or len(order.timers) > 1) and not order.closed:
             order.ready(self._wait)
         else:
             self._fire()
@@ -278,7 +278,7 @@ def lane_task(message: bytes, lane: str) -> LaneTask:
     return task
 
 
-class _InOrder(set[Any]):
+class _OrderedSet(set[Any]):
     """A set that iterates in insertion order. `asyncio.as_completed` only iterates over it."""
 
     def __init__(self, items: list[Any]) -> None:
@@ -296,10 +296,10 @@ def _order_coroutines() -> Callable[[], None]:
     """
 
     def make(items: Iterable[Any] = ()) -> set[Any]:
-        if not _turn():
+        if not _current_turn():
             return set(items)
         listed = list(items)
-        return _InOrder(listed) if any(map(asyncio.iscoroutine, listed)) else set(listed)
+        return _OrderedSet(listed) if any(map(asyncio.iscoroutine, listed)) else set(listed)
 
     def undo() -> None:
         if namespace.get("set") is make:

@@ -1,7 +1,8 @@
 """One execution ("run") of a handler: loads the records of earlier runs, and drives each call to its outcome.
 
 A turn runs again after a crash, rollback or failure. Each call (step, question, agent call or sleep) is then matched to
-its record, and `Order` delivers the outcomes in their original order. A step with nested steps has a run of its own.
+its record, and `Sequencer` delivers the outcomes in their original order. A step with nested steps has a run of its
+own.
 
 Terms:
     * The *journal* holds a turn's finished calls, and rolls back with the agent. The *effect ledger* records steps
@@ -24,10 +25,10 @@ from zlib import crc32
 from participant.agents.calls.errors import CallFailed
 from participant.agents.hosting.cancelling import MARK, later_turns
 from participant.agents.persistence.code_digest import code_version
-from participant.agents.replay.history import LIMIT, Made, Trail, Traits, decode_traits
+from participant.agents.replay.history import LIMIT, RecordedCall, ReplayHistory, Traits, decode_traits
 from participant.agents.replay.lanes import LANE, NO_LANE
 from participant.agents.steps.errors import encode_error
-from participant.agents.steps.matching import Matcher, is_twin
+from participant.agents.steps.matching import Matcher, differs_only_in_name
 from participant.agents.steps.nested import release_threads, top_of
 from participant.agents.steps.owners import module_of
 from participant.agents.steps.rules import (
@@ -38,13 +39,13 @@ from participant.agents.steps.rules import (
     TurnSteps,
 )
 from participant.effects.entries import Kind, State, in_step, plain_name, step_around
-from participant.runtime.execution.replay import mishaps
+from participant.runtime.execution.replay import failure_records
 from participant.runtime.execution.replay.attempt import Attempt
-from participant.runtime.execution.replay.begun import Begun
 from participant.runtime.execution.replay.cancellation import Cancellation
-from participant.runtime.execution.replay.earlier import Earlier, read_earlier
-from participant.runtime.execution.replay.order import Order, Unplaced
-from participant.runtime.execution.replay.supervision import end_parked, watch_strand
+from participant.runtime.execution.replay.earlier import EarlierRuns, read_earlier
+from participant.runtime.execution.replay.operation import Operation
+from participant.runtime.execution.replay.sequencer import Sequencer, UnmatchedCall
+from participant.runtime.execution.replay.supervision import end_parked, watch_child
 from participant.runtime.shared.user_code.hooks import WAITS
 from participant.state.warn_once import warn_once
 from protocol.calls import CALL
@@ -57,8 +58,8 @@ if TYPE_CHECKING:
 
     from participant.agents.context import Context
     from participant.agents.hosting.host import AgentHost
-    from participant.agents.replay.history import Sight
-    from participant.agents.steps.nested import Before, InnerContext
+    from participant.agents.replay.history import ReplayEvent
+    from participant.agents.steps.nested import EarlierNestedCalls, InnerContext
     from participant.agents.steps.rules import Call
     from participant.effects.entries import Entry
     from participant.effects.ledger import Known
@@ -72,13 +73,13 @@ _SWALLOWED_MAX: Final = 100
 """A handler that catches `Parking` this often is cancelled, since its retry loop might never end."""
 _NO_MATCHES: Final = Matcher((), by_order=True)
 """Placeholder until the replay history is loaded."""
-_TIDYING: Final = " tidying"
+_CLEANUP_SUFFIX: Final = " tidying"
 """Lane suffix for cleanup calls after a cancellation, so that a refund is never matched to an earlier step."""
-_NOWHERE: Final[Position] = ("", "", 0, b"")
+_NO_POSITION: Final[Position] = ("", "", 0, b"")
 _COMMIT: Final[Position] = ("commit", "", 0, b"")
 
 
-class TrailLedger(Protocol):
+class HistoryLedger(Protocol):
     """The effect ledger operations that a run needs."""
 
     remote: bool
@@ -100,11 +101,11 @@ class TrailLedger(Protocol):
         """Run a callback once `earlier` has a result."""
         ...
 
-    async def keep(self, context: Context, trail: Trail, *, durable: bool) -> None:
+    async def keep(self, context: Context, trail: ReplayHistory, *, durable: bool) -> None:
         """Write a history page if one is due. Without `durable`, it becomes durable with the next step's claim."""
         ...
 
-    def keep_soon(self, context: Context, trail: Trail, *, durable: bool) -> None:
+    def keep_soon(self, context: Context, trail: ReplayHistory, *, durable: bool) -> None:
         """Schedule `keep`, unless a step's claim writes the page first."""
         ...
 
@@ -126,16 +127,18 @@ class Run:
     def __init__(self, context: Context) -> None:
         self._context = context
         self._host = host = cast("AgentHost", context.host)
-        self._ledger = cast("TrailLedger | None", None if host.steps is None else host.steps.trails)
+        self._ledger = cast("HistoryLedger | None", None if host.steps is None else host.steps.histories)
         # A step's function may first need its run in a thread, which has no event loop or another one.
-        self.order: Order = Order(self._seen, run_of(top_of(context)).order.loop if context.within else None)
+        self.sequencer: Sequencer = Sequencer(
+            self._on_race, run_of(top_of(context)).sequencer.loop if context.within else None
+        )
         self.matcher = _NO_MATCHES
-        self.has_past = False
+        self.has_records = False
         """Whether an earlier run may have left records."""
         self.handler: asyncio.Task[Any] | None = None
         self.step: StepCall | None = None
         """In a step's run, the step. `handler` is then the task that calls its function."""
-        self.earlier = Earlier()
+        self.earlier = EarlierRuns()
         self._attempt = Attempt()
         self._has_later_turns: bool | None = None
         self.undone = False
@@ -150,21 +153,21 @@ class Run:
         """Tasks of abandoned steps and questions that have not finished yet."""
         self.inside: list[Entry] = []
         """Top-level run only: ledger entries of earlier runs' nested steps, which may never reach the journal."""
-        self.before: Before | None = None
+        self.before: EarlierNestedCalls | None = None
         """Top-level run only: a cached summary of earlier nested steps, shared by all interrupted steps."""
-        self._unread: list[Begun] = []
+        self._unread: list[Operation] = []
         self._disputes: Disputes | None = None
         self._keyed: defaultdict[Position, int] = defaultdict(int)
-        self._followed: dict[Position, Begun | None] = {}
+        self._followed: dict[Position, Operation | None] = {}
         """Recorded steps that appear renamed -> the new step, if an operator still has to decide about the pair."""
-        self._lent: dict[Position, tuple[Begun, Position]] = {}
+        self._lent: dict[Position, tuple[Operation, Position]] = {}
         """Recorded positions that a new step has borrowed -> that step and its original position."""
         self._versions: _CodeVersions = self.top._versions if context.within else _CodeVersions(host)  # noqa: SLF001 - a run, too
-        self._heard: dict[int, None] = {}
+        self._input_digests: dict[int, None] = {}
         """Successive checksums of the message and the replies received in this run (`Traits.heard`)."""
         self._swallowed = 0
         self._reads_later = self._over = False
-        self._past = host.past
+        self._history_digest = host.past
         self.follows = False
         """Whether this run continues from a commit, rather than from the start of the handler."""
         self.has_threads = False
@@ -181,27 +184,27 @@ class Run:
         """Create the run that follows `Context.commit`. It inherits the sequencer, with its tasks and timers."""
         host = self._host
         # The committed state depends on the replies received, so fold them into the agent's history digest.
-        host.past = crc32(next(reversed(self._heard)).to_bytes(4, "big"), host.past)
+        host.past = crc32(next(reversed(self._input_digests)).to_bytes(4, "big"), host.past)
         run = self._context.run = Run(self._context)
         run.follows = True
         run.has_threads = self.has_threads
-        run.order, self.order = self.order, run.order
-        self.order.trail = run.order.trail
-        self.order.closed = True
-        run.order.begin_anew(run._seen)
+        run.sequencer, self.sequencer = self.sequencer, run.sequencer
+        self.sequencer.history = run.sequencer.history
+        self.sequencer.closed = True
+        run.sequencer.reset(run._on_race)
         if self.cancelled:
             run.cancel(seen=True)
 
-    def go_on(self) -> None:
+    def resume(self) -> None:
         """Resume after a commit. If timers from before it may race, load the history that orders them."""
-        if len(self.order.timers) > 1:
+        if len(self.sequencer.timers) > 1:
             self.read()
 
     # --- reading ------------------------------------------------------------------------------------------------------
 
-    def read(self) -> Trail | None:
+    def read(self) -> ReplayHistory | None:
         """Load and return the replay history. Return None while the effect ledger is still loading."""
-        if self.order.trail is None:
+        if self.sequencer.history is None:
             context = self._context
             context.calls = context.calls or TurnSteps()
             entries = [] if self._ledger is None else self._ledger.earlier(self._host, context.turn_id)
@@ -211,26 +214,26 @@ class Run:
                 # Do not rely on waiting calls to finish the load: they may be abandoned, and timers need it too.
                 self._reads_later = True
                 self._ledger.when_read(self._host, context.turn_id, self._read_if_open)
-        return self.order.trail
+        return self.sequencer.history
 
     def _read_if_open(self) -> None:
         self._reads_later = False
-        if not self.order.closed:
+        if not self.sequencer.closed:
             self.read()
 
     @property
-    def trail(self) -> Trail:
+    def history(self) -> ReplayHistory:
         """The replay history, which must already be loaded."""
-        assert self.order.trail is not None, "a call waits until it is read"
-        return self.order.trail
+        assert self.sequencer.history is not None, "a call waits until it is read"
+        return self.sequencer.history
 
     def _read(self, journal: dict[Position, FinishedStep], entries: list[Entry]) -> None:
         failures = self._context.attempt - 1
         turn = self._host.turn
-        self._heard[0 if turn is None else crc32(turn.envelope.body)] = None
+        self._input_digests[0 if turn is None else crc32(turn.envelope.body)] = None
         within = self._context.within
-        self.has_past = bool(journal or entries) and (not within or within in self.top.have_run)
-        if self.has_past:
+        self.has_records = bool(journal or entries) and (not within or within in self.top.have_run)
+        if self.has_records:
             if not within:
                 self.have_run = {step_around(position[1]) for position in journal}
                 self.have_run.update(step_around(entry.name) for entry in entries)
@@ -242,24 +245,24 @@ class Run:
                 entry for entry in entries if step_around(entry.name) == within and entry.state is not State.RELEASED
             ]
             self.earlier, history, self.matcher = read_earlier(
-                self._context.turn_id, journal, entries, failures, self._past
+                self._context.turn_id, journal, entries, failures, self._history_digest
             )
             self.tokens = self.earlier.tokens
             self.began = self.earlier.began
-            self.order.insists = any(
-                (record.traits.past, record.traits.failures) == (self._past, history.failures)
+            self.sequencer.waits_indefinitely = any(
+                (record.traits.past, record.traits.failures) == (self._history_digest, history.failures)
                 for record in history.calls
             )
-            self.order.left = self.matcher.left
-            self.order.has_steps_left = lambda: any(True for _ in self.left_over())
+            self.sequencer.unreached = self.matcher.unmatched
+            self.sequencer.has_steps_left = lambda: any(True for _ in self.unmatched_steps())
             # Pages from before a rollback are dropped when this run commits. If a crash loses that commit, only pages
             # of the current incarnation are recovered, so write one.
             pages = {entry.incarnation for entry in entries if entry.kind is Kind.TRAIL}
             history.due |= self._ledger is not None and bool(pages) and self._ledger.incarnation() not in pages
         else:
-            history = Trail([], [], failures, self._past)
+            history = ReplayHistory([], [], failures, self._history_digest)
             self.matcher = Matcher((), by_order=True)
-        self.order.trail = history
+        self.sequencer.history = history
         history.turn_id = self._context.turn_id
         history.name = in_step("", self._context.within)
         if MARK in history.ahead:
@@ -269,33 +272,33 @@ class Run:
         unread = self._unread
         self._unread = []
         for operation in unread:
-            self._place(operation)
-        self.order.changed()
+            self._match(operation)
+        self.sequencer.changed()
 
     def is_behind(self) -> bool:
         """Whether recorded steps or questions remain, or an earlier run called or slept and this one has not yet."""
-        if self.matcher.left or self.order.begun:
-            return bool(self.matcher.left)
-        return self.trail.has_slept() or any(
-            position[0] == CALL for position in self._host.journals.get(self.trail.turn_id, ())
+        if self.matcher.unmatched or self.sequencer.calls_started:
+            return bool(self.matcher.unmatched)
+        return self.history.has_slept() or any(
+            position[0] == CALL for position in self._host.journals.get(self.history.turn_id, ())
         )
 
-    def left_over(self, call: Call | None = None, *, after_failures: bool = False) -> Iterator[Made]:
+    def unmatched_steps(self, call: Call | None = None, *, after_failures: bool = False) -> Iterator[RecordedCall]:
         """Steps of an earlier run that this run must reach before it makes the new step `call`.
 
         After a failed attempt, or with other input, the same code may take another branch. Changed code may not: any
         of its steps could be an old one through another function. With `after_failures`, all steps count that a failed
         attempt has finished.
         """
-        history = self.trail
+        history = self.history
 
-        def counts(record: Made) -> bool:
+        def counts(record: RecordedCall) -> bool:
             other = None if call is None else self._followed.get(record.position)
-            if other is not None and other.call is not call and self.order.calls.get(other.of) is other:
+            if other is not None and other.call is not call and self.sequencer.calls.get(other.position) is other:
                 return False
             traits = record.traits
-            same_input = traits.past == self._past and traits.heard in self._heard
-            changed = not self.is_current(traits) or (call is not None and is_twin(record, call))
+            same_input = traits.past == self._history_digest and traits.heard in self._input_digests
+            changed = not self.is_current(traits) or (call is not None and differs_only_in_name(record, call))
             succeeded = (
                 after_failures and record.position in self.earlier.ranks and record.position not in self.earlier.failed
             )
@@ -306,7 +309,7 @@ class Run:
             started = record.position in self.earlier.ranks or record.position in self.tokens
             return started and (same_input or changed)
 
-        return self.matcher.left_over(counts)
+        return self.matcher.unmatched_steps(counts)
 
     def has_unversioned_records(self) -> bool:
         """Whether a release before 0.4.0 recorded some of the earlier calls."""
@@ -322,10 +325,10 @@ class Run:
         """Queue the turn's cancellation. The handler receives it once replay has caught up."""
         caller = self._host.caller
         if self.cancellation is None and caller is not None:
-            self.cancellation = Cancellation(self.order, self._interrupt, seen=seen)
-            self.order.may_commit = self._may_commit
-            self.order.unseen = self._unseen
-            self.order.steps_are_behind = self._steps_are_behind
+            self.cancellation = Cancellation(self.sequencer, self._interrupt, seen=seen)
+            self.sequencer.may_commit = self._may_commit
+            self.sequencer.unseen = self._unseen
+            self.sequencer.steps_are_behind = self._steps_are_behind
             if not seen:
                 self.read()
 
@@ -333,31 +336,31 @@ class Run:
         """Deliver the cancellation, and cancel the questions of all child tasks, which will never be answered."""
         assert self._host.caller is not None, "turns have a scheduler"
         self._host.caller.interrupt(self._context)
-        self.order.strands.cancelled()
-        for run, operation in list(self.at_work()):
+        self.sequencer.children.cancelled()
+        for run, operation in list(self.open_calls()):
             is_question = operation.call is not None and operation.call.kind is Kind.QUESTION
             if is_question and operation.task is not None and run.is_unaware(operation):
                 operation.task.cancel()
         # The cancellation needs several loop iterations to reach step functions, which must start nothing meanwhile.
         runs = [*map(run_of, self.inner)]
         for inner in runs:
-            inner.order.strands.cancelled(*filter(None, [inner.handler]))
+            inner.sequencer.children.cancelled(*filter(None, [inner.handler]))
             runs += map(run_of, inner.inner)
 
     def _unseen(self) -> set[Position]:
         """Return the recorded positions that replay must reach before the cancellation is delivered."""
-        history = self.trail
-        unreached = (record for record in self.matcher.left.values() if record.traits.failures == history.failures)
+        history = self.history
+        unreached = (record for record in self.matcher.unmatched.values() if record.traits.failures == history.failures)
         unseen = {record.position for record in unreached if record.position in self.tokens}
         if self.earlier.ended:
-            unseen |= self.earlier.ended.difference(event.of for event in history.sights[: history.at])
-        return unseen | {_COMMIT} if self._went_on() else unseen
+            unseen |= self.earlier.ended.difference(event.of for event in history.events[: history.at])
+        return unseen | {_COMMIT} if self._continued_after_commit() else unseen
 
-    def _went_on(self) -> bool:
+    def _continued_after_commit(self) -> bool:
         """Whether an earlier run committed this turn and continued, possibly with its cleanup, before a rollback."""
         turn = self._host.turn
         ledger = self._ledger
-        if MARK in self.trail.ahead or ledger is None or turn is None or self.cancelled:
+        if MARK in self.history.ahead or ledger is None or turn is None or self.cancelled:
             return False
         if self._has_later_turns is None:
             later = (ledger.earlier(self._host, turn_id) for turn_id in later_turns(self._host, turn.envelope))
@@ -365,29 +368,31 @@ class Run:
         return self._has_later_turns
 
     def _may_commit(self) -> bool:
-        if any(event.of == MARK and event.begun <= self.order.begun for event in self.trail.batch()):
+        if any(event.of == MARK and event.begun <= self.sequencer.calls_started for event in self.history.batch()):
             return False  # originally cancelled here, so the unreached steps belong to its cleanup
         # A run that is behind has restarted the handler and is still replaying.
-        return self.is_behind() or self._went_on()
+        return self.is_behind() or self._continued_after_commit()
 
     @property
     def cancelled(self) -> bool:
         return self.cancellation is not None and self.cancellation.seen
 
-    def is_unaware(self, operation: Begun) -> bool:
+    def is_unaware(self, operation: Operation) -> bool:
         """Whether the turn is cancelled, and the code that makes this call does not know that."""
         if self._catches_up(operation.call):
             return False
         if self.cancellation is not None:
             return self.cancellation.is_unaware(operation)
-        enclosing = self._around()
+        enclosing = self._enclosing()
         if enclosing is not None and (not self._context.cancelled or enclosing[0].is_unaware(enclosing[1])):
             return True
-        return self._context.cancelled and self.order.strands.is_unaware(operation.task) and not self._is_released()
+        return (
+            self._context.cancelled and self.sequencer.children.is_unaware(operation.task) and not self._is_released()
+        )
 
     def _is_released(self) -> bool:
         """Whether the step of this run may proceed, because the cancelled handler waits for it."""
-        enclosing = self._around()
+        enclosing = self._enclosing()
         if enclosing is None:
             return False
         outer, operation = enclosing
@@ -408,9 +413,13 @@ class Run:
             return True
         return call.with_steps is not None and call.with_steps.again(self.begun_inside(call.place)) is True
 
-    def is_cancelled_in(self, operation: Begun) -> bool:
+    def is_cancelled_in(self, operation: Operation) -> bool:
         """Whether a finished step must be replayed, because the history has the cancellation instead of its outcome."""
-        return MARK in self.trail.ahead and operation.of not in self.trail.ahead and self._catches_up(operation.call)
+        return (
+            MARK in self.history.ahead
+            and operation.position not in self.history.ahead
+            and self._catches_up(operation.call)
+        )
 
     def begun_inside(self, token: str, claimed: Iterable[Entry] = ()) -> list[str]:
         """Return the names of the nested steps that a step started earlier. `claimed` adds open ledger entries."""
@@ -427,77 +436,84 @@ class Run:
 
     def _steps_are_behind(self) -> bool:
         """Whether any step is still replaying its nested steps ahead of the cancellation."""
-        for outer, operation in self.at_work():
+        for outer, operation in self.open_calls():
             if self._catches_up(operation.call):
                 run = next((inner for inner in map(run_of, outer.inner) if inner.step is operation.call), None)
-                if run is None or run.order.trail is None or not run.order.rests():
+                if run is None or run.sequencer.history is None or not run.sequencer.is_idle():
                     return True
-                if run.order.unplaced:  # the nested run's own timeout applies
-                    self.order.renew_patience()
+                if run.sequencer.unmatched:  # the nested run's own timeout applies
+                    self.sequencer.reset_stuck_timer()
                     return True
-                is_past_records = run.order.begun > len(run.matcher.earlier)
-                if not is_past_records and (run.matcher.left or run._unseen() - {_COMMIT}):  # noqa: SLF001 - a run, too
+                is_past_records = run.sequencer.calls_started > len(run.matcher.earlier)
+                if not is_past_records and (run.matcher.unmatched or run._unseen() - {_COMMIT}):  # noqa: SLF001 - a run, too
                     return True
         return False
 
-    def _around(self) -> tuple[Run, Begun] | None:
+    def _enclosing(self) -> tuple[Run, Operation] | None:
         """In a step's run within a cancelled turn, return the enclosing run and its operation for that step."""
         if self.step is None or not (self._context.cancelled or self._stands_for_handler(self.step)):
             return None
         outer = run_of(cast("InnerContext", self._context).outer)
-        return next(((outer, operation) for run, operation in outer.at_work() if operation.call is self.step), None)
+        return next(((outer, operation) for run, operation in outer.open_calls() if operation.call is self.step), None)
 
     def waits_for(self, call: Call) -> bool:
         """Whether a step is awaited. Thread-safe."""
-        waits = cast("list[Begun]", [*self.order.calls.values()])
+        waits = cast("list[Operation]", [*self.sequencer.calls.values()])
         return any(wait.call is not None and wait.call.place == call.place for wait in waits)
 
-    def has_ended(self, operation: Begun) -> bool:
+    def has_ended(self, operation: Operation) -> bool:
         """Whether a call has a recorded outcome."""
         position = (
-            operation.call.position if operation.call is not None and self.is_renamed(operation) else operation.of
+            operation.call.position if operation.call is not None and self.is_renamed(operation) else operation.position
         )
-        return position in self.earlier.ended or position in self.trail.ahead
+        return position in self.earlier.ended or position in self.history.ahead
 
-    def is_renamed(self, operation: Begun) -> bool:
+    def is_renamed(self, operation: Operation) -> bool:
         """Whether a step has taken the history position of a step with another name."""
-        return operation.of in self._followed and operation.call is not None and operation.of[1] != operation.call.name
+        return (
+            operation.position in self._followed
+            and operation.call is not None
+            and operation.position[1] != operation.call.name
+        )
 
-    def holds(self, operation: Begun) -> bool:
+    def holds(self, operation: Operation) -> bool:
         """Whether a cancellation blocks this call."""
         if not self.is_unaware(operation) or self.has_ended(operation):
             return False
         # After a rollback an agent call is repeated, because finished steps may depend on its reply.
         return (
-            operation.call is not None or self._context.cancelled or MARK in self.trail.ahead or not self.order.unseen()
+            operation.call is not None
+            or self._context.cancelled
+            or MARK in self.history.ahead
+            or not self.sequencer.unseen()
         )
 
-    async def hold(self, operation: Begun) -> None:
+    async def hold(self, operation: Operation) -> None:
         """Wait until the call is cancelled, or until the handler cannot continue without it."""
-        if (enclosing := self._around()) is not None:
+        if (enclosing := self._enclosing()) is not None:
             await enclosing[0].hold(enclosing[1])
             return
-        future: asyncio.Future[None] = self.order.loop.create_future()
+        future: asyncio.Future[None] = self.sequencer.loop.create_future()
         self.calls.futures.append(future)
-        self.order.held[future] = operation
+        self.sequencer.held[future] = operation
         operation.parks = True
-        self.order.changed()
+        self.sequencer.changed()
         try:
             await future
         finally:
-            self.order.held.pop(future, None)
+            self.sequencer.held.pop(future, None)
         operation.parks = False
 
     def has_come_further(self) -> bool:
         """Whether a later attempt got further than this one, before a rollback undid both."""
-        history = self.order.trail
+        history = self.sequencer.history
         if history is None or self.cancelled:
             return False
-        return MARK in history.ahead or (history.failures >= self._context.attempt and bool(self.order.unseen()))
+        return MARK in history.ahead or (history.failures >= self._context.attempt and bool(self.sequencer.unseen()))
 
     def cancel_earlier(self) -> bool:
         """Make the next run receive the cancellation at this run's last wait. Return False if that is not possible."""
-        history = self.order.trail
+        history = self.sequencer.history
         if history is None or not history.at or MARK in history.ahead or self.calls.parking is not None:
             return False
         history.replace_last(MARK)
@@ -505,115 +521,117 @@ class Run:
 
     # --- calls --------------------------------------------------------------------------------------------------------
 
-    def begin(self, call: Call) -> Begun:
+    def begin(self, call: Call) -> Operation:
         """Register a new step or question, and start matching it to a record."""
         call.lane = self._context.current_lane().name
-        if self.cancellation is not None and self.cancellation.is_known_to(asyncio.current_task(self.order.loop)):
-            call.lane += _TIDYING
+        if self.cancellation is not None and self.cancellation.is_known_to(asyncio.current_task(self.sequencer.loop)):
+            call.lane += _CLEANUP_SUFFIX
         if self._context.within:
             call.name = in_step(call.name, self._context.within)
-        operation = Begun(_NOWHERE, call)
+        operation = Operation(_NO_POSITION, call)
         if call.key:
             # A turn may use the same key several times.
-            operation.of = str(call.kind), call.name, self._keyed[call.position], call.key
+            operation.position = str(call.kind), call.name, self._keyed[call.position], call.key
             self._keyed[call.position] += 1
-        operation.number = self.order.begin()
-        if self.order.trail is None and self.read() is None:
-            operation.placed = self.order.loop.create_future()
+        operation.number = self.sequencer.begin()
+        if self.sequencer.history is None and self.read() is None:
+            operation.placed = self.sequencer.loop.create_future()
             self._unread.append(operation)
-        elif not self.has_past and not call.key:
-            operation.of = call.position
-            self.note(call)
+        elif not self.has_records and not call.key:
+            operation.position = call.position
+            self.record_call(call)
         else:
-            self._place(operation)
+            self._match(operation)
         return operation
 
-    def begin_other(self, position: Position) -> Begun:
+    def begin_other(self, position: Position) -> Operation:
         """Register a new agent call or sleep."""
-        operation = Begun(position, None)
+        operation = Operation(position, None)
         operation.racy = True
-        operation.number = self.order.begin()
+        operation.number = self.sequencer.begin()
         self.read()
         return operation
 
-    def _place(self, operation: Begun) -> None:
+    def _match(self, operation: Operation) -> None:
         """Assign the call's position now if it is unambiguous. Otherwise wait for the other lanes."""
         assert operation.call is not None, "only steps and questions are matched"
-        if self.matcher.at_once(operation.call):
-            self._placed(operation)
+        if self.matcher.match_in_lane(operation.call):
+            self._matched(operation)
         else:
-            operation.placed = operation.placed or self.order.loop.create_future()
-            equal = partial(self._place_if_equal, operation)
-            alike = partial(self._place_if_alike, operation)
-            self.order.unplaced.append(
-                Unplaced(operation.call.lane, equal, alike, partial(self._place_at_last, operation))
+            operation.placed = operation.placed or self.sequencer.loop.create_future()
+            equal = partial(self._match_equal, operation)
+            alike = partial(self._match_similar, operation)
+            self.sequencer.unmatched.append(
+                UnmatchedCall(operation.call.lane, equal, alike, partial(self._match_fallback, operation))
             )
-            self.order.changed()
-        if self.has_threads and not self.matcher.left:
-            self.order.place()  # or a thread's call would wait for the task that waits for this thread
+            self.sequencer.changed()
+        if self.has_threads and not self.matcher.unmatched:
+            self.sequencer.assign_positions()  # or a thread's call would wait for the task that waits for this thread
 
-    def _place_if_equal(self, operation: Begun) -> bool:
+    def _match_equal(self, operation: Operation) -> bool:
         assert operation.call is not None, "only steps and questions are matched"
-        if matched := self.matcher.in_any_lane(operation.call):
-            self._placed(operation)
+        if matched := self.matcher.match_in_any_lane(operation.call):
+            self._matched(operation)
         return matched
 
-    def _place_if_alike(self, operation: Begun) -> bool:
+    def _match_similar(self, operation: Operation) -> bool:
         if matched := bool(operation.call and operation.call.by_input and self.matcher.inputs.alike(operation.call)):
-            self._place_at_last(operation)
+            self._match_fallback(operation)
         return matched
 
-    def _place_at_last(self, operation: Begun) -> None:
+    def _match_fallback(self, operation: Operation) -> None:
         assert operation.call is not None, "only steps and questions are matched"
         from participant.runtime.execution.replay.guesses import Disputes, is_contested, place_by_input
 
         if operation.call.by_input:
             self.matcher.inputs.is_current = self.is_current
         if operation.call.by_input and operation.placed is not None and not operation.placed.done():
-            self._disputes = self._disputes or Disputes(self._context, self._placed)
+            self._disputes = self._disputes or Disputes(self._context, self._matched)
             if self._disputes.queue or is_contested(self._context, operation.call):
                 self._disputes.deferred.append(operation)
                 operation.placed.set_result(None)
                 return
 
         if not operation.call.by_input:
-            self.matcher.at_last(operation.call)
+            self.matcher.match_by_position(operation.call)
         elif (error := place_by_input(self._context, operation.call)) is not None:
             if operation.placed is not None and not operation.placed.done():
                 operation.placed.set_exception(error)
             return
-        self._placed(operation)
+        self._matched(operation)
 
-    def _placed(self, operation: Begun) -> None:
+    def _matched(self, operation: Operation) -> None:
         """Record a call whose position is now known, and wake the task that waits for it."""
         call = operation.call
         assert call is not None, "only steps and questions are matched"
         position = call.position
         if not call.key:
-            operation.of = position
+            operation.position = position
         ended = self.earlier.ranks.get(position) if self.earlier.ranks else None
         if ended is not None and (ended[1] == call.intent or call.diverged == "replay"):
             operation.rank = ended[0]
-        self.note(call)
-        if operation.of in self._lent:
-            self._reclaim_place(operation)
-        elif self.matcher.left and operation.of not in self.trail.ahead and isinstance(call, StepCall):
+        self.record_call(call)
+        if operation.position in self._lent:
+            self._reclaim_position(operation)
+        elif self.matcher.unmatched and operation.position not in self.history.ahead and isinstance(call, StepCall):
             self._follow_former_name(operation, call)
         if operation.placed is not None and not operation.placed.done():
             operation.placed.set_result(None)
         elif operation.placed is not None:
             self._give_back(operation)
 
-    def _give_back(self, operation: Begun) -> None:
+    def _give_back(self, operation: Operation) -> None:
         """Return an abandoned call's record to the matcher, so that another call can match it."""
-        if operation.call is None or operation.of is _NOWHERE:
+        if operation.call is None or operation.position is _NO_POSITION:
             return
-        if record := self.matcher.give_back(operation.call, has_begun=self.order.calls.get(operation.of) is operation):
-            self.trail.calls.append(record)
+        if record := self.matcher.release_guess(
+            operation.call, has_begun=self.sequencer.calls.get(operation.position) is operation
+        ):
+            self.history.calls.append(record)
 
-    def _follow_former_name(self, operation: Begun, call: StepCall) -> None:
+    def _follow_former_name(self, operation: Operation, call: StepCall) -> None:
         """If a step may be a renamed one, give it the old step's position in the delivery order."""
-        ahead = self.trail.ahead
+        ahead = self.history.ahead
         is_new = call.position not in self.earlier.ranks and call.position not in self.tokens
         candidates = self.matcher.former_names(call, self.is_current)
         old = next((record for record in candidates if record.position not in self._followed), None)
@@ -622,32 +640,32 @@ class Run:
         # A new cancellation ends the turn at a renamed step, so that no operator has to decide about it.
         follows = old.position in ahead and old.position not in self.earlier.failed
         if follows and (self.cancellation is None or self.cancellation.was_seen):
-            self._lent[old.position] = operation, operation.of
-            operation.of = old.position
+            self._lent[old.position] = operation, operation.position
+            operation.position = old.position
             self._followed[old.position] = None
         if is_new and not call.repeatable:
             self._followed[old.position] = operation
 
-    def _reclaim_place(self, operation: Begun) -> None:
+    def _reclaim_position(self, operation: Operation) -> None:
         """Undo a presumed rename, because the old step has appeared too. Two open calls must not share a position."""
-        added, own_position = self._lent.pop(operation.of)
-        if self.order.calls.get(operation.of) is added:
-            operation.of = own_position
+        added, own_position = self._lent.pop(operation.position)
+        if self.sequencer.calls.get(operation.position) is added:
+            operation.position = own_position
         else:
-            added.of = own_position
+            added.position = own_position
 
-    def note(self, call: Call) -> None:
+    def record_call(self, call: Call) -> None:
         """Record in the replay history that the run has reached a step or question."""
-        history = self.trail
-        input_digest = next(reversed(self._heard))
-        earlier = self.matcher.earlier.get(call.position) if self.has_past else None
+        history = self.history
+        input_digest = next(reversed(self._input_digests))
+        earlier = self.matcher.earlier.get(call.position) if self.has_records else None
         call.traits = Traits(
             holds=call.holds,
             owner=call.owner,
             lane=call.lane,
             repeatable=call.repeatable,
             failures=history.failures,
-            past=self._past,
+            past=self._history_digest,
             heard=input_digest,
             harmless=call.harmless,
             objects=call.objects,
@@ -661,17 +679,17 @@ class Run:
         if earlier is not None and call.borrows:
             history.calls.append(self.matcher.inputs.disputed(earlier))
         else:
-            history.calls.append(Made(call.position, call.intent, call.traits))
+            history.calls.append(RecordedCall(call.position, call.intent, call.traits))
 
-    def moved(self, operation: Begun) -> None:
+    def moved(self, operation: Operation) -> None:
         """Update the records after a step or question was given the name or key that an earlier run may have used."""
         assert operation.call is not None, "only these have names"
         position = operation.call.position
-        self.matcher.left.pop(position, None)
+        self.matcher.unmatched.pop(position, None)
         if position in self.earlier.ended:
             self.earlier.ended.remove(position)
-            self.earlier.ended.add(operation.of)
-        self.note(operation.call)
+            self.earlier.ended.add(operation.position)
+        self.record_call(operation.call)
 
     def keyed_otherwise(self, call: Call) -> FinishedStep | None:
         """Find a journaled call whose key newer code has added or removed. Each is returned only once."""
@@ -683,36 +701,38 @@ class Run:
             asked.add(match.position)
         return match
 
-    def heard(self, answer: bytes) -> None:
+    def record_reply(self, answer: bytes) -> None:
         """Fold a reply into the input checksum. After a rollback the reply may differ."""
-        self._heard[crc32(answer, next(reversed(self._heard)))] = None
+        self._input_digests[crc32(answer, next(reversed(self._input_digests)))] = None
 
-    def was_answered(self, operation: Begun) -> bool:
+    def was_answered(self, operation: Operation) -> bool:
         """Whether an earlier run received a reply to this call, on which its later work depends."""
-        return operation.of in self.trail.ahead and operation.of not in self.trail.errors
+        return operation.position in self.history.ahead and operation.position not in self.history.errors
 
     def passes_steps(self, call: Call) -> bool:
         """Whether this call has no recorded outcome and would overtake unmatched steps."""
-        return bool(self.matcher.left) and call.position not in self.earlier.ranks and any(self.left_over(call))
+        return (
+            bool(self.matcher.unmatched) and call.position not in self.earlier.ranks and any(self.unmatched_steps(call))
+        )
 
-    def looks_further(self, operation: Begun) -> bool:
+    def may_share_key(self, operation: Operation) -> bool:
         """Whether the journaled outcome at a step's position may belong to another call with the same key."""
-        return operation.of in self.trail.errors or (
+        return operation.position in self.history.errors or (
             operation.call is not None and self.matcher.clashes(operation.call)
         )
 
-    def error_of(self, operation: Begun) -> bytes | None:
+    def error_of(self, operation: Operation) -> bytes | None:
         """Return the encoded error that an earlier run received from this call, if any."""
         call = operation.call
-        error = self.trail.errors.get(operation.of)
+        error = self.history.errors.get(operation.position)
         record = None if call is None or error is None else self.matcher.earlier.get(call.position)
         if call is None or record is None or record.intent == call.intent or call.diverged == "replay":
             return error
         return None
 
-    async def through(self, operation: Begun, work: Callable[[], Coroutine[Any, Any, Any]]) -> Any:  # noqa: ANN401 - the call's own
+    async def execute(self, operation: Operation, work: Callable[[], Coroutine[Any, Any, Any]]) -> Any:  # noqa: ANN401 - the call's own
         """Execute a call, then return its result or raise its error when the sequencer delivers it."""
-        sequencer = self.order
+        sequencer = self.sequencer
         task = asyncio.current_task(sequencer.loop)
         if sequencer.closed:
             if self._context.run is not self:
@@ -732,8 +752,8 @@ class Run:
         value = None
         error = None
         try:
-            if sequencer.trail is None or operation.placed is not None:
-                await self._wait_for_place(operation)
+            if sequencer.history is None or operation.placed is not None:
+                await self._wait_for_position(operation)
                 if self._disputes is not None:
                     work = await self._disputes.place(operation, work)
             sequencer.open(operation)
@@ -742,28 +762,30 @@ class Run:
             operation.task = task
             if self._host.history is not None:
                 self.began.setdefault(
-                    operation.of if operation.call is None else operation.call.position, read_clocks().wall
+                    operation.position if operation.call is None else operation.call.position, read_clocks().wall
                 )
             if self._host.files is not None and not isinstance(operation.call, StepCall):
-                work = partial(self._host.files.manager.steps.wait, self._context, operation.of, work)
+                work = partial(self._host.files.manager.steps.wait, self._context, operation.position, work)
             if (hooks := WAITS.get()) is not None:
-                work = partial(hooks.wait, self._host.id, operation, work, again=self.came_to(operation))
+                work = partial(hooks.wait, self._host.id, operation, work, again=self.reached_before(operation))
             try:
                 needs_task = (sequencer.tasks or sequencer.timers) and self._ledger is not None and self._ledger.remote
-                value = await (self._apart(operation, work) if needs_task else work())
+                value = await (self._in_own_task(operation, work) if needs_task else work())
             except Exception as raised:  # noqa: BLE001 - it is raised again below
                 error = raised
-                if _is_an_end(raised) or operation.error:
-                    mishaps.has_raised(self, operation.call or operation.request, raised, again=bool(operation.error))
+                if _is_replayable(raised) or operation.error:
+                    failure_records.record_error(
+                        self, operation.call or operation.request, raised, again=bool(operation.error)
+                    )
                     operation.error = operation.error or encode_error(raised)
             if error is None and operation.call is not None:
-                self._attempt.rests(operation.number)
+                self._attempt.pin(operation.number)
             else:
                 self._note_effect(operation, error)
             operation.task = None
             operation.parks = isinstance(error, Parking)
-            if operation.parks or not sequencer.passes(operation):
-                await self._wait_for_turn(operation, error)
+            if operation.parks or not sequencer.try_fast_path(operation):
+                await self._wait_for_delivery(operation, error)
         except GeneratorExit:
             task = None  # the garbage collector runs this, in any context
             raise
@@ -771,7 +793,7 @@ class Run:
             if operation.task is not None:
                 self._note_effect(operation, None)
             if operation.task is not None or operation.parks:
-                mishaps.given_up(self, operation)
+                failure_records.record_abandoned(self, operation)
             self._give_back(operation)
             sequencer.drop(operation)
             sequencer.changed()
@@ -782,37 +804,37 @@ class Run:
                 sequencer.add_task(task)
         if error is None:
             return value
-        self._attempt.raised.append((error, operation.of))
+        self._attempt.raised.append((error, operation.position))
         if task is not None and task is not self._handler_task():
-            task.remove_done_callback(self._strand_ended)
-            task.add_done_callback(self._strand_ended)
+            task.remove_done_callback(self._child_ended)
+            task.add_done_callback(self._child_ended)
         raise error
 
-    def _note_effect(self, operation: Begun, error: Exception | None) -> None:
+    def _note_effect(self, operation: Operation, error: Exception | None) -> None:
         """Record whether the next attempt may omit a call that produced no step or question result."""
         if isinstance(call := operation.call, StepCall):
             call.has_steps = call.has_steps or call.place in self.top.have_run
-            self._attempt.has_no_result(call, operation.of, operation.number, error)
+            self._attempt.record_no_result(call, operation.position, operation.number, error)
         elif call is not None or operation.request is not None:  # not a sleep
-            self._attempt.rests(operation.number)
+            self._attempt.pin(operation.number)
 
     def _handler_task(self) -> asyncio.Task[Any] | None:
         turn = self._host.turn
         return turn.task if turn is not None and turn.context is self._context else self.handler
 
-    def _strand_ended(self, task: asyncio.Task[Any]) -> None:
-        watch_strand(self._context, self._handler_task(), task)
+    def _child_ended(self, task: asyncio.Task[Any]) -> None:
+        watch_child(self._context, self._handler_task(), task)
 
-    def came_to(self, operation: Begun) -> bool:
+    def reached_before(self, operation: Operation) -> bool:
         """Whether an earlier run reached this call."""
         return operation.sent if operation.call is None else operation.call.position in self.matcher.earlier
 
-    async def _apart(self, operation: Begun, work: Callable[[], Coroutine[Any, Any, Any]]) -> Any:  # noqa: ANN401 - the call's own
+    async def _in_own_task(self, operation: Operation, work: Callable[[], Coroutine[Any, Any, Any]]) -> Any:  # noqa: ANN401 - the call's own
         """Run a call in its own task.
 
         A network client may swallow a cancellation, which would keep a lost race alive.
         """
-        task = self.order.loop.create_task(work())
+        task = self.sequencer.loop.create_task(work())
         try:
             return await asyncio.shield(task)
         finally:
@@ -826,32 +848,32 @@ class Run:
             await self._ledger.wait_earlier(self._host, self._context.turn_id)
             self.cancel_if_over()
 
-    async def _wait_for_place(self, operation: Begun) -> None:
+    async def _wait_for_position(self, operation: Operation) -> None:
         await self._wait_until_read()
         if operation.placed is not None:
             self.calls.futures.append(operation.placed)
             await operation.placed
             self.cancel_if_over()
 
-    async def _wait_for_turn(self, operation: Begun, error: Exception | None) -> None:
-        future: asyncio.Future[None] = self.order.loop.create_future()
+    async def _wait_for_delivery(self, operation: Operation, error: Exception | None) -> None:
+        future: asyncio.Future[None] = self.sequencer.loop.create_future()
         # The closure must not capture the operation: the reference cycle would keep the call's arguments alive.
         call = operation.call
 
         def deliver() -> None:
             if isinstance(error, Parking) and not self._context.closed:
-                mishaps.parks(self, call)
+                failure_records.record_parked(self, call)
                 self.park(error)
             if not future.done():
                 future.set_result(None)
 
-        if self.order.closed:
+        if self.sequencer.closed:
             deliver()
         else:
-            operation.give = deliver
-            self.order.ready(operation)
+            operation.deliver = deliver
+            self.sequencer.ready(operation)
         await future
-        if self.order.closed and error is not self.calls.parking:
+        if self.sequencer.closed and error is not self.calls.parking:
             self._refuse_if_parked()
         if self._context.closed:
             raise asyncio.CancelledError
@@ -861,8 +883,8 @@ class Run:
         calls = self.calls
         if calls.parking is None:
             calls.parking = parking
-            self.trail.parked()
-            self.order.close()
+            self.history.parked()
+            self.sequencer.close()
             end_parked(self._context, self._handler_task())
 
     def _refuse_if_parked(self) -> None:
@@ -875,36 +897,36 @@ class Run:
 
     def cancel_if_over(self) -> None:
         """Raise if the turn is parked or over."""
-        if self.order.closed:
+        if self.sequencer.closed:
             if self._context.run is not self:
                 raise asyncio.CancelledError
             self._refuse_if_parked()
         if self._context.closed:
             raise asyncio.CancelledError
 
-    async def stall(self, operation: Begun, until: Callable[[], bool]) -> None:
+    async def stall(self, operation: Operation, until: Callable[[], bool]) -> None:
         """Block a call until a condition holds, or the turn has nothing else to do."""
-        future: asyncio.Future[None] = self.order.loop.create_future()
+        future: asyncio.Future[None] = self.sequencer.loop.create_future()
         self.calls.futures.append(future)
-        self.order.stalled[future] = until
+        self.sequencer.stalled[future] = until
         operation.parks = True
-        self.order.changed()
+        self.sequencer.changed()
         try:
             await future
         finally:
-            self.order.stalled.pop(future, None)
+            self.sequencer.stalled.pop(future, None)
             operation.parks = False
 
-    async def keep(self, *, durable: bool) -> None:
+    async def persist(self, *, durable: bool) -> None:
         """Persist the replay history before an external effect, so that replay after a crash reaches it again."""
         self.cancel_if_over()
         if self._ledger is None:
             return
-        for context in self.contexts_to_keep():
-            await self._ledger.keep(context, run_of(context).trail, durable=durable)
+        for context in self.contexts_to_persist():
+            await self._ledger.keep(context, run_of(context).history, durable=durable)
             self.cancel_if_over()
 
-    def contexts_to_keep(self) -> list[Context]:
+    def contexts_to_persist(self) -> list[Context]:
         """This run's context and the enclosing ones, if their trails belong in the effect ledger.
 
         A nested step may depend on what an enclosing run has seen meanwhile, such as the error of a parallel step.
@@ -927,9 +949,9 @@ class Run:
             return
         await self._wait_until_read()
         if not self.calls.tokens:
-            self.trail.due = self.trail.due or not self.trail.pages
+            self.history.due = self.history.due or not self.history.pages
             # With logged turns, the message leaves only after a sync of the same log.
-            await self.keep(durable=not self._host.state.logged)
+            await self.persist(durable=not self._host.state.logged)
 
     def time(self, position: Position, first: int) -> int:
         """Return the time recorded at this position, recording `first` if there is none."""
@@ -937,22 +959,22 @@ class Run:
         if history is None:
             # The caller is synchronous and cannot wait for the ledger, so abort the run and start it again later.
             self.too_early = True
-            self.order.close()
-            for task in list(self.order.tasks):
+            self.sequencer.close()
+            for task in list(self.sequencer.tasks):
                 task.cancel()
             raise asyncio.CancelledError
         recorded = history.time(position, first)
         if history.due:
-            self.keep_soon(durable=True)
+            self.persist_soon(durable=True)
         return recorded
 
-    def _seen(self, events: list[Sight]) -> None:
+    def _on_race(self, events: list[ReplayEvent]) -> None:
         # Step results need no sync here, because their ledger timestamps already give their order.
-        self.keep_soon(durable=any(event.error or event.of[0] in {LIMIT, CALL, CANCEL} for event in events))
+        self.persist_soon(durable=any(event.error or event.of[0] in {LIMIT, CALL, CANCEL} for event in events))
 
-    def keep_soon(self, *, durable: bool) -> None:
-        if self._ledger is not None and self.order.trail is not None:
-            self._ledger.keep_soon(self._context, self.order.trail, durable=durable)
+    def persist_soon(self, *, durable: bool) -> None:
+        if self._ledger is not None and self.sequencer.history is not None:
+            self._ledger.keep_soon(self._context, self.sequencer.history, durable=durable)
 
     @property
     def top(self) -> Run:
@@ -973,36 +995,40 @@ class Run:
         return (self._host.history or self._host.undo) is not None and not self._over
 
     def ended_late(self, call: Call, task: asyncio.Task[Known]) -> None:
-        mishaps.ended_late(self, call, task)
+        failure_records.ended_late(self, call, task)
 
-    def calls_made(self) -> list[Made]:
+    def calls_made(self) -> list[RecordedCall]:
         records = [
-            Made((entry.kind.value, entry.name, entry.ordinal, entry.key), entry.intent, decode_traits(entry.traits))
+            RecordedCall(
+                (entry.kind.value, entry.name, entry.ordinal, entry.key), entry.intent, decode_traits(entry.traits)
+            )
             for entry in self.inside
             if entry.traits
         ]
-        if self.order.trail is not None:
-            records += self.order.trail.calls
+        if self.sequencer.history is not None:
+            records += self.sequencer.history.calls
         for inner in self.inner:
             records += run_of(inner).calls_made()
         return records
 
-    def mishaps(self, *, over: bool) -> dict[Position, Step]:
-        return mishaps.mishaps_of(self, over=over)
+    def failed_calls(self, *, over: bool) -> dict[Position, Step]:
+        return failure_records.collect_records(self, over=over)
 
-    def at_work(self) -> Iterator[tuple[Run, Begun]]:
+    def open_calls(self) -> Iterator[tuple[Run, Operation]]:
         """Yield the calls in progress with their runs, including calls nested in steps."""
         yield from (
-            (self, operation) for operation in cast("Iterable[Begun]", self.order.calls.values()) if operation.task
+            (self, operation)
+            for operation in cast("Iterable[Operation]", self.sequencer.calls.values())
+            if operation.task
         )
         for inner in self.inner:
-            yield from run_of(inner).at_work()
+            yield from run_of(inner).open_calls()
 
     # --- the end ------------------------------------------------------------------------------------------------------
 
     @property
     def in_ledger(self) -> bool:
-        history = self.order.trail
+        history = self.sequencer.history
         return self._ledger is not None and history is not None and (history.due or history.pages > 0)
 
     def say_what_is_left(self) -> None:
@@ -1017,10 +1043,12 @@ class Run:
             if step.kind == Kind.STEP and step.state == State.DONE
         }
         finished |= {
-            record.position: record.position[1] for record in self.left_over() if record.position in self.earlier.ranks
+            record.position: record.position[1]
+            for record in self.unmatched_steps()
+            if record.position in self.earlier.ranks
         }
         names = [name for position, name in finished.items() if position not in asked and not step_around(name)]
-        returned = (record for records in self.matcher.given_back.values() for record in records)
+        returned = (record for records in self.matcher.released_guesses.values() for record in records)
         unclaimed = (record.position for record in returned if not record.traits.repeatable)
         if not names:
             names = [position[1] for position in unclaimed if position in self.earlier.ranks]
@@ -1034,58 +1062,62 @@ class Run:
 
     def given_up(self) -> int:
         """Count the steps and questions that are still in progress but no longer wanted."""
-        waits = (cast("Begun", wait) for wait in self.order.calls.values())
+        waits = (cast("Operation", wait) for wait in self.sequencer.calls.values())
         tasks = (wait.task for wait in waits if wait.call is not None and wait.task is not None)
-        unwanted = (task.cancelling() > 0 or (self.cancelled and self.order.strands.is_unaware(task)) for task in tasks)
+        unwanted = (
+            task.cancelling() > 0 or (self.cancelled and self.sequencer.children.is_unaware(task)) for task in tasks
+        )
         return sum(unwanted) + len(self._ending)
 
     def write(self) -> None:
         """Write the replay histories of this run and its nested runs to the journal."""
         for inner in self.inner:
             run_of(inner).write()
-        history = self.order.trail
+        history = self.sequencer.history
         message = self._context.turn_id
         if history is None:
             return
-        has_events = history.sights and (self.order.begun or self.earlier.sights)
+        has_events = history.events and (self.sequencer.calls_started or self.earlier.event_count)
         if history.calls or has_events or history.due or history.pages:
             history.write(self._host.journals.setdefault(message, {}), message)
 
     def failed(self, error: BaseException, *, for_good: bool) -> None:
         """Drop the replay events that would make the retry fail too. `for_good` means there is no automatic retry."""
         self.undone = True
-        history = self.order.trail
+        history = self.sequencer.history
         if history is None:
             return
         if for_good:
-            self.mishaps(over=True)
-        for run, operation in self.at_work():
+            self.failed_calls(over=True)
+        for run, operation in self.open_calls():
             if run is self:
                 self._note_effect(operation, None)
-        again = for_good or history.at <= self.earlier.sights
-        unmatched = self.left_over(after_failures=True)
-        behind = any(self.matcher.may_come(record, history.calls, self.is_current) for record in unmatched)
-        history.failed(self._attempt.forgets(error, history, self.order.begun, again=again, behind=behind))
+        again = for_good or history.at <= self.earlier.event_count
+        unmatched = self.unmatched_steps(after_failures=True)
+        behind = any(self.matcher.may_reach(record, history.calls, self.is_current) for record in unmatched)
+        history.failed(
+            self._attempt.drop_filter(error, history, self.sequencer.calls_started, again=again, behind=behind)
+        )
 
     def close(self) -> None:
         """End the run, and interrupt its unfinished calls and nested runs."""
         if self.undone and self.inner and not self._context.within:
-            for run, operation in self.at_work():
+            for run, operation in self.open_calls():
                 if isinstance(operation.call, StepCall) and operation.call.has_steps:
-                    mishaps.cut_off(run, operation.call)
+                    failure_records.record_interrupted(run, operation.call)
         self._over = True
         for interrupt in list(self.inner.values()):
             interrupt()
         if not self.commits:
-            self.order.close()
+            self.sequencer.close()
             unfinished = self.undone or self.cancelled
-            if unfinished or self.order.calls:
-                in_calls = [operation.task for _, operation in self.at_work() if operation.task is not None]
-                self.order.strands.end(in_calls, cut_off=unfinished)
+            if unfinished or self.sequencer.calls:
+                in_calls = [operation.task for _, operation in self.open_calls() if operation.task is not None]
+                self.sequencer.children.end(in_calls, cut_off=unfinished)
             else:
                 # A run and its context are a cycle, which would keep arguments and results until a full collection.
                 self.step = self.handler = None
-                self.order.forget_ended_tasks()
+                self.sequencer.forget_ended_tasks()
 
 
 def run_of(context: Context) -> Run:
@@ -1097,10 +1129,10 @@ def run_of(context: Context) -> Run:
 
 def is_busy(context: Context) -> bool:
     """Whether a turn will make progress without an external event, although all its calls are waiting."""
-    return context.run is not None and cast("Run", context.run).order.busy
+    return context.run is not None and cast("Run", context.run).sequencer.busy
 
 
-def _is_an_end(error: Exception) -> bool:
+def _is_replayable(error: Exception) -> bool:
     """Whether an error belongs in the replay history. Failed steps have their own records; runtime errors get none."""
     if isinstance(error, StepFailed | QuestionExpired):
         return False

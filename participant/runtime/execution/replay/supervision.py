@@ -12,32 +12,34 @@ from typing import TYPE_CHECKING, Any, cast
 
 from participant.agents.steps.rules import TurnSteps
 from participant.runtime.base.asyncio_internals import has_unretrieved_error
-from participant.runtime.execution.replay.strands import waits_for_a_queue
-from protocol.limits import STRANDS_PATIENCE_SECONDS
+from participant.runtime.execution.replay.children import waits_for_a_queue
+from protocol.limits import CHILD_ERROR_TIMEOUT_SECONDS
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from participant.agents.context import Context
-    from participant.runtime.execution.replay.order import Order
+    from participant.runtime.execution.replay.sequencer import Sequencer
 
 log = logging.getLogger("cleancut.participant.turns")
 
 
 def end_parked(context: Context, handler: asyncio.Task[Any] | None) -> None:
     """Keep cancelling the handler of a turn that is parked for an operator, until it exits."""
-    _insist(lambda: _cancel(context, handler))
+    _poll_until(lambda: _cancel(context, handler))
 
 
-def watch_strand(context: Context, handler: asyncio.Task[Any] | None, child: asyncio.Task[Any]) -> None:
+def watch_child(context: Context, handler: asyncio.Task[Any] | None, child: asyncio.Task[Any]) -> None:
     """Monitor a child task that ended after a call raised, in case its exception is never retrieved."""
     if handler is not None and has_unretrieved_error(child):
-        _insist(lambda: context.closed or not has_unretrieved_error(child) or _fail_if_stuck(context, handler, child))
+        _poll_until(
+            lambda: context.closed or not has_unretrieved_error(child) or _fail_if_stuck(context, handler, child)
+        )
 
 
 def _fail_if_stuck(context: Context, handler: asyncio.Task[Any], dead: asyncio.Task[Any]) -> bool:
     """Fail the turn if it is blocked on a queue, or else warn. Return False while it still has work in progress."""
-    sequencer: Order = cast("Any", context.run).order
+    sequencer: Sequencer = cast("Any", context.run).sequencer
     if sequencer.closed:
         return True
     sequencer.add_task(handler)
@@ -63,11 +65,11 @@ def _cancel(context: Context, handler: asyncio.Task[Any] | None) -> bool:
     return context.closed or handler is None or not handler.cancel()
 
 
-def _insist(check: Callable[[], bool]) -> None:
+def _poll_until(check: Callable[[], bool]) -> None:
     """Call a function periodically until it returns True."""
 
     def due() -> None:
         if not check():
-            _insist(check)
+            _poll_until(check)
 
-    asyncio.get_running_loop().call_later(STRANDS_PATIENCE_SECONDS, due, context=contextvars.Context())
+    asyncio.get_running_loop().call_later(CHILD_ERROR_TIMEOUT_SECONDS, due, context=contextvars.Context())

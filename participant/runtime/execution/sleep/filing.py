@@ -11,7 +11,7 @@ from heapq import merge
 from itertools import chain, islice
 from typing import TYPE_CHECKING
 
-from participant.snapshots.filed import Filed
+from participant.snapshots.filed import SleeperIndex
 from protocol.epochs.sleeper_files import tombstone
 from protocol.limits import SLEEPER_FILES_MAX
 
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from protocol.epochs.sleeping_turns import SleepingTurn
 
 
-class Asleep:
+class SleepingAgents:
     """The ids of a participant's sleeping agents."""
 
     def __init__(self) -> None:
@@ -33,7 +33,7 @@ class Asleep:
         """Agents whose records are in memory -> when their first timer is due."""
         self.turns: dict[str, SleepingTurn] = {}
         """The suspended turns of the agents in `recent`."""
-        self.filed = Filed()
+        self.filed = SleeperIndex()
 
     def __contains__(self, agent: str) -> bool:
         return agent in self.recent or agent in self.filed
@@ -50,7 +50,7 @@ class Asleep:
 
 
 class Filing:
-    """Runs the spills and merges for one `Asleep`, until `stop`.
+    """Runs the spills and merges for one `SleepingAgents`, until `stop`.
 
     Args:
         core: See `Core`.
@@ -65,7 +65,7 @@ class Filing:
     def __init__(
         self,
         core: Core,
-        asleep: Asleep,
+        asleep: SleepingAgents,
         *,
         epoch_writer: EpochWriter,
         unread_replies: dict[str, None],
@@ -84,7 +84,7 @@ class Filing:
         self._tasks: dict[asyncio.Task[None], None] = {}
         self._adding = False
 
-    def look(self) -> None:
+    def start_due_work(self) -> None:
         """Start a spill or merge if one is due."""
         filed = self._asleep.filed
         machine = self._core.machine
@@ -94,13 +94,13 @@ class Filing:
         purge = 0 < filed.purge_at <= machine.newest_epoch and not filed.merging
         if self._is_full() or (purge and filed.tombstones):
             self._adding = True
-            self._spawn(self._add())
+            self._spawn(self._spill())
         elif views := filed.begin_merge(purge=purge):
             self._spawn(self._merge(views))
 
     async def done(self) -> None:
         """Wait until no work is due."""
-        self.look()
+        self.start_due_work()
         while self._tasks:
             await asyncio.wait(self._tasks)
 
@@ -123,7 +123,7 @@ class Filing:
         has_capacity = len(self._asleep.filed.views) < SLEEPER_FILES_MAX
         return has_capacity and waiting >= self._epoch_writer.capturer.limits.filed_at
 
-    async def _add(self) -> None:
+    async def _spill(self) -> None:
         asleep = self._asleep
         capturer = self._epoch_writer.capturer
         resident = self._core.roster.by_id
@@ -147,13 +147,13 @@ class Filing:
                 # Copy to free memory, since a dict never shrinks.
                 asleep.recent = dict(asleep.recent)
                 asleep.turns = dict(asleep.turns)
-        self._went_on()
+        self._after_change()
 
     async def _merge(self, views: tuple[View, ...]) -> None:
         steps = self._asleep.filed.merge(views, self._new_scratch, self._epoch_writer.capturer.limits.page_bytes)
         await self._epoch_writer.in_slices(steps)
-        self._went_on()
+        self._after_change()
 
-    def _went_on(self) -> None:
+    def _after_change(self) -> None:
         self._changed()
-        self.look()
+        self.start_due_work()

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
     from participant.runtime.shared.program import Program
-    from participant.snapshots.filed import Filed
+    from participant.snapshots.filed import SleeperIndex
     from protocol.epochs.manifest import AgentSnapshot
 
 PAUSE_NS: Final = 50_000_000
@@ -25,7 +25,7 @@ _WOKEN_AT_ONCE: Final = 50
 _SEARCHED_AT_ONCE: Final = 500
 
 
-class Behind:
+class OutdatedSchedules:
     """The queue of sleeping agents with outdated schedules."""
 
     def __init__(self, program: Program) -> None:
@@ -35,20 +35,20 @@ class Behind:
         self.searches: deque[Iterator[str]] = deque()
         """Lazy scans that yield agent ids. They yield "" for an up-to-date agent, so that a batch's work is bounded."""
 
-    def note(self, record: AgentSnapshot) -> None:
+    def check(self, record: AgentSnapshot) -> None:
         """Check a newly adopted agent whose record is in memory."""
-        if self._is_behind(record.id, record.schedules):
+        if self._is_outdated(record.id, record.schedules):
             self.searches.append(iter((record.id,)))
 
-    def note_files(self, new: Filed, all_: Filed) -> None:
+    def check_files(self, new: SleeperIndex, all_: SleeperIndex) -> None:
         """Check newly adopted record files. A file is scanned only if its summary shows an outdated schedule."""
         for view in new.views:
             saved = view.file.summary().schedules
             kinds = {kind for kind, _ in view_counts(view)[0]}
-            if any(self._is_behind(kind, marks) for kind in kinds for marks in saved.get(kind, [()])):
+            if any(self._is_outdated(kind, marks) for kind in kinds for marks in saved.get(kind, [()])):
                 records = all_.records_in(view)
                 self.searches.append(
-                    record.id if record and self._is_behind(record.id, record.schedules) else "" for record in records
+                    record.id if record and self._is_outdated(record.id, record.schedules) else "" for record in records
                 )
 
     def take(self) -> list[str]:
@@ -62,6 +62,6 @@ class Behind:
             else:
                 yield agent
 
-    def _is_behind(self, agent: str, marks: Iterable[str]) -> bool:
+    def _is_outdated(self, agent: str, marks: Iterable[str]) -> bool:
         declared = self._declared.get(agent.partition("/")[0])
         return declared is not None and are_behind(marks, declared)

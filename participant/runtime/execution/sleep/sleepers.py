@@ -16,9 +16,9 @@ from msgspec.structs import replace
 from participant.machine.events import EpochWanted
 from participant.runtime.base.part import Part
 from participant.runtime.base.python_gc import collector_off
-from participant.runtime.execution.sleep.filing import Asleep, Filing
-from participant.runtime.execution.sleep.schedules import PAUSE_NS, Behind
-from participant.runtime.execution.turns.only_waiting import may_be_put_away, progress_of
+from participant.runtime.execution.sleep.filing import Filing, SleepingAgents
+from participant.runtime.execution.sleep.schedules import PAUSE_NS, OutdatedSchedules
+from participant.runtime.execution.turns.suspension import may_be_suspended, progress_of
 from participant.snapshots.sleepers import first_timer, is_quiet, turn_at_cut, waking
 from protocol.epochs.turn_index import turn_of
 from protocol.limits import WAKE_READERS_MAX
@@ -37,20 +37,20 @@ if TYPE_CHECKING:
     from participant.runtime.shared.observer import Observer
     from participant.runtime.shared.program import Program
     from participant.snapshots.file_writer import NewScratch
-    from participant.snapshots.filed import Filed
+    from participant.snapshots.filed import SleeperIndex
     from protocol.envelope import Envelope
     from protocol.epochs.manifest import AgentSnapshot
     from protocol.epochs.sleeping_turns import SleepingTurn
     from protocol.shards import Shards
 
-_LOOKS: Final = 4
+_SCANS_PER_PERIOD: Final = 4
 """Idle scans per `idle_after` period. Polling spares turns the cost of recording a timestamp."""
-_LOOK_NS_MIN: Final = 5_000_000
+_SCAN_NS_MIN: Final = 5_000_000
 _ASK_NS: Final = 1_000_000_000
 """Minimum interval between epoch requests."""
 _FILES_WAIT_NS: Final = 15_000_000_000
 """How long new record files wait for a regular epoch. Their records stay in memory until an epoch has them."""
-_LOOKED_AT_ONCE: Final = 2_000
+_SCAN_BATCH: Final = 2_000
 _TURNS_AT_ONCE: Final = 128
 """Smaller, because suspending a turn or evicting its agent takes ten times as long as checking an agent."""
 _PAUSE_NS_PER_TURN: Final = 200_000
@@ -94,18 +94,18 @@ class Sleepers(Part):
         self._idle_ns = round((idle_after or 0) * 1e9)
         self.new_scratch = new_scratch
         """Creates the temporary files that hold local copies of the record files."""
-        self.asleep = Asleep()
+        self.asleep = SleepingAgents()
         self.unread_replies: dict[str, None] = {}
         """Agents that fell asleep with replies that `StoredReplies` has not read yet. Files have a flag instead."""
         self._filing = self._new_filing()
-        self._behind = Behind(program)
+        self._outdated = OutdatedSchedules(program)
         self._catch_up: Cancellable | None = None
         self._epoch_over = asyncio.Event()
         self._due: list[tuple[int, str]] = []
-        """A heap of the due times in `Asleep.recent`. An entry that no longer matches it is stale."""
+        """A heap of the due times in `SleepingAgents.recent`. An entry that no longer matches it is stale."""
         self._alarm: Cancellable | None = None
-        self._look: Cancellable | None = None
-        self._wish: Cancellable | None = None
+        self._scan_timer: Cancellable | None = None
+        self._epoch_timer: Cancellable | None = None
         self._seen: dict[AgentHost, tuple[object, int]] = {}
         """Agent -> its `progress_of` fingerprint, and when that last changed."""
         self._open = 0
@@ -125,19 +125,19 @@ class Sleepers(Part):
             changed=self._files_changed,
         )
 
-    def adopt(self, records: Iterable[AgentSnapshot], filed: Filed) -> None:
+    def adopt(self, records: Iterable[AgentSnapshot], filed: SleeperIndex) -> None:
         """Take over the sleeping agents of an epoch. Call this after the awake agents have joined the roster."""
         capturer = self._epoch_writer.capturer
         capturer.filed = self.asleep.filed
         capturer.filed.extend(filed)
-        self._behind.note_files(filed, self.asleep.filed)
+        self._outdated.check_files(filed, self.asleep.filed)
         with collector_off():
             for record in records:
                 # Copy the id, which outlives the decoded record and would otherwise pin its memory arena.
                 agent = record.id.encode().decode()
                 capturer.adopt(replace(record, id=agent))
                 self._add(agent, first_timer(record), turn_of(record), replies=bool(record.replies))
-                self._behind.note(record)
+                self._outdated.check(record)
         for agent in filed.lifted:
             if agent not in self._core.roster.by_id and agent not in self.asleep.recent:
                 capturer.remove(agent)
@@ -202,7 +202,7 @@ class Sleepers(Part):
         del effect
         self._set_alarm()
         self.watch()
-        self._filing.look()
+        self._filing.start_due_work()
         self._plan_catch_up()
 
     def statistics(self) -> dict[str, int]:
@@ -215,19 +215,21 @@ class Sleepers(Part):
 
     def watch(self) -> None:
         """Schedule the next idle scan, unless one is pending."""
-        if self._look is None and self._idle_ns and self._program.hosted:
-            at = self._core.clock.now() + max(_LOOK_NS_MIN, self._idle_ns // _LOOKS, self._open * _PAUSE_NS_PER_TURN)
-            self._look = self._core.clock.call_at(at, self._guarded(self._look_at_all))
+        if self._scan_timer is None and self._idle_ns and self._program.hosted:
+            at = self._core.clock.now() + max(
+                _SCAN_NS_MIN, self._idle_ns // _SCANS_PER_PERIOD, self._open * _PAUSE_NS_PER_TURN
+            )
+            self._scan_timer = self._core.clock.call_at(at, self._guarded(self._scan))
 
     def cut(self, epoch: int) -> None:
         del epoch
-        if self._wish is not None:
-            self._wish.cancel()
-            self._wish = None
+        if self._epoch_timer is not None:
+            self._epoch_timer.cancel()
+            self._epoch_timer = None
 
     def committed(self, epoch: int) -> None:
         self.watch()
-        self._filing.look()
+        self._filing.start_due_work()
         self.dropped(epoch)
 
     def dropped(self, epoch: int) -> None:
@@ -236,17 +238,17 @@ class Sleepers(Part):
 
     def halt(self) -> None:
         self.stop()
-        self.asleep = Asleep()
+        self.asleep = SleepingAgents()
         self._due = []
         self._seen = {}
-        self._behind.searches.clear()
+        self._outdated.searches.clear()
         self._filing = self._new_filing()
 
     def stop(self) -> None:
-        for timer in (self._alarm, self._look, self._wish, self._catch_up):
+        for timer in (self._alarm, self._scan_timer, self._epoch_timer, self._catch_up):
             if timer is not None:
                 timer.cancel()
-        self._alarm = self._look = self._wish = self._catch_up = None
+        self._alarm = self._scan_timer = self._epoch_timer = self._catch_up = None
         self._filing.stop()
         self._epoch_over.set()
 
@@ -255,26 +257,26 @@ class Sleepers(Part):
     @property
     def crowded(self) -> bool:
         """Whether there are enough idle agents to make `file_all` worthwhile."""
-        waiting = sum(map(may_be_put_away, self._core.roster.hosts)) if self._idle_ns else 0
-        return waiting + len(self._quiet()) + len(self.asleep.recent) >= self._epoch_writer.capturer.limits.filed_at
+        waiting = sum(map(may_be_suspended, self._core.roster.hosts)) if self._idle_ns else 0
+        return waiting + len(self._evictable()) + len(self.asleep.recent) >= self._epoch_writer.capturer.limits.filed_at
 
     async def file_all(self) -> None:
         """File the records of all idle agents before a handover, so that the next host need not load them."""
         if self._idle_ns and self._scheduler.running:
-            self._scheduler.put_away(self._core.roster.hosts)
+            self._scheduler.suspend(self._core.roster.hosts)
         for waited in range(_LAST_EPOCHS + 1):
-            hosts = self._quiet()
-            for start in range(0, len(hosts), _LOOKED_AT_ONCE):
-                self._rest(self._quiet(hosts[start : start + _LOOKED_AT_ONCE]))
+            hosts = self._evictable()
+            for start in range(0, len(hosts), _SCAN_BATCH):
+                self._evict(self._evictable(hosts[start : start + _SCAN_BATCH]))
                 await asyncio.sleep(0)
-            if waited == _LAST_EPOCHS or len(self._quiet()) < self._epoch_writer.capturer.limits.filed_at:
+            if waited == _LAST_EPOCHS or len(self._evictable()) < self._epoch_writer.capturer.limits.filed_at:
                 break
             self._epoch_over.clear()
             self._core.feed(EpochWanted(reason=f"{self._core.id} leaves, and its idle agents are to sleep"))
             await self._epoch_over.wait()
         await self._filing.done()
 
-    def _quiet(self, hosts: list[AgentHost] | None = None) -> list[AgentHost]:
+    def _evictable(self, hosts: list[AgentHost] | None = None) -> list[AgentHost]:
         """Return the agents that are eligible to sleep now."""
         roster = self._core.roster
         held = self._scheduler.held
@@ -283,29 +285,29 @@ class Sleepers(Part):
         resident = roster.hosts if hosts is None else [host for host in hosts if roster.get(host.id) is host]
         return [host for host in resident if host.on_demand and is_quiet(host) and host.id not in held]
 
-    def _look_at_all(self) -> None:
+    def _scan(self) -> None:
         self._epoch_writer.hurries &= self._open > _TURNS_AT_ONCE
         before = self._seen
         self._seen = {}
-        self._look = None
+        self._scan_timer = None
         self._open = 0
-        self._look_at([host for host in self._core.roster.hosts if host.on_demand], before)
+        self._scan_batch([host for host in self._core.roster.hosts if host.on_demand], before)
 
-    def _look_at(self, hosts: list[AgentHost], before: dict[AgentHost, tuple[object, int]]) -> None:
+    def _scan_batch(self, hosts: list[AgentHost], before: dict[AgentHost, tuple[object, int]]) -> None:
         """Scan one batch from the end of `hosts`, and schedule the rest."""
         now = self._core.clock.now()
-        self._look = None
+        self._scan_timer = None
         if not hosts or not self._scheduler.running:
             return
         idle = []
         count = 0
         turns = 0
-        while count < min(len(hosts), _LOOKED_AT_ONCE) and turns < _TURNS_AT_ONCE:
+        while count < min(len(hosts), _SCAN_BATCH) and turns < _TURNS_AT_ONCE:
             count += 1
             turns += bool(hosts[-count].mailbox) and hosts[-count].may_have_slept
         self._open += turns
         for host in hosts[-count:]:
-            if self._core.roster.get(host.id) is host and (is_quiet(host) or may_be_put_away(host)):
+            if self._core.roster.get(host.id) is host and (is_quiet(host) or may_be_suspended(host)):
                 progress = progress_of(host)
                 earlier, since = before.get(host, (None, now))
                 if earlier != progress:
@@ -315,7 +317,7 @@ class Sleepers(Part):
                     idle.append(host)
         del hosts[-count:]
         if hosts:
-            self._look = self._core.clock.call_at(now, self._guarded(lambda: self._look_at(hosts, before)))
+            self._scan_timer = self._core.clock.call_at(now, self._guarded(lambda: self._scan_batch(hosts, before)))
         # If all agents are waiting, for example for answers, scanning stops until the next epoch or new agent.
         if self._seen or self._turns != self._scheduler.turns or self._busy():
             self._turns = self._scheduler.turns
@@ -325,18 +327,18 @@ class Sleepers(Part):
 
     def _put_to_sleep(self, idle: list[AgentHost], now: int) -> None:
         if waiting := [host for host in idle if host.turn is not None]:
-            self._scheduler.put_away(waiting)
+            self._scheduler.suspend(waiting)
             self._seen.update((host, (progress_of(host), self._seen[host][1])) for host in waiting)
             idle = [host for host in idle if host.turn is None]
         self._epoch_writer.hurries |= self._open > _TURNS_AT_ONCE and any(host.away for host in idle)
-        if self._rest(idle) < len(idle) and now >= self._ask_at and not self._core.machine.open_epochs:
+        if self._evict(idle) < len(idle) and now >= self._ask_at and not self._core.machine.open_epochs:
             self._ask_at = now + max(_ASK_NS, self._idle_ns)
             self._core.feed(EpochWanted(reason="idle agents are to leave memory"))
 
-    def _rest(self, idle: list[AgentHost]) -> int:
+    def _evict(self, idle: list[AgentHost]) -> int:
         """Evict the agents whose state is in a committed epoch, and return their number."""
         capturer = self._epoch_writer.capturer
-        saved = [host for host in idle if not self._scheduler.has_thread(host) and capturer.rest(host)]
+        saved = [host for host in idle if not self._scheduler.has_thread(host) and capturer.try_evict(host)]
         self._core.roster.remove(saved)
         for host in saved:
             if self._observer is not None:
@@ -348,16 +350,18 @@ class Sleepers(Part):
             # Break the reference cycle with its fields. An idle process rarely runs the garbage collector.
             host.state.cells = {}
         self._set_alarm()
-        self._filing.look()
+        self._filing.start_due_work()
         return len(saved)
 
     def _files_changed(self) -> None:
         self._set_alarm()
-        if self._wish is None:
-            self._wish = self._core.clock.call_at(self._core.clock.now() + _FILES_WAIT_NS, self._guarded(self._ask))
+        if self._epoch_timer is None:
+            self._epoch_timer = self._core.clock.call_at(
+                self._core.clock.now() + _FILES_WAIT_NS, self._guarded(self._request_epoch)
+            )
 
-    def _ask(self) -> None:
-        self._wish = None
+    def _request_epoch(self) -> None:
+        self._epoch_timer = None
         if self._scheduler.running:
             self._core.feed(EpochWanted(reason="records of sleeping agents are to leave memory"))
 
@@ -381,9 +385,9 @@ class Sleepers(Part):
         dues = [
             due for due in (self._due[0][0] if self._due else None, self.asleep.filed.next_due()) if due is not None
         ]
-        self._alarm = self._core.clock.call_at(min(dues), self._guarded(self._ring)) if dues else None
+        self._alarm = self._core.clock.call_at(min(dues), self._guarded(self._wake_due)) if dues else None
 
-    def _ring(self) -> None:
+    def _wake_due(self) -> None:
         if not self._scheduler.running:
             return
         now = self._core.clock.now()
@@ -398,17 +402,17 @@ class Sleepers(Part):
         self._set_alarm()
 
     def _plan_catch_up(self) -> None:
-        if self._behind.searches and self._catch_up is None:
+        if self._outdated.searches and self._catch_up is None:
             self._catch_up = self._core.clock.call_at(
-                self._core.clock.now() + PAUSE_NS, self._guarded(self._wake_behind)
+                self._core.clock.now() + PAUSE_NS, self._guarded(self._wake_outdated)
             )
 
-    def _wake_behind(self) -> None:
+    def _wake_outdated(self) -> None:
         self._catch_up = None
         scheduler = self._scheduler
         if scheduler.running:
             # Do not disturb a handover, and give priority to agents that are waking for a message.
             if not (scheduler.held or scheduler.paused) and self._waker.reading < WAKE_READERS_MAX:
-                for agent in self._behind.take():
+                for agent in self._outdated.take():
                     self.wake(agent)
             self._plan_catch_up()

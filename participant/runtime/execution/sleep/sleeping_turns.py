@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 
 _FIRST_PAUSE_SECONDS: Final = 0.001
 _PAUSE_SECONDS_MAX: Final = 0.2
-_LOOKS_AT_REST: Final = 20
+_IDLE_POLLS_MAX: Final = 20
 """Idle polls before a replay counts as blocked. It is also idle briefly, such as during ledger writes."""
 
 
@@ -99,7 +99,9 @@ class SleepingTurns(Part, Sleeping):
         return self._sleepers.asleep.filed.questions + sum(len(turn.questions) for _, turn in self._unfiled())
 
     def count_all(self) -> int:
-        return self.count() + sum(len(host.questions) for host in self._scheduler.troubled() if host.away is not None)
+        return self.count() + sum(
+            len(host.questions) for host in self._scheduler.needing_attention() if host.away is not None
+        )
 
     def of(self, agent: str) -> SleepingTurn | None:
         """Return an agent's suspended turn, whether or not the agent is in memory."""
@@ -123,18 +125,18 @@ class SleepingTurns(Part, Sleeping):
         delay = _FIRST_PAUSE_SECONDS
         deadline = loop.time() + ASKED_AGAIN_SECONDS
         idle_polls = 0
-        while agent and (self._go_on(agent, token) or self._is_on_its_way(agent, token)):
+        while agent and (self._resume(agent, token) or self._will_ask_again(agent, token)):
             if loop.time() >= deadline or self._core.lifetime.ended.is_set():
                 why = f"{agent} is asleep and cannot wake now, so the answer was not accepted"
                 raise Refused("not-running", f"{why}. Try again; `cleancut status` shows agents that cannot wake")
             host = self._core.roster.get(agent)
             idle_polls = idle_polls + 1 if host is not None and self._scheduler.only_waits(host) else 0
-            if idle_polls > _LOOKS_AT_REST:
+            if idle_polls > _IDLE_POLLS_MAX:
                 return  # new code waits for something else first
             await asyncio.sleep(delay)
             delay = min(1.5 * delay, _PAUSE_SECONDS_MAX)
 
-    def _is_on_its_way(self, agent: str, token: str) -> bool:
+    def _will_ask_again(self, agent: str, token: str) -> bool:
         """Whether an agent's turn is going to ask this question again, without any help."""
         host = self._core.roster.get(agent)
         question = None if host is None else host.questions.get(token)
@@ -145,15 +147,15 @@ class SleepingTurns(Part, Sleeping):
         return bool(host.mailbox)
 
     def answered(self, agent: str, token: str) -> None:
-        self._go_on(agent, token)
+        self._resume(agent, token)
 
-    def _go_on(self, agent: str, token: str) -> bool:
+    def _resume(self, agent: str, token: str) -> bool:
         """Resume the agent's suspended turn if it has this question. Return whether it does."""
         turn = self.of(agent)
         if turn is None or turn.question(token) is None:
             return False
         if self._scheduler.running and (host := self._core.roster.get(agent) or self._sleepers.wake(agent)):
-            self._scheduler.bring_back(host)
+            self._scheduler.resume_suspended(host)
         return True
 
     def entered(self, effect: EnterTopology) -> None:

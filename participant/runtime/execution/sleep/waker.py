@@ -197,7 +197,7 @@ class Waker(Part):
             session=core.machine.session,
             slept=True,
         )
-        host.come_back(core.cluster_identity(), restoration, (), number=self.woken)
+        host.finish_restore(core.cluster_identity(), restoration, (), number=self.woken)
         self._scheduler.woken(host, size)
         self._awake(host.id)
 

@@ -23,7 +23,7 @@ from participant.agents.hosting.host import files_of
 from participant.agents.hosting.in_threads import call_hooked, renew_for_async
 from participant.agents.hosting.running import watched
 from participant.agents.replay.lanes import LANE, NO_LANE
-from participant.agents.steps.courses import meet
+from participant.agents.steps.courses import merge_claim
 from participant.agents.steps.errors import encode_error
 from participant.agents.steps.nested import release_threads
 from participant.agents.steps.rules import (
@@ -40,12 +40,12 @@ from participant.agents.steps.rules import (
     is_async,
 )
 from participant.agents.steps.table import Facts, Resolve, decide
-from participant.agents.steps.usage import noted
+from participant.agents.steps.usage import notes_with_usage
 from participant.agents.streaming import StepSource
 from participant.effects.entries import State, gap_claim_id, plain_name
 from participant.effects.ledger import Claimed, Known
 from participant.hooks import StepInfo
-from participant.runtime.execution.replay.mishaps import cut_off, has_raised, last_error
+from participant.runtime.execution.replay.failure_records import last_error, record_error, record_interrupted
 from participant.runtime.execution.replay.run import run_of
 from participant.runtime.execution.steps.gate import StepGate, StepSuspended
 from participant.runtime.execution.steps.inner import InnerSteps
@@ -54,7 +54,7 @@ from participant.runtime.execution.steps.time_limit import LateTimers, TimeLimit
 from participant.runtime.shared.user_code.exits import EXITS, contained
 from protocol.epochs.course import IN_DOUBT, RAN, RESOLVED
 from protocol.errors import FencedError, Unsavable, describe
-from protocol.measures import TimesByName
+from protocol.measures import HistogramsByName
 from protocol.system.failpoints import fp
 
 if TYPE_CHECKING:
@@ -66,9 +66,9 @@ if TYPE_CHECKING:
     from participant.agents.steps.table import Do
     from participant.effects.entries import Entry
     from participant.runtime.execution.steps.ledger_client import LedgerClient
-    from participant.runtime.execution.steps.places import Places
     from participant.runtime.execution.steps.running import RunningStep
-    from participant.runtime.shared.lease import LeaseKeeper
+    from participant.runtime.execution.steps.token_lookup import TokenLookup
+    from participant.runtime.shared.lease import LeaseManager
     from participant.runtime.shared.user_code.hooks import Hooks
     from protocol.epochs.course import Course
 
@@ -106,14 +106,14 @@ class StepCaller:
     def __init__(
         self,
         ledger: LedgerClient,
-        places: Places,
+        places: TokenLookup,
         gate: StepGate,
         pause: Callable[[RunningStep, int], Awaitable[None]],
         hooks: Hooks | None,
-        lease: LeaseKeeper | None,
+        lease: LeaseManager | None,
     ) -> None:
         self._lease = lease
-        self._hooks = hooks if hooks is not None and hooks.of_steps else None
+        self._hooks = hooks if hooks is not None and hooks.step_hooks else None
         self._instead = None if hooks is None else hooks.instead
         self._ledger = ledger
         self._places = places
@@ -121,7 +121,7 @@ class StepCaller:
         self._pause = pause
         self._timers = LateTimers()
         self.counts = dict.fromkeys(("steps_done", "steps_replayed", "steps_in_doubt", "steps_diverged"), 0)
-        self.times = TimesByName()
+        self.times = HistogramsByName()
         """Attempt durations by step name."""
         self.inner: dict[str, InnerSteps] = {}
         """The running steps that have nested steps, by token."""
@@ -177,7 +177,7 @@ class StepCaller:
             self.counts["steps_replayed"] += 1
             return answer
         if call.course is not None:
-            meet(call.course, answer.entry)
+            merge_claim(call.course, answer.entry)
         # Decide here, so that the step gets an outcome even if its turn has stopped waiting.
         verdict = decide(call, Facts(agent=step.agent, claimed=answer))
         if not isinstance(verdict, Resolve):
@@ -186,7 +186,7 @@ class StepCaller:
         moved = facts is not None and bool(facts.unheard)
         # The claim's owner may still start the call until its lease expires, which would falsify the resolver's answer.
         if lease is not None and (moved or (ledger.backend.shared and claim.session != entry.session)):
-            await lease.outwait_others(moved=moved or claim.participant != entry.participant)
+            await lease.wait_for_other_leases(moved=moved or claim.participant != entry.participant)
         if facts is not None and facts.may_lack_calls():
             call.with_steps = call.with_steps and WithSteps(lambda _: False)  # a step inside it may be unknown here
         error = last_error(run_of(context), call, claim.claim_id)
@@ -213,13 +213,13 @@ class StepCaller:
         """Copy the attempt history from a released claim, before the new claim overwrites it."""
         run = run_of(context)
         call = step.call
-        unfinished = run.has_past and call.position not in run.earlier.ranks
+        unfinished = run.has_records and call.position not in run.earlier.ranks
         if unfinished or (call.turn_id, step.token) in self._places.released:
             entry = await self._ledger.ask(partial(self._ledger.backend.entry, step.token))
             if entry is not None and entry.state is State.RELEASED:
-                meet(course, entry)
+                merge_claim(course, entry)
 
-    async def make_again(self, context: Context, do: Do, step: RunningStep) -> Known:
+    async def hedge(self, context: Context, do: Do, step: RunningStep) -> Known:
         """Repeat an idempotent call while the first may be hanging.
 
         Both share the claim, and the first outcome wins.
@@ -237,7 +237,7 @@ class StepCaller:
         if call.needs_thread:
             release_threads(context)
         with InnerSteps(context, call, token, self.inner) as inner, StepSource():
-            function = self._own(call.function, call, context, token)
+            function = self._real_or_fake(call.function, call, context, token)
             return await self._with_files(context, call, token, function, self._keywords(call, token), None, inner)
 
     def _with_files(
@@ -246,12 +246,12 @@ class StepCaller:
         call: StepCall,
         token: str,
         function: Callable[..., Any],
-        *rest: Any,  # noqa: ANN401 - as for `_limited`
+        *rest: Any,  # noqa: ANN401 - as for `_call_with_timeout`
     ) -> Awaitable[Any]:
-        """Like `_limited`, but save the agent's workspaces afterwards."""
+        """Like `_call_with_timeout`, but save the agent's workspaces afterwards."""
 
         def make(function: Callable[..., Any]) -> Awaitable[Any]:
-            return self._limited(call, function, call.arguments, *rest)
+            return self._call_with_timeout(call, function, call.arguments, *rest)
 
         if context.host.files is None:
             return make(function)
@@ -277,7 +277,7 @@ class StepCaller:
         token = step.token
         attempt = 1
         lease = None if call.idempotent else self._lease
-        check = partial(self._begins, lease, step)
+        check = partial(self._before_call, lease, step)
         while True:
             if lease is not None and not lease.use():
                 await lease.wait()
@@ -307,11 +307,11 @@ class StepCaller:
                 nests = call.idempotent or call.with_steps is not None
                 nesting = InnerSteps(context, call, token, self.inner) if nests else _NO_HOOKS
                 with self._hooked(context, call, token, attempt, source.usage), nesting as inner, source:
-                    function = self._own(call.function, call, context, token)
+                    function = self._real_or_fake(call.function, call, context, token)
                     keywords = self._keywords(call, token)
                     try:
                         if context.host.files is None:
-                            value = await self._limited(
+                            value = await self._call_with_timeout(
                                 call, function, call.arguments, keywords, check, inner, step.slot
                             )
                         else:
@@ -326,21 +326,23 @@ class StepCaller:
                     raise asyncio.CancelledError from None  # as `RunningSteps.stay` does with a step that has not begun
                 continue
             except Parking:
-                cut_off(run_of(context), call)
+                record_interrupted(run_of(context), call)
                 raise  # a nested step has parked the turn
             except (StepFailed, Rejected) as error:
-                self._came_about(call, RAN, claim_id)
-                return await self._end(token, claim_id, State.FAILED, result=encode_error(error), reason=str(error))
+                self._update_course(call, RAN, claim_id)
+                return await self._record_outcome(
+                    token, claim_id, State.FAILED, result=encode_error(error), reason=str(error)
+                )
             except NotDone as error:
                 doubtful = False
                 failure: Exception = error
             except Exception as error:  # noqa: BLE001 - the user's code, or what it calls
                 failure = error
             else:
-                notes = noted("", source.usage, "", ()) if inner is None else inner.notes(source.usage)
+                notes = notes_with_usage("", source.usage, "", ()) if inner is None else inner.notes(source.usage)
                 if call.files:
                     notes = f"{notes}\n{call.files}" if notes else call.files
-                return await self._record(step, claim_id, value, self._came_about(call, RAN, claim_id, notes))
+                return await self._record(step, claim_id, value, self._update_course(call, RAN, claim_id, notes))
             finally:
                 step.calling = False
                 if self._lease is not None:
@@ -348,19 +350,21 @@ class StepCaller:
             is_last = attempt >= call.retry.attempts or step.elsewhere
             # After `NotDone` the next attempt has the same claim.
             how = IN_DOUBT if doubtful and not call.repeatable else RAN
-            notes = self._came_about(call, how, claim_id if doubtful or is_last else b"")
+            notes = self._update_course(call, how, claim_id if doubtful or is_last else b"")
             if is_last:
                 if not doubtful:
-                    await self._end(token, claim_id, State.RELEASED, reason=notes)
+                    await self._record_outcome(token, claim_id, State.RELEASED, reason=notes)
                 raise failure
             log.info("agent %s: step %s failed, attempt %d: %s", step.agent, call.name, attempt, describe(failure))
             if call.turn_id == context.turn_id:  # otherwise the turn has committed without this step
-                has_raised(run_of(context), call, failure)
+                record_error(run_of(context), call, failure)
             await self._pause(step, call.retry.backoff.wait_ns(attempt))
             if self._gate.stops_retries(step):
                 if not doubtful:
                     # Only this process knows that nothing has happened under the claim.
-                    await self._end(token, claim_id, State.RELEASED, reason=self._came_about(call, RAN, claim_id))
+                    await self._record_outcome(
+                        token, claim_id, State.RELEASED, reason=self._update_course(call, RAN, claim_id)
+                    )
                 raise StepSuspended
             attempt = attempt + 1
             asked_at = _LONG_AGO
@@ -370,7 +374,7 @@ class StepCaller:
                     return outcome_or_claim
                 claim_id = outcome_or_claim
 
-    def _begins(self, lease: LeaseKeeper | None, step: RunningStep) -> None:
+    def _before_call(self, lease: LeaseManager | None, step: RunningStep) -> None:
         """Recheck the lease and count the call.
 
         Runs in the step's thread, since the wait for one may have been long.
@@ -383,7 +387,7 @@ class StepCaller:
             course.claim = b""
 
     @staticmethod
-    def _came_about(call: StepCall, how: str, claim_id: bytes, notes: str = "") -> str:
+    def _update_course(call: StepCall, how: str, claim_id: bytes, notes: str = "") -> str:
         """Record a claim's result in the attempt summary. Return the notes to store with the outcome."""
         course = call.course
         if course is None or call.begun_by is None:
@@ -422,7 +426,7 @@ class StepCaller:
         """Claim a step again after an operator has released it. Return None if another claim got there first."""
         entry = self._ledger.new_entry(step.agent, context, step.call, released.token)
         if step.call.course is not None:
-            meet(step.call.course, released)
+            merge_claim(step.call.course, released)
         # The call's turn may have been undone, and another turn may have taken the step over since.
         entry.places = released.places or entry.places
         again = await self._ledger.ask(lambda: self._ledger.backend.claim(entry, self._ledger.fence()))
@@ -436,9 +440,9 @@ class StepCaller:
             data = encode_result(call.result, value, agent, call.name, call.codec)
         except Unsavable as error:
             # The step has taken effect and must not run again, so this error is its final outcome.
-            return await self._end(token, claim_id, State.FAILED, reason=f"{DONE_BUT}{error}")
+            return await self._record_outcome(token, claim_id, State.FAILED, reason=f"{DONE_BUT}{error}")
         self.counts["steps_done"] += 1
-        return await self._end(token, claim_id, State.DONE, result=data, reason=note)
+        return await self._record_outcome(token, claim_id, State.DONE, result=data, reason=note)
 
     async def _reconcile(self, step: RunningStep, context: Context, old_claim_id: bytes, cause: str) -> Known | bytes:
         """Resolve a claim that is in doubt. Return the step's outcome, or a new claim id under which to call it.
@@ -473,7 +477,7 @@ class StepCaller:
                 raise self._undecided(agent, call, token, cause, "another process took it over")
             return again
         if resolved:
-            return await self._record(step, claim_id, value, self._came_about(call, RESOLVED, claim_id))
+            return await self._record(step, claim_id, value, self._update_course(call, RESOLVED, claim_id))
         return claim_id
 
     async def _resolve(self, agent: str, context: Context, call: StepCall, token: str, cause: str) -> object:
@@ -488,7 +492,9 @@ class StepCaller:
             raise self._undecided(agent, call, token, cause)
         try:
             with self._hooked(context, call, token, attempt=0, usage={}):
-                value = await self._limited(call, self._own(call.resolve, call, context, token), (token,), {})
+                value = await self._call_with_timeout(
+                    call, self._real_or_fake(call.resolve, call, context, token), (token,), {}
+                )
         except Exception as error:
             why = f"its resolver raised {describe(error)}; it is retried with backoff until it answers"
             undecided = self._undecided(agent, call, token, cause, why)
@@ -499,7 +505,9 @@ class StepCaller:
             raise self._undecided(agent, call, token, cause, reason)
         return DidNotHappen() if value is DidNotHappen else value
 
-    def _own(self, function: Callable[..., Any], call: StepCall, context: Context, token: str) -> Callable[..., Any]:
+    def _real_or_fake(
+        self, function: Callable[..., Any], call: StepCall, context: Context, token: str
+    ) -> Callable[..., Any]:
         """Return a step's function or resolver, or the fake that replaces it in a test."""
         return function if self._instead is None else self._instead(function, call, context.self_id, token)
 
@@ -521,7 +529,7 @@ class StepCaller:
             )
         )
 
-    async def _limited(
+    async def _call_with_timeout(
         self,
         call: StepCall,
         function: Callable[..., Any],
@@ -548,7 +556,7 @@ class StepCaller:
             # Most calls have no limit of their own, so they do not pay for a second task.
             return await limit.within(coroutine, self._timers, "; timeout=... sets another limit")
         task = asyncio.get_running_loop().create_task(coroutine)
-        task.add_done_callback(_look_at)
+        task.add_done_callback(_retrieve_exception)
         try:
             await limit.within(asyncio.wait({task}), self._timers)
         except TimeoutError:
@@ -601,7 +609,9 @@ class StepCaller:
     def _keywords(self, call: StepCall, token: str) -> dict[str, Any]:
         return {**call.keywords, "token": token} if call.wants_token else call.keywords
 
-    async def _end(self, token: str, claim_id: bytes, state: State, *, result: bytes = b"", reason: str = "") -> Known:
+    async def _record_outcome(
+        self, token: str, claim_id: bytes, state: State, *, result: bytes = b"", reason: str = ""
+    ) -> Known:
         """Record an outcome. If an operator or a newer process has recorded one meanwhile, that one wins."""
         ledger = self._ledger
         if state is not State.RELEASED:
@@ -623,7 +633,7 @@ class StepCaller:
         return undecided.saying(f"`{plain_name(call.name)}` {doubt}{detail and '; '}{detail}")
 
 
-def _look_at(task: asyncio.Task[Any]) -> None:
+def _retrieve_exception(task: asyncio.Task[Any]) -> None:
     """Mark a task's exception as retrieved, since it may never be awaited."""
     if not task.cancelled():
         task.exception()

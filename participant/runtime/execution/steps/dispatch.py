@@ -18,7 +18,7 @@ import msgspec
 from participant.agents.context import Context
 from participant.agents.failures.failed_steps import next_round, round_of
 from participant.agents.hosting.host import AgentHost
-from participant.agents.steps.arguments import spelled_with_repr, without_empty_parts
+from participant.agents.steps.arguments import with_legacy_message_id, without_empty_parts
 from participant.agents.steps.courses import at_end
 from participant.agents.steps.errors import decode_error
 from participant.agents.steps.nested import top_of
@@ -30,6 +30,7 @@ from participant.agents.steps.table import (
     Copy,
     Do,
     Facts,
+    LegacyEncoding,
     Move,
     Need,
     Park,
@@ -38,19 +39,18 @@ from participant.agents.steps.table import (
     Resolve,
     Reuse,
     Source,
-    Spelling,
     before_commit,
     decide,
     name_of,
 )
 from participant.effects.entries import Kind, State, effect_token, in_step, intent_digest, round_token
 from participant.effects.ledger import Claimed, Known
-from participant.runtime.execution.replay.begun import Begun
-from participant.runtime.execution.replay.mishaps import course_so_far
+from participant.runtime.execution.replay.failure_records import course_so_far
+from participant.runtime.execution.replay.operation import Operation
 from participant.runtime.execution.replay.run import Run, run_of
-from participant.runtime.execution.steps.beside import is_settled_meanwhile
 from participant.runtime.execution.steps.gate import StepGate, StepSuspended
 from participant.runtime.execution.steps.inner import misses_calls
+from participant.runtime.execution.steps.parking_delay import is_settled_meanwhile
 from participant.runtime.execution.steps.running import RunningStep
 from protocol.control.gaps import NO_GAPS
 from protocol.epochs.course import IN_DOUBT, RAN, Course, without_course
@@ -60,30 +60,30 @@ from protocol.limits import TURN_RESULTS_BYTES_MAX
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Iterable
 
-    from participant.agents.replay.history import Made
+    from participant.agents.replay.history import RecordedCall
     from participant.effects.entries import Entry
     from participant.runtime.execution.steps.attempts import StepCaller
     from participant.runtime.execution.steps.ledger_client import LedgerClient
-    from participant.runtime.execution.steps.places import Places
     from participant.runtime.execution.steps.questions import Questions
     from participant.runtime.execution.steps.running import Runner, RunningSteps
     from participant.runtime.execution.steps.thread_slots import Slot
+    from participant.runtime.execution.steps.token_lookup import TokenLookup
     from protocol.epochs.journal import FinishedStep, Position
     from protocol.ids import ClusterIdentity
-    from protocol.undo.records import Effect  # noqa: TC004 - `_Way` is never decoded, and few programs use undo
+    from protocol.undo.records import Effect  # noqa: TC004 - `_CallState` is never decoded, and few programs use undo
 
 _KINDS: Final = {kind.value: kind for kind in Kind}
 _NO_JOURNAL: Final[dict[Position, FinishedStep]] = {}
 
 
-class _Way(msgspec.Struct):
+class _CallState(msgspec.Struct):
     """The state of one step or question while it is being dispatched."""
 
     host: AgentHost
     context: Context
     calls: TurnSteps
     run: Run
-    begun: Begun
+    operation: Operation
     call: Call
     token: str = ""
     """The call's token, as far as it is known yet."""
@@ -101,7 +101,7 @@ class Dispatcher:
         self,
         runner: Runner,
         ledger: LedgerClient,
-        places: Places,
+        places: TokenLookup,
         running: RunningSteps,
         gate: StepGate,
         caller: StepCaller,
@@ -119,18 +119,18 @@ class Dispatcher:
         self.gaps = NO_GAPS
         """The gaps, as last reported by the coordinators."""
 
-    async def lead(self, context: Context, calls: TurnSteps, run: Run, operation: Begun, call: Call) -> Any:  # noqa: ANN401 - the call's own type
+    async def dispatch(self, context: Context, calls: TurnSteps, run: Run, operation: Operation, call: Call) -> Any:  # noqa: ANN401 - the call's own type
         """Execute or replay a step or question, and return its result or raise its error."""
         context.check_open()
         host: AgentHost = context.host  # type: ignore[assignment]  # `cast` is a call, and each step comes here
-        state = _Way(host, context, calls, run, operation, call)
+        state = _CallState(host, context, calls, run, operation, call)
         position = call.position
         call.turn_id = context.turn_id
         call.begun_by = self._ledger.fence()
         may_be_held = run.cancellation or (context.within and run.top.cancellation)
         if host.undo is not None:
             state.undone = host.undo.undone_step(call)
-        may_be_known = run.has_past or call.key or host.undone or host.unheard or state.undone
+        may_be_known = run.has_records or call.key or host.undone or host.unreachable_ledgers or state.undone
         if may_be_known or may_be_held or host.beginning or self.gaps.open:
             self._enter(state)
         else:
@@ -139,7 +139,7 @@ class Dispatcher:
         calls.asked.add(position)
         calls.running += 1
         if calls.waiting:
-            self._runner.note_waiting(context, calls)
+            self._runner.update_waiting(context, calls)
         try:
             if host.files is not None and isinstance(call, StepCall):
                 await host.files.manager.steps.enter(context, call)
@@ -148,7 +148,7 @@ class Dispatcher:
             verdict = decide(call, state.facts)
             while not isinstance(verdict, Recorded):
                 try:
-                    await (self._do(state, verdict) if isinstance(verdict, Do) else self._act(state, verdict))
+                    await (self._execute(state, verdict) if isinstance(verdict, Do) else self._act(state, verdict))
                 except StepSuspended:
                     state.claimed = None
                 except StepUndecided as undecided:
@@ -161,7 +161,7 @@ class Dispatcher:
             )
             again = None
             if isinstance(call, StepCall) and (outcome.reason or call.again or run.cancellation):
-                again = self._again(state, call, outcome)
+                again = self._rerun_if_needed(state, call, outcome)
             if again and isinstance(call, StepCall):
                 result = await _in_own_task(again)
                 if call.again:
@@ -171,10 +171,10 @@ class Dispatcher:
                     course = msgspec.structs.replace(course, how=RAN, incarnation=now, runs=course.runs + 1)
                     outcome = msgspec.structs.replace(outcome, course=course)
             if host.files is not None:
-                await self._put_files_back(state, outcome)
+                await self._restore_files(state, outcome)
             return self._outcome(state, outcome)
         except asyncio.CancelledError:
-            self._given_up(state)
+            self._abandoned(state)
             raise
         except StepUndecided as undecided:
             if undecided.token == state.token and call.course is not None:
@@ -186,7 +186,7 @@ class Dispatcher:
                     await host.files.manager.steps.leave(context, call)
             finally:
                 calls.running -= 1
-                self._runner.note_waiting(context, calls)
+                self._runner.update_waiting(context, calls)
 
     def token_at(self, host: AgentHost, context: Context, position: Position, number: int) -> str:
         """Derive the token for a position in a turn and a round number."""
@@ -196,7 +196,7 @@ class Dispatcher:
 
     # --- reading ------------------------------------------------------------------------------------------------------
 
-    def _enter(self, state: _Way) -> None:
+    def _enter(self, state: _CallState) -> None:
         """Derive the call's token from its position, and reset its facts."""
         host = state.host
         context = state.context
@@ -210,46 +210,46 @@ class Dispatcher:
         key = without_empty_parts(call.key)
         declared = without_empty_parts(call.declared)
         if key != call.key or declared != call.declared:
-            state.facts.spelling = Spelling(call.name, key, intent_digest(declared))
+            state.facts.spelling = LegacyEncoding(call.name, key, intent_digest(declared))
         elif (printed := context.message_id.hex()) in call.name or printed.encode() in call.key + call.declared:
             name = call.name.replace(printed, repr(bytes(context.message_id)))
-            spelled = spelled_with_repr
+            spelled = with_legacy_message_id
             key = spelled(call.key, context.message_id)
             declared = spelled(call.declared, context.message_id)
-            state.facts.spelling = Spelling(name, key, intent_digest(declared))
+            state.facts.spelling = LegacyEncoding(name, key, intent_digest(declared))
         self._facts(state)
 
-    def _new_facts(self, state: _Way) -> Facts:
+    def _new_facts(self, state: _CallState) -> Facts:
         host = state.host
         return Facts(
             agent=host.id,
             token_at=partial(self.token_at, host, state.context),
             beginning=host.beginning,
-            unheard=[name for name in host.unheard if name not in self.gaps.closed],
+            unheard=[name for name in host.unreachable_ledgers if name not in self.gaps.closed],
             gap=self.gaps.open,
             undone="" if state.undone is None else state.undone[0].token,
         )
 
     @staticmethod
-    def _facts(state: _Way) -> Facts | None:
+    def _facts(state: _CallState) -> Facts | None:
         """Refresh the facts that are available without reading the effect ledger."""
         facts = state.facts
         run = state.run
-        operation = state.begun
+        operation = state.operation
         if facts is not None:
-            facts.failed_before = run.trail.failures > 0
+            facts.failed_before = run.history.failures > 0
             facts.cancelled = run.is_unaware(operation)
             facts.claimed = state.claimed
             if facts.claimed is None:
                 facts.journal = state.host.journals.get(state.context.turn_id, _NO_JOURNAL)
                 facts.error = run.error_of(operation)
-                facts.shares_position = run.looks_further(operation)
+                facts.shares_position = run.may_share_key(operation)
                 facts.has_ended = run.has_ended(operation)
                 facts.passes_steps = run.passes_steps(state.call)
                 facts.renamed = run.is_renamed(operation)
         return facts
 
-    async def _read(self, state: _Way, facts: Facts, source: str | Source) -> None:
+    async def _read(self, state: _CallState, facts: Facts, source: str | Source) -> None:
         """Fetch the fact that the table needs: a ledger entry by its token, or one of the other sources."""
         host = state.host
         context = state.context
@@ -259,23 +259,23 @@ class Dispatcher:
             facts.entries[source] = await self._entry(source)
         elif source is Source.TOKEN:
             state.token, facts.unclear = await self._places.token(host, context, call)
-            state.calls.come_to(call.place, state.token)
+            state.calls.record_token(call.place, state.token)
             facts.token = state.token
             facts.alike = run.keyed_otherwise(call)
         elif source is Source.UNDONE:
             facts.reuse = await self._reuse(state)
-            await run.keep(durable=False)  # the copied result depends on the replay history, like a claim
+            await run.persist(durable=False)  # the copied result depends on the replay history, like a claim
         elif source is Source.LEFT_OVER:
-            await run.stall(state.begun, lambda: not run.passes_steps(call))
-            facts.left_over = await self._left_over(host, context, call, list(run.left_over(call)))
+            await run.stall(state.operation, lambda: not run.passes_steps(call))
+            facts.left_over = await self._unmatched_entries(host, context, call, list(run.unmatched_steps(call)))
         elif not facts.token and call.position in run.tokens:
             # Prefer what an earlier run started at this position to a result from another turn.
             await self._read(state, facts, Source.TOKEN)
         else:
-            await run.hold(state.begun)
+            await run.hold(state.operation)
             facts.entries.clear()
 
-    async def _reuse(self, state: _Way) -> Reuse:
+    async def _reuse(self, state: _CallState) -> Reuse:
         from participant.runtime.execution.steps.reuse import take_undone
 
         assert state.undone is not None, "the table asks only then"
@@ -288,7 +288,9 @@ class Dispatcher:
             self._questions.resting.decided.add(token)
         return entry
 
-    async def _left_over(self, host: AgentHost, context: Context, call: Call, steps: Iterable[Made]) -> list[Entry]:
+    async def _unmatched_entries(
+        self, host: AgentHost, context: Context, call: Call, steps: Iterable[RecordedCall]
+    ) -> list[Entry]:
         """Return the ledger entries of those unmatched steps that ran, or may have."""
         entries = []
         run = run_of(context)
@@ -307,7 +309,7 @@ class Dispatcher:
                 fields = {name: getattr(outcome, name) for name in ("name", "ordinal", "key", "intent", "shown")}
                 template = self._ledger.new_entry(host.id, context, call, token)
                 traits = msgspec.msgpack.encode(record.traits)
-                entry = await self._put(
+                entry = await self._copy_result(
                     msgspec.structs.replace(template, places=(), traits=traits, **fields), outcome.result
                 )
             run.cancel_if_over()
@@ -316,7 +318,7 @@ class Dispatcher:
                 entries.append(entry)
         return entries
 
-    async def check_commit(self, host: AgentHost, context: Context, left_over: list[Made]) -> None:
+    async def check_commit(self, host: AgentHost, context: Context, left_over: list[RecordedCall]) -> None:
         """Check that a commit may skip these steps, which an earlier run executed and this run has not reached.
 
         Raises:
@@ -335,13 +337,13 @@ class Dispatcher:
             intent=(),
             diverged="refuse",
         )
-        parking = before_commit(host.id, commit, await self._left_over(host, context, commit, left_over))
+        parking = before_commit(host.id, commit, await self._unmatched_entries(host, context, commit, left_over))
         if parking is not None:
             raise parking
 
     # --- acting -------------------------------------------------------------------------------------------------------
 
-    async def _act(self, state: _Way, verdict: Raised | Resolve | Park | Copy | Move | Need | Ask) -> None:
+    async def _act(self, state: _CallState, verdict: Raised | Resolve | Park | Copy | Move | Need | Ask) -> None:
         facts = state.facts
         call = state.call
         assert facts is not None, "a call without facts is always executed"
@@ -349,8 +351,8 @@ class Dispatcher:
             case Need(source):
                 await self._read(state, facts, source)
             case Raised(error):
-                await self._put_files_back(state, None)
-                state.begun.error = error
+                await self._restore_files(state, None)
+                state.operation.error = error
                 raise decode_error(error)
             case Park(parking):
                 self._caller.counts["steps_in_doubt" if parking.cause == "in-doubt" else "steps_diverged"] += 1
@@ -358,11 +360,11 @@ class Dispatcher:
                 raise parking
             case Resolve(claim):
                 # The turn joined a step that was started with other arguments. That step's task will resolve it.
-                await self._do(state, Do(claim.token))
+                await self._execute(state, Do(claim.token))
             case Copy(token, result, notes):
                 entry = self._ledger.new_entry(state.host.id, state.context, call, token)
                 entry.reason = notes
-                state.claimed = Known(await self._put(entry, result))
+                state.claimed = Known(await self._copy_result(entry, result))
             case Move():
                 self._move(state, verdict)
             case Ask(token, outcome):
@@ -376,30 +378,30 @@ class Dispatcher:
             case _:
                 assert_never(verdict)
 
-    async def _do(self, state: _Way, do: Do) -> None:
+    async def _execute(self, state: _CallState, do: Do) -> None:
         """Claim a token, and ask the question or make the call. If the step runs already, wait for that."""
         context = state.context
         calls = state.calls
         run = state.run
         call = state.call
-        if run.has_past and self._may_be_closed(state) and run.came_to(state.begun):
+        if run.has_records and self._may_be_closed(state) and run.reached_before(state.operation):
             await self._questions.resting.use(state.host.id, do.token)
             run.cancel_if_over()
-        if run.order.closed or run.in_ledger or (context.within and run.contexts_to_keep()):
+        if run.sequencer.closed or run.in_ledger or (context.within and run.contexts_to_persist()):
             # Write the replay history before the claim, whose sync makes both durable.
-            await run.keep(durable=False)
-            if run.holds(state.begun):
+            await run.persist(durable=False)
+            if run.holds(state.operation):
                 state.facts = state.facts or self._new_facts(state)
                 return
         if type(call) is AskCall:
-            known = Known(await self._questions.end_of(state.host, context, calls, call, do.token))
+            known = Known(await self._questions.outcome_of(state.host, context, calls, call, do.token))
         else:
             assert isinstance(call, StepCall), "there are two kinds"
             existing = self._running.by_token.get(do.token)
             slot = None
             if existing is None and (self._gate.drains or call.needs_thread):
                 slot = await self._gate.admit(context, calls, call)
-                if do.token in self._running.by_token or (run.top.cancellation and run.holds(state.begun)):
+                if do.token in self._running.by_token or (run.top.cancellation and run.holds(state.operation)):
                     # During the wait, a call with the same key has started the step, or the turn was cancelled.
                     if slot is not None:
                         slot.release()
@@ -429,7 +431,7 @@ class Dispatcher:
             state.facts = self._new_facts(state)  # the ledger has an earlier execution after all
 
     def _begin_or_join(
-        self, state: _Way, call: StepCall, do: Do, existing: RunningStep | None, slot: Slot | None
+        self, state: _CallState, call: StepCall, do: Do, existing: RunningStep | None, slot: Slot | None
     ) -> tuple[RunningStep, asyncio.Future[None]]:
         running = self._running
         agent = state.host.id
@@ -437,7 +439,7 @@ class Dispatcher:
             # The agent may have moved to another effect ledger, which has no claim of an earlier run.
             begun = (
                 state.facts is not None
-                and state.run.came_to(state.begun)
+                and state.run.reached_before(state.operation)
                 and not round_of(state.facts.journal, call.position)
             )
             if existing is not None:
@@ -460,11 +462,11 @@ class Dispatcher:
         if existing is None or existing.unwanted:
             running.start(step, partial(self._caller.perform, state.context, do, state.facts))
         else:
-            running.let_go(existing)
-            running.start(step, lambda _: running.either(existing, self._caller.make_again(state.context, do, step)))
+            running.detach(existing)
+            running.start(step, lambda _: running.either(existing, self._caller.hedge(state.context, do, step)))
         return step, ended
 
-    def _inside(self, state: _Way, token: str) -> str:
+    def _inside(self, state: _CallState, token: str) -> str:
         """Return the token that scopes nested steps. It is the same in every round, so a retry finds finished ones."""
         host = state.host
         context = state.context
@@ -473,11 +475,11 @@ class Dispatcher:
             return self.token_at(host, context, call.position, 0)
         return token
 
-    def _may_be_closed(self, state: _Way) -> bool:
+    def _may_be_closed(self, state: _CallState) -> bool:
         """Whether the turn's entries may have been closed while it slept, or when a drain suspended it."""
         return state.host.may_have_slept or not self._ledger.backend.shared
 
-    async def _enter_for_decision(self, state: _Way, token: str, outcome: FinishedStep | None) -> None:
+    async def _enter_for_decision(self, state: _CallState, token: str, outcome: FinishedStep | None) -> None:
         """Recreate a finished call's ledger entry if it was pruned, since an operator's decision is stored on it."""
         if outcome is None or not self._may_be_closed(state) or token != state.token:
             return
@@ -493,7 +495,7 @@ class Dispatcher:
             ended = partial(ledger.backend.end, result=outcome.result, reason=outcome.reason)
             await ledger.ask(lambda: ended(token, ledger.fence(), COPYING, State(outcome.state)))
 
-    async def _put(self, entry: Entry, result: bytes) -> Entry:
+    async def _copy_result(self, entry: Entry, result: bytes) -> Entry:
         """Copy a known result into the ledger without running the step."""
         ledger = self._ledger
         entry = msgspec.structs.replace(entry, claim_id=COPYING, result=result)
@@ -503,11 +505,11 @@ class Dispatcher:
             response = await ledger.ask(lambda: end(entry.token, ledger.fence(), entry.claim_id, State.DONE))
         return response.entry
 
-    def _move(self, state: _Way, move: Move) -> None:
+    def _move(self, state: _CallState, move: Move) -> None:
         call = state.call
         state.run.cancel_if_over()
         if move.behind is not None:
-            self._keep(state, move.behind)
+            self._add_to_journal(state, move.behind)
             journal = state.host.journals[state.context.turn_id]
             next_round(journal, journal[call.position])
         else:
@@ -515,10 +517,10 @@ class Dispatcher:
             call.name = move.name
             call.key = move.key
             state.calls.asked.add(call.position)
-            state.run.moved(state.begun)
+            state.run.moved(state.operation)
         self._enter(state)
 
-    async def _ask_about(self, state: _Way, token: str, outcome: FinishedStep) -> object:
+    async def _ask_about(self, state: _CallState, token: str, outcome: FinishedStep) -> object:
         """Ask a person about a step that has diverged. With the answer ``replay``, its recorded outcome is used."""
         context = state.context
         calls = state.calls
@@ -544,19 +546,19 @@ class Dispatcher:
             # This question has a name, so that the agent's own questions keep their positions.
             name=in_step(f"diverged {token} {call.intent.hex()}", context.within),
         )
-        run.note(question)
-        run.order.insists = True  # what came after this step waits for the person, too
-        operation = Begun(question.position, question)
+        run.record_call(question)
+        run.sequencer.waits_indefinitely = True  # what came after this step waits for the person, too
+        operation = Operation(question.position, question)
         operation.released = True  # a cancellation acts on the step
         calls.running -= 1
         try:
-            return await self.lead(context, calls, run, operation, question)
+            return await self.dispatch(context, calls, run, operation, question)
         finally:
             calls.running += 1
 
     # --- outcomes -----------------------------------------------------------------------------------------------------
 
-    def _with_course(self, state: _Way, entry: Entry, outcome: FinishedStep) -> FinishedStep:
+    def _with_course(self, state: _CallState, entry: Entry, outcome: FinishedStep) -> FinishedStep:
         """Attach the attempt summary (`Course`) to an outcome from the effect ledger, if history is enabled."""
         if state.host.history is None:
             return outcome
@@ -576,19 +578,19 @@ class Dispatcher:
         course = at_end(seen, entry, self._ledger.fence().incarnation, own=own)
         return msgspec.structs.replace(outcome, reason=reason, course=course)
 
-    def _again(self, state: _Way, call: StepCall, outcome: FinishedStep) -> Any:  # noqa: ANN401 - a coroutine, or None
+    def _rerun_if_needed(self, state: _CallState, call: StepCall, outcome: FinishedStep) -> Any:  # noqa: ANN401 - a coroutine, or None
         """Return a coroutine if a finished step's function must run again, otherwise None.
 
         It runs again to produce a new result, to repeat agent calls that a rollback undid, or to replay its nested
         steps before a cancellation.
         """
         undone = outcome.reason and misses_calls(state.context, outcome, taken_over=state.token != call.place)
-        if not (undone or state.run.is_cancelled_in(state.begun) or (call.again and outcome.intent != call.intent)):
+        if not (undone or state.run.is_cancelled_in(state.operation) or (call.again and outcome.intent != call.intent)):
             return None
         call.inside = self._inside(state, state.token)
         return (self._caller.run_again if call.again else self._caller.call_again)(state.context, call, state.token)
 
-    async def _put_files_back(self, state: _Way, outcome: FinishedStep | None) -> None:
+    async def _restore_files(self, state: _CallState, outcome: FinishedStep | None) -> None:
         """Restore the files that a replayed step wrote, or rerun it if they are not available."""
         files = state.host.files
         context = state.context
@@ -601,7 +603,7 @@ class Dispatcher:
             call.inside = self._inside(state, state.token)
             await _in_own_task(self._caller.run_again(context, call, state.token))
 
-    def _outcome(self, state: _Way, outcome: FinishedStep) -> Any:  # noqa: ANN401 - the call's own type
+    def _outcome(self, state: _CallState, outcome: FinishedStep) -> Any:  # noqa: ANN401 - the call's own type
         host = state.host
         calls = state.calls
         call = state.call
@@ -619,12 +621,12 @@ class Dispatcher:
                 )
         if facts is not None and outcome is facts.alike and not state.context.closed:
             host.journals[state.context.turn_id].pop(outcome.position, None)  # it has another position from now on
-        self._keep(state, outcome)
+        self._add_to_journal(state, outcome)
         result = outcome_of(outcome, call.result, host.id)
         return call.codec.decode(result) if isinstance(call, StepCall) and call.codec is not None else result
 
     @staticmethod
-    def _keep(state: _Way, outcome: FinishedStep) -> None:
+    def _add_to_journal(state: _CallState, outcome: FinishedStep) -> None:
         """Add a finished call to the journal of its turn, which snapshots include."""
         host = state.host
         context = state.context
@@ -644,7 +646,7 @@ class Dispatcher:
         if not context.closed and call.turn_id == context.turn_id:
             host.journals.setdefault(context.turn_id, {})[outcome.position] = outcome
 
-    def _given_up(self, state: _Way) -> None:
+    def _abandoned(self, state: _CallState) -> None:
         """Handle a cancelled wait. A rollback changes nothing here, since the turn will reach the call again."""
         call = state.call
         top = cast("Run", top_of(state.context).run)
@@ -657,11 +659,11 @@ class Dispatcher:
             self._running.stop(step)
         elif cancelled:
             self._running.abandon(state.token, repeatable=call.repeatable)
-        elif step is not None and step.call.repeatable and not state.context.closed and not state.run.trail.failures:
+        elif step is not None and step.call.repeatable and not state.context.closed and not state.run.history.failures:
             # Only the first attempt stops it. Otherwise a handler that fails after further steps would never get its
             # result.
             step.unwanted = not step.waiters
-            state.run.order.when_going_on(partial(self._stop_if_unwanted, step, state.context))
+            state.run.sequencer.after_reaction(partial(self._stop_if_unwanted, step, state.context))
 
     def _stop_if_unwanted(self, step: RunningStep, context: Context) -> None:
         if step.unwanted and not (context.closed and run_of(context).undone):

@@ -12,7 +12,7 @@ from contextlib import suppress
 from itertools import chain
 from typing import TYPE_CHECKING, Final
 
-from participant.effects.reach import IN_DATABASE
+from participant.effects.coverage import IN_DATABASE
 from participant.runtime.base.part import Part
 from protocol.control.alerts import GAP, Alert
 from protocol.errors import SnapshotError
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from participant.runtime.shared.core import Core
     from protocol.control.gaps import Gaps
 
-LOOK_SECONDS: Final = 5.0
+POLL_SECONDS: Final = 5.0
 
 
 class GapWatch(Part):
@@ -42,36 +42,36 @@ class GapWatch(Part):
     def __init__(self, core: Core, steps: StepRunner, say_alerts: Callable[[], None], *, looks: bool) -> None:
         self._core = core
         self._steps = steps
-        self._say_alerts = say_alerts
-        self._looks = looks
-        self._at_the_server: list[Alert] = []
-        self._former: set[str] = set()
-        self._said: list[Alert] = []
-        self._looking: asyncio.Task[None] | None = None
+        self._send_alerts = say_alerts
+        self._polls = looks
+        self._server_alerts: list[Alert] = []
+        self._lost_ledgers: set[str] = set()
+        self._reported: list[Alert] = []
+        self._poller: asyncio.Task[None] | None = None
 
-    def told(self, gaps: Gaps) -> None:
+    def update(self, gaps: Gaps) -> None:
         """Apply the leader's list of open and closed gaps."""
         if gaps != self._steps.dispatcher.gaps:
             self._steps.dispatcher.gaps = gaps
             self._steps.extras.close_gaps(gaps.closed)
-            if self._looking is not None:
-                self._look_now()
+            if self._poller is not None:
+                self._restart_polling()
 
     def added(self, hosts: Sequence[AgentHost]) -> None:
-        self._note(chain.from_iterable(host.unheard for host in hosts))
+        self._record_lost(chain.from_iterable(host.unreachable_ledgers for host in hosts))
 
     def entered(self, effect: EnterTopology) -> None:
         if effect.first:
-            self._former.clear()
+            self._lost_ledgers.clear()
             self.added(self._core.roster.hosts)
-        self._note(self._core.roster.notes.all)
-        if self._looks:
-            self._look_now()
+        self._record_lost(self._core.roster.notes.all)
+        if self._polls:
+            self._restart_polling()
 
     def halt(self) -> None:
-        if self._looking is not None:
-            self._looking.cancel()
-            self._looking = None
+        if self._poller is not None:
+            self._poller.cancel()
+            self._poller = None
 
     def stop(self) -> None:
         self.halt()
@@ -79,28 +79,28 @@ class GapWatch(Part):
     def alerts(self) -> list[Alert]:
         gaps = self._steps.dispatcher.gaps
         alerts = [] if gaps.open is None else [Alert(kind=GAP, gap=gaps.open.name, detail=gaps.open.why)]
-        lost = sorted(self._former.difference(gaps.closed))
+        lost = sorted(self._lost_ledgers.difference(gaps.closed))
         alerts += (Alert(kind=GAP, gap=name, detail="its effect ledger was lost, or is an older copy") for name in lost)
-        return [*alerts, *self._at_the_server]
+        return [*alerts, *self._server_alerts]
 
-    def _note(self, ledgers: Iterable[str]) -> None:
+    def _record_lost(self, ledgers: Iterable[str]) -> None:
         """Record which unreachable ledgers are lost. Another host's ledger may still exist, so it is not a gap."""
-        self._former.update(name for name in ledgers if name.startswith((f"{self._core.id}/", IN_DATABASE)))
+        self._lost_ledgers.update(name for name in ledgers if name.startswith((f"{self._core.id}/", IN_DATABASE)))
 
-    def _look_now(self) -> None:
+    def _restart_polling(self) -> None:
         self.halt()
-        self._looking = self._core.tasks.spawn(self._look(), name="look for gaps", context=contextvars.Context())
+        self._poller = self._core.tasks.spawn(self._poll(), name="look for gaps", context=contextvars.Context())
 
-    async def _look(self) -> None:
+    async def _poll(self) -> None:
         losses = self._steps.extras.losses
         while True:
             if losses is not None:
                 # Server errors are reported by the steps that need the server. Keep its last response.
                 with suppress(SnapshotError):
-                    self._at_the_server = await losses(self._core.machine.fence)
-            if (alerts := self.alerts()) != self._said:
-                self._said = alerts
-                self._say_alerts()
+                    self._server_alerts = await losses(self._core.machine.fence)
+            if (alerts := self.alerts()) != self._reported:
+                self._reported = alerts
+                self._send_alerts()
             if losses is None:
                 return
-            await asyncio.sleep(LOOK_SECONDS)
+            await asyncio.sleep(POLL_SECONDS)

@@ -113,7 +113,7 @@ class StepGate:
     async def _suspend(self, context: Context, calls: TurnSteps, call: StepCall) -> None:
         # The code around the step must see nothing meanwhile. Otherwise its own timeout could expire because of the
         # drain, and the next owner would replay that as a failure of the step.
-        sequencers = [run_of(context).order, *(run_of(inner.outer).order for inner in enclosing_steps(context))]
+        sequencers = [run_of(context).sequencer, *(run_of(inner.outer).sequencer for inner in enclosing_steps(context))]
         for sequencer in sequencers:
             sequencer.suspended += 1
         release_threads(context)
@@ -135,12 +135,12 @@ class StepGate:
         if self.is_open(context):
             return
         calls.waiting += 1
-        self._runner.note_waiting(context, calls)
+        self._runner.update_waiting(context, calls)
         try:
             await self._wait(self._suspended, asyncio.get_running_loop().create_future(), context, calls)
         finally:
             calls.waiting -= 1
-            self._runner.note_waiting(context, calls)
+            self._runner.update_waiting(context, calls)
 
     @staticmethod
     async def _wait(

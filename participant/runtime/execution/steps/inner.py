@@ -10,7 +10,7 @@ import asyncio
 from typing import TYPE_CHECKING, Any, Self, cast
 
 from participant.agents.steps.nested import InnerContext
-from participant.agents.steps.usage import noted
+from participant.agents.steps.usage import notes_with_usage
 from participant.effects.entries import State
 from participant.runtime.execution.replay.earlier import LAST_CALL, begun_in
 from participant.runtime.execution.replay.run import is_busy, run_of
@@ -34,7 +34,7 @@ class InnerSteps:
         running: The registry that holds this object, from the function's first nested call until it returns.
     """
 
-    __slots__ = ("_call", "_cut_off", "_running", "_task", "_token", "context", "used")
+    __slots__ = ("_call", "_interrupted", "_running", "_task", "_token", "context", "used")
 
     def __init__(self, outer: Context, call: StepCall, token: str, running: dict[str, InnerSteps]) -> None:
         self.context = InnerContext(outer, call.name, call.inside, self._begin)
@@ -51,12 +51,12 @@ class InnerSteps:
         self._token = token
         self._running = running
         self._task = asyncio.current_task()
-        self._cut_off = self.used = False
+        self._interrupted = self.used = False
 
     @property
     def suspended(self) -> bool:
         """Whether a drain holds back a step inside this one."""
-        return self.used and run_of(self.context).order.suspended > 0
+        return self.used and run_of(self.context).sequencer.suspended > 0
 
     def __enter__(self) -> Self:
         return self
@@ -65,12 +65,12 @@ class InnerSteps:
         """End the context. Parking and interruption propagate even if the function has swallowed them."""
         context = self.context
         calls = self.context.calls
-        if calls is None and not self._cut_off:
+        if calls is None and not self._interrupted:
             self._end()
             return
         if self._task is None or asyncio.current_task(self._task.get_loop()) is not self._task:
             return  # the loop has ended, and the garbage collector runs this
-        if self._cut_off and isinstance(error, Exception | None):
+        if self._interrupted and isinstance(error, Exception | None):
             raise asyncio.CancelledError
         try:
             if calls is not None and calls.broken is not None:
@@ -88,11 +88,11 @@ class InnerSteps:
         last = run_of(self.context).last_call if self.used else b""
         journals = cast("AgentHost", self.context.host).journals if self.used else {}
         journal = journals.get(self._call.turn_id, {}).values()
-        return noted(f"{LAST_CALL}{last.hex()}" if last else "", usage, self._call.inside, journal)
+        return notes_with_usage(f"{LAST_CALL}{last.hex()}" if last else "", usage, self._call.inside, journal)
 
-    def cut_off(self) -> None:
+    def interrupt(self) -> None:
         """Interrupt the function, because its turn or enclosing step has ended."""
-        self._cut_off = True
+        self._interrupted = True
         self._end()
         if self._task is not None:
             self._task.cancel()
@@ -102,14 +102,14 @@ class InnerSteps:
         # A cancellation stops steps that have nested steps. Others must not start any during the turn's cleanup.
         unwanted = outer.cancelled and not run_of(outer).waits_for(self._call)
         if outer.closed or outer.turn_id != self._call.turn_id or unwanted:
-            self._cut_off = self.context.closed = True
+            self._interrupted = self.context.closed = True
             raise asyncio.CancelledError
         self.used = self._call.has_steps = True
         run = run_of(self.context)
         run.handler = self._task
         run.step = self._call
         self._running[self._token] = self
-        run_of(outer).inner[self.context] = self.cut_off
+        run_of(outer).inner[self.context] = self.interrupt
 
     def _end(self) -> None:
         context = self.context
@@ -144,6 +144,6 @@ def only_waits(context: Context) -> bool:
     """Whether a turn or step, including its nested steps, waits only for replies, answers or sleeps."""
     calls = context.calls
     run = run_of(context)
-    if calls is None or not run.order.calls or is_busy(context):
+    if calls is None or not run.sequencer.calls or is_busy(context):
         return False
     return all(map(only_waits, run.inner)) and calls.running <= calls.waiting + len(run.inner)

@@ -23,7 +23,7 @@ _REPLAY_SECONDS: Final = 2.0
 
 def pending_inputs(hosts: Iterable[AgentHost], questions: Collection[Entry]) -> dict[str, str]:
     """Map question id to the input's idempotency key, for open questions whose messages are still unhandled."""
-    places = {entry.token: entry.had_by[-1] for entry in questions if entry.state is State.CLAIMED}
+    places = {entry.token: entry.assignments[-1] for entry in questions if entry.state is State.CLAIMED}
     if not places:
         return {}
     agents = {place.agent for place in places.values()}
@@ -45,14 +45,14 @@ class InterruptedQuestions:
         """Add the open questions among the entries that were read after a restart, rollback or handover."""
         known = {entry.token: entry for entry, _ in self.pending()}
         for entry in entries:
-            if entry.kind is Kind.QUESTION and entry.closed_after < 0 and is_here(entry.had_by[-1].agent):
+            if entry.kind is Kind.QUESTION and entry.closed_after < 0 and is_here(entry.assignments[-1].agent):
                 known[entry.token] = entry
         listed = {token for host in self._hosts for token in host.questions} if known else set()
         self._entries = {token: entry for token, entry in known.items() if not entry.ended and token not in listed}
 
     def agents(self) -> dict[str, str]:
         """Question token -> agent, including the questions whose messages have not been delivered again yet."""
-        return {token: entry.had_by[-1].agent for token, entry in self._entries.items()}
+        return {token: entry.assignments[-1].agent for token, entry in self._entries.items()}
 
     def discard(self, token: str) -> None:
         """Drop a question that was asked again, answered or withdrawn."""

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Coroutine
 
     from participant.agents.context import Context
-    from participant.agents.replay.history import Trail
+    from participant.agents.replay.history import ReplayHistory
     from participant.agents.steps.rules import Call
     from participant.effects.backend import EffectBackend
     from participant.runtime.base.clock import Clock
@@ -29,7 +29,7 @@ log = logging.getLogger("cleancut.participant.steps")
 
 T = TypeVar("T")
 
-_ASK_AGAIN: Final = Backoff(first=0.05, factor=2.0, maximum=2.0)
+_RETRY_BACKOFF: Final = Backoff(first=0.05, factor=2.0, maximum=2.0)
 _CLAIM_ID_BYTES: Final = 8
 
 
@@ -93,7 +93,7 @@ class LedgerClient:
         while True:
             try:
                 if self._opened is not self.fence():
-                    await self._ready()
+                    await self._ensure_open()
                 if self.input_durable is not None and not at_once:
                     await self.input_durable()
                 return await operation()
@@ -102,7 +102,7 @@ class LedgerClient:
                 self.retries += 1
                 if attempt == 1:
                     log.warning("the effect ledger does not answer; retrying: %s", error)
-                await self.sleep(_ASK_AGAIN.wait_ns(min(attempt, 20)))
+                await self.sleep(_RETRY_BACKOFF.wait_ns(min(attempt, 20)))
             except (StoreError, ConfigError, FencedError) as error:
                 if not self.closed:
                     self._listener.effects_failed(error)
@@ -121,7 +121,7 @@ class LedgerClient:
 
         return await self.ask(answer)
 
-    async def _ready(self) -> None:
+    async def _ensure_open(self) -> None:
         """Open the ledger with the current fencing token. From then on it refuses older ones."""
         while self._opened != self.fence():
             async with self._opening:
@@ -200,7 +200,7 @@ class LedgerClient:
             origin=context.origin,
         )
 
-    def new_page(self, context: Context, history: Trail, token: str, number: int, page: bytes) -> Entry:
+    def new_page(self, context: Context, history: ReplayHistory, token: str, number: int, page: bytes) -> Entry:
         """Create the entry for one page of a turn's replay history."""
         fence = self.fence()
         now = time_ns()

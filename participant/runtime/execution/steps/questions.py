@@ -16,8 +16,8 @@ from participant.agents.steps.rules import PLAIN, encode_given
 from participant.effects.entries import WITHDRAWN, Kind, State, intent_digest, reworded_token
 from participant.effects.ledger import Claimed
 from participant.runtime.execution.replay.run import run_of
+from participant.runtime.execution.steps.dormant_entries import DormantEntries
 from participant.runtime.execution.steps.interrupted_questions import InterruptedQuestions
-from participant.runtime.execution.steps.resting import RestingEntries
 from protocol.epochs.course import ANSWERED, Course
 from protocol.epochs.journal import ANSWERED_BY
 from protocol.errors import Refused
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from participant.agents.hosting.host import AgentHost
     from participant.agents.steps.rules import AskCall, TurnSteps
     from participant.effects.entries import Entry
-    from participant.effects.undone import Descent
+    from participant.effects.undone import RecoveryHistory
     from participant.runtime.base.clock import Clock
     from participant.runtime.execution.steps.ledger_client import LedgerClient
     from participant.runtime.execution.steps.running import Runner
@@ -88,12 +88,12 @@ class Questions:
         self._hosts = hosts
         self._clock = clock
         self._runner = runner
-        self._tell = tell
+        self._on_asked = tell
         self.awaited: dict[str, list[asyncio.Future[Entry]]] = {}
         """Turns that wait for an answer, by token. A question with a key may be asked twice at the same time."""
         self.asked = self.replayed = 0
         self._checking: set[asyncio.Task[None]] = set()
-        self.resting = RestingEntries(ledger, runner)
+        self.resting = DormantEntries(ledger, runner)
         self.interrupted = InterruptedQuestions(hosts)
         self.sleeping = Sleeping()
         """The driver sets it."""
@@ -116,24 +116,24 @@ class Questions:
         for _, question in asked:
             question.unsure = True
         if asked:
-            self.checks(self._runner.spawn(check_all()))
+            self.add_check(self._runner.spawn(check_all()))
 
-    def checks(self, task: asyncio.Task[None] | None) -> None:
+    def add_check(self, task: asyncio.Task[None] | None) -> None:
         """Make `wait_checked` wait for this task too."""
         if task is not None:
             self._checking.add(task)
             task.add_done_callback(self._checking.discard)
 
     async def wake_answered(self, closed_from: int | None) -> None:
-        """Resume suspended turns whose questions have ended. See `RestingEntries.ended_questions`."""
+        """Resume suspended turns whose questions have ended. See `DormantEntries.ended_questions`."""
         for entry in await self.resting.ended_questions(closed_from):
-            agent = entry.had_by[-1].agent
+            agent = entry.assignments[-1].agent
             turn = self.sleeping.of(agent)
             if turn is not None and turn.question(entry.token) is not None:
                 await self.resting.reopen(entry)  # a cut may still have the turn asleep
                 self.sleeping.answered(agent, entry.token)
 
-    def has_news(self, host: AgentHost, tokens: Iterable[str]) -> bool:
+    def has_updates(self, host: AgentHost, tokens: Iterable[str]) -> bool:
         """Whether a turn has an undelivered answer, or a restored question that it has not asked again."""
         ended = any(future.done() for token in tokens for future in self.awaited.get(token, ()))
         return ended or any(question.answer is None for question in host.questions.values())
@@ -166,7 +166,7 @@ class Questions:
             raise Refused("not-running", f"question {token} cannot be answered yet: {reason}. See `cleancut status`")
         if known is None or known.kind is not Kind.QUESTION:
             raise Refused("no-question", f"there is no question {token[:64]!a}")
-        agent = known.had_by[-1].agent
+        agent = known.assignments[-1].agent
         elsewhere = not self.sleeping.is_here(agent)
         if not known.ended and known.closed_after >= 0:
             if elsewhere and not self._ledger.backend.shared:
@@ -191,12 +191,12 @@ class Questions:
             _unlist(host, token)
         return None if isinstance(response, Claimed) else response.entry
 
-    async def end_of(self, host: AgentHost, context: Context, calls: TurnSteps, call: AskCall, token: str) -> Entry:
+    async def outcome_of(self, host: AgentHost, context: Context, calls: TurnSteps, call: AskCall, token: str) -> Entry:
         """Ask a question, or find its recorded outcome. Return the entry of its current wording."""
         token = _last_wording(host, token)
         while True:
             calls.tokens[token] = None
-            await run_of(context).keep(durable=False)
+            await run_of(context).persist(durable=False)
             finished = await self._answer_of(host, context, calls, call, token)
             if finished.reason != WITHDRAWN:
                 return finished
@@ -249,16 +249,16 @@ class Questions:
                 host.history.waits(host, call.question, known.claimed_at if token in host.questions else 0)
             question = self._question(host, context, call, token)
             question.asked_at = max(1, known.claimed_at)
-            self._runner.look()
+            self._runner.start_polling()
             if question.deadline is not None:
-                timer = self._clock.call_at(question.deadline, partial(self._time_is_up, token))
+                timer = self._clock.call_at(question.deadline, partial(self._on_deadline, token))
             calls.waiting += 1
-            self._runner.note_waiting(context, calls)
+            self._runner.update_waiting(context, calls)
             try:
                 return await future
             finally:
                 calls.waiting -= 1
-                self._runner.note_waiting(context, calls)
+                self._runner.update_waiting(context, calls)
         finally:
             waiting = self.awaited[token]
             waiting.remove(future)
@@ -288,10 +288,10 @@ class Questions:
         )
         self.asked += 1
         expires_in = None if question.deadline is None else (question.deadline - now) / 1e9
-        self._tell(host.id, token, PLAIN.decode(call.question), expires_in)
+        self._on_asked(host.id, token, PLAIN.decode(call.question), expires_in)
         return question
 
-    def _time_is_up(self, token: str) -> None:
+    def _on_deadline(self, token: str) -> None:
         self._runner.spawn(self._expire(token))
 
     async def _expire(self, token: str) -> None:
@@ -326,7 +326,7 @@ class Questions:
         if host.undone is not None and not self.sleeping.of(host.id) and (asked := host.undone.open_questions()):
             turns = {message.turn_id for message, _ in host.unhandled()}
             for entry in asked:
-                if entry.had_by[-1].message_id not in turns and entry.token not in host.questions:
+                if entry.assignments[-1].message_id not in turns and entry.token not in host.questions:
                     self.withdraw(host, entry.token)
 
     def withdraw(self, host: AgentHost, token: str) -> None:
@@ -335,7 +335,7 @@ class Questions:
         self.interrupted.discard(token)
         self._runner.spawn(self._end_as_withdrawn(token))
 
-    async def withdraw_left_out(self, history: Descent) -> None:
+    async def withdraw_left_out(self, history: RecoveryHistory) -> None:
         """Withdraw questions that may stem from input that a restore skipped. A turn that does rerun asks again."""
         from participant.effects.left_out import orphaned_questions
 

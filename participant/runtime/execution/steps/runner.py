@@ -20,25 +20,25 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, cast
 
 from participant.agents.failures.failed_steps import round_of
 from participant.agents.hosting.host import files_of
-from participant.agents.replay.history import decode_page, rests
+from participant.agents.replay.history import decode_page, is_dormant
 from participant.agents.steps.drain import is_portable
 from participant.agents.steps.rules import DoubtfulStep, encode_given, finished_of
 from participant.effects.entries import Kind, State, declined, effect_token, round_token, step_around
-from participant.effects.undone import Descent
+from participant.effects.undone import RecoveryHistory
 from participant.runtime.base.part import Part
 from participant.runtime.execution.replay.run import Run, is_busy, run_of
 from participant.runtime.execution.steps.attempts import StepCaller
 from participant.runtime.execution.steps.dispatch import Dispatcher
 from participant.runtime.execution.steps.gate import StepGate
+from participant.runtime.execution.steps.history_pages import HistoryPages
 from participant.runtime.execution.steps.inner import only_waits
 from participant.runtime.execution.steps.ledger_client import LedgerClient, LedgerListener
-from participant.runtime.execution.steps.places import Places
 from participant.runtime.execution.steps.questions import Questions
 from participant.runtime.execution.steps.running import RunningSteps
-from participant.runtime.execution.steps.trails import Trails
+from participant.runtime.execution.steps.token_lookup import TokenLookup
 from protocol.epochs.course import SETTLED, Course
 from protocol.errors import ConfigError, FencedError, Refused, StoreError
-from protocol.limits import ROLLBACK_TOLD_SECONDS
+from protocol.limits import ROLLBACK_NOTIFY_SECONDS
 from protocol.shards import NO_SHARDS, Shards
 
 if TYPE_CHECKING:
@@ -56,14 +56,14 @@ if TYPE_CHECKING:
 
     from participant.agents.context import Context
     from participant.agents.hosting.host import AgentHost
-    from participant.agents.replay.history import Trail
+    from participant.agents.replay.history import ReplayHistory
     from participant.agents.steps.rules import Call, TurnSteps
     from participant.effects.backend import EffectBackend
     from participant.effects.entries import Entry
     from participant.effects.ledger import Claimed, Known
     from participant.runtime.base.clock import Clock
-    from participant.runtime.execution.steps.places import Expected
-    from participant.runtime.shared.lease import LeaseKeeper
+    from participant.runtime.execution.steps.token_lookup import PendingLoad
+    from participant.runtime.shared.lease import LeaseManager
     from participant.runtime.shared.user_code.hooks import Hooks
     from participant.state.encoding.schema import Schema
     from protocol.epochs.journal import Position
@@ -76,7 +76,7 @@ log = logging.getLogger("cleancut.participant.steps")
 
 _CLOSE_SECONDS: Final = 1.0
 _KINDS: Final = frozenset(kind.value for kind in Kind)
-_LOOK_NS: Final = 2_000_000_000
+_POLL_NS: Final = 2_000_000_000
 """Interval for polling a shared ledger for answers and decisions made at other participants."""
 
 
@@ -121,7 +121,7 @@ class StepRunner(Part):
         clock: Clock,
         listener: StepListener,
         hooks: Hooks | None = None,
-        lease: LeaseKeeper | None = None,
+        lease: LeaseManager | None = None,
         input_durable: Callable[[], Awaitable[None]] | None = None,
         before_open: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
@@ -138,25 +138,25 @@ class StepRunner(Part):
         self.extras = self._ledger.extras
         """The backend's optional capabilities."""
         self.search = self._ledger.search
-        self._places = Places(self._ledger, hosts)
+        self._tokens = TokenLookup(self._ledger, hosts)
         self._running = RunningSteps(self._ledger, self)
         self.stay = self._running.stay
         self.gate = StepGate(self._running, self)
-        self._caller = StepCaller(self._ledger, self._places, self.gate, self._running.pause, hooks, lease)
+        self._caller = StepCaller(self._ledger, self._tokens, self.gate, self._running.pause, hooks, lease)
         self.times = self._caller.times
         self.questions = Questions(self._ledger, hosts, clock, self, listener.question_asked)
-        self.trails = Trails(self._ledger, self._places, cluster, self.spawn)
+        self.histories = HistoryPages(self._ledger, self._tokens, cluster, self.spawn)
         self.dispatcher = Dispatcher(
-            self, self._ledger, self._places, self._running, self.gate, self._caller, self.questions, cluster
+            self, self._ledger, self._tokens, self._running, self.gate, self._caller, self.questions, cluster
         )
-        self._looking: asyncio.Task[None] | None = None
-        self._others: set[asyncio.Task[None]] = set()
+        self._poller: asyncio.Task[None] | None = None
+        self._background: set[asyncio.Task[None]] = set()
         self._waiting: dict[Context, None] = {}
         """Turns that only wait, for an answer or for time to pass."""
         self._closed = False
-        self._unheard: tuple[int, int] | None = None
+        self._unreported_rollback: tuple[int, int] | None = None
         """Rollbacks not yet reported to the ledger: the oldest target epoch, and the newest incarnation."""
-        self._heard = asyncio.Event()
+        self._rollbacks_reported = asyncio.Event()
         self.logged: frozenset[tuple[int, bytes]] | None = None
         """Session and message id of the replayed log's turns that may have run steps. None without a log replay."""
         self._expiring: asyncio.Task[None] | None = None
@@ -172,7 +172,7 @@ class StepRunner(Part):
         if files is not None:
             files.manager.steps.respell(call)
         operation = run.begin(call)
-        return run.through(operation, functools.partial(self.dispatcher.lead, context, calls, run, operation, call))
+        return run.execute(operation, functools.partial(self.dispatcher.dispatch, context, calls, run, operation, call))
 
     def token_of(self, lineage: str, turn_id: bytes, position: Position, number: int) -> str:
         kind, name, ordinal, key = position
@@ -188,7 +188,7 @@ class StepRunner(Part):
             step.late = step.late or calls.timed_out
             if done and step.call.repeatable:
                 self._running.stop(step)
-        self.trails.turn_over(context)
+        self.histories.turn_over(context)
         run = cast("Run | None", context.run)
         if done and run is not None and not calls.failed:
             run.say_what_is_left()
@@ -197,7 +197,7 @@ class StepRunner(Part):
         if not done or self._closed:
             return
         calls.tokens.update(dict.fromkeys(self._inner_tokens(context)))
-        history = run.trail if run is not None and run.in_ledger else None
+        history = run.history if run is not None and run.in_ledger else None
         if calls.tokens or history is not None:
             # If the newest epoch has not cut here yet, the entry is kept for one epoch longer than needed.
             self.spawn(self._close_turn(context, calls, history, self._epoch(), self._fence().incarnation))
@@ -208,7 +208,7 @@ class StepRunner(Part):
         journal = host.journals.get(context.turn_id, {})
         for step in [step for step in journal.values() if step.kind in _KINDS and step_around(step.name)]:
             if step.kind == Kind.TRAIL:
-                yield from self.trails.tokens(context, context.turn_id, step.name, decode_page(step.result).number)
+                yield from self.histories.tokens(context, context.turn_id, step.name, decode_page(step.result).number)
             else:
                 yield self.dispatcher.token_at(host, context, step.position, round_of(journal, step.position))
 
@@ -237,11 +237,11 @@ class StepRunner(Part):
         return {
             inner.context.self_id
             for inner in self._caller.inner.values()
-            if any(position[0] == Kind.QUESTION for position in run_of(inner.context).order.calls)
+            if any(position[0] == Kind.QUESTION for position in run_of(inner.context).sequencer.calls)
         }
 
     async def agents_with_undone(self) -> set[str]:
-        return await self._places.agents_with_undone()
+        return await self._tokens.agents_with_undone()
 
     async def portable_entries(self) -> dict[str, list[str]]:
         """For each agent whose running turn could continue elsewhere, the open entries that it can do without.
@@ -283,12 +283,12 @@ class StepRunner(Part):
     def added(self, hosts: Sequence[AgentHost]) -> None:
         for host in hosts:
             if host.on_demand and host.undone is None:  # otherwise handled by `resumed` or `rolled_back`
-                self._places.add_host(host)
+                self._tokens.add_host(host)
 
     def removed(self, hosts: Sequence[AgentHost]) -> None:
         for host in hosts:
             if host.on_demand:
-                self._places.remove_host(host)
+                self._tokens.remove_host(host)
 
     def rolled_back(
         self, base: int, ancestry: Ancestry | None = None, line: int = 0, shards: Shards = NO_SHARDS
@@ -298,23 +298,23 @@ class StepRunner(Part):
         Args:
             base: The epoch. When recovering from the turn log, the epoch from which the log was replayed.
             ancestry: The incarnation's rollback history. If None, a step is matched only at its original position.
-            line: The session lineage. See `Descent.line`.
+            line: The session lineage. See `RecoveryHistory.line`.
             shards: The locally hosted shards.
         """
-        if self._unheard is not None:
-            base = min(base, self._unheard[0])
-        self._unheard = base, self._fence().incarnation
+        if self._unreported_rollback is not None:
+            base = min(base, self._unreported_rollback[0])
+        self._unreported_rollback = base, self._fence().incarnation
         self._lost_from = base
-        self._heard.clear()
+        self._rollbacks_reported.clear()
         if ancestry is None or not self.extras.has_places:
             self.spawn(self._reopen())
         else:
             fence = self._fence()
-            history = Descent(ancestry)
+            history = RecoveryHistory(ancestry)
             if self.logged is not None:
-                history = Descent(ancestry, fence.participant, fence.session, base, self.logged, line)
-            self._places.learning = self._begun(self._learn(history, self._places.rolled_back(shards)))
-            self.questions.checks(self._places.learning)
+                history = RecoveryHistory(ancestry, fence.participant, fence.session, base, self.logged, line)
+            self._tokens.loading = self._start_task(self._load_undone(history, self._tokens.rolled_back(shards)))
+            self.questions.add_check(self._tokens.loading)
         self.questions.check(self._hosts)
 
     def resumed(
@@ -324,16 +324,16 @@ class StepRunner(Part):
         self.questions.check(hosts)
         if not self.extras.has_places or (ancestry.incarnation == 1 and not logged):
             return
-        history = Descent(ancestry, self._fence().participant if logged else "")
-        earlier = self._places.learning
-        undone = self._places.expect(hosts, shards)
+        history = RecoveryHistory(ancestry, self._fence().participant if logged else "")
+        earlier = self._tokens.loading
+        undone = self._tokens.expect(hosts, shards)
 
         async def learn() -> None:
             if earlier is not None:
                 await earlier
-            await self._learn(history, undone)
+            await self._load_undone(history, undone)
 
-        self._places.learning = self._begun(learn())
+        self._tokens.loading = self._start_task(learn())
 
     async def wait_rollbacks_known(self) -> None:
         """Return when the ledger knows of all rollbacks, so that an epoch may be reported.
@@ -344,11 +344,11 @@ class StepRunner(Part):
             StoreError: The ledger does not answer.
         """
         await self.questions.resting.wait_checked()
-        if self._unheard is None:
+        if self._unreported_rollback is None:
             return
         try:
-            async with asyncio.timeout(ROLLBACK_TOLD_SECONDS):
-                await self._heard.wait()
+            async with asyncio.timeout(ROLLBACK_NOTIFY_SECONDS):
+                await self._rollbacks_reported.wait()
         except TimeoutError:
             reason = "it does not answer, and must learn of the last rollback before another epoch commits"
             raise StoreError("put", "effect ledger", reason) from None
@@ -364,8 +364,8 @@ class StepRunner(Part):
         return await self._ledger.ask(lambda: self.backend.prune(oldest, self._ledger.fence()))
 
     def committed(self, epoch: int) -> None:
-        if self._places.partial:
-            self.spawn(self._places.read_ended())
+        if self._tokens.partial:
+            self.spawn(self._tokens.read_ended())
 
     def expire(self, oldest: int, *, keys: bool = False) -> None:
         """Expire entries in the background, given the oldest retained epoch. See `EffectLedger.expire`."""
@@ -375,10 +375,10 @@ class StepRunner(Part):
         incarnation = self._fence().incarnation
 
         async def unless_rolled_back() -> None:
-            if self._unheard is None and self._fence().incarnation == incarnation:
+            if self._unreported_rollback is None and self._fence().incarnation == incarnation:
                 await expire(oldest, self._ledger.fence(), **({"keys": True} if keys else {}))
 
-        self._expiring = self._begun(self._guarded(self._ledger.ask(unless_rolled_back)))
+        self._expiring = self._start_task(self._guarded(self._ledger.ask(unless_rolled_back)))
 
     def fell_asleep(self, host: AgentHost, turn: SleepingTurn) -> None:
         """Close the entries of a suspended turn that is in a committed epoch, and whose agent has left memory."""
@@ -403,7 +403,7 @@ class StepRunner(Part):
 
     def look_for_answers(self) -> None:
         """Wake the sleeping turns whose questions have ended since their epoch."""
-        learning = self._places.learning
+        learning = self._tokens.loading
         lost_from = self._lost_from
 
         async def wake_answered() -> None:
@@ -413,13 +413,13 @@ class StepRunner(Part):
 
         self._lost_from = None
         task = self.spawn(wake_answered())
-        self.questions.checks(task)
+        self.questions.add_check(task)
         self.questions.resting.holds_epochs(task)
-        self.look()
+        self.start_polling()
 
     def turn_parked(self) -> None:
         """Start polling for the decision on a parked turn, which may be made at any participant."""
-        self.look()
+        self.start_polling()
 
     async def entries(self, states: Sequence[State] = (State.CLAIMED,)) -> list[Entry]:
         """Entries of the ledger in these states."""
@@ -443,7 +443,7 @@ class StepRunner(Part):
         """Whether an unfinished step is not in doubt, because it is repeatable and its turn sleeps or has ended."""
         if entry.kind is not Kind.STEP or entry.state is not State.CLAIMED or entry.token in self.running:
             return False
-        if rests(entry):
+        if is_dormant(entry):
             return True
         turn = self.questions.sleeping.of(entry.agent)
         return turn is not None and entry.token in turn.steps
@@ -487,7 +487,7 @@ class StepRunner(Part):
             lambda: self.backend.settle(token, self._ledger.fence(), state, result=data, **noted)
         )
         if step is not None and step.late and not step.waiters:
-            self._running.let_go(step)
+            self._running.detach(step)
         return settled
 
     async def accept(self, token: str, intent: bytes) -> Known:
@@ -501,27 +501,27 @@ class StepRunner(Part):
     @property
     def busy(self) -> bool:
         """Whether something is being written to the ledger that no turn waits for."""
-        return bool(self._others)
+        return bool(self._background)
 
     def stop(self) -> None:
         """Cancel all running steps and start no more. This process must have no further side effects."""
         self._closed = self._ledger.closed = True
         for step in self._running:
             self._running.cancel(step)
-        if self._looking is not None:
-            self._looking.cancel()
+        if self._poller is not None:
+            self._poller.cancel()
 
     async def close(self) -> None:
         """Cancel what runs, and close the ledger."""
         self.stop()
         tasks: list[asyncio.Task[Any]] = [step.task for step in self._running]
-        if self._looking is not None:
-            tasks.append(self._looking)
+        if self._poller is not None:
+            tasks.append(self._poller)
         if tasks:
             await asyncio.wait(tasks)
-        if self._others:
+        if self._background:
             # If these writes are lost, entries are only kept for longer than needed.
-            _, late = await asyncio.wait(set(self._others), timeout=_CLOSE_SECONDS)
+            _, late = await asyncio.wait(set(self._background), timeout=_CLOSE_SECONDS)
             for task in late:
                 task.cancel()
         await self.backend.aclose()
@@ -540,15 +540,15 @@ class StepRunner(Part):
 
     # --- remote decisions ---------------------------------------------------------------------------------------------
 
-    def look(self) -> None:
+    def start_polling(self) -> None:
         """Poll a shared ledger for as long as a local turn waits for an answer or a decision."""
-        if self.backend.shared and self._looking is None and not self._closed:
-            self._looking = asyncio.get_running_loop().create_task(self._look_again(), context=contextvars.Context())
+        if self.backend.shared and self._poller is None and not self._closed:
+            self._poller = asyncio.get_running_loop().create_task(self._poll(), context=contextvars.Context())
 
-    async def _look_again(self) -> None:
+    async def _poll(self) -> None:
         try:
             while True:
-                await self._ledger.sleep(_LOOK_NS)
+                await self._ledger.sleep(_POLL_NS)
                 parked = {host.parked.token: host.parked for host in self._hosts if host.parked is not None}
                 if self.questions.sleeping.count_all():
                     await self.questions.wake_answered(None)
@@ -571,30 +571,30 @@ class StepRunner(Part):
         except (StoreError, ConfigError, FencedError) as error:
             log.info("effect ledger: %s", error)  # the listener was already notified
         finally:
-            self._looking = None
+            self._poller = None
 
     async def _reopen(self) -> None:
-        unreported = self._unheard
+        unreported = self._unreported_rollback
         if unreported is None:
             return
         await self._ledger.ask(lambda: self.backend.reopen(unreported[0], self._ledger.fence()))
-        if self._unheard == unreported:
-            self._unheard = None
-            self._heard.set()
+        if self._unreported_rollback == unreported:
+            self._unreported_rollback = None
+            self._rollbacks_reported.set()
 
-    async def _learn(self, history: Descent, undone: Expected) -> None:
+    async def _load_undone(self, history: RecoveryHistory, undone: PendingLoad) -> None:
         await self._reopen()
         # Steps of undone turns keep running. Wait for their claims, or the read below would miss them.
         await self._caller.wait_claimed()
         if history.ancestry.left_out:
             await self.questions.withdraw_left_out(history)
-        entries = await self._places.learn(history, undone)
+        entries = await self._tokens.load(history, undone)
         self.questions.interrupted.learn(entries, self.questions.sleeping.is_here)
         for host in undone.hosts:
             self.questions.withdraw_orphans(host)
 
     async def _close_turn(
-        self, context: Context, calls: TurnSteps, history: Trail | None, after: int, incarnation: int
+        self, context: Context, calls: TurnSteps, history: ReplayHistory | None, after: int, incarnation: int
     ) -> None:
         """Tell the ledger that a turn has ended, unless the cluster was rolled back meanwhile.
 
@@ -603,7 +603,9 @@ class StepRunner(Part):
         """
         tokens = tuple(calls.tokens)
         if history is not None:
-            tokens += tuple(await self.trails.close(context, history, lambda: self._fence().incarnation == incarnation))
+            tokens += tuple(
+                await self.histories.close(context, history, lambda: self._fence().incarnation == incarnation)
+            )
 
         async def close() -> None:
             fence = self._ledger.fence()
@@ -616,7 +618,7 @@ class StepRunner(Part):
 
     # --- turns --------------------------------------------------------------------------------------------------------
 
-    def note_waiting(self, context: Context, calls: TurnSteps) -> None:
+    def update_waiting(self, context: Context, calls: TurnSteps) -> None:
         """Update which turns only wait."""
         if calls.waiting and calls.waiting == calls.running and not context.closed:
             self._waiting[context] = None
@@ -625,19 +627,19 @@ class StepRunner(Part):
 
     def spawn(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None] | None:
         """Do something in the background that no turn waits for."""
-        return self._begun(coroutine if self._closed else self._guarded(coroutine))
+        return self._start_task(coroutine if self._closed else self._guarded(coroutine))
 
-    def _begun(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None] | None:
+    def _start_task(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None] | None:
         if self._closed:
             coroutine.close()
             return None
         task = asyncio.get_running_loop().create_task(coroutine, context=contextvars.Context())
-        self._others.add(task)
+        self._background.add(task)
         task.add_done_callback(self._done)
         return task
 
     def _done(self, task: asyncio.Task[None]) -> None:
-        self._others.discard(task)
+        self._background.discard(task)
         if not task.cancelled():
             task.exception()  # the listener was already notified of fatal errors
 

@@ -35,11 +35,11 @@ class Runner(Protocol):
         """Do something in the background."""
         ...
 
-    def note_waiting(self, context: Context, calls: TurnSteps) -> None:
+    def update_waiting(self, context: Context, calls: TurnSteps) -> None:
         """Update whether a turn only waits."""
         ...
 
-    def look(self) -> None:
+    def start_polling(self) -> None:
         """Poll a shared ledger for answers and decisions made at other participants."""
         ...
 
@@ -117,9 +117,9 @@ class RunningSteps:
             cast("asyncio.Task[Known]", asyncio.current_task()).add_done_callback(asyncio.Task.exception)
             raise
         finally:
-            self._over(step)
+            self._finished(step)
 
-    def _over(self, step: RunningStep) -> None:
+    def _finished(self, step: RunningStep) -> None:
         if step.slot is not None:
             step.slot.release()
         if self.by_token.get(step.token) is step:
@@ -138,7 +138,7 @@ class RunningSteps:
             step.source.unheard = False
         if step.pausing:
             calls.waiting += 1
-            self._runner.note_waiting(context, calls)
+            self._runner.update_waiting(context, calls)
         return ended
 
     def leave(self, step: RunningStep, ended: asyncio.Future[None]) -> None:
@@ -154,27 +154,27 @@ class RunningSteps:
         if ns <= 0:
             await asyncio.sleep(0)
             return
-        self._note_pause(step, pausing=True)
+        self._set_pausing(step, pausing=True)
         step.backoff = asyncio.get_running_loop().create_future()
         try:
             await self._ledger.sleep(ns, step.backoff)
         finally:
             step.backoff = None
-            self._note_pause(step, pausing=False)
+            self._set_pausing(step, pausing=False)
 
-    def _note_pause(self, step: RunningStep, *, pausing: bool) -> None:
+    def _set_pausing(self, step: RunningStep, *, pausing: bool) -> None:
         step.pausing = pausing
         for context, calls in step.waiters.values():
             calls.waiting += 1 if pausing else -1
-            self._runner.note_waiting(context, calls)
+            self._runner.update_waiting(context, calls)
 
     def cancel(self, step: RunningStep) -> None:
         """Cancel a step's task. A function in a thread keeps running, and its result is dropped."""
         # A task that is cancelled before its first step runs none of its code.
-        step.task.add_done_callback(lambda _: self._over(step))
+        step.task.add_done_callback(lambda _: self._finished(step))
         step.task.cancel()
 
-    def let_go(self, step: RunningStep) -> None:
+    def detach(self, step: RunningStep) -> None:
         """Detach a step, so that no turn joins this invocation."""
         if self.by_token.get(step.token) is step:
             del self.by_token[step.token]
@@ -185,7 +185,7 @@ class RunningSteps:
         if self.by_token.get(step.token) is step and all(context.closed for context, _ in step.waiters.values()):
             step.task.add_done_callback(lambda _: self.abandon(step.token, repeatable=step.call.idempotent))
             self.cancel(step)
-            self.let_go(step)
+            self.detach(step)
 
     def abandon(self, token: str, *, repeatable: bool) -> None:
         """Clean up a step that no turn will reach again: release its unfinished claim, or keep it as in doubt."""

@@ -84,7 +84,7 @@ def interrupted_questions(steps: StepRunner | None, agent: str) -> Iterator[Ques
     if steps is None:
         return
     for entry, input_token in steps.questions.interrupted.pending():
-        asker = entry.had_by[-1].agent
+        asker = entry.assignments[-1].agent
         if agent in {"", asker}:
             yield Question(
                 agent=asker,

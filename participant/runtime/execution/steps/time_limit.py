@@ -46,12 +46,12 @@ class LateTimers:
 class TimeLimit:
     """The timeout of one call, measured from now or from when it gets a thread. `seconds` is None for no timeout."""
 
-    __slots__ = ("_began", "_loop", "_over", "_queued_at", "_seconds", "_step", "_timer", "inner", "is_default")
+    __slots__ = ("_began", "_expired", "_loop", "_queued_at", "_seconds", "_step", "_timer", "inner", "is_default")
 
     def __init__(self, step: str, seconds: float | None) -> None:
         self._loop = asyncio.get_running_loop()
         self._step = step
-        self._over = False
+        self._expired = False
         self._timer: asyncio.TimerHandle | None = None
         self._seconds = seconds
         self._queued_at = self._loop.time()
@@ -96,35 +96,35 @@ class TimeLimit:
         try:
             return await call
         except (asyncio.CancelledError, TimeoutError):
-            if not self._over or task.cancelling() > cancelling + 1:
+            if not self._expired or task.cancelling() > cancelling + 1:
                 raise
         finally:
             if self._timer is None:
                 del late.waiting[self]
             else:
                 self._timer.cancel()
-            if self._over:
+            if self._expired:
                 task.uncancel()
         raise TimeoutError(f"step {self._step} took longer than {self._seconds:g} s{advice}")
 
     def set_timer(self, task: asyncio.Task[object]) -> None:
         """Schedule the cancellation of the call's task."""
         assert self._seconds is not None, "it has a limit"
-        self._timer = self._loop.call_at(self._queued_at + self._seconds, self._look, task, self._seconds)
+        self._timer = self._loop.call_at(self._queued_at + self._seconds, self._check, task, self._seconds)
 
-    def _look(self, task: asyncio.Task[object], seconds: float) -> None:
+    def _check(self, task: asyncio.Task[object], seconds: float) -> None:
         if self.is_default and self.inner is not None and self.inner.used:
             return
         began = self._began
         if began is not None:
             self._timer = self._loop.call_at(began + seconds, self._cancel, task, seconds)
             return
-        self._timer = self._loop.call_later(seconds, self._look, task, seconds)
+        self._timer = self._loop.call_later(seconds, self._check, task, seconds)
 
     def _cancel(self, task: asyncio.Task[object], seconds: float) -> None:
         if self.inner is not None and self.inner.suspended:
             # The function is not slow: a drain holds its next step back.
             self._timer = self._loop.call_later(seconds, self._cancel, task, seconds)
             return
-        self._over = True
+        self._expired = True
         task.cancel()

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
     from participant.agents.hosting.host import AgentHost
-    from participant.logs.parts import Life
+    from participant.logs.parts import WriterId
     from participant.logs.turns.replay import LoadResumed, Replayed
     from participant.logs.turns.shards import ReplayedShards
     from participant.runtime.persistence.disk.log import LogPart
@@ -117,7 +117,7 @@ class TurnLogFile:
             break
         raise BrokenLog(f"record {number} is not the start record that the log's base refers to")
 
-    async def claim(self, life: Life, hosts: Iterable[AgentHost]) -> None:
+    async def claim(self, life: WriterId, hosts: Iterable[AgentHost]) -> None:
         """Durably append a record after the recovered ones. This fences any previous writer.
 
         Raises:
@@ -126,18 +126,18 @@ class TurnLogFile:
             FencedError: Another process has taken over the log.
         """
         writer = TurnLogWriter()
-        writer.life(life.incarnation, life.session, state_versions(hosts), __version__, read_clocks().boot)
+        writer.process_started(life.incarnation, life.session, state_versions(hosts), __version__, read_clocks().boot)
         await self.log.wait_durable(self.log.append(*writer.take()))
 
-    def start_over(self, life: Life, hosts: Iterable[AgentHost]) -> int:
+    def start_over(self, life: WriterId, hosts: Iterable[AgentHost]) -> int:
         """Restart the log from these agents' current state. Older records become obsolete.
 
         Returns:
             The number of the first record of the restarted log.
         """
         self.writer = TurnLogWriter()
-        self.note_life(life, hosts)
-        return self.log.start_anew(self.writer.take())
+        self.record_writer(life, hosts)
+        return self.log.reset_with(self.writer.take())
 
     def flush(self) -> int:
         """Write all records that the writer has. Returns the number to wait for."""
@@ -146,7 +146,7 @@ class TurnLogFile:
         # One atomic append: the records do not preserve the order of their turns, so a crash must keep all or none.
         return self.log.append(*records)
 
-    def note_life(self, life: Life, hosts: Iterable[AgentHost]) -> None:
+    def record_writer(self, life: WriterId, hosts: Iterable[AgentHost]) -> None:
         """Log the writer's incarnation and session, and its agents' state versions."""
         hosts = list(hosts)
         for host in hosts:

@@ -46,7 +46,7 @@ from participant.logs.turns.shards import ReplayedShards
 from participant.machine.peers import ResumedStreams
 from participant.runtime.base.part import Part
 from participant.runtime.execution.turn_log.file import TurnLogFile
-from participant.runtime.persistence.disk.folder import Life
+from participant.runtime.persistence.disk.folder import WriterId
 from participant.runtime.persistence.disk.turn_base import (
     BASE_NAME,
     TURNS_FORMAT,
@@ -170,18 +170,18 @@ class TurnLog(Part):
         self._base: TurnBase | None = None
         self.base_epoch = 0
         """The epoch of the base that this process has written last."""
-        self._life: Life | None = None
+        self._writer_id: WriterId | None = None
         self._agents: tuple[str, ...] = ()
         self._resumed = ""
         """The ticket that identifies the latest handover of agents to this participant."""
-        self._ordered: Clocks | None = None
+        self._resume_received_at: Clocks | None = None
         self._closed = NO_SHARDS
         self._writing = asyncio.Lock()
         self.disturbed = False
         """Whether recovery has started to modify agents. If it then fails, their state is invalid."""
         self.given_up = os.environ.get(GIVE_UP_LOG, "").strip()
         """The lineage whose log an operator has chosen to discard."""
-        self.unfit: UnfitLog | None = None
+        self.incompatible: UnfitLog | None = None
         """Set if `recover` found an intact log that this code cannot replay."""
         self._beginning: asyncio.Task[None] | None = None
         """The task that writes the start record and the base. Nothing else is written until it finishes."""
@@ -237,7 +237,7 @@ class TurnLog(Part):
                 self._nothing_recovered()
                 return None
             # A newer process may have died before writing its own base. It has then logged nothing.
-            writer = Life(base.incarnation, base.session)
+            writer = WriterId(base.incarnation, base.session)
             highest = await asyncio.to_thread(self._folder.highest)
             writer = max(writer, highest or writer)
             await self._log.log.begin(writer)
@@ -264,22 +264,22 @@ class TurnLog(Part):
                 # what it has written.
                 self._observer.log_recovered(recovered, hosts.values(), self._logger.position)
             for host in hosts.values():
-                host.has_done(name for name in base.ledgers if not covers(name))
+                host.add_unreachable_ledgers(name for name in base.ledgers if not covers(name))
             # Fence any older writer before peers learn where the log ends.
             await self._logger.claim(writer, hosts.values())
         except (CorruptLog, ObjectCorrupt, ObjectMissing, RecoveryError) as error:
             if self.disturbed:
                 # A newer process may have restarted the log since its base was read. That log must not be discarded.
                 await asyncio.to_thread(self._folder.check)
-            if base is not None and self.disturbed and _is_of_the_code(error):
+            if base is not None and self.disturbed and _is_incompatibility(error):
                 resumption = Resumption(session=base.session, line=base.line, incarnation=base.incarnation)
                 self._base = base
-                self.unfit = UnfitLog(resumption, one_line(str(error), REASON_CHARS_MAX))
+                self.incompatible = UnfitLog(resumption, one_line(str(error), REASON_CHARS_MAX))
                 return None
             log.error(  # noqa: TRY400 - a traceback adds nothing
                 "%s: the cluster rolls back to an epoch, because the turn log is unusable: %s", self._participant, error
             )
-            await asyncio.to_thread(self._put_aside)
+            await asyncio.to_thread(self._discard)
             self._nothing_recovered()
             return None
         finally:
@@ -342,7 +342,7 @@ class TurnLog(Part):
             shards.filed = loaded.filed
         else:
             for host in hosts.values():
-                host.descend(base.was.get(host.id, host.id))
+                host.set_lineage(base.was.get(host.id, host.id))
                 cluster = ClusterIdentity(base.identity or base.cluster)
                 start_fresh(host, cluster, base.fresh_of.get(host.id, base.fresh))
         self._resumed = base.resumed
@@ -408,7 +408,7 @@ class TurnLog(Part):
             resumed=self._resumed,
         )
 
-    def _put_aside(self) -> None:
+    def _discard(self) -> None:
         """Discard an unusable log, keeping a copy for diagnosis. Blocks."""
         self._folder.set_aside(str(PartName.TURNS), without=BASE_NAME)
         self._base = None
@@ -424,13 +424,13 @@ class TurnLog(Part):
 
     # --- starting -----------------------------------------------------------------------------------------------------
 
-    def go_on(self, hosts: Iterable[AgentHost], *, incarnation: int, session: int) -> None:
+    def continue_log(self, hosts: Iterable[AgentHost], *, incarnation: int, session: int) -> None:
         """Continue the replayed log, as the next session of its lineage."""
         assert self._base is not None, "replayed before"
-        writer = Life(incarnation, session)
+        writer = WriterId(incarnation, session)
         self._log.hold()
-        self._logger.note_life(writer, hosts)
-        ledgers = tuple(dict.fromkeys((*self._base.ledgers, *self._at_hand())))
+        self._logger.record_writer(writer, hosts)
+        ledgers = tuple(dict.fromkeys((*self._base.ledgers, *self._current_ledger())))
         self._begin(msgspec.structs.replace(self._base, session=session, ledgers=ledgers), writer)
 
     def start_over(
@@ -449,7 +449,7 @@ class TurnLog(Part):
         self._agents = _named(hosts)
         self._resumed = ""
         self._closed = NO_SHARDS
-        writer = Life(incarnation, session)
+        writer = WriterId(incarnation, session)
         clocks = read_clocks()
         self._log.hold()
         position = self._logger.start_over(writer, hosts)
@@ -476,20 +476,23 @@ class TurnLog(Part):
                 order=order,
                 format=TURNS_FORMAT,
                 # Without a restore command, only this tells a restart which lost ledgers the agents started with.
-                ledgers=(*self._at_hand(), *sorted({name for host in hosts if order is None for name in host.unheard})),
+                ledgers=(
+                    *self._current_ledger(),
+                    *sorted({name for host in hosts if order is None for name in host.unreachable_ledgers}),
+                ),
             ),
             writer,
         )
         if self._observer is not None:
             self._observer.log_begun(position)
 
-    async def note_order(self, order: Restore, input_from: int) -> None:
+    async def save_restore_command(self, order: Restore, input_from: int) -> None:
         """Persist a restore command, so that a recovery worker can write the base if this process dies first."""
-        from participant.runtime.execution.turn_log.unbegun import note_order
+        from participant.runtime.execution.turn_log.first_base import save_restore_command
 
-        await note_order(self._folder, order, input_from)
+        await save_restore_command(self._folder, order, input_from)
 
-    def _at_hand(self) -> tuple[str, ...]:
+    def _current_ledger(self) -> tuple[str, ...]:
         """Return the name of the effect ledger in use, or an empty tuple if there is none."""
         name = self.ledger()
         return (name,) if name else ()
@@ -499,16 +502,16 @@ class TurnLog(Part):
         assert self._base is not None, "just decided on"
         self._base = msgspec.structs.replace(self._base, input_from=position)
 
-    def _begin(self, base: TurnBase, writer: Life) -> None:
+    def _begin(self, base: TurnBase, writer: WriterId) -> None:
         self._base = msgspec.structs.replace(base, outline=self._outline)
-        self._life = writer
+        self._writer_id = writer
         self._cuts.clear()
         self._outputs.clear()
         self._acknowledged.clear()
         self._active = True
         self._beginning = self._tasks.spawn(self._release(writer, self.position), name="begin the log of turns")
 
-    async def _release(self, writer: Life, beginning: int) -> None:
+    async def _release(self, writer: WriterId, beginning: int) -> None:
         # The order matters: the base refers to the start record, and later records are useless without the base.
         try:
             await self._log.log.begin(writer)
@@ -518,7 +521,7 @@ class TurnLog(Part):
         except (StoreError, FencedError) as error:
             self._listener.turns_failed(error)
         else:
-            if self._life == writer:
+            if self._writer_id == writer:
                 self._log.release()
 
     def halt(self) -> None:
@@ -578,7 +581,7 @@ class TurnLog(Part):
         """Log that an agent has consumed these replies and deadlock probes."""
         self._logger.writer.signals(agent, [message.id for message, _ in signals])
 
-    def put_aside(self, letter: Letter) -> None:
+    def dead_lettered(self, letter: Letter) -> None:
         """Log that a message has become a dead letter."""
         self._logger.writer.ended(
             letter.message, stopped=False, reason=letter.reason, attempts=letter.attempts, at=letter.at, letter=letter
@@ -615,11 +618,11 @@ class TurnLog(Part):
 
     def resume_ordered(self) -> None:
         """Record when a resume command arrived. The ages of its agents' timers are relative to that moment."""
-        self._ordered = read_clocks()
+        self._resume_received_at = read_clocks()
 
     def resumed(self, order: Resume, hosts: Sequence[AgentHost]) -> None:
         """Log the arrival of the agents of a resume command."""
-        received_at = self._ordered
+        received_at = self._resume_received_at
         assert received_at is not None, "`resume_ordered` is called first"
         versions = state_versions(hosts)
         self._logger.writer.arrived(ArrivedRecord(order, versions, received_at.wall, received_at.uptime, self.ledger()))
@@ -645,7 +648,7 @@ class TurnLog(Part):
     def forgotten(self, agent: str, dropped: Sequence[Delivery] | None) -> None:
         """Log an agent's deletion and its dropped messages. With None, its successor inherits the mailbox."""
         for message, _ in dropped or ():
-            self._logger.writer.passed_on(message.id)
+            self._logger.writer.forwarded(message.id)
         self._logger.writer.add(ForgottenRecord(agent, with_mailbox=dropped is not None))
 
     async def left(self) -> None:
@@ -671,7 +674,7 @@ class TurnLog(Part):
     def sent(self, effect: LogSent) -> None:
         """Log a channel item that was not sent by a turn."""
         if effect.message:
-            self._logger.writer.passed_on(effect.message)
+            self._logger.writer.forwarded(effect.message)
         self._logger.writer.sent(effect.target, effect.number, effect.item)
 
     def taken(self, position: int, data: bytes) -> None:
@@ -817,9 +820,9 @@ class TurnLog(Part):
             return
         self._base = _base_at(cut, base, epoch)
         self._base_bytes = cut.logged_bytes
-        self._tasks.spawn(self._keep(cut.position), name=f"log of turns behind epoch {epoch}")
+        self._tasks.spawn(self._truncate(cut.position), name=f"log of turns behind epoch {epoch}")
 
-    async def _keep(self, position: int) -> None:
+    async def _truncate(self, position: int) -> None:
         try:
             # The new base must be durable before the records that it replaces are deleted.
             await self._write_base()
@@ -853,7 +856,7 @@ class TurnLog(Part):
         self._active = False
 
 
-def _is_of_the_code(error: SnapshotError) -> bool:
+def _is_incompatibility(error: SnapshotError) -> bool:
     """Whether the error is due to incompatible code rather than a damaged log."""
     return isinstance(error, RecoveryError) and not isinstance(error, BrokenLog)
 

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from participant.agents.context import Context
     from participant.agents.hosting.host import AgentHost
     from participant.runtime.base.tasks import TaskSet
-    from participant.runtime.execution.replay.strands import Strands
+    from participant.runtime.execution.replay.children import Children
 
 log = logging.getLogger("cleancut.participant.turns")
 
@@ -60,7 +60,7 @@ class _HandlerThread(threading.Thread):
     def __init__(self, handler: Callable[[BlockingContext], object], context: Context) -> None:
         super().__init__(name=f"turn of {context.self_id}", daemon=True)
         assert context.host.caller is not None, "turns have a scheduler"
-        self._other = context.host.caller.threads
+        self._bridge = context.host.caller.threads
         self._turn = context
         blocking = BlockingContext(context, self._wait, on_loop=False)
         self._call = lambda: call_hooked("handler", "", handler, blocking)
@@ -96,7 +96,7 @@ class _HandlerThread(threading.Thread):
 
     def _wait(self, call: Callable[[], Awaitable[Any]]) -> Any:  # noqa: ANN401 - the call's own
         if threading.current_thread() is not self:
-            return self._other.wait(self._turn, call)
+            return self._bridge.wait(self._turn, call)
         if isinstance(sys.exception(), asyncio.CancelledError):
             self.interrupted = False  # a child thread has already propagated the cancellation
         # Publish the future before reading the flag. `abandon` does the reverse, so one side always sees the other.
@@ -118,16 +118,16 @@ class BlockingTurns:
     def __init__(self, tasks: TaskSet, freed: Callable[[AgentHost], None]) -> None:
         self._tasks = tasks
         self._freed = freed
-        self._room = asyncio.Semaphore(BLOCKING_TURNS_MAX)
+        self._slots = asyncio.Semaphore(BLOCKING_TURNS_MAX)
         self._running: dict[AgentHost, _HandlerThread] = {}
-        self.left_over: dict[AgentHost, None] = {}
+        self.abandoned: dict[AgentHost, None] = {}
         """Agents whose turn was abandoned while its thread still runs. They must not start another."""
 
     async def run(self, host: AgentHost, context: Context, handler: Callable[[BlockingContext], object]) -> None:
         """Run a handler to its end, and raise what it raises."""
         thread = _HandlerThread(handler, context)
         try:
-            async with self._room:
+            async with self._slots:
                 thread.start()
                 self._running[host] = thread
                 request = await thread.next_request()
@@ -141,12 +141,12 @@ class BlockingTurns:
         if thread.interrupted:
             raise asyncio.CancelledError
 
-    def interrupt(self, host: AgentHost, children: Strands) -> bool:
+    def interrupt(self, host: AgentHost, children: Children) -> bool:
         """Make a handler's next call raise `asyncio.CancelledError`. Return False if its task must be cancelled."""
         thread = self._running.get(host)
         if thread is not None:
             thread.interrupted = True
-            children.untold = lambda: thread.interrupted and not thread.in_call
+            children.cancel_pending = lambda: thread.interrupted and not thread.in_call
         return thread is not None and not thread.in_call
 
     async def _serve(self, thread: _HandlerThread, request: _Request, context: Context) -> _Request | None:
@@ -169,7 +169,7 @@ class BlockingTurns:
                 raise
             failure = error
         thread.in_call = False
-        async with self._room:
+        async with self._slots:
             if failure is None:
                 request.answer.set_result(result)
             else:
@@ -178,10 +178,10 @@ class BlockingTurns:
 
     def agents(self) -> set[str]:
         """Return the agents that have a running handler thread."""
-        return {host.id for host in (*self._running, *self.left_over)}
+        return {host.id for host in (*self._running, *self.abandoned)}
 
     def halt(self) -> None:
-        """Abandon all running turns. Their agents stay in `left_over` until their threads exit."""
+        """Abandon all running turns. Their agents stay in `abandoned` until their threads exit."""
         for host in list(self._running):
             log.info("agent %s will resume when the blocking handler of its abandoned turn has returned", host.id)
             self.abandon(host)
@@ -190,11 +190,11 @@ class BlockingTurns:
         """Abandon one agent's turn, if it has a handler thread."""
         if (thread := self._running.pop(host, None)) is not None:
             thread.abandon()
-            self.left_over[host] = None
-            self._tasks.spawn(self._outlast(host, thread), name=f"abandoned {thread.name}")
+            self.abandoned[host] = None
+            self._tasks.spawn(self._join_abandoned(host, thread), name=f"abandoned {thread.name}")
 
-    async def _outlast(self, host: AgentHost, thread: _HandlerThread) -> None:
+    async def _join_abandoned(self, host: AgentHost, thread: _HandlerThread) -> None:
         await asyncio.get_running_loop().run_in_executor(OwnThread(), thread.join)
         host.state.reset()
-        del self.left_over[host]
+        del self.abandoned[host]
         self._freed(host)

@@ -25,10 +25,10 @@ import msgspec
 
 from participant.agents.calls import journal as call_journal
 from participant.agents.calls.answer_types import schema_of
-from participant.agents.calls.answers import failure_sentence, signal, value_of
-from participant.agents.calls.circles import Probe, Prober, Wait, decode_probe, oldest_by_target, shown_circle
+from participant.agents.calls.answers import failure_message, signal, value_of
+from participant.agents.calls.deadlocks import Probe, Prober, Wait, decode_probe, format_cycle, oldest_by_target
 from participant.agents.calls.errors import CallCancelled, CallDeadlock, CallFailed, CallTimeout
-from participant.agents.calls.journal import Places, Request
+from participant.agents.calls.journal import Request, RequestIds
 from participant.agents.context import Context
 from participant.agents.hosting.cancelling import new_mark
 from participant.agents.hosting.host import AgentHost
@@ -38,7 +38,7 @@ from participant.agents.steps.nested import top_of
 from participant.effects.entries import intent_digest
 from participant.runtime.base.clock import Cancellable
 from participant.runtime.execution.replay.run import is_busy, run_of
-from participant.runtime.execution.turns.other_threads import OtherThreads
+from participant.runtime.execution.turns.other_threads import ThreadBridge
 from protocol.calls import (
     ANSWER_TYPE,
     CALL,
@@ -56,7 +56,7 @@ from protocol.calls import (
 )
 from protocol.control.alerts import DEADLOCK, Alert, one_line
 from protocol.envelope import OUTSIDE, Envelope
-from protocol.epochs.journal import TRAIL, FinishedStep, noted
+from protocol.epochs.journal import TRAIL, FinishedStep, with_call_note
 from protocol.errors import LimitExceeded, LocalProtocolError
 from protocol.limits import (
     CALL_SECONDS,
@@ -76,8 +76,8 @@ if TYPE_CHECKING:
     from participant.agents.streaming import Streamer
     from participant.machine.events import Delivery
     from participant.runtime.base.clock import Clock
-    from participant.runtime.execution.replay.begun import Begun
-    from participant.runtime.execution.turns.cancelling import Cancelling
+    from participant.runtime.execution.replay.operation import Operation
+    from participant.runtime.execution.turns.cancelling import Canceller
     from protocol.epochs.sleeping_turns import SleepingTurn
     from protocol.ids import AgentId
 
@@ -91,7 +91,7 @@ _CAUSES_MAX: Final = 16
 _PROBES_BEFORE_SLEEP: Final = 2
 
 
-class Surroundings:
+class CallEnvironment:
     """The participant services that calls need. This default has no turn log and no external callers."""
 
     def __init__(self, clock: Clock) -> None:
@@ -101,12 +101,12 @@ class Surroundings:
         """Return the wall-clock time in nanoseconds."""
         return self._clock.now()
 
-    def is_there(self, agent: str) -> bool:
+    def is_reachable(self, agent: str) -> bool:
         """Whether a message to this agent can be routed now."""
         del agent
         return True
 
-    def no_way(self, agent: AgentId) -> str:
+    def routing_problem(self, agent: AgentId) -> str:
         """Return why a request to this agent, or its reply, cannot be routed. Return "" if both can."""
         del agent
         return ""
@@ -143,7 +143,7 @@ class _Caller(msgspec.Struct):
     host: AgentHost
     context: Context
     prober: Prober
-    places: dict[Context, Places] = msgspec.field(default_factory=dict)
+    positions: dict[Context, RequestIds] = msgspec.field(default_factory=dict)
     """Assigns request ids, separately for the turn and for each of its steps that makes calls."""
     count: int = 0
     deadlines: dict[bytes, int] = msgspec.field(default_factory=dict)
@@ -193,11 +193,11 @@ class CallRunner:
         clock: Clock,
         send: Callable[[list[Delivery]], None],
         in_handler: Callable[[], bool],
-        cancelling: Cancelling,
+        cancelling: Canceller,
     ) -> None:
         self._cancelling = cancelling
-        self.around = Surroundings(clock)
-        self.threads = OtherThreads()
+        self.environment = CallEnvironment(clock)
+        self.threads = ThreadBridge()
         self.streams: Streamer | None = None
         self.commit: Callable[[Context], Awaitable[None]]
         self.may_send: Callable[[AgentHost], bool]
@@ -208,7 +208,7 @@ class CallRunner:
         self._callers: dict[str, _Caller] = {}
         self._sleeps: dict[Context, dict[asyncio.Future[None], int]] = {}
         """The pending sleeps of each context, with their deadlines."""
-        self._circles: dict[str, tuple[int, str]] = {}
+        self._deadlocks: dict[str, tuple[int, str]] = {}
         """Agent whose call completed a deadlock cycle -> detection time and a description of the cycle."""
         self._probe_pause_max: int = getattr(clock, "probe_pause_ns_max", PROBE_PAUSE_NS_MAX)
         self._asleep_min = self._probe_pause_max * (_CALL_NS // PROBE_PAUSE_NS_MAX)
@@ -225,19 +225,19 @@ class CallRunner:
         caller = self._callers.get(host.id)
         if caller is None:
             caller = self._callers[host.id] = _Caller(host, top_of(context), Prober(host))
-        if (positions := caller.places.get(context)) is None:
-            positions = caller.places[context] = Places(host, context.turn_id, context.within)
+        if (positions := caller.positions.get(context)) is None:
+            positions = caller.positions[context] = RequestIds(host, context.turn_id, context.within)
         caller.count += 1
         if caller.count > CALLS_PER_TURN_MAX:
             raise LimitExceeded(f"agent {host.id}: more than {CALLS_PER_TURN_MAX} calls in one turn")
-        request = Request(target, name, intent_digest(host.registry.spellings(name, version, body)[0]))
+        request = Request(target, name, intent_digest(host.registry.known_encodings(name, version, body)[0]))
         placed = self._in_handler()
         lane = context.current_lane().name
         request_id = self._made_before(host, positions, request, settings.diverged, lane, placed=placed)
         send_request = None
         if request_id is None:
             request_id = positions.new(request, placed=placed)
-            send_request = partial(self._ask, caller, request.intent, lane, context.within, placed=placed)
+            send_request = partial(self._send_request, caller, request.intent, lane, context.within, placed=placed)
         envelope = Envelope(
             request_id,
             host.id,
@@ -258,8 +258,8 @@ class CallRunner:
         operation.request = envelope
         operation.sent = send_request is None
         operation.limited = settings.timeout_ns is not None and settings.timeout_ns < _CALL_NS
-        return run.through(
-            operation, partial(self._answer, caller, context, operation, send_request, type(message), settings)
+        return run.execute(
+            operation, partial(self._await_reply, caller, context, operation, send_request, type(message), settings)
         )
 
     def now(self, context: Context) -> int:
@@ -274,10 +274,10 @@ class CallRunner:
         operation = run.begin_other(("sleep", lane.name, lane.count("sleep"), b""))
 
         async def until_deadline() -> None:
-            if operation.of in run.trail.ahead:
+            if operation.position in run.history.ahead:
                 return  # it finished in an earlier run, regardless of this host's clock
-            deadline = run.time(operation.of, self.time_of_day() + ns)
-            await run.keep(durable=True)
+            deadline = run.time(operation.position, self.time_of_day() + ns)
+            await run.persist(durable=True)
             future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
             remaining_ns = min(ns, max(0, deadline - self.time_of_day()))
             timer = self._later(remaining_ns, lambda: None if future.done() else future.set_result(None))
@@ -289,7 +289,7 @@ class CallRunner:
                 del sleeps[future]
                 timer.cancel()
 
-        return run.through(operation, until_deadline)
+        return run.execute(operation, until_deadline)
 
     def interrupt(self, context: Context) -> None:
         """Deliver a cancellation to the handler, and forward it to the agents that it is calling."""
@@ -313,7 +313,7 @@ class CallRunner:
 
     def time_of_day(self) -> int:
         """Return nanoseconds since 1970. A test clock supplies its own wall time."""
-        return cast("int", getattr(self._clock, "wall", self.around.wall)())
+        return cast("int", getattr(self._clock, "wall", self.environment.wall)())
 
     def _stamp(self) -> int:
         """Timestamp a call. The newest call in a cycle fails, so stamps must increase even on a frozen test clock."""
@@ -321,19 +321,19 @@ class CallRunner:
 
     @staticmethod
     def _made_before(
-        host: AgentHost, positions: Places, request: Request, diverged: str, lane: str, *, placed: bool
+        host: AgentHost, positions: RequestIds, request: Request, diverged: str, lane: str, *, placed: bool
     ) -> bytes | None:
         """The id of the request if an earlier attempt has sent it."""
-        request_id = positions.same(request, lane)
+        request_id = positions.find_equal(request, lane)
         if request_id is None and placed and diverged != "anew":
-            request_id = positions.in_place(request.name)
+            request_id = positions.find_by_position(request.name)
             if request_id is not None and diverged == "refuse":
                 raise _diverged(host.id, request, positions.unclaimed[request_id])
         if request_id is not None:
             del positions.unclaimed[request_id]
         return request_id
 
-    def _ask(
+    def _send_request(
         self, caller: _Caller, intent: bytes, lane: str, within: str, request: Envelope, *, placed: bool, read: bool
     ) -> None:
         """Journal a new request and send it. Read-only requests are sent by `_wait` instead."""
@@ -343,7 +343,7 @@ class CallRunner:
             raise too_long(request.type, len(data))
         if request.target == host.id and not read:
             raise CallDeadlock(f"{host.id} calls itself with {request.type}: call the method, or use ctx.send")
-        if problem := self.around.no_way(request.target):
+        if problem := self.environment.routing_problem(request.target):
             raise CallFailed(f"{host.id} cannot call {request.target}: {problem}")
         note = encode(CallNote(request.target, self._stamp(), placed, lane=lane, read=read))
         entry = FinishedStep(
@@ -351,11 +351,11 @@ class CallRunner:
         )
         self._write(host, entry, [] if read else [(request, data)])
 
-    async def _answer(
+    async def _await_reply(
         self,
         caller: _Caller,
         context: Context,
-        operation: Begun,
+        operation: Operation,
         send_request: Callable[..., None] | None,
         request: type,
         settings: CallSettings,
@@ -369,16 +369,16 @@ class CallRunner:
         request_id = envelope.id
         name = envelope.type
         if send_request is not None:
-            read = self.around.is_read(envelope, request) or _read_key(envelope) in run.trail.reads
+            read = self.environment.is_read(envelope, request) or _read_key(envelope) in run.history.reads
             if not read:
                 # The callee may act on the request, so everything that led to it must be durable first.
-                await run.keep(durable=True)
+                await run.persist(durable=True)
                 await run.record_beginning()
             if context.cancelled and run.holds(operation):
                 await run.hold(operation)
             send_request(envelope, read=read)
-        if run.trail.reads and (recorded_reply := run.trail.reads.get(_read_key(envelope))):
-            self._note(caller, name, request_id, answer=decode_answer(recorded_reply))
+        if run.history.reads and (recorded_reply := run.history.reads.get(_read_key(envelope))):
+            self._update_entry(caller, name, request_id, answer=decode_answer(recorded_reply))
         if not context.cancelled and run.holds(operation):
             # The request is still sent: the callee may have started on it before a rollback, and may need to clean up.
             self._cancel_calls(caller.host, [caller.entry(name, request_id)])
@@ -391,7 +391,7 @@ class CallRunner:
         note = decode_note(caller.entry(name, request_id).result)
         if not note.error and note.answer is None:
             if not note.since:
-                note = self._note(caller, name, request_id, since=self._stamp())
+                note = self._update_entry(caller, name, request_id, since=self._stamp())
             insists = caller.host.beginning and caller.context.attempt > 1
             wait = Wait(note.since, request_id, caller.host.id, note.target, name, insists)
             if note.read:
@@ -404,16 +404,16 @@ class CallRunner:
         if not note.error:
             assert note.answer is not None, "a wait ends with an answer or an error"
             if note.answer.read:
-                self.around.was_read(envelope)
+                self.environment.was_read(envelope)
             if note.answer.value or note.answer.error:
                 if note.answer.read:
-                    run.trail.has_read(_read_key(envelope), encode(note.answer))
-                run.heard(note.answer.value or note.answer.error)
+                    run.history.record_read(_read_key(envelope), encode(note.answer))
+                run.record_reply(note.answer.value or note.answer.error)
                 module = type(caller.host.agent).__module__
                 return value_of(note.answer, note.target, wanted=settings.answer, request=request, module=module)
-            description = failure_sentence(note.target, request_id, note.answer.reason, read=note.answer.read)
+            description = failure_message(note.target, request_id, note.answer.reason, read=note.answer.read)
             error_type = CallCancelled if note.answer.reason == CANCELLED else CallFailed
-            note = self._note(
+            note = self._update_entry(
                 caller, name, request_id, error=error_type.__name__, sentence=description, entries=caller.entries
             )
         error = _ERRORS[note.error](note.sentence)
@@ -449,7 +449,7 @@ class CallRunner:
         if wait.request in caller.waits and not self.closed:
             if error is CallTimeout and wait.request in caller.failing:
                 description += f"; its last attempt has failed with {caller.failing[wait.request]}"
-            self._note(
+            self._update_entry(
                 caller, wait.name, wait.request, error=error.__name__, sentence=description, entries=caller.entries
             )
             caller.wake(wait.request)
@@ -471,14 +471,14 @@ class CallRunner:
                 # The callee does not retry a failed read, so the caller has to request it again.
                 read_failed = note.answer and note.answer.read and not note.answer.value
                 reread = {"answer": None, "read": True} if read_failed else {}
-                self._note(caller, name, request_id, entries=0, error="", sentence="", since=0, **reread)
+                self._update_entry(caller, name, request_id, entries=0, error="", sentence="", since=0, **reread)
 
     def turn_over(self, context: Context, *, done: bool) -> None:
         """Cancel a turn's pending calls and sleeps. `done` means that its message will not be handled again."""
         for sleep in self._sleeps.pop(context, ()):
             sleep.cancel()
         caller = self._callers.get(context.self_id)
-        positions = None if caller is None else caller.places.pop(context, None)
+        positions = None if caller is None else caller.positions.pop(context, None)
         if caller is None or caller.context is not context:
             return
         del self._callers[context.self_id]
@@ -524,11 +524,11 @@ class CallRunner:
         """Whether an agent's turn sleeps, or waits for a call with a timeout."""
         return self.sleeps(agent) or (agent in self._callers and bool(self._callers[agent].deadlines))
 
-    def ends_of_sleeps(self, context: Context) -> list[int]:
+    def sleep_deadlines(self, context: Context) -> list[int]:
         """Return the deadlines of a context's pending ``ctx.sleep`` calls."""
         return [end for future, end in self._sleeps.get(context, {}).items() if not future.done()]
 
-    def ends_of_calls(self, agent: str) -> list[int] | None:
+    def call_deadlines(self, agent: str) -> list[int] | None:
         """Return when a suspended turn must wake to service its calls, or None if it cannot be suspended."""
         caller = self._callers.get(agent)
         if caller is None or not caller.waits:
@@ -546,22 +546,22 @@ class CallRunner:
         if host.stored is not None and host.stored.waits is not None:
             return 0  # the journal to which they belong is still in the store
         signals = call_journal.pop_signals(host, count)
-        self.around.log_signals(host.id, signals)
+        self.environment.log_signals(host.id, signals)
         for message, _ in signals:
             self._take(host, message)
         return sum(len(data) for _, data in signals)
 
     def _take(self, host: AgentHost, message: Envelope) -> None:
-        answer = call_journal.take_signal(host, message)
+        answer = call_journal.apply_signal(host, message)
         caller = self._callers.get(host.id)
         if host.away is not None and message.type == PROBE_TYPE:
-            self._probed_away(host, host.away, decode_probe(message.body))
+            self._probed_suspended(host, host.away, decode_probe(message.body))
         elif message.type == CANCEL_TYPE or (answer is not None and answer.to):
             host.away = None
         if message.type == CANCEL_TYPE:
-            self._cancelling.ordered(host)
+            self._cancelling.requested(host)
         elif answer is not None and not answer.to:
-            self.around.ended(answer.request)
+            self.environment.ended(answer.request)
         elif caller is not None and answer is not None:
             caller.wake(answer.request)
         elif caller is not None and message.type == FAILING_TYPE:
@@ -576,34 +576,36 @@ class CallRunner:
             return
         reason = one_line(reason, REASON_CHARS_MAX)
         if request.source == OUTSIDE:
-            self.around.failing(request.id, reason)
-        elif self.around.is_there(request.source):
-            self.tell(request.target, request.source, FAILING_TYPE, Answer(request.id, request.type, reason=reason))
+            self.environment.failing(request.id, reason)
+        elif self.environment.is_reachable(request.source):
+            self.send_signal(
+                request.target, request.source, FAILING_TYPE, Answer(request.id, request.type, reason=reason)
+            )
 
-    def tell(self, agent: str, target: str, name: str, body: object) -> None:
+    def send_signal(self, agent: str, target: str, name: str, body: object) -> None:
         """Send a signal that belongs to no turn."""
         if not self.closed:
             sends = [signal(agent, target, name, body)]
-            self.around.log_call(agent, None, sends)
+            self.environment.log_call(agent, None, sends)
             self._send(sends)
 
     def _ask_for_reads(self, host: AgentHost, requests: list[Envelope]) -> None:
         for request in requests:
-            if self.around.is_there(request.target):
-                self.tell(host.id, request.target, READ_TYPE, request)
+            if self.environment.is_reachable(request.target):
+                self.send_signal(host.id, request.target, READ_TYPE, request)
 
-    def given_up(self, host: AgentHost, letter: DeadLettered) -> None:
+    def dead_lettered(self, host: AgentHost, letter: DeadLettered) -> None:
         """Notify the caller that its request has become a dead letter."""
         request = letter.message
         if request.source == OUTSIDE:
-            self.around.ended(request.id)
+            self.environment.ended(request.id)
             return
         answer = Answer(request.id, request.type, reason=one_line(letter.reason, REASON_CHARS_MAX))
         self._write(host, None, [signal(host.id, request.source, ANSWER_TYPE, answer)])
 
     # --- deadlocks ----------------------------------------------------------------------------------------------------
 
-    def look_for_circles(self) -> None:
+    def detect_deadlocks(self) -> None:
         """Have all waiting turns send probes soon."""
         for caller in self._callers.values():
             self._later(0, partial(self._probe, caller))
@@ -614,7 +616,7 @@ class CallRunner:
             if caller.waits and not self.closed:
                 self._probe_after(caller, min(2 * delay_ns, self._probe_pause_max))
                 self._probe(caller)
-                all_reachable = all(self.around.is_there(wait.target) for wait in caller.waits_for_turns)
+                all_reachable = all(self.environment.is_reachable(wait.target) for wait in caller.waits_for_turns)
                 caller.probed = caller.probed + 1 if all_reachable else 0
 
         caller.probe_timer = self._later(delay_ns, due)
@@ -622,38 +624,38 @@ class CallRunner:
     def _probe(self, caller: _Caller) -> None:
         self._ask_for_reads(caller.host, [read for read in caller.reads.values() if read.id in caller.waits])
         waits = oldest_by_target(caller.waits_for_turns)
-        self._send_probes(caller.host, [Probe(self.around.wall(), (wait,)) for wait in waits])
+        self._send_probes(caller.host, [Probe(self.environment.wall(), (wait,)) for wait in waits])
 
     def _probed(self, caller: _Caller, probe: Probe) -> None:
         """Forward another agent's probe, or break the deadlock if this agent's own probe has returned."""
         first = probe.path[0]
         agent = caller.host.id
         if first.caller != agent:
-            self._send_probes(caller.host, caller.prober.pass_on(probe, caller.waits_for_turns))
+            self._send_probes(caller.host, caller.prober.forward(probe, caller.waits_for_turns))
         elif first.request in caller.waits and caller.waits[first.request][0] == first:
             if not caller.prober.holds_up(probe):
                 return
-            cycle = shown_circle(probe.path)
+            cycle = format_cycle(probe.path)
             log.warning("agents wait for each other, so the call of %s fails: %s", agent, cycle)
-            self._circles[agent] = self._clock.now(), cycle
+            self._deadlocks[agent] = self._clock.now(), cycle
             for wait in [wait for wait in caller.waits_for_turns if wait.target == first.target]:
                 self._fail(caller, wait, CallDeadlock, cycle)
 
-    def _probed_away(self, host: AgentHost, turn: SleepingTurn, probe: Probe) -> None:
+    def _probed_suspended(self, host: AgentHost, turn: SleepingTurn, probe: Probe) -> None:
         """Forward a probe for a suspended turn. Resume the turn if that is impossible, or it must break the cycle."""
         waits = [Wait(since, request, host.id, target, name) for since, request, target, name in turn.calls]
-        can_forward = all(self.may_send(host) and self.around.is_there(wait.target) for wait in waits)
+        can_forward = all(self.may_send(host) and self.environment.is_reachable(wait.target) for wait in waits)
         if probe.path[0].caller == host.id or not can_forward:
             host.away = None
         elif all(wait.caller != host.id for wait in probe.path):
             # Its own probes may have been lost at the agent that is probing now, and a suspended turn does not resend.
             newer = (wait for wait in oldest_by_target(waits) if wait.rank > probe.path[0].rank)
-            probes = [*Prober(host).pass_on(probe, waits), *(Probe(self.around.wall(), (wait,)) for wait in newer)]
+            probes = [*Prober(host).forward(probe, waits), *(Probe(self.environment.wall(), (wait,)) for wait in newer)]
             self._later(0, lambda: self._send_probes(host, probes) if self.may_send(host) else None)
 
     def _send_probes(self, host: AgentHost, probes: list[Probe]) -> None:
         # Probes for an agent that is unavailable would pile up.
-        routable = [probe for probe in probes if self.around.is_there(probe.path[-1].target)]
+        routable = [probe for probe in probes if self.environment.is_reachable(probe.path[-1].target)]
         if routable and not self.closed:
             # These probes may make the sender of an undo request give up, so first cancel that request here.
             for move in dict.fromkeys(
@@ -666,23 +668,23 @@ class CallRunner:
     def alerts(self) -> list[Alert]:
         """Return deadlock alerts. A deadlock is broken immediately, so its alert lingers for `DEADLOCK_ALERT_NS`."""
         oldest = self._clock.now() - DEADLOCK_ALERT_NS
-        self._circles = {agent: deadlock for agent, deadlock in self._circles.items() if deadlock[0] > oldest}
-        return [Alert(kind=DEADLOCK, agent=agent, detail=cycle) for agent, (_, cycle) in self._circles.items()]
+        self._deadlocks = {agent: deadlock for agent, deadlock in self._deadlocks.items() if deadlock[0] > oldest}
+        return [Alert(kind=DEADLOCK, agent=agent, detail=cycle) for agent, (_, cycle) in self._deadlocks.items()]
 
     # --- internals ----------------------------------------------------------------------------------------------------
 
     def _later(self, delay_ns: int, callback: Callable[[], None]) -> Cancellable:
         return self._clock.call_at(self._clock.now() + delay_ns, callback)
 
-    def _note(self, caller: _Caller, name: str, request_id: bytes, **changes: object) -> CallNote:
-        entry = noted(caller.entry(name, request_id), **changes)
+    def _update_entry(self, caller: _Caller, name: str, request_id: bytes, **changes: object) -> CallNote:
+        entry = with_call_note(caller.entry(name, request_id), **changes)
         self._write(caller.host, entry, [])
         return decode_note(entry.result)
 
     def _write(self, host: AgentHost, entry: FinishedStep | None, sends: list[Delivery]) -> None:
         if entry is not None:
-            call_journal.keep(host, entry)
-        self.around.log_call(host.id, entry, sends)
+            call_journal.record_call(host, entry)
+        self.environment.log_call(host.id, entry, sends)
         self._send(sends)
 
 

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, cast
 from msgspec.structs import replace
 
 from participant.agents.calls.answers import rejection, rejection_in, signal
-from participant.agents.hosting.cancelling import has_tidied_up, is_due, later_turns, mark_of, why_left_out
+from participant.agents.hosting.cancelling import has_cleaned_up, is_due, later_turns, mark_of, why_left_out
 from participant.agents.hosting.turn import TurnResult
 from participant.logs.turns.writer import Committed
 from participant.runtime.execution.replay.run import run_of
@@ -39,7 +39,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("cleancut.participant.turns")
 
 
-class Cancelling:
+class Canceller:
     """The cancelled messages of one participant.
 
     Args:
@@ -58,13 +58,13 @@ class Cancelling:
         """Agents for which `sweep` is due."""
         self.count = self.rejected = 0
 
-    def ordered(self, host: AgentHost) -> None:
+    def requested(self, host: AgentHost) -> None:
         """Handle a cancellation request. This may run inside the state machine, so it must not send anything."""
         self.marked[host] = None
         if host.turn is not None and is_due(host, host.turn.envelope):
             self._cancel(host.turn)
 
-    def begins(self, turn: Turn) -> None:
+    def apply_pending(self, turn: Turn) -> None:
         """Apply a pending cancellation to a turn that is starting, has just got its task, or follows a commit.
 
         Raises:
@@ -79,9 +79,9 @@ class Cancelling:
     def _cancel(turn: Turn) -> None:
         run = run_of(turn.context)
         if turn.task is not None:
-            run.order.add_task(turn.task)
+            run.sequencer.add_task(turn.task)
             # The replay history may continue after a question that is open again, and will never be answered.
-            run.order.insists &= not cast("AgentHost", turn.context.host).questions
+            run.sequencer.waits_indefinitely &= not cast("AgentHost", turn.context.host).questions
         run.cancel()
 
     def interrupt(self, context: Context) -> None:
@@ -93,12 +93,12 @@ class Cancelling:
         if run.cancellation is not None and not run.cancellation.was_seen:
             self._withdraw(host, context.turn_id)
         assert host.turn is not None and host.turn.task is not None, "the turn is awaiting"  # noqa: PT018 - not a test
-        if not self._threads.interrupt(host, run.order.strands):
+        if not self._threads.interrupt(host, run.sequencer.children):
             host.turn.task.cancel()
 
     def _withdraw(self, host: AgentHost, turn: bytes) -> None:
         if self._steps is not None:
-            self._steps.questions.withdraw_all(host, turn, self._steps.trails.earlier(host, turn) or ())
+            self._steps.questions.withdraw_all(host, turn, self._steps.histories.earlier(host, turn) or ())
 
     def sweep(self, host: AgentHost) -> None:
         """Drop the marked messages in a mailbox, and unblock those whose handlers may need to clean up."""
@@ -109,7 +109,7 @@ class Cancelling:
             host.parked = None
             host.wait_until = 0
         marked = [queued for queued in host.unhandled() if queued[0].id != running and mark_of(host, queued[0])]
-        host.retries.end_pauses_of({message.id for message, _ in marked})
+        host.retries.end_backoff_of({message.id for message, _ in marked})
         if host.undo is not None and not host.dead and host.mailbox and mark_of(host, host.mailbox[0][0]):
             return  # each message gets its undo record when it reaches the head
         failed = {message.id for message, _ in host.retries.failed()}
@@ -121,12 +121,12 @@ class Cancelling:
         """Whether a marked message has left anything to clean up. None while the effect ledger is loading."""
         turn = message.turn_id
         has_question = any(question.message_id == turn for question in host.questions.values())
-        has_committed = message.commits and not has_tidied_up(host, message)
+        has_committed = message.commits and not has_cleaned_up(host, message)
         if has_question or len(host.journals[turn]) > 1 or has_committed or not is_due(host, message):
             return True
         if self._steps is None:
             return False
-        earlier = self._steps.trails.earlier
+        earlier = self._steps.histories.earlier
         if (entries := earlier(host, turn)) is None:
             return None
         return bool(entries) or any(earlier(host, later) for later in later_turns(host, message))
@@ -145,7 +145,7 @@ class Cancelling:
         for delivery in messages:
             self._end(host, delivery, tuple(host.journals.get(delivery[0].turn_id, {}).values()), first=first)
 
-    def ends(self, turn: Turn, error: BaseException | None) -> bool:
+    def end_if_cancelled(self, turn: Turn, error: BaseException | None) -> bool:
         """Roll back a cancelled turn whose handler raised `error`, or returned if that is None.
 
         Returns:
@@ -159,7 +159,7 @@ class Cancelling:
             return False
         parked = context.calls is not None and context.calls.parking is not None
         # An earlier run may have started its cleanup, while this one is parked before the first cleanup call.
-        cleaning_up = cancellation.tidies_up or (parked and cancellation.was_seen and run.is_behind())
+        cleaning_up = cancellation.is_cleaning_up or (parked and cancellation.was_seen and run.is_behind())
         if (parked or isinstance(error, Exception)) and (cleaning_up or run.has_come_further()):
             return False
         try:
@@ -176,7 +176,7 @@ class Cancelling:
         self._end_turn(host, turn)
         return True
 
-    def rejects(self, turn: Turn, error: BaseException) -> bool:
+    def end_if_rejected(self, turn: Turn, error: BaseException) -> bool:
         """Roll back a turn whose handler raised `Rejected`. Return False if it should fail normally instead."""
         host = cast("AgentHost", turn.context.host)
         calls = turn.context.calls

@@ -25,14 +25,14 @@ from participant.runtime.shared.user_code.exits import contained
 from participant.state.held import has_changed
 from participant.state.warn_once import warn_once
 from protocol.errors import LocalProtocolError
-from protocol.limits import COMMIT_WAIT_TOLD_SECONDS
+from protocol.limits import COMMIT_WAIT_WARNING_SECONDS
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable
 
     from participant.agents.context import Context
     from participant.agents.hosting.host import AgentHost
-    from participant.agents.replay.history import Made
+    from participant.agents.replay.history import RecordedCall
     from participant.runtime.execution.replay.run import Run
     from participant.runtime.execution.steps.dispatch import Dispatcher
     from protocol.epochs.journal import Position
@@ -59,7 +59,7 @@ class _Unsaved(Exception):
         self.saving = saving
 
 
-class _Wanted:
+class _PendingCommit:
     """The commit that some tasks of a turn wait for."""
 
     __slots__ = ("lanes", "passed", "waiters")
@@ -68,7 +68,7 @@ class _Wanted:
         self.lanes: set[str] = set()
         self.passed = passed
         """Unmatched steps that were checked, and do not block the commit."""
-        self.waiters: list[asyncio.Future[list[Made]]] = []
+        self.waiters: list[asyncio.Future[list[RecordedCall]]] = []
         """Each resolves to the unmatched steps, or to an empty list once the commit is done."""
 
 
@@ -78,8 +78,8 @@ class Commits:
     def __init__(self, scheduler: Scheduler, steps: Dispatcher | None) -> None:
         self._scheduler = scheduler
         self._steps = steps
-        self._wanted: dict[Run, _Wanted] = {}
-        self.resting: dict[asyncio.Future[None], AgentHost] = {}
+        self._pending: dict[Run, _PendingCommit] = {}
+        self.blocked: dict[asyncio.Future[None], AgentHost] = {}
         """Handlers that have committed, and are blocked because their agent may not start a turn."""
 
     async def commit(self, context: Context) -> None:
@@ -102,42 +102,42 @@ class Commits:
                 break  # another task has committed first
             passed.update(record.position for record in unmatched)
         if self._scheduler.holds_back(host) and not context.closed and not run.cancelled:
-            future: asyncio.Future[None] = run.order.loop.create_future()
-            self.resting[future] = host
+            future: asyncio.Future[None] = run.sequencer.loop.create_future()
+            self.blocked[future] = host
             try:
                 await future
             finally:
-                del self.resting[future]
+                del self.blocked[future]
 
-    def go_on(self) -> None:
+    def unblock(self) -> None:
         """Unblock the handlers whose agents may start turns again, or whose turns were abandoned."""
-        for future, host in self.resting.items():
+        for future, host in self.blocked.items():
             if not future.done() and (host.turn is None or not self._scheduler.holds_back(host)):
                 future.set_result(None)
 
-    async def _with_files(self, context: Context, run: Run, passed: set[Position]) -> list[Made]:
+    async def _with_files(self, context: Context, run: Run, passed: set[Position]) -> list[RecordedCall]:
         while True:
             try:
-                return await self._at_rest(context, run, passed)
+                return await self._commit_when_idle(context, run, passed)
             except _Unsaved as unsaved:
                 await asyncio.shield(unsaved.saving)
 
-    async def _at_rest(self, context: Context, run: Run, passed: set[Position]) -> list[Made]:
+    async def _commit_when_idle(self, context: Context, run: Run, passed: set[Position]) -> list[RecordedCall]:
         run.cancel_if_over()
         run.read()
-        sequencer = run.order
-        pending = self._wanted.get(run) or self._wanted.setdefault(run, _Wanted(passed))
-        future: asyncio.Future[list[Made]] = sequencer.loop.create_future()
+        sequencer = run.sequencer
+        pending = self._pending.get(run) or self._pending.setdefault(run, _PendingCommit(passed))
+        future: asyncio.Future[list[RecordedCall]] = sequencer.loop.create_future()
         pending.waiters.append(future)
         pending.lanes.add(context.current_lane().name)
-        sequencer.at_rest = partial(self._now, context, run)
+        sequencer.on_idle = partial(self._on_idle, context, run)
         if (task := asyncio.current_task()) is not None:
             sequencer.add_task(task)
         sequencer.changed()
         timer = None
-        if sequencer.calls or sequencer.unplaced or len(sequencer.tasks) > 1:
+        if sequencer.calls or sequencer.unmatched or len(sequencer.tasks) > 1:
             timer = sequencer.loop.call_later(
-                COMMIT_WAIT_TOLD_SECONDS, _tell, context, run, context=contextvars.Context()
+                COMMIT_WAIT_WARNING_SECONDS, _warn_slow_commit, context, run, context=contextvars.Context()
             )
         try:
             return await future
@@ -145,19 +145,19 @@ class Commits:
             if timer is not None:
                 timer.cancel()
             pending.waiters.remove(future)
-            if not pending.waiters and self._wanted.get(run) is pending:
-                del self._wanted[run]
-                sequencer.at_rest = None
+            if not pending.waiters and self._pending.get(run) is pending:
+                del self._pending[run]
+                sequencer.on_idle = None
 
-    def _now(self, context: Context, run: Run) -> None:
+    def _on_idle(self, context: Context, run: Run) -> None:
         """Attempt the pending commit. Called when the turn is idle or over."""
-        pending = self._wanted.pop(run, None)
+        pending = self._pending.pop(run, None)
         waiters = [] if pending is None else [future for future in pending.waiters if not future.done()]
         if pending is None or not waiters:
             return
         try:
             run.cancel_if_over()
-            unmatched = self._commit_unless_left(context, run, pending)
+            unmatched = self._commit_unless_unmatched(context, run, pending)
         except asyncio.CancelledError:
             for future in waiters:
                 future.cancel()
@@ -168,7 +168,7 @@ class Commits:
             for future in waiters:
                 future.set_result(unmatched)
 
-    def _commit_unless_left(self, context: Context, run: Run, pending: _Wanted) -> list[Made]:
+    def _commit_unless_unmatched(self, context: Context, run: Run, pending: _PendingCommit) -> list[RecordedCall]:
         host = cast("AgentHost", context.host)
         assert host.turn is not None, "the context is open"
         if context.forgets:
@@ -178,11 +178,13 @@ class Commits:
             )
         restarted = context.committed > 0 and not run.follows
         behind = run.is_behind()
-        nothing_done = (behind or host.turn.failed_before or context.attempt > 1) and not _has_done(host, context, run)
+        nothing_done = (behind or host.turn.failed_before or context.attempt > 1) and not _has_changes(
+            host, context, run
+        )
         if restarted and behind and nothing_done:
             return []
         unmatched = [
-            record for record in run.left_over(after_failures=restarted) if record.position not in pending.passed
+            record for record in run.unmatched_steps(after_failures=restarted) if record.position not in pending.passed
         ]
         if not unmatched or self._steps is None:
             _warn_if_half_way(context, run, pending.lanes)
@@ -195,15 +197,17 @@ class Commits:
         return unmatched
 
 
-def _has_done(host: AgentHost, context: Context, run: Run) -> bool:
+def _has_changes(host: AgentHost, context: Context, run: Run) -> bool:
     """Whether there is anything to commit."""
-    return bool(run.order.begun or context.sends or context.timers or context.outputs) or has_changed(host.state)
+    return bool(run.sequencer.calls_started or context.sends or context.timers or context.outputs) or has_changed(
+        host.state
+    )
 
 
 def _warn_if_half_way(context: Context, run: Run, committing: set[str]) -> None:
     """Warn if another task is between two steps. Waiting for it could deadlock, since it may wait for this task."""
-    steps = [record for record in run.trail.calls if record.position[0] == "step" and not record.traits.repeatable]
-    lanes = run.order.lanes_at_work() - committing if steps else ()
+    steps = [record for record in run.history.calls if record.position[0] == "step" and not record.traits.repeatable]
+    lanes = run.sequencer.busy_lanes() - committing if steps else ()
     if record := next((record for record in steps if record.traits.lane in lanes), None):
         warn_once(
             f"an agent of kind {context.self_id.partition('/')[0]} commits while another task of its turn is still "
@@ -212,8 +216,8 @@ def _warn_if_half_way(context: Context, run: Run, committing: set[str]) -> None:
         )
 
 
-def _tell(context: Context, run: Run) -> None:
-    if waits := sorted({f"{kind} {name}".strip() for kind, name, *_ in run.order.calls}):
+def _warn_slow_commit(context: Context, run: Run) -> None:
+    if waits := sorted({f"{kind} {name}".strip() for kind, name, *_ in run.sequencer.calls}):
         log.warning(
             "agent %s: ctx.commit() waits until the rest of its turn has ended: %s",
             context.self_id,

@@ -181,7 +181,7 @@ class _Guarded(Coroutine[Any, Any, Any]):
         except EXITS as error:
             raise contained(error) from error
         except LocalProtocolError as error:
-            _say_if_too_late(error)
+            _warn_if_outlived(error)
             raise
 
     def throw(self, *error: Any) -> object:  # noqa: ANN401 - in either of its forms
@@ -203,11 +203,11 @@ class _Guarded(Coroutine[Any, Any, Any]):
         except EXITS as error:
             raise contained(error) from error
         except LocalProtocolError as error:
-            _say_if_too_late(error)
+            _warn_if_outlived(error)
             raise
 
 
-def _say_if_too_late(error: LocalProtocolError) -> None:
+def _warn_if_outlived(error: LocalProtocolError) -> None:
     """Warn about the error of a task that outlived its turn. Nothing awaits it, so the error would go unnoticed."""
     turn = TURN_CONTEXT.get()
     if isinstance(turn, Context) and turn.outlived and not IN_STEP.get():

@@ -54,11 +54,11 @@ class HeldMessages(Part):
             self._timer = self._clock.call_at(Instant(expiry), self._expire)
         self._logged_types.clear()
         self._scheduler.check_version = self._check if self._versions.mixed else None
-        for host in self._scheduler.troubled():
+        for host in self._scheduler.needing_attention():
             if host.held is not None:
                 host.held = None
                 if self._scheduler.running:
-                    self._scheduler.look_at(host.id)
+                    self._scheduler.reschedule(host.id)
 
     def _check(self, host: AgentHost) -> Mismatch | None:
         """Return why the next message cannot be handled here.
@@ -79,7 +79,7 @@ class HeldMessages(Part):
         unchecked = takewhile(lambda later: later is not hold.last_checked, newest_first)
         if hold.mismatch.in_rollout or not self._versions.blocks_work(message, unchecked):
             host.held = hold._replace(last_checked=host.mailbox[-1][0])
-            self._scheduler.note(host)
+            self._scheduler.flag(host)
             if message.type not in self._logged_types:
                 self._logged_types.add(message.type)
                 log.warning("agent %s waits: %s", host.id, one_line(hold.mismatch.reason))
@@ -88,7 +88,7 @@ class HeldMessages(Part):
     def alerts(self) -> Iterator[Alert]:
         if not self._versions.mixed:
             return
-        for host in self._scheduler.troubled():
+        for host in self._scheduler.needing_attention():
             if host.hold_reason:
                 yield Alert(kind=HELD_MESSAGE, agent=host.id, detail=host.hold_reason)
 

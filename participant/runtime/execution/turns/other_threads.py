@@ -18,8 +18,8 @@ from participant.agents.steps.rules import INNER
 from participant.runtime.base.asyncio_internals import running_loop_or_none
 from participant.runtime.base.pool_internals import exempt_from_limit
 from participant.runtime.base.threads import DaemonThreads
+from participant.runtime.execution.replay.children import this_thread
 from participant.runtime.execution.replay.run import run_of
-from participant.runtime.execution.replay.strands import this_thread
 from participant.runtime.shared.user_code.default_pool import pool_of_turns
 from participant.state.fields import TURN_CONTEXT
 from participant.state.warn_once import warn_once
@@ -30,11 +30,11 @@ if TYPE_CHECKING:
 
     from participant.agents.context import Context
 
-_LOOK_SECONDS: Final = 1.0
+_POLL_SECONDS: Final = 1.0
 """How often a waiting thread checks whether the loop has closed, in which case nothing would wake it."""
 
 
-class OtherThreads:
+class ThreadBridge:
     """The bridge from any thread to the participant's event loop."""
 
     def __init__(self) -> None:
@@ -61,7 +61,7 @@ class OtherThreads:
     def result_of(self, answer: Future[Any]) -> Any:  # noqa: ANN401 - the call's own
         """Block until the future is done, and return its result."""
         with DaemonThreads.not_counted(), exempt_from_limit(pool_of_turns(self._loop)):
-            while not wait((answer,), _LOOK_SECONDS).done:
+            while not wait((answer,), _POLL_SECONDS).done:
                 if self._loop.is_closed():
                     raise asyncio.CancelledError
         return answer.result()
@@ -96,7 +96,7 @@ class OtherThreads:
             task = asyncio.current_task()
             assert task is not None, "`begin` has made it"
             run.has_threads = True
-            run.order.strands.call_for(thread, task)
+            run.sequencer.children.call_for(thread, task)
             return await call()
 
         def begin() -> None:

@@ -36,13 +36,13 @@ class ProcessEnd(Part):
         self._scheduler = scheduler
         self._clock = clock
         self._folder = folder
-        self._alarm: _Alarm | None = None
+        self._sentinel: _Sentinel | None = None
 
     def entered(self, effect: EnterTopology) -> None:
         """Set up before the first turn. Until the participant has joined, another process may own the folder."""
         del effect
-        if self._alarm is None:
-            self._alarm = _Alarm(self._all_cancelled)
+        if self._sentinel is None:
+            self._sentinel = _Sentinel(self._all_cancelled)
             self._scheduler.loop_guard.install()
             if self._folder is not None and self._scheduler.suspects is None:
                 self._scheduler.suspects = Suspects(self._folder, self._clock.now())
@@ -53,22 +53,22 @@ class ProcessEnd(Part):
         self._scheduler.stop()
 
     async def close(self) -> None:
-        if self._alarm is not None:
-            self._alarm.cancel()
-            await asyncio.wait({self._alarm})
+        if self._sentinel is not None:
+            self._sentinel.cancel()
+            await asyncio.wait({self._sentinel})
 
 
-class _Alarm(asyncio.Task[None]):
+class _Sentinel(asyncio.Task[None]):
     """A task that invokes a callback synchronously when it is cancelled."""
 
     def __init__(self, cancelled: Callable[[], None]) -> None:
-        self._ring = cancelled
-        super().__init__(_for_ever(), name="end of the process", context=contextvars.Context())
+        self._on_cancel = cancelled
+        super().__init__(_wait_forever(), name="end of the process", context=contextvars.Context())
 
     def cancel(self, msg: object = None) -> bool:
-        self._ring()
+        self._on_cancel()
         return super().cancel(msg)
 
 
-async def _for_ever() -> None:
+async def _wait_forever() -> None:
     await asyncio.Event().wait()

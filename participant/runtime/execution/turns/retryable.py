@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from participant.agents.calls import retry_point
-from participant.agents.failures.failed_steps import give_up
+from participant.agents.failures.failed_steps import reset_failed_steps
 from participant.agents.persistence.logged_state import committed_state
 from participant.logs.inputs import came_with_token
 from protocol.calls import ONCE
@@ -38,7 +38,7 @@ def journal_for_retry(host: AgentHost, turn: Turn) -> tuple[FinishedStep, ...] |
         context.run.failed(error, for_good=True)
         context.run.write()
     journal = dict(host.journals.get(message.turn_id, {}))
-    give_up(journal, error)
+    reset_failed_steps(journal, error)
     return tuple(journal.values())
 
 

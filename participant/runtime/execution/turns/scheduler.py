@@ -34,7 +34,7 @@ from msgspec.structs import replace
 from participant.agents.failures.deaths import verdict
 from participant.agents.failures.policies import DeadLettered, RetryAfter, Stopped
 from participant.agents.failures.retries import Retries
-from participant.agents.hosting.cancelling import MARK, mark_of, put_mark, tidied_mark, why_left_out
+from participant.agents.hosting.cancelling import MARK, cleaned_up_mark, mark_of, put_mark, why_left_out
 from participant.agents.hosting.turn import Turn, begin_next
 from participant.effects.parked import Parked
 from participant.logs.turns.writer import Committed
@@ -43,10 +43,10 @@ from participant.runtime.execution.replay.run import run_of
 from participant.runtime.execution.steps.inner import only_waits
 from participant.runtime.execution.turns.blocking import BlockingTurns
 from participant.runtime.execution.turns.calls import CallRunner
-from participant.runtime.execution.turns.cancelling import Cancelling
+from participant.runtime.execution.turns.cancelling import Canceller
 from participant.runtime.execution.turns.commits import Commits
 from participant.runtime.execution.turns.guarded_tasks import LoopGuard, agent_of
-from participant.runtime.execution.turns.only_waiting import waits_of
+from participant.runtime.execution.turns.suspension import waits_of
 from participant.runtime.shared.user_code.exits import EXITS, contained
 from participant.runtime.shared.user_code.tracebacks import traceback_of
 from participant.runtime.shared.user_code.watch import WATCH
@@ -54,7 +54,7 @@ from participant.snapshots.sleepers import without_bodies
 from participant.state.fields import TURN_CONTEXT
 from protocol.errors import NoHost, SnapshotError
 from protocol.limits import SLEEPING_MESSAGES_MAX, TRACEBACKS_MAX, TURN_SLICE_NS
-from protocol.measures import Times, TimesByName
+from protocol.measures import DurationHistogram, HistogramsByName
 from protocol.shards import NO_SHARDS, Shards
 
 if TYPE_CHECKING:
@@ -120,7 +120,7 @@ class _Runner:
 
     __slots__ = ("host", "queued", "times", "wake_at", "wakes")
 
-    def __init__(self, host: AgentHost, times: Times) -> None:
+    def __init__(self, host: AgentHost, times: DurationHistogram) -> None:
         self.host = host
         self.times = times
         """The turn duration histogram, shared by all agents of the kind."""
@@ -144,11 +144,11 @@ class TurnScheduler(Part):
         hooks: Hooks | None = None,
     ) -> None:
         self._steps = steps
-        self._hooks = hooks if hooks is not None and hooks.of_turns else None
+        self._hooks = hooks if hooks is not None and hooks.turn_hooks else None
         self._running = False
         self._threads = BlockingTurns(tasks, self._thread_ended)
         self._worker_tasks: set[asyncio.Task[Any]] = set()
-        self._cancelling = Cancelling(steps, self._threads, self._cancelled)
+        self._cancelling = Canceller(steps, self._threads, self._cancelled)
         self.calls = CallRunner(clock, self._send_now, self._in_handler, self._cancelling)
         self._commits = Commits(self, None if steps is None else steps.dispatcher)
         self.calls.commit = self._commits.commit
@@ -169,8 +169,8 @@ class TurnScheduler(Part):
         self.check_version: Callable[[AgentHost], Mismatch | None] | None = None
         """Says whether an agent's next message needs other code. It is set only while versions are mixed."""
         self._dropped_wakes = 0
-        self._noted: dict[AgentHost, None] = {}
-        """See `troubled`."""
+        self._flagged: dict[AgentHost, None] = {}
+        """See `needing_attention`."""
         self._runners: dict[str, _Runner] = {}
         self._clock = clock
         self._stopwatch = clock.stopwatch
@@ -194,7 +194,7 @@ class TurnScheduler(Part):
         self.mailbox_bytes = 0
         """Bytes of the encoded messages in all mailboxes, including those of running turns."""
         self.turns = 0
-        self.times = TimesByName()
+        self.times = HistogramsByName()
         self.turns_failed = self.turns_put_away = 0
         self.slice_ns_max = 0
 
@@ -206,19 +206,19 @@ class TurnScheduler(Part):
     @property
     def busy(self) -> bool:
         """Whether a turn is running or can begin."""
-        return bool(self._ready or self._busy or self._threads.left_over)
+        return bool(self._ready or self._busy or self._threads.abandoned)
 
     @property
     def active(self) -> bool:
         """Like `busy`, but ignoring turns that only wait for a reply, an answer or a timer."""
         waiting = self.calls.turns_waiting + (0 if self._steps is None else self._steps.turns_waiting)
-        waiting += len({*self._commits.resting.values()})
-        return bool((self._ready and not self.paused) or self._threads.left_over) or len(self._busy) > waiting
+        waiting += len({*self._commits.blocked.values()})
+        return bool((self._ready and not self.paused) or self._threads.abandoned) or len(self._busy) > waiting
 
     @property
     def waiting(self) -> int:
         """Number of agents with a message that waits for its next attempt."""
-        return sum(1 for host in self.troubled() if host.next_retry() is not None)
+        return sum(1 for host in self.needing_attention() if host.next_retry() is not None)
 
     def running_in(self, task: asyncio.Task[Any] | None) -> tuple[str, str]:
         """The agent and handler that run in a task, or outside of tasks for None. Both are empty for other code.
@@ -232,16 +232,16 @@ class TurnScheduler(Part):
             return "", ""
         return agent, turn.handler_name
 
-    def troubled(self) -> list[AgentHost]:
+    def needing_attention(self) -> list[AgentHost]:
         """Return the agents that may have failed messages or open questions. Heartbeats scan only these."""
         if not self._running:
             return [runner.host for runner in self._runners.values()]
-        self._noted = {host: None for host in self._noted if _is_troubled(host)}
-        return [*(self._noted | dict.fromkeys(self._busy.values()))]
+        self._flagged = {host: None for host in self._flagged if _needs_attention(host)}
+        return [*(self._flagged | dict.fromkeys(self._busy.values()))]
 
-    def note(self, host: AgentHost) -> None:
-        """Include an agent in `troubled` for as long as it qualifies."""
-        self._noted[host] = None
+    def flag(self, host: AgentHost) -> None:
+        """Include an agent in `needing_attention` for as long as it qualifies."""
+        self._flagged[host] = None
 
     @property
     def timers_noted(self) -> int:
@@ -269,10 +269,10 @@ class TurnScheduler(Part):
         self.calls.threads.bind()
         # Hosts may already have messages: those for `on_start`, or a restored mailbox.
         self.mailbox_bytes = sum(len(data) for runner in self._runners.values() for _, data in runner.host.unhandled())
-        self._noted = {runner.host: None for runner in self._runners.values() if _is_troubled(runner.host)}
+        self._flagged = {runner.host: None for runner in self._runners.values() if _needs_attention(runner.host)}
         for runner in self._runners.values():
             self._take_signals(runner.host)
-            self._note_wake(runner)
+            self._schedule_wake(runner)
             self._enqueue(runner)
         self._listener.wake()
 
@@ -290,7 +290,7 @@ class TurnScheduler(Part):
                 size += len(data)
                 continue
             last = None
-            if envelope.version <= 0 and self.calls.around.takes_read(envelope):
+            if envelope.version <= 0 and self.calls.environment.takes_read(envelope):
                 continue
             runner = runners.get(envelope.target)
             if runner is None:
@@ -342,7 +342,7 @@ class TurnScheduler(Part):
         return task is None or task in self._worker_tasks
 
     def cut(self, epoch: int) -> None:
-        self.calls.look_for_circles()
+        self.calls.detect_deadlocks()
         self.touch_waiting()
         if self.suspects is not None:
             self.suspects.cut(epoch)
@@ -357,7 +357,7 @@ class TurnScheduler(Part):
         for runner in self._ready if self._running and not self.held else self._runners.values():
             if runner.host.mailbox or runner.host.retries or not (self._running and self.held):
                 runner.host.touch()
-        for host in self._threads.left_over:
+        for host in self._threads.abandoned:
             host.touch()
 
     def run(self) -> bool:
@@ -366,8 +366,8 @@ class TurnScheduler(Part):
         Returns:
             Whether there is more to run at once.
         """
-        if self._commits.resting:
-            self._commits.go_on()
+        if self._commits.blocked:
+            self._commits.unblock()
         if not self._running or self.paused:
             return False
         ready = self._ready
@@ -379,7 +379,7 @@ class TurnScheduler(Part):
                 self._sweep()
             while True:
                 if not ready:
-                    self._hand_in()
+                    self._flush_committed()
                     if not ready:
                         break
                 runner = ready.popleft()
@@ -393,8 +393,8 @@ class TurnScheduler(Part):
         finally:
             self._inline_agent = ""
             if self.suspects is not None:
-                self.suspects.rest()
-            self._hand_in()
+                self.suspects.clear_current()
+            self._flush_committed()
         self.slice_ns_max = max(self.slice_ns_max, stopwatch() - began)
         return bool(ready)
 
@@ -413,7 +413,7 @@ class TurnScheduler(Part):
             self._unlogged.append(turn)
         self._sends += turn.result.sends
 
-    def _hand_in(self) -> None:
+    def _flush_committed(self) -> None:
         """Give the messages of committed turns to the machine. That may deliver some to agents here."""
         # Log first: the machine holds back outgoing messages until their turns' records are durable.
         if self._unlogged:
@@ -475,11 +475,11 @@ class TurnScheduler(Part):
                 continue
             runner = self._runners[host.id] = self._runner_for(host)
             self.mailbox_bytes += sum(len(data) for _, data in host.unhandled())
-            self.note(host)
+            self.flag(host)
             # Agents may arrive during shutdown. Their timers must not fire after the final cut.
             if self._running:
                 self._take_signals(host)
-                self._note_wake(runner)
+                self._schedule_wake(runner)
                 self._enqueue(runner)
 
     def removed(self, hosts: Sequence[AgentHost]) -> None:
@@ -487,14 +487,14 @@ class TurnScheduler(Part):
         self.mailbox_bytes -= sum(len(data) for runner in runners for _, data in runner.host.unhandled())
         if not self._runners:
             self.mailbox_bytes = 0  # a restore has refilled the mailboxes since they were counted
-        self._set_aside(runners)
+        self._unschedule(runners)
         for runner in runners:
-            self._noted.pop(runner.host, None)
+            self._flagged.pop(runner.host, None)
 
     def drop(self, host: AgentHost) -> None:
         """Remove an agent with its messages, its timers and its running turn."""
         runner = self._runners.pop(host.id)
-        self._noted.pop(host, None)
+        self._flagged.pop(host, None)
         self.mailbox_bytes -= sum(len(data) for _, data in host.unhandled())
         if host.turn is not None:
             host.end_calls(host.turn.context, done=True)
@@ -517,12 +517,12 @@ class TurnScheduler(Part):
     def woken(self, host: AgentHost, mailbox_bytes: int) -> None:
         """Resume an agent whose state has been loaded. `mailbox_bytes` is its mailbox size before loading."""
         self.mailbox_bytes += sum(len(data) for _, data in host.mailbox) - mailbox_bytes
-        self.note(host)
+        self.flag(host)
         if host.beginning:
             host.away = None  # `on_restored` or a migration comes first, and may change what the turn does
         self._take_signals(host)
         if host.id not in self.held:
-            self._go_on(self._runners[host.id])
+            self._unblock(self._runners[host.id])
 
     def hold(self, shards: Shards) -> None:
         """Pause turns and timers in exactly these shards. Other shards that were held resume."""
@@ -530,12 +530,12 @@ class TurnScheduler(Part):
         freed = self.held - shards
         self.held = shards
         if stopped:
-            self._set_aside([runner for agent, runner in self._runners.items() if agent in stopped])
+            self._unschedule([runner for agent, runner in self._runners.items() if agent in stopped])
         for agent, runner in self._runners.items() if freed else ():
-            if agent in freed and runner.host not in self._threads.left_over:
-                self._go_on(runner)
+            if agent in freed and runner.host not in self._threads.abandoned:
+                self._unblock(runner)
 
-    def _set_aside(self, runners: Sequence[_Runner]) -> None:
+    def _unschedule(self, runners: Sequence[_Runner]) -> None:
         """Remove agents from the queue and the heap. They stay flagged as queued, so nothing enqueues them again."""
         aside = set(runners)
         if any(runner.queued for runner in runners):
@@ -549,11 +549,11 @@ class TurnScheduler(Part):
             runner.wake_at = 0
             runner.wakes.clear()
 
-    def at_work(self) -> set[str]:
+    def working_agents(self) -> set[str]:
         """Return the agents that have a running step, or a turn that is not merely waiting."""
         waiting = self.calls.agents_waiting()
         working = self._threads.agents()
-        waiting.update(host.id for host in self._commits.resting.values())
+        waiting.update(host.id for host in self._commits.blocked.values())
         if self._steps is not None:
             waiting |= self._steps.agents_waiting()
             working |= self._steps.agents_in_steps()
@@ -566,9 +566,9 @@ class TurnScheduler(Part):
                 del self._busy[worker]
                 worker.cancel()
                 host.turn.abandon()
-                self.note(host)
+                self.flag(host)
 
-    def put_away(self, hosts: Iterable[AgentHost]) -> None:
+    def suspend(self, hosts: Iterable[AgentHost]) -> None:
         """Suspend these agents' turns if they are only waiting. Each is replayed when its wait ends."""
         workers: dict[object, _Worker] = {}
         for host in hosts:
@@ -585,22 +585,22 @@ class TurnScheduler(Part):
             host.state.rollback()
             host.turn.abandon()
             self._threads.abandon(host)
-            if host in self._threads.left_over:
-                self._set_aside([runner])
+            if host in self._threads.abandoned:
+                self._unschedule([runner])
             host.away = host.slept_in = waits
             host.touch()
-            self.note(host)
-            self._note_wake(runner)
+            self.flag(host)
+            self._schedule_wake(runner)
             self.turns_put_away += 1
             if host.history is not None:
                 host.history.sleeps(host)
         self._listener.wake()
 
-    def bring_back(self, host: AgentHost) -> None:
+    def resume_suspended(self, host: AgentHost) -> None:
         """Replay a suspended turn, as soon as its agent is awake."""
         host.away = None
         host.touch()
-        self.look_at(host.id)
+        self.reschedule(host.id)
 
     @staticmethod
     def only_waits(host: AgentHost) -> bool:
@@ -609,7 +609,7 @@ class TurnScheduler(Part):
 
     def has_thread(self, host: AgentHost) -> bool:
         """Whether the blocking handler of an abandoned turn has not returned yet."""
-        return host in self._threads.left_over
+        return host in self._threads.abandoned
 
     def _runs_here(self, host: AgentHost) -> bool:
         runner = self._runners.get(host.id)
@@ -621,20 +621,20 @@ class TurnScheduler(Part):
         host.in_thread = self._threads.run
         runner = _Runner(host, self.times[host.id.partition("/")[0]])
         # Flagging an agent as queued keeps it out of the queue, so none of its turns starts.
-        runner.queued = host in self._threads.left_over or host.id in self.held or host.stored is not None
+        runner.queued = host in self._threads.abandoned or host.id in self.held or host.stored is not None
         return runner
 
     def _thread_ended(self, host: AgentHost) -> None:
         """The thread of an abandoned turn has ended, so its agent may resume."""
         runner = self._runners.get(host.id)
         if runner is not None and runner.host is host and host.id not in self.held:
-            self._go_on(runner)
+            self._unblock(runner)
         self._listener.wake()
 
-    def _go_on(self, runner: _Runner) -> None:
+    def _unblock(self, runner: _Runner) -> None:
         runner.queued = runner.host.stored is not None
         if self._running:
-            self._note_wake(runner)
+            self._schedule_wake(runner)
             self._enqueue(runner)
         self._listener.wake()
 
@@ -646,7 +646,7 @@ class TurnScheduler(Part):
             self._enqueue(runner)
             self._listener.wake()
 
-    def look_at(self, agent: AgentId) -> None:
+    def reschedule(self, agent: AgentId) -> None:
         """Reschedule an agent that was blocked and may now be able to run."""
         self._enqueue(self._runners[agent])
         self._listener.wake()
@@ -656,13 +656,13 @@ class TurnScheduler(Part):
         host = runner.host
         host.state.clock.touched[host.id] = None  # `host.touch()`, without the cost of a call
         if host.away is not None:
-            self._note_wake(runner)
+            self._schedule_wake(runner)
             if host.history is not None and len(host.away.messages) < len(host.mailbox) <= SLEEPING_MESSAGES_MAX:
                 host.away = replace(host.away, messages=without_bodies(host))
                 host.history.sleeps(host)
             return
         if host.carried is not None:
-            self._note_wake(runner)
+            self._schedule_wake(runner)
             return
         mailbox = host.mailbox
         stopwatch = self._stopwatch
@@ -681,7 +681,7 @@ class TurnScheduler(Part):
             if host.journals and mark_of(host, mailbox[0][0]) is not None:
                 has_run = self._cancelling.has_run(host, mailbox[0][0])
                 if has_run is None:
-                    self._go_on_when_read(runner, mailbox[0][0].turn_id)
+                    self._unblock_when_loaded(runner, mailbox[0][0].turn_id)
                     break
                 if not has_run:
                     self._cancelling.drop(host, [mailbox[0]])
@@ -697,7 +697,7 @@ class TurnScheduler(Part):
             if not (self._turn(runner, now) if suspect is None else self._turn_of_suspect(runner, now, suspect)):
                 break
             ended = stopwatch()
-            counts[(ended - lap).bit_length()] += 1  # `Times.add`, without the cost of a call
+            counts[(ended - lap).bit_length()] += 1  # `DurationHistogram.add`, without the cost of a call
             if (lap := ended) >= end:
                 more = True
                 break
@@ -706,7 +706,7 @@ class TurnScheduler(Part):
         runner.times.total += lap - began
         # Do this before the agent is queued again, so that timers fire even if it is never idle.
         if host.timers or host.wait_until or host.retries.held or host.parked is not None:
-            self._note_wake(runner)
+            self._schedule_wake(runner)
         if more:
             self._enqueue(runner)
 
@@ -717,7 +717,7 @@ class TurnScheduler(Part):
         turns = runner.host.turns
         assert suspects is not None, "crash detection is enabled"
         if suspect.guilty:
-            suspects.put_aside(suspect)
+            suspects.retire(suspect)
             self._not_handled(host, host.refuse(verdict(suspect.mark.deaths), suspect.mark.deaths, now))
             return True
         watch = suspects.watch(suspect, host, now)
@@ -761,10 +761,10 @@ class TurnScheduler(Part):
         try:
             try:
                 if host.journals:
-                    self._cancelling.begins(turn)
+                    self._cancelling.apply_pending(turn)
                 coroutine = variables.run(Turn.start if self._hooks is None else self._hooks.start, turn)
                 if coroutine is not None:
-                    self._hand_over(runner, turn, _Worker(coroutine, watched and watched[1]), variables)
+                    self._start_task(runner, turn, _Worker(coroutine, watched and watched[1]), variables)
                     return False
                 result = turn.commit(now)
             except EXITS as error:
@@ -791,8 +791,8 @@ class TurnScheduler(Part):
         if isinstance(outcome, DeadLettered):
             self.mailbox_bytes -= len(outcome.data)
         self.turns_failed += 1
-        self.note(host)
-        self._given_up(host, outcome)
+        self.flag(host)
+        self._report_final_failure(host, outcome)
 
     def _ends_participant(self, host: AgentHost, turn: Turn, error: BaseException) -> None:
         """Handle an exception that no failure policy may catch, such as a Rust panic or Ctrl-C."""
@@ -822,7 +822,7 @@ class TurnScheduler(Part):
         finally:
             run.commits = False
         if run.cancelled:
-            mark = tidied_mark(turn.envelope.turn_id)
+            mark = cleaned_up_mark(turn.envelope.turn_id)
             result = replace(result, steps=(*(step for step in result.steps if step.position != MARK), mark))
         run.after_commit()
         self.turns += 1
@@ -830,10 +830,10 @@ class TurnScheduler(Part):
         begin_next(host, turn, progress=progress)
         turn.began = self._clock.now()
         put_mark(host, turn.envelope.turn_id, mark)
-        run_of(turn.context).go_on()
-        self._cancelling.begins(turn)
+        run_of(turn.context).resume()
+        self._cancelling.apply_pending(turn)
         self.mailbox_bytes += len(turn.data) - size
-        self._context.copy().run(self._hand_in)
+        self._context.copy().run(self._flush_committed)
         self._listener.wake()
 
     def _committed(self, runner: _Runner, turn: Turn, result: TurnResult, *, so_far: bool = False) -> None:
@@ -848,27 +848,27 @@ class TurnScheduler(Part):
         if result.outputs:
             self._listener.outputs_emitted(runner.host, result.outputs)
         if result.timer_due is not None:
-            self._note_wake(runner)
+            self._schedule_wake(runner)
         for reason in result.epoch_requests:
             self._listener.epoch_wanted(reason)
         if turn.context.forgets:
             assert self.forget_agent is not None, "only agents on demand are forgotten"
-            self._hand_in()
+            self._flush_committed()
             self.forget_agent(runner.host)
 
     def _failed(self, runner: _Runner, turn: Turn, error: BaseException) -> None:
         if turn.context.run is not None and turn.context.run.too_early and self._postpone(runner, turn):
             return
-        if turn.context.run is not None and self._cancelling.ends(turn, error):
+        if turn.context.run is not None and self._cancelling.end_if_cancelled(turn, error):
             return
-        if self._cancelling.rejects(turn, error):
+        if self._cancelling.end_if_rejected(turn, error):
             return
         self.turns_failed += 1
         size = len(turn.data)
         now = self._clock.now()
         self.calls.attempt_failed(runner.host, error)
         outcome = turn.rollback(error, now)
-        self.note(runner.host)
+        self.flag(runner.host)
         # The message's size has changed, because it includes the attempt count.
         self.mailbox_bytes += len(turn.data) - size
         if isinstance(outcome, RetryAfter):
@@ -887,21 +887,21 @@ class TurnScheduler(Part):
                 # Participants start in any order, so a missing host is not a bug in the handler.
                 exc_info=None if isinstance(error, NoHost) else error,
             )
-            self._hand_in()
+            self._flush_committed()
             self._listener.turn_to_retry(turn.envelope, outcome)
             self.calls.to_retry(turn.envelope, outcome.reason)
-            self._note_wake(runner)
+            self._schedule_wake(runner)
             return
         log.info("agent %s: a turn failed: %s", runner.host.id, outcome.reason, exc_info=error)
         if isinstance(outcome, Parked):
             self._listener.turn_parked(outcome)
-            self._note_wake(runner)
+            self._schedule_wake(runner)
             return
         if isinstance(outcome, DeadLettered):
             self.mailbox_bytes -= len(outcome.data)
             if len(runner.host.letters) < TRACEBACKS_MAX:
                 outcome = replace(outcome, traceback=traceback_of(error))
-        self._given_up(runner.host, outcome)
+        self._report_final_failure(runner.host, outcome)
 
     def _postpone(self, runner: _Runner, turn: Turn) -> bool:
         """Rerun a turn once the effect ledger is loaded. Return False if its state cannot be rolled back."""
@@ -910,10 +910,10 @@ class TurnScheduler(Part):
         except Exception:  # noqa: BLE001 - a user's restore(): `Turn.rollback` stops the agent
             return False
         turn.abandon()
-        self._go_on_when_read(runner, turn.envelope.turn_id)
+        self._unblock_when_loaded(runner, turn.envelope.turn_id)
         return True
 
-    def _go_on_when_read(self, runner: _Runner, message: bytes) -> None:
+    def _unblock_when_loaded(self, runner: _Runner, message: bytes) -> None:
         host = runner.host
         steps = self._steps
         assert steps is not None, "only a ledger takes time"
@@ -921,22 +921,22 @@ class TurnScheduler(Part):
 
         async def resume() -> None:
             with contextlib.suppress(SnapshotError):  # this error shuts the participant down
-                await steps.trails.wait_earlier(host, message)
+                await steps.histories.wait_earlier(host, message)
                 if self._runners.get(host.id) is runner and host.id not in self.held:
-                    self._go_on(runner)
+                    self._unblock(runner)
 
         self._tasks.spawn(resume(), name=f"postponed turn of {host.id}", context=self._context.copy())
 
-    def _given_up(self, host: AgentHost, outcome: DeadLettered | Stopped) -> None:
+    def _report_final_failure(self, host: AgentHost, outcome: DeadLettered | Stopped) -> None:
         # Turns that committed before must come first in the log.
-        self._hand_in()
+        self._flush_committed()
         self._listener.turn_failed(outcome)
         if isinstance(outcome, DeadLettered) and outcome.message.is_call:
-            self.calls.given_up(host, outcome)
+            self.calls.dead_lettered(host, outcome)
 
     # --- time ---------------------------------------------------------------------------------------------------------
 
-    def _note_wake(self, runner: _Runner) -> None:
+    def _schedule_wake(self, runner: _Runner) -> None:
         """Set a wake-up for an agent's next timer or attempt."""
         at = runner.host.next_wake()
         # An agent in the queue needs no wake-up: this is called again after its turns.
@@ -959,9 +959,9 @@ class TurnScheduler(Part):
                 return
             self._timer.cancel()
         self._timer_at = at
-        self._timer = self._clock.call_at(at, self._time_came)
+        self._timer = self._clock.call_at(at, self._on_timer)
 
-    def _time_came(self) -> None:
+    def _on_timer(self) -> None:
         self._timer = None
         now = self._clock.now()
         wakes = self._wakes
@@ -972,12 +972,12 @@ class TurnScheduler(Part):
                 continue
             runner.wake_at = 0
             host = runner.host
-            host.ask_again(now)
+            host.resume_if_due(now)
             before = len(host.mailbox)
             if host.fire_timers(now):
                 self.mailbox_bytes += sum(len(host.mailbox[index][1]) for index in range(before, len(host.mailbox)))
             self._enqueue(runner)
-            self._note_wake(runner)
+            self._schedule_wake(runner)
         self._arm()
         self._listener.wake()
 
@@ -989,7 +989,7 @@ class TurnScheduler(Part):
 
     # --- turns that await ---------------------------------------------------------------------------------------------
 
-    def _hand_over(self, runner: _Runner, turn: Turn, worker: _Worker, variables: contextvars.Context) -> None:
+    def _start_task(self, runner: _Runner, turn: Turn, worker: _Worker, variables: contextvars.Context) -> None:
         self.loop_guard.install()
         if worker.unmark is None and self.suspects is not None:
             worker.unmark = self.suspects.awaits(turn.envelope)
@@ -997,7 +997,7 @@ class TurnScheduler(Part):
         worker.task = self._tasks.spawn(self._work(worker, runner, turn), name="agent turns", context=variables)
         turn.task = worker.task
         if turn.context.run is not None:
-            self._cancelling.begins(turn)
+            self._cancelling.apply_pending(turn)
         if (hooks := self._hooks) is not None:
             # A task that is cancelled before its first step runs none of its code.
             worker.task.add_done_callback(lambda _: hooks.end(turn, asyncio.CancelledError()), context=variables)
@@ -1037,7 +1037,7 @@ class TurnScheduler(Part):
             failure = turn.context.calls.broken or failure
         if failure is not None:
             self._failed(runner, turn, failure)
-        elif turn.context.run is None or not self._cancelling.ends(turn, None):
+        elif turn.context.run is None or not self._cancelling.end_if_cancelled(turn, None):
             try:
                 result = turn.commit(self._clock.now())
             except SystemExit as error:
@@ -1048,14 +1048,14 @@ class TurnScheduler(Part):
                 self.mailbox_bytes -= len(turn.data)
                 self.turns += 1
                 self._committed(runner, turn, result)
-        self._hand_in()
+        self._flush_committed()
         self._enqueue(runner)
         if runner.host.timers or runner.host.retries:
-            self._note_wake(runner)
+            self._schedule_wake(runner)
         self._listener.wake()
 
 
-def _is_troubled(host: AgentHost) -> bool:
+def _needs_attention(host: AgentHost) -> bool:
     # A previously failed or parked message may be anywhere in the mailbox.
     return bool(host.mailbox or host.retries or host.letters or host.dead or host.questions)
 

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from participant.agents.failures.deaths import RUNNING, Legacy, Mark
+from participant.agents.failures.deaths import RUNNING, CrashRecords, Mark
 from participant.runtime.persistence.disk.marks import Slot
 from protocol.errors import SnapshotError
 
@@ -38,10 +38,10 @@ class SharedMarks:
     def __init__(self, write: Callable[[bytes], None]) -> None:
         self._write = write
         self._marks: dict[_SharedSlot, Mark] = {}
-        self._rest = Legacy()
-        self._news = threading.Condition()
+        self._evidence = CrashRecords()
+        self._condition = threading.Condition()
         self._changes = self._taken = self._written = 0
-        self._writes = self._hurry = self._late = self._closed = False
+        self._writer_running = self._hurry = self._late = self._closed = False
 
     def take(self) -> Slot:
         """Allocate a slot for one mark."""
@@ -53,22 +53,22 @@ class SharedMarks:
 
     def close(self) -> None:
         """Stop writing. The stored marks remain for the agents' next hosts."""
-        with self._news:
+        with self._condition:
             self._closed = True
-            self._news.notify_all()
+            self._condition.notify_all()
 
-    def note(self, rest: Legacy, *, wait: bool) -> None:
+    def set_evidence(self, rest: CrashRecords, *, wait: bool) -> None:
         """Set the other crash evidence that is written with the marks, and optionally wait for the write."""
-        with self._news:
-            if wait or rest != self._rest:
-                self._rest = rest
+        with self._condition:
+            if wait or rest != self._evidence:
+                self._evidence = rest
                 self._changed()
             if wait:
                 self._wait_for(self._changes)
 
     def change(self, slot: _SharedSlot, mark: Mark | None) -> None:
         """Replace or remove a mark. If its turn is about to run, wait for the write."""
-        with self._news:
+        with self._condition:
             if mark == self._marks.get(slot):
                 return
             if mark is None:
@@ -81,14 +81,14 @@ class SharedMarks:
 
     def _changed(self) -> None:
         self._changes += 1
-        self._news.notify_all()
-        if not self._writes and not self._closed:
-            self._writes = True
+        self._condition.notify_all()
+        if not self._writer_running and not self._closed:
+            self._writer_running = True
             threading.Thread(target=self._keep_writing, name="participant-marks", daemon=True).start()
 
     def _wait_for(self, change: int) -> None:
         self._hurry |= change > self._taken
-        if not self._news.wait_for(lambda: self._written >= change or self._late or self._closed, _WRITE_SECONDS):
+        if not self._condition.wait_for(lambda: self._written >= change or self._late or self._closed, _WRITE_SECONDS):
             self._late = True
 
     def _keep_writing(self) -> None:
@@ -100,17 +100,17 @@ class SharedMarks:
                 self.close()
 
     def _next(self) -> bytes | None:
-        with self._news:
+        with self._condition:
             self._written = self._taken
             self._late = False
-            self._news.notify_all()
-            self._news.wait_for(lambda: self._hurry, _LINGER_SECONDS)
+            self._condition.notify_all()
+            self._condition.wait_for(lambda: self._hurry, _LINGER_SECONDS)
             if self._closed or self._changes == self._taken:
-                self._writes = False
+                self._writer_running = False
                 return None
             self._taken = self._changes
             self._hurry = False
-            legacy = msgspec.structs.replace(self._rest, marks=(*self._marks.values(),))
+            legacy = msgspec.structs.replace(self._evidence, marks=(*self._marks.values(),))
             return msgspec.msgpack.encode(legacy)
 
 

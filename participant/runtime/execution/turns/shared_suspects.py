@@ -2,7 +2,7 @@
 
 Recording every turn would cost a database commit each. So a worker is only *wary* for a while after it inherits agents
 from a failed worker: it records their next messages before handling them. If it dies too, those become suspects.
-`participant.agents.failures.deaths.Legacy` is the evidence that one worker leaves for the next.
+`participant.agents.failures.deaths.CrashRecords` is the evidence that one worker leaves for the next.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from participant.agents.failures.deaths import UNKNOWN, Legacy
+from participant.agents.failures.deaths import UNKNOWN, CrashRecords
 from participant.runtime.execution.turns.shared_marks import SharedMarks
 from participant.runtime.execution.turns.suspects import Suspect, Suspects, key_of
 from participant.runtime.persistence.disk.marks import FILE
@@ -45,7 +45,7 @@ class SharedSuspects(Suspects):
         self._shards = NO_SHARDS
         """The shards inherited from a failed worker. `_agents` has the inherited named agents."""
         self._wary_until = self._writes_left = 0
-        self._noted: set[bytes] = set()
+        self._recorded: set[bytes] = set()
 
     async def recover(self) -> None:
         """Count the death of the process whose log this one has replayed. Raises `StoreError`."""
@@ -60,7 +60,7 @@ class SharedSuspects(Suspects):
         if legacy.wary_ns or legacy.marks:
             await self._inherit(legacy, command.agents, command.shards)
 
-    async def _inherit(self, legacy: Legacy, agents: Iterable[str], shards: Shards) -> None:
+    async def _inherit(self, legacy: CrashRecords, agents: Iterable[str], shards: Shards) -> None:
         now = self._core.clock.now()
         added = False
         for mark in legacy.suspects():
@@ -76,20 +76,20 @@ class SharedSuspects(Suspects):
         self._shards |= shards
         self._wary_until = max(self._wary_until, now + legacy.wary_ns)
         self._writes_left = WARY_WRITES_MAX
-        await asyncio.to_thread(self._shared.note, self._rest(now), wait=True)
+        await asyncio.to_thread(self._shared.set_evidence, self._evidence(now), wait=True)
 
     def begins(self, message: Envelope, now: int) -> Suspect | None:
         """Like `Suspects.begins`, but may block the event loop on a database commit."""
         if now < self._wary_until and self._writes_left and self._is_inherited(message.target):
             key = key_of(message)
-            if key not in self._noted and key not in self._suspects:
+            if key not in self._recorded and key not in self._suspects:
                 self._writes_left -= 1
                 ahead = islice(self._core.roster.by_id[message.target].mailbox, _AHEAD)
-                self._noted = {
+                self._recorded = {
                     *islice(self._first_messages(), WARY_MESSAGES_MAX),
                     *(key_of(queued) for queued, _ in ahead),
                 }
-                self._shared.note(self._rest(now), wait=True)
+                self._shared.set_evidence(self._evidence(now), wait=True)
         return super().begins(message, now) if self._suspects else None
 
     def cut(self, epoch: int) -> None:
@@ -99,15 +99,15 @@ class SharedSuspects(Suspects):
             return
         now = self._core.clock.now()
         pending = {*self._first_messages()}
-        self._noted &= pending
+        self._recorded &= pending
         if now >= self._wary_until:
             for key, suspect in list(self._suspects.items()):
                 if key not in pending and suspect.watch is None:
                     self.turn_over(suspect, committed=True)
-            if not self._noted and not self._suspects:
+            if not self._recorded and not self._suspects:
                 self._agents = set()
                 self._shards = NO_SHARDS
-        self._shared.note(self._rest(now), wait=False)
+        self._shared.set_evidence(self._evidence(now), wait=False)
 
     def stop(self) -> None:
         """Stop writing first, so that the suspects stay stored for the agents' next host."""
@@ -121,12 +121,12 @@ class SharedSuspects(Suspects):
         hosts = self._core.roster.hosts
         return (key_of(host.mailbox[0][0]) for host in hosts if host.mailbox and self._is_inherited(host.id))
 
-    def _rest(self, now: int) -> Legacy:
-        return Legacy(noted=tuple(sorted(self._noted)), wary_ns=max(0, self._wary_until - now))
+    def _evidence(self, now: int) -> CrashRecords:
+        return CrashRecords(noted=tuple(sorted(self._recorded)), wary_ns=max(0, self._wary_until - now))
 
 
-def _decoded(data: bytes | None) -> Legacy:
+def _decoded(data: bytes | None) -> CrashRecords:
     try:
-        return msgspec.msgpack.decode(data or b"", type=Legacy)
+        return msgspec.msgpack.decode(data or b"", type=CrashRecords)
     except msgspec.MsgspecError:
-        return Legacy()  # losing the evidence only delays detection
+        return CrashRecords()  # losing the evidence only delays detection

@@ -76,7 +76,7 @@ class Suspects:
         self._isolation = Isolation((), UNKNOWN, 0)
         self._newest: Suspect | None = None
         """The running suspect that started last."""
-        self._put_aside: dict[Slot, set[int]] = {}
+        self._retired: dict[Slot, set[int]] = {}
         """Marks of guilty messages, each with the epochs that have its dead letter. Until one commits, a restart may
         bring the message back."""
 
@@ -90,7 +90,7 @@ class Suspects:
             )
 
     def begins(self, message: Envelope, now: int) -> Suspect | None:
-        """Return the suspect for a starting turn. If there is none, mark the turn as open until `rest`."""
+        """Return the suspect for a starting turn. If there is none, mark the turn as open until `clear_current`."""
         del now
         key = key_of(message) if message.source == message.target else message.id
         if self._suspects:
@@ -101,7 +101,7 @@ class Suspects:
         self._current.opened(key)
         return None
 
-    def rest(self) -> None:
+    def clear_current(self) -> None:
         """Clear the inline turn's mark at the end of a scheduler slice."""
         self._current.clear()
 
@@ -153,10 +153,10 @@ class Suspects:
             suspect.watch.end()
             self._stopped(suspect, State.NOT_BEGUN)
 
-    def put_aside(self, suspect: Suspect) -> None:
+    def retire(self, suspect: Suspect) -> None:
         """Retire a guilty message that was dead-lettered or stopped its agent. A manual retry will run it."""
         if self._remove(suspect):
-            self._put_aside[suspect.slot] = set()
+            self._retired[suspect.slot] = set()
 
     def ended_by(self, message: Envelope) -> None:
         """This message's turn has raised something that ends the participant. That counts as a death."""
@@ -166,13 +166,13 @@ class Suspects:
 
     def cut(self, epoch: int) -> None:
         """Record that this epoch contains all dead letters so far."""
-        for epochs in self._put_aside.values():
+        for epochs in self._retired.values():
             epochs.add(epoch)
 
     def committed(self, epoch: int) -> None:
         """Release the marks of this epoch's dead letters, which no restart can bring back."""
-        for slot in [slot for slot, epochs in self._put_aside.items() if epoch in epochs]:
-            del self._put_aside[slot]
+        for slot in [slot for slot, epochs in self._retired.items() if epoch in epochs]:
+            del self._retired[slot]
             self._marks.give_back(slot)
 
     def stop(self) -> None:

@@ -13,23 +13,23 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from participant import sinks
-from participant.hidden import demand_package
-from participant.runtime.base.plain_log import PLACES
+from participant.hidden import require_package
+from participant.runtime.base.plain_log import DATA_LOCATIONS
 from participant.runtime.base.threads import in_thread
 from participant.runtime.lifecycle.database_mode.address import hosts_of
 from participant.runtime.lifecycle.database_mode.settings import mint_id
 from participant.runtime.lifecycle.folder_mode.claim import describe_program
-from participant.runtime.network.connection.in_database import LeaderNews, WorkerControl
+from participant.runtime.network.connection.in_database import LeaderUpdates, WorkerControl
 from protocol.errors import ConfigError, StoreError
 from protocol.lazy import import_quickly
-from protocol.postgres.cluster import TABLES, VARIABLE, found_cluster, has_table, read_cluster
+from protocol.postgres.cluster import TABLES, VARIABLE, create_cluster, has_table, read_cluster
 from protocol.postgres.pool import Pool
 from protocol.postgres.statements import UNSAFE, loses_commits
 from protocol.restore.last_program import PROGRAM_NAME
 from protocol.settings import address_text
 from protocol.storage import open_store
 from protocol.storage.urls import is_same_store, shown, store_beside
-from protocol.system.disk_space import SERVER_AWAY, start_with_room
+from protocol.system.disk_space import SERVER_UNAVAILABLE, retry_startup
 from protocol.system.failpoints import arm_failpoints
 
 if TYPE_CHECKING:
@@ -83,16 +83,16 @@ class OpenDatabase:
         elif self._cluster is not None:
             # The old id now belongs to a recovery worker, or to another process with the same setting.
             self._config = replace(self._config, id=mint_id(self._given_id))
-        demand_package("coordinator", "certificate_ends")
+        require_package("coordinator", "certificate_expiry")
         arm_failpoints(os.environ, self._config.hosts)
-        return await start_with_room(asyncio.sleep, self._open, given_up)
+        return await retry_startup(asyncio.sleep, self._open, given_up)
 
     async def _open(self) -> ParticipantConfig:
         config = self._config
         with closing(await in_thread(partial(Pool, config.database, tables=TABLES))) as pool:
             cluster = self._cluster = await in_thread(self._join, pool)
             bound, known_as = await hosts_of(config, self._port, pool, cluster)
-        self._news = LeaderNews(cluster.trust(), cluster.authority)
+        self._news = LeaderUpdates(cluster.trust(), cluster.authority)
         self.coordinator = coordinator = await (await in_thread(import_quickly, _COORDINATOR)).start(
             config.database,
             cluster,
@@ -102,7 +102,7 @@ class OpenDatabase:
             port=self._port,
             tell=self._news.tell,
         )
-        PLACES.append(("--database", config.database))
+        DATA_LOCATIONS.append(("--database", config.database))
         if "durability" in self._named and coordinator.durability not in {"", config.durability}:
             raise ConfigError(
                 "durability",
@@ -131,7 +131,7 @@ class OpenDatabase:
             raise ConfigError(
                 VARIABLE, f"{problem}: name that database, or run `cleancut move` again if it was interrupted"
             )
-        cluster = cluster or self._found(pool, store)
+        cluster = cluster or self._create_cluster(pool, store)
         if self._cluster is not None and self._cluster.secret != cluster.secret:
             lost = f"{pool.where} has lost this worker's cluster, and has a new one"
             raise ConfigError("database", f"{lost}: stop all workers, and restore its dump into an empty database")
@@ -146,10 +146,10 @@ class OpenDatabase:
             raise ConfigError("store", f"{has}, not in {shown(store)}: leave store= out, or use `cleancut store move`")
         return cluster
 
-    def _found(self, pool: Pool, store: str) -> Cluster:
+    def _create_cluster(self, pool: Pool, store: str) -> Cluster:
         if self._cluster is not None:
             gone = f"it has lost the cluster {self._cluster.name}, and may be in the middle of a restore"
-            raise StoreError("open", pool.where, gone, errno_name=SERVER_AWAY)
+            raise StoreError("open", pool.where, gone, errno_name=SERVER_UNAVAILABLE)
         logs = has_table(pool, "cleancut_logs") and pool.run(
             "SELECT split_part(log, '/', 1) FROM cleancut_logs LIMIT 1"
         )
@@ -164,7 +164,7 @@ class OpenDatabase:
             raise ConfigError("database", f"{pool.where}: {loses_commits(unsafe)}")
         if store:
             open_store(store, self._config.cluster_name)  # Validate the URL before the cluster records it.
-        return found_cluster(pool, self._config.cluster, store)
+        return create_cluster(pool, self._config.cluster, store)
 
     async def describe(self, program: Program, beside_the_log: LocalFolder | None) -> None:
         """Save a description of the code for offline commands, and warn about sinks that write local files."""
@@ -184,7 +184,7 @@ class OpenDatabase:
         coordinator = self.coordinator
         self.coordinator = None
         if coordinator is not None:
-            PLACES.remove(("--database", self._config.database))
+            DATA_LOCATIONS.remove(("--database", self._config.database))
             await coordinator.close()
 
 

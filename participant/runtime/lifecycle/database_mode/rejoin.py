@@ -27,14 +27,14 @@ if TYPE_CHECKING:
 
     from participant.agents.streaming import Event
     from participant.runtime.api.calling.remote import Feed
-    from participant.runtime.base.news import News
+    from participant.runtime.base.notifier import Notifier
     from participant.runtime.lifecycle.driver import Driver
     from participant.runtime.shared.event_stream import EventStream
 
 log = logging.getLogger("cleancut.participant")
 
 T = TypeVar("T")
-_LOOK_SECONDS: Final = 0.1
+_POLL_SECONDS: Final = 0.1
 
 _PAUSE_SECONDS_MAX: Final = 10.0
 """The maximum backoff between rejoins. It is reset once a driver has run for this long."""
@@ -74,14 +74,14 @@ class Rejoin:
     def adopt(self, driver: Driver) -> None:
         """Call this before the driver starts."""
         self.driver = driver
-        driver.has_successor = self._ends
+        driver.has_successor = self._on_driver_end
 
     def started(self) -> None:
         """Call this after the driver has started."""
         self.driver.lifetime.check()
         self._since = self._clock()
 
-    def _ends(self, error: SnapshotError | None) -> bool:
+    def _on_driver_end(self, error: SnapshotError | None) -> bool:
         if self._joining is not None:
             return True  # its start raises the error
         is_ahead = isinstance(error, StoreError) and error.errno_name == SERVER_OLDER
@@ -97,7 +97,7 @@ class Rejoin:
             self._backoff.reset()
         self._replaced += 1
         self._lifetime.member.clear()
-        self._events.tell(Lost(reason=f"{self.driver.id} was replaced, and joins again: {error}"))
+        self._events.publish(Lost(reason=f"{self.driver.id} was replaced, and joins again: {error}"))
         self._joining = asyncio.create_task(self._join(), name="join again", context=self._context.copy())
         return True
 
@@ -154,17 +154,17 @@ class Rejoin:
     # --- what the program asks ----------------------------------------------------------------------------------------
 
     @property
-    def is_away(self) -> bool:
+    def is_rejoining(self) -> bool:
         """Whether the worker was replaced, and is no member again yet."""
         lifetime = self._lifetime
         return self._replaced > 0 and not lifetime.member.is_set() and not lifetime.ended.is_set()
 
-    async def again(self, operation: str, work: Callable[[float | None], Awaitable[T]], seconds: float | None) -> T:
+    async def retry(self, operation: str, work: Callable[[float | None], Awaitable[T]], seconds: float | None) -> T:
         """Retry idempotent `work` across rejoins until it completes. It receives the remaining seconds."""
         began = self._clock()
         left = seconds
         while True:
-            while self.is_away:
+            while self.is_rejoining:
                 try:
                     async with asyncio.timeout_at(None if seconds is None else began + seconds):
                         await self._lifetime.wait(self._lifetime.member)
@@ -182,7 +182,7 @@ class Rejoin:
                     raise
 
     async def ask(self, method: Callable[..., Awaitable[Any]], *arguments: object, **settings: Any) -> Any:  # noqa: ANN401 - the method's own
-        """Call a method of the participant with `again`."""
+        """Call a method of the participant with `retry`."""
         name = method.__name__
         defaults = method.__kwdefaults__ or {}
         tried = False
@@ -197,12 +197,12 @@ class Rejoin:
             tried = True
             return method(*arguments, **settings | ({} if seconds is None else {"timeout": seconds}))
 
-        result = await self.again(name, work, settings.get("timeout", defaults.get("timeout")))
+        result = await self.retry(name, work, settings.get("timeout", defaults.get("timeout")))
         return result._replace(duplicate=False) if minted and name == "ingest" and result.duplicate else result
 
 
 class RejoiningStream:
-    """The callbacks of a `Stream`, directed to the current driver. `options` are passed to `OutsideCaller.call`."""
+    """The callbacks of a `Stream`, directed to the current driver. `options` are passed to `ExternalCaller.call`."""
 
     def __init__(self, rejoin: Rejoin, agent: str, message: object, token: str, **options: Any) -> None:  # noqa: ANN401 - as said
         self._rejoin = rejoin
@@ -225,19 +225,19 @@ class RejoiningStream:
             how = self._how | {"seconds": seconds, "token": self._token}
             return driver.caller.call(self._agent, self._message, told=taken, feed=self._feed(driver), **how)
 
-        return await self._rejoin.again("call", work, self._how["seconds"])
+        return await self._rejoin.retry("call", work, self._how["seconds"])
 
-    async def read(self, request: bytes, after: str, seconds: float, news: News) -> list[Event] | None:
+    async def read(self, request: bytes, after: str, seconds: float, news: Notifier) -> list[Event] | None:
         """See `Stream`."""
 
         def work(_: object) -> Awaitable[list[Event] | None]:
             driver = self._rejoin.driver
             return driver.caller.read_stream(self._agent, self._feed(driver), request, after, seconds, news)
 
-        if seconds and self._rejoin.is_away:  # the call may reach its time limit before the worker is back
-            await news.wait(_LOOK_SECONDS)
+        if seconds and self._rejoin.is_rejoining:  # the call may reach its time limit before the worker is back
+            await news.wait(_POLL_SECONDS)
             return None
-        return await self._rejoin.again("call", work, None)
+        return await self._rejoin.retry("call", work, None)
 
     def close(self) -> None:
         """See `Stream`."""

@@ -52,7 +52,7 @@ def complete(
         raise ConfigError(setting, "must have the form postgresql://user:password@host:port/database")
     if folder is not None and database is not None:
         raise ConfigError("database", "cannot be combined with folder=: give one of them")
-    moved = None if folder is None else _leave_aside(NamedFolder(folder, also_moved=True))
+    moved = None if folder is None else _override_folder(NamedFolder(folder, also_moved=True))
     source = f"{VARIABLE}, which is set" if database is None else "database="
     for name, why in _IN_THE_DATABASE.items():
         if given[name]:
@@ -65,7 +65,7 @@ def complete(
     return given | {name: value for name, value in defaults.items() if not given[name]} | {"database": url}, moved
 
 
-def _leave_aside(folder: NamedFolder) -> Moved | None:
+def _override_folder(folder: NamedFolder) -> Moved | None:
     """Let the variable override a folder, unless it has unmigrated data: fresh agents would repeat their steps."""
     if (described := folder.read()) and not described.get("moved_to"):
         raise ConfigError(

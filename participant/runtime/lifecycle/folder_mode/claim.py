@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final
 from participant.agents.persistence.history import redactor_of
 from protocol.errors import ConfigError
 from protocol.restore.last_program import LastProgram, write_last_program
-from protocol.system.folder import COORDINATOR_NAME, STORE_NAME, FolderLock, begin_folder, how_to_grow
+from protocol.system.folder import COORDINATOR_NAME, STORE_NAME, FolderLock, how_to_grow, initialize_folder
 from protocol.system.fsync import sync
 
 if TYPE_CHECKING:
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 _WEB_WORKERS: Final = "A process that only talks to the agents, as a web worker does, needs only Client(folder=...)"
 _DYING_SECONDS: Final = 0.5
 """A process that was just killed keeps its lock until the system has freed its memory."""
-_LOOK_SECONDS: Final = 0.01
+_POLL_SECONDS: Final = 0.01
 
 
 class FolderInUse(ConfigError):
@@ -35,10 +35,10 @@ async def lock(folder: NamedFolder) -> FolderLock:
     """
     folder.path.mkdir(mode=0o700, parents=True, exist_ok=True)
     wanted = FolderLock(folder.path)
-    for _ in range(round(_DYING_SECONDS / _LOOK_SECONDS)):
+    for _ in range(round(_DYING_SECONDS / _POLL_SECONDS)):
         if wanted.acquire():
             return wanted
-        await asyncio.sleep(_LOOK_SECONDS)
+        await asyncio.sleep(_POLL_SECONDS)
     advice = how_to_grow(folder.path) if folder.alone else "give each further participant a name of its own with id="
     raise FolderInUse("folder", f"{folder.path} is in use by {wanted.holder}; {advice}. {_WEB_WORKERS}")
 
@@ -63,7 +63,7 @@ def set_up(folder: NamedFolder, config: ParticipantConfig, program: Program) -> 
                 setting, f"{path} belongs to {key} {described.get(key)}, not {value}; {how_to_grow(path)}"
             )
     if not described:
-        begin_folder(path, config.cluster, config.id)
+        initialize_folder(path, config.cluster, config.id)
     for name in (STORE_NAME, COORDINATOR_NAME):
         (path / name).mkdir(mode=0o700, exist_ok=True)
     sync(path)

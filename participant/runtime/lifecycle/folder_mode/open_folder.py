@@ -7,15 +7,15 @@ import logging
 from contextlib import AsyncExitStack, aclosing
 from typing import TYPE_CHECKING, Final
 
-from participant.hidden import demand_package
+from participant.hidden import require_package
 from participant.machine.events import EpochWanted
-from participant.runtime.base.plain_log import PLACES
+from participant.runtime.base.plain_log import DATA_LOCATIONS
 from participant.runtime.lifecycle.folder_mode.claim import FolderInUse, lock, set_up
 from participant.runtime.network.connection.local import LocalControl
 from participant.runtime.network.transports.memory import MemoryHub, MemoryTransport
 from protocol.errors import ConfigError, SnapshotError
 from protocol.lazy import import_quickly
-from protocol.system.disk_space import start_with_room
+from protocol.system.disk_space import retry_startup
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -68,18 +68,18 @@ class OpenFolder:
                 await self.close()
                 raise
 
-        await start_with_room(asyncio.sleep, attempt, given_up, meanwhile=(FolderInUse,))
+        await retry_startup(asyncio.sleep, attempt, given_up, meanwhile=(FolderInUse,))
 
     async def _open(self, config: ParticipantConfig, program: Program) -> None:
         folder = self._folder
-        PLACES.append(("--dir", str(folder.path)))
-        self._opened.callback(PLACES.remove, ("--dir", str(folder.path)))
+        DATA_LOCATIONS.append(("--dir", str(folder.path)))
+        self._opened.callback(DATA_LOCATIONS.remove, ("--dir", str(folder.path)))
         try:
             if self._exclusive:
                 self._opened.callback((await lock(folder)).release)
             if folder.alone:
                 await asyncio.to_thread(set_up, folder, config, program)
-                demand_package("coordinator", "certificate_ends")
+                require_package("coordinator", "certificate_expiry")
                 coordinator = await import_quickly(_COORDINATOR).start(folder.path, config.durability, self._port)
                 self._opened.push_async_callback(coordinator.close)
                 self._coordinator = coordinator
@@ -110,7 +110,7 @@ class OpenFolder:
         self._coordinator.add_metrics(driver.host_api.measure)
         driver.tasks.spawn(_first_epoch(driver), name="first epoch")
         if wait:
-            with driver.events.kept():
+            with driver.events.buffering():
                 await _wait_for_agents(driver)
             driver.lifetime.check()
 

@@ -26,7 +26,7 @@ from urllib.parse import urlsplit
 
 from participant.runtime.base.backoff import Backoff
 from participant.runtime.base.tasks import TaskSet
-from participant.runtime.network.connection.silence import outwait
+from participant.runtime.network.connection.silence import wait_for_pong_or_leader
 from participant.runtime.network.transports.websocket.framing import Closed
 from protocol.control.messages import (
     Consulted,
@@ -39,7 +39,7 @@ from protocol.control.messages import (
     decode_from_coordinator,
     encode_control,
 )
-from protocol.control.same_version import WAY_OUT
+from protocol.control.same_version import REMEDY
 from protocol.errors import ConfigError, FencedError, MalformedFrame, Refused, SnapshotError, printable
 from protocol.limits import CONTROL_BYTES_MAX, CONTROL_WAITING_MAX, HEARTBEAT_NS, LEASE_NS, RECONNECT_NS
 from protocol.system.failpoints import armed, fp
@@ -56,7 +56,7 @@ log = logging.getLogger("cleancut.participant.control")
 CONNECT_SECONDS: Final = 3.0
 REGISTER_SECONDS: Final = 10.0
 """Time limit for the answer to `Register`. An election may come in between."""
-LATER_SECONDS: Final = 3.0
+OUTAGE_BACKOFF_SECONDS: Final = 3.0
 """Maximum backoff between rounds during a long outage. A hung coordinator adds `CONNECT_SECONDS`. The sum must stay
 below the time that a new leader waits for participants: one lease plus `RECONNECT_NS`."""
 PING_SECONDS: Final = 1.0
@@ -197,7 +197,7 @@ class WebSocketDialer:
         if self._watch is not None:
             self._watch.cancel()
         socket = self._take_spare(url) or await self._open(url)
-        self._watch = self._tasks.spawn(self._cut_when_silent(socket, url), name="control pings")
+        self._watch = self._tasks.spawn(self._abort_when_silent(socket, url), name="control pings")
         return socket
 
     def _take_spare(self, url: str) -> WebSocket | None:
@@ -227,12 +227,12 @@ class WebSocketDialer:
                 raise ConnectionRefusedError(f"{error}: {hint}") from None
             raise
 
-    async def _cut_when_silent(self, socket: WebSocket, url: str) -> None:
+    async def _abort_when_silent(self, socket: WebSocket, url: str) -> None:
         pings = socket.pings(PING_SECONDS)
         while True:
-            await pings.silence()
-            self._spare = await outwait(pings, (url, *self._urls), self._open)
-            if not pings.heard:
+            await pings.wait_for_silence()
+            self._spare = await wait_for_pong_or_leader(pings, (url, *self._urls), self._open)
+            if not pings.received:
                 socket.abort()
                 return
 
@@ -276,7 +276,7 @@ class ControlClient:
         self._wake = asyncio.Event()
         self._drained = asyncio.Event()
         self._drained.set()
-        self._bound = False
+        self._registered = False
         """Whether the participant is registered on the current connection."""
         self._sent_at = 0.0
         self._id_taken_since: float | None = None
@@ -290,7 +290,7 @@ class ControlClient:
         self._tasks.spawn(self._stay_connected(), name="control")
 
     def send(self, message: FromParticipant) -> bool:
-        if not self._bound or len(self._outbox) >= CONTROL_WAITING_MAX:
+        if not self._registered or len(self._outbox) >= CONTROL_WAITING_MAX:
             self._counts["lost"] += 1
             return False
         self._put(message)
@@ -316,7 +316,7 @@ class ControlClient:
         self._wake.set()
 
     async def _stay_connected(self) -> None:
-        backoff = Backoff(first=0.05, most=1.0, later=LATER_SECONDS)
+        backoff = Backoff(first=0.05, most=1.0, later=OUTAGE_BACKOFF_SECONDS)
         attempt = 0
         unanswered = searched = 0
         leader_hint = ""
@@ -326,7 +326,7 @@ class ControlClient:
                 url = leader_hint or self.urls[attempt % len(self.urls)]
                 connections = self._counts["connections"]
                 try:
-                    leader_hint = await self._talk(url)
+                    leader_hint = await self._run_connection(url)
                     if unanswered >= len(self.urls):
                         backoff.reset()  # a coordinator answers again, so there will soon be a leader
                     unanswered = 0
@@ -334,7 +334,7 @@ class ControlClient:
                 except (OSError, TimeoutError, MalformedFrame) as error:
                     leader_hint = self._dialer.leader if isinstance(self._dialer, WebSocketDialer) else ""
                     unanswered += 1
-                    problem = problem_of(error)
+                    problem = describe_failure(error)
                 except SnapshotError as error:
                     self._end(error)
                     return
@@ -373,7 +373,7 @@ class ControlClient:
     def _may_follow(self, hint: str) -> bool:
         return hint.startswith("https://") or hint in self.urls or all(url.startswith("http://") for url in self.urls)
 
-    async def _talk(self, url: str) -> str:
+    async def _run_connection(self, url: str) -> str:
         """Connect to a coordinator, and exchange messages until the connection ends.
 
         Returns:
@@ -396,7 +396,7 @@ class ControlClient:
                 return self._refused(answer)
             if not isinstance(answer, Registered):
                 raise MalformedFrame(f"expected a response to Register, got {type(answer).__name__}")
-            await self._converse(socket, url, listener, answer)
+            await self._run_session(socket, url, listener, answer)
         finally:
             await self._hang_up(socket)
         return ""
@@ -406,14 +406,16 @@ class ControlClient:
             async with asyncio.timeout(1):
                 await socket.close()
 
-    async def _converse(self, socket: ControlSocket, url: str, listener: ControlListener, answer: Registered) -> None:
+    async def _run_session(
+        self, socket: ControlSocket, url: str, listener: ControlListener, answer: Registered
+    ) -> None:
         self._id_taken_since = None
         self._counts["connections"] += 1
         self._outbox.clear()
-        self._bound = True
+        self._registered = True
         self.leader = url
         writer = self._tasks.spawn(self._write(socket), name="control write")
-        beats = self._tasks.spawn(self._beat(listener, answer.lease_ns), name="control heartbeat")
+        beats = self._tasks.spawn(self._send_heartbeats(listener, answer.lease_ns), name="control heartbeat")
         try:
             message: FromCoordinator = answer
             while True:
@@ -430,7 +432,7 @@ class ControlClient:
                     raise FencedError(f"session {message.session} has ended: {message.reason}")
                 message = await self._receive(socket)
         finally:
-            self._bound = False
+            self._registered = False
             self.leader = ""
             writer.cancel()
             beats.cancel()
@@ -464,7 +466,7 @@ class ControlClient:
                         fp("restored.after_send")
                 self._drained.set()
 
-    async def _beat(self, listener: ControlListener, lease_ns: int) -> None:
+    async def _send_heartbeats(self, listener: ControlListener, lease_ns: int) -> None:
         interval = min(HEARTBEAT_NS, max(lease_ns, _NANOSECONDS // 100) // 4) / _NANOSECONDS
         loop = asyncio.get_running_loop()
         due = loop.time()
@@ -487,8 +489,8 @@ class ControlClient:
             case "full":
                 self._id_taken_since = None
                 raise ConnectionRefusedError(answer.sentence)
-            case "wrong-version" if WAY_OUT not in answer.sentence:  # Protocol version 1 includes no remedy.
-                raise Refused(answer.code, f"this participant speaks {answer.sentence}: {WAY_OUT}")
+            case "wrong-version" if REMEDY not in answer.sentence:  # Protocol version 1 includes no remedy.
+                raise Refused(answer.code, f"this participant speaks {answer.sentence}: {REMEDY}")
             case "durability":
                 remedy = "set the cluster's durability=; or omit it, pass local= and start while a coordinator runs"
                 raise Refused(answer.code, f"{answer.sentence}: {remedy}")
@@ -519,7 +521,7 @@ class ControlClient:
             self._end(Refused("internal", f"the control connection failed: {error!r}"))
 
 
-def problem_of(error: Exception) -> str:
+def describe_failure(error: Exception) -> str:
     """Describe why a coordinator could not be reached."""
     if isinstance(error, ssl.SSLCertVerificationError):
         return f"its certificate is not trusted ({error}); is ca_file the cluster's?"

@@ -10,8 +10,8 @@ import logging
 from typing import TYPE_CHECKING, Final
 
 from participant.runtime.base.backoff import Backoff
-from participant.runtime.network.connection.client import ControlClient, WebSocketDialer, problem_of
-from protocol.control.embedded import Whereabouts
+from participant.runtime.network.connection.client import ControlClient, WebSocketDialer, describe_failure
+from protocol.control.embedded import CoordinatorStatus
 from protocol.errors import MalformedFrame, SnapshotError
 from protocol.limits import LEAD_NS
 
@@ -26,36 +26,36 @@ _QUIET_SECONDS: Final = 2 * LEAD_NS / 1e9
 """How long the leader may be unreachable before a warning is logged. A normal failover takes less."""
 
 
-class LeaderNews:
+class LeaderUpdates:
     """The latest leader information from the worker's coordinator, for its participant and any recovery workers."""
 
     def __init__(self, tls: ssl.SSLContext | None = None, authority: str | None = None) -> None:
         self.tls = tls
         self.authority = authority
-        self.last = Whereabouts()
+        self.last = CoordinatorStatus()
         self.urls: list[str] = []
         """The URLs in `last`. Updated in place, because the monitor thread shares the list."""
         self._changed = asyncio.Event()
 
-    def tell(self, news: Whereabouts) -> None:
+    def tell(self, news: CoordinatorStatus) -> None:
         """Publish an update from the coordinator."""
         self.last = news
         self.urls[:] = news.urls
         self._changed.set()
         self._changed.clear()
 
-    async def wait_other(self, known: Whereabouts) -> None:
+    async def wait_for_change(self, known: CoordinatorStatus) -> None:
         """Wait for a leader or term other than the one in `known`, or for the coordinator to fail."""
         while not self.last.failure and not (self.last.leader and self.last[:2] != known[:2]):
             await self._changed.wait()
 
 
 class WorkerControl(ControlClient):
-    """A `ControlClient` that connects to the leader named by `LeaderNews`."""
+    """A `ControlClient` that connects to the leader named by `LeaderUpdates`."""
 
     of_workers = True
 
-    def __init__(self, news: LeaderNews, token: str, dialer: Dialer | None = None) -> None:
+    def __init__(self, news: LeaderUpdates, token: str, dialer: Dialer | None = None) -> None:
         dialer = dialer or WebSocketDialer(token, news.tls)
         super().__init__(coordinators=news.urls, token=token, tls=news.tls, dialer=dialer)
         self._news = news
@@ -64,7 +64,7 @@ class WorkerControl(ControlClient):
 
     @property
     def unready(self) -> tuple[str, ...]:
-        """See `Whereabouts.unready`."""
+        """See `CoordinatorStatus.unready`."""
         return self._news.last.unready
 
     def beside(self, token: str) -> WorkerControl:
@@ -72,23 +72,23 @@ class WorkerControl(ControlClient):
         return WorkerControl(self._news, token)
 
     async def _stay_connected(self) -> None:
-        known = Whereabouts()
+        known = CoordinatorStatus()
         async with self._dialer:
-            await self._news.wait_other(known)
+            await self._news.wait_for_change(known)
             while (known := self._news.last).failure is None:
-                connection_task = self._tasks.spawn(self._stay_with(known.leader), name="control")
-                await self._news.wait_other(known)
+                connection_task = self._tasks.spawn(self._stay_connected_to(known.leader), name="control")
+                await self._news.wait_for_change(known)
                 if connection_task.done():
                     return
-                was_bound = self._bound
+                was_bound = self._registered
                 connection_task.cancel()
                 await asyncio.wait({connection_task})
                 if was_bound:
                     self._lost("another term has begun")
-                await self._news.wait_other(Whereabouts())
+                await self._news.wait_for_change(CoordinatorStatus())
             self._end(known.failure)
 
-    async def _stay_with(self, url: str) -> None:
+    async def _stay_connected_to(self, url: str) -> None:
         backoff = Backoff(first=0.05, most=0.5)
         clock = asyncio.get_running_loop().time
         quiet_until = clock() + _QUIET_SECONDS
@@ -98,9 +98,9 @@ class WorkerControl(ControlClient):
             problem = "it has lost its lease, and the database names no other yet"
             advice = ""
             try:
-                await self._talk(url)
+                await self._run_connection(url)
             except (OSError, MalformedFrame) as error:
-                problem = problem_of(error)
+                problem = describe_failure(error)
                 advice = ". Workers must reach each other: see listen=, advertise= and http="
             except SnapshotError as error:
                 self._end(error)

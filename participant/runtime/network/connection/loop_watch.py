@@ -16,7 +16,7 @@ from time import monotonic
 from typing import TYPE_CHECKING, Final
 
 from participant.runtime.network.connection.monitor import MONITOR
-from participant.runtime.network.connection.watchdog import BUSY_SECONDS_MAX, NAMED_SECONDS, SILENT_SECONDS, Report
+from participant.runtime.network.connection.watchdog import ALERT_SECONDS, BUSY_SECONDS_MAX, SILENT_SECONDS, Report
 from protocol.control.alerts import one_line
 
 if TYPE_CHECKING:
@@ -27,10 +27,10 @@ log = logging.getLogger("cleancut.participant.loop")
 PULSE_SECONDS: Final = 0.2
 LATE_SECONDS: Final = 0.05
 """A timer delay above this means that the loop was blocked."""
-REST_SHARE: Final = 0.05
+COOLDOWN_SHARE: Final = 0.05
 """Length of the cooldown, as a fraction of the time that the loop was blocked."""
-REST_SECONDS_MIN: Final = 0.01
-REST_SECONDS_MAX: Final = 1.0
+COOLDOWN_SECONDS_MIN: Final = 0.01
+COOLDOWN_SECONDS_MAX: Final = 1.0
 CATCH_UP_SECONDS: Final = 1.0
 """How long the watchdog keeps reporting after the loop unblocks, while the participant processes its backlog."""
 REPEAT_SECONDS: Final = 60.0
@@ -80,7 +80,7 @@ class LoopWatch:
             message={"participant": participant, "boot_id": boot_id, "sentence": ""},
         )
         self._timer: asyncio.TimerHandle | None = None
-        self._rest: asyncio.TimerHandle | None = None
+        self._cooldown: asyncio.TimerHandle | None = None
         self._late_at = float("inf")
         self._ran_at = self._punctual_at = monotonic()
         self._busy_until = 0.0
@@ -92,40 +92,41 @@ class LoopWatch:
     def start(self) -> None:
         """Begin to watch."""
         self._pulse()
-        MONITOR.add(self._look)
+        MONITOR.add(self._check)
 
     def stop(self) -> None:
         """Stop watching."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer, self._late_at = None, float("inf")
-            MONITOR.remove(self._look)
+            MONITOR.remove(self._check)
 
     def resting(self) -> bool:
         """Whether new turns must wait for the cooldown."""
         if monotonic() > self._late_at:
             self._pulse()
-        return self._rest is not None
+        return self._cooldown is not None
 
     def _pulse(self) -> None:
         now = monotonic()
         if now <= self._late_at:
             self._punctual_at = now
-        elif self._rests and self._rest is None:
-            seconds = min(max((now - self._ran_at) * REST_SHARE, REST_SECONDS_MIN), REST_SECONDS_MAX)
-            self._rest = self._loop.call_later(seconds, self._rested)
+        elif self._rests and self._cooldown is None:
+            seconds = min(max((now - self._ran_at) * COOLDOWN_SHARE, COOLDOWN_SECONDS_MIN), COOLDOWN_SECONDS_MAX)
+            self._cooldown = self._loop.call_later(seconds, self._end_cooldown)
         if self._timer is not None:
             self._timer.cancel()
-        self._ran_at, self._late_at = now, now + PULSE_SECONDS + LATE_SECONDS
+        self._ran_at = now
+        self._late_at = now + PULSE_SECONDS + LATE_SECONDS
         self._timer = self._loop.call_later(PULSE_SECONDS, self._pulse)
 
-    def _rested(self) -> None:
-        self._rest = None
+    def _end_cooldown(self) -> None:
+        self._cooldown = None
         self._wake()
 
     # --- Called in the monitor thread
 
-    def _look(self) -> Report:
+    def _check(self) -> Report:
         now = monotonic()
         blocked_for = now - self._ran_at
         behind = now - self._punctual_at
@@ -136,12 +137,12 @@ class LoopWatch:
         if now >= self._busy_until:
             self._blocker = {}
             return self._free
-        if behind > NAMED_SECONDS and now > self._late_at:
+        if behind > ALERT_SECONDS and now > self._late_at:
             task = asyncio.current_task(self._loop)
             agent, handler = self._running(task)
             if agent:
                 self._name_blocker(agent, handler, behind, now)
-            elif blocked_for > NAMED_SECONDS and was_late:
+            elif blocked_for > ALERT_SECONDS and was_late:
                 # An overloaded machine causes short delays too, and a paused process is late for a single check.
                 self._name_blocker("", _describe(task), behind, now)
         report = self._free.copy()

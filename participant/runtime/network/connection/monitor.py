@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("cleancut.participant.loop")
 
-LOOK_SECONDS: Final = 0.2
+POLL_SECONDS: Final = 0.2
 RESTART_SECONDS: Final = 10.0
 """The shortest time between two attempts to replace a watchdog that has ended."""
 
@@ -33,8 +33,8 @@ class Monitor:
     def forget(self) -> None:
         """Reset all state. Also called in a forked child, which has neither the thread nor the watchdog."""
         self._lock = threading.Lock()
-        self._looks: list[Callable[[], watchdog.Report]] = []
-        self._over = threading.Event()
+        self._checks: list[Callable[[], watchdog.Report]] = []
+        self._stopped = threading.Event()
         self._child: subprocess.Popen[bytes] | None = None
         self._unwritten = b""
         self._failed_at = self._start_at = -RESTART_SECONDS
@@ -42,28 +42,30 @@ class Monitor:
     def add(self, check: Callable[[], watchdog.Report]) -> None:
         """Call this function several times a second from now on, and pass on what it reports."""
         with self._lock:
-            if not self._looks:
-                self._over = threading.Event()
-                threading.Thread(target=self._run, args=(self._over,), name="participant-monitor", daemon=True).start()
-            self._looks.append(check)
+            if not self._checks:
+                self._stopped = threading.Event()
+                threading.Thread(
+                    target=self._run, args=(self._stopped,), name="participant-monitor", daemon=True
+                ).start()
+            self._checks.append(check)
             # Report at once: the caller's next line may take the GIL for long.
             self._report()
 
     def remove(self, check: Callable[[], watchdog.Report]) -> None:
         """Undo `add`."""
         with self._lock:
-            self._looks = [other for other in self._looks if other != check]
-            if not self._looks:
-                self._over.set()
+            self._checks = [other for other in self._checks if other != check]
+            if not self._checks:
+                self._stopped.set()
             self._report()
 
     def _run(self, stopped: threading.Event) -> None:
-        while not stopped.wait(LOOK_SECONDS):
+        while not stopped.wait(POLL_SECONDS):
             with self._lock:
                 self._report()
 
     def _report(self) -> None:
-        reports = [report for check in self._looks if (report := check())["coordinators"]]
+        reports = [report for check in self._checks if (report := check())["coordinators"]]
         now = time.monotonic()
         if not reports:
             self._end_child()

@@ -19,13 +19,13 @@ if TYPE_CHECKING:
     from participant.runtime.base.pings import Pings
     from participant.runtime.network.transports.websocket.connection import WebSocket
 
-PATIENCE: Final = 5
+EXTRA_PONG_TIMEOUTS: Final = 5
 """Number of extra pong timeouts to wait if no other leader is found: 3 s in total."""
-AGAIN_SECONDS: Final = 0.25
+REDIAL_SECONDS: Final = 0.25
 """Delay before redialing a coordinator that is not the leader. An election may be in progress."""
 
 
-async def outwait(
+async def wait_for_pong_or_leader(
     pings: Pings, urls: Iterable[str], open_socket: Callable[[str], Awaitable[WebSocket]]
 ) -> tuple[str, WebSocket] | None:
     """Wait until the silent connection responds, a leader is found, or the timeout expires.
@@ -43,17 +43,17 @@ async def outwait(
                     leaders.append((url, socket))
                     return
                 socket.abort()
-            await asyncio.sleep(AGAIN_SECONDS)
+            await asyncio.sleep(REDIAL_SECONDS)
 
     async def until_heard() -> None:
-        for _ in range(PATIENCE):
+        for _ in range(EXTRA_PONG_TIMEOUTS):
             if await pings.answered():
                 return
 
     tasks = [asyncio.create_task(work) for work in (until_heard(), *map(until_it_leads, dict.fromkeys(urls)))]
     try:
         await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-        return leaders.pop() if leaders and not pings.heard else None
+        return leaders.pop() if leaders and not pings.received else None
     finally:
         for task in tasks:
             task.cancel()

@@ -22,11 +22,11 @@ from typing import TYPE_CHECKING, Final, TypedDict
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-TELL_SECONDS: Final = 0.3
+NOTIFY_SECONDS: Final = 0.3
 """Interval between notifications. Well below the one-second grace period after a closed connection."""
 SILENT_SECONDS: Final = 0.4
 """The parent is busy if it has written nothing for this long."""
-NAMED_SECONDS: Final = 1.0
+ALERT_SECONDS: Final = 1.0
 """Users are alerted when the loop is blocked for this long."""
 BUSY_SECONDS_MAX: Final = 3600.0
 """A process whose event loop is held for this long without a break counts as frozen. It may be in a deadlock."""
@@ -61,7 +61,7 @@ def is_stopped(pid: int) -> bool:
     return state.strip()[:1] in {b"", b"T", b"t", b"Z", b"X"}
 
 
-def tell(url: str, report: Report) -> None:
+def notify(url: str, report: Report) -> None:
     """Send a busy notification to one coordinator, which forwards it to the leader."""
     import http.client
     import ssl
@@ -94,7 +94,7 @@ class Watchdog:
 
     def __init__(self, parent: int) -> None:
         self._parent = parent
-        self._tellers: dict[str, threading.Thread] = {}
+        self._notifiers: dict[str, threading.Thread] = {}
         """One thread for each coordinator, so that one that hangs does not delay the others."""
 
     def run(self) -> None:
@@ -113,7 +113,7 @@ class Watchdog:
                     heard_at = time.monotonic()
             now = time.monotonic()
             if now >= due:
-                due = now + TELL_SECONDS
+                due = now + NOTIFY_SECONDS
                 self._pass_on(reports, now - heard_at)
 
     def _pass_on(self, reports: list[Report], silent: float) -> None:
@@ -122,18 +122,18 @@ class Watchdog:
             return
         by_url: dict[str, list[Report]] = {}
         for report in busy:
-            if silent > NAMED_SECONDS and not report["message"]["sentence"]:
+            if silent > ALERT_SECONDS and not report["message"]["sentence"]:
                 report["message"]["sentence"] = GIL_HELD
             for url in report["coordinators"]:
                 by_url.setdefault(url, []).append(report)
         for url, url_reports in by_url.items():
-            if url not in self._tellers or not self._tellers[url].is_alive():
-                self._tellers[url] = threading.Thread(target=self._tell_all, args=(url, url_reports), daemon=True)
-                self._tellers[url].start()
+            if url not in self._notifiers or not self._notifiers[url].is_alive():
+                self._notifiers[url] = threading.Thread(target=self._notify_all, args=(url, url_reports), daemon=True)
+                self._notifiers[url].start()
 
-    def _tell_all(self, url: str, reports: list[Report]) -> None:
+    def _notify_all(self, url: str, reports: list[Report]) -> None:
         for report in reports:
-            tell(url, report)
+            notify(url, report)
 
 
 if __name__ == "__main__":

@@ -122,7 +122,7 @@ def answer_challenge(keys: ChannelKeys, channel: ChannelId, hello: bytes, challe
     if len(opened.nonce) != NONCE_BYTES:
         raise MalformedFrame("handshake challenge has a nonce of the wrong length")
     if not hmac.compare_digest(_mac(keys, channel, b"accept", hello, opened.nonce), opened.mac):
-        raise ForgedFrame(f"{channel.target} does not know {_key_in_words(keys)}")
+        raise ForgedFrame(f"{channel.target} does not know {_describe_key(keys)}")
     return _mac(keys, channel, b"dial", hello, opened.nonce)
 
 
@@ -133,7 +133,7 @@ def check_proof(keys: ChannelKeys, channel: ChannelId, hello: bytes, nonce: byte
         ForgedFrame: The dialer does not know the secret.
     """
     if not hmac.compare_digest(_mac(keys, channel, b"dial", hello, nonce), proof):
-        raise ForgedFrame(f"a peer claiming to be {channel.source} does not know {_key_in_words(keys)}")
+        raise ForgedFrame(f"a peer claiming to be {channel.source} does not know {_describe_key(keys)}")
 
 
 def check_welcome(data: bytes) -> None:
@@ -146,7 +146,7 @@ def check_welcome(data: bytes) -> None:
         raise MalformedFrame("the peer sent no welcome message to complete the handshake")
 
 
-def _key_in_words(keys: ChannelKeys) -> str:
+def _describe_key(keys: ChannelKeys) -> str:
     return "the key with which it has registered" if keys.separate else "the secret of this cluster"
 
 

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 PIECE: Final = b"CLCP"
 _HEADER: Final = struct.Struct(">4sII")
 LARGE_BYTES: Final = 32 * KIB
-WHOLE_BYTES_MAX: Final = MIB + 4 * KIB
+UNFRAGMENTED_BYTES_MAX: Final = MIB + 4 * KIB
 """Larger frames are fragmented. Earlier versions support neither pieces nor larger frames."""
 _FAST_BYTES_PER_SECOND: Final = 16 * MIB
 _PAUSE_SECONDS_MAX: Final = 120.0
@@ -33,7 +33,7 @@ _NOTSENT_LOWAT: Final = getattr(socket, "TCP_NOTSENT_LOWAT", 25 if sys.platform 
 
 
 def keep_buffer_short(connection: Any) -> None:  # noqa: ANN401 - a socket, or asyncio's view of one
-    """Limit unsent data in the kernel's buffer, so that `Repeats` can measure how long a frame takes to send."""
+    """Limit unsent data in the kernel's buffer, so that `RetransmitThrottle` can measure a frame's send time."""
     if _NOTSENT_LOWAT is not None:
         with contextlib.suppress(OSError, AttributeError):  # without it, more copies are sent
             connection.setsockopt(socket.IPPROTO_TCP, _NOTSENT_LOWAT, 128 * KIB)
@@ -50,7 +50,7 @@ def pieces(frame: bytes, size: int) -> Iterator[bytes]:
         yield _HEADER.pack(PIECE, len(frame), offset) + view[offset : offset + step]
 
 
-class Joiner:
+class Reassembler:
     """Joins the pieces from one peer."""
 
     def __init__(self) -> None:
@@ -80,7 +80,7 @@ class _Copy:
     next_at: float = math.inf
 
 
-class Repeats:
+class RetransmitThrottle:
     """Throttles retransmissions of large frames to one peer.
 
     The channel resends a frame every few seconds until it is acknowledged, which could saturate a slow link. So a copy

@@ -39,8 +39,8 @@ from participant.runtime.base.tasks import TaskSet
 from participant.runtime.network.transports.large_frames import (
     LARGE_BYTES,
     PIECE,
-    Joiner,
-    Repeats,
+    Reassembler,
+    RetransmitThrottle,
     keep_buffer_short,
     pieces,
 )
@@ -164,8 +164,8 @@ class MqttTransport:
         self._started: asyncio.Future[None] | None = None
         self._greeted_at: dict[str, float] = {}
         self._size = PacketSize(f"{settings.host}:{settings.port}")
-        self._joiners: defaultdict[str, Joiner] = defaultdict(Joiner)
-        self._repeats: defaultdict[str, Repeats] = defaultdict(Repeats)
+        self._joiners: defaultdict[str, Reassembler] = defaultdict(Reassembler)
+        self._repeats: defaultdict[str, RetransmitThrottle] = defaultdict(RetransmitThrottle)
         self._written = self._confirmed = 0
         """Bytes of large frames on this connection, and how many of them came before a ping that was answered."""
         self._deaf = False
@@ -350,7 +350,7 @@ class MqttTransport:
                 pings: Pings = Pings(lambda: group.create_task(self._ping(client, pings)), PING_SECONDS)
                 group.create_task(self._fail_when_silent(client, pings), name="mqtt pings")
                 async for message in client.messages:
-                    pings.heard = True
+                    pings.received = True
                     for received in (message, *client.take_waiting()):
                         self._arrived(received)
         except* aiomqtt.MqttError as errors:
@@ -376,7 +376,7 @@ class MqttTransport:
     async def _ping(self, client: MqttClient, pings: Pings) -> None:
         written = self._written
         await self._round_trip(client)
-        pings.heard = True
+        pings.received = True
         self._confirmed = written
         self._check_rules(client)
 
@@ -398,11 +398,11 @@ class MqttTransport:
     async def _fail_when_silent(self, client: MqttClient, pings: Pings) -> None:
         clock = asyncio.get_running_loop().time
         while True:
-            await pings.silence()
+            await pings.wait_for_silence()
             # On a slow link the ping waits behind what we have sent, and its answer behind what arrives.
             end = clock() + seconds_for(min(self._written - self._confirmed, CHANNEL_WINDOW_BYTES))
             to_come = 0
-            while not pings.heard:
+            while not pings.received:
                 if clock() >= end and client.bytes_to_come == to_come:
                     raise aiomqtt.MqttError("no answer to a ping")
                 to_come = client.bytes_to_come
@@ -415,7 +415,7 @@ class MqttTransport:
             while self._outbox:
                 batch: list[tuple[str, bytes]] = []
                 large: list[tuple[str, bytes]] = []
-                payload_max = self._size.most
+                payload_max = self._size.payload_max
                 while self._outbox and len(batch) < PUBLISHED_AT_ONCE:
                     peer, frame = entry = self._outbox.popleft()
                     self._bytes_waiting -= len(frame)

@@ -12,7 +12,7 @@ import math
 from time import monotonic
 from typing import Final
 
-from participant.runtime.network.transports.large_frames import WHOLE_BYTES_MAX
+from participant.runtime.network.transports.large_frames import UNFRAGMENTED_BYTES_MAX
 from protocol.channels.frames import items_of
 from protocol.limits import KIB
 from protocol.system.slow_links import seconds_for
@@ -34,7 +34,7 @@ class PacketSize:
 
     def __init__(self, broker: str) -> None:
         self._broker = broker
-        self._named = self._lowered = WHOLE_BYTES_MAX
+        self._advertised = self._lowered = UNFRAGMENTED_BYTES_MAX
         self._lowered_until = self._probe_until = -math.inf
         self._probe = 0
         self._unprobed = 0
@@ -44,20 +44,20 @@ class PacketSize:
         self._warned = False
 
     @property
-    def most(self) -> int:
+    def payload_max(self) -> int:
         """The largest payload to send now."""
-        return min(self._named, self._lowered) if monotonic() < self._lowered_until else self._named
+        return min(self._advertised, self._lowered) if monotonic() < self._lowered_until else self._advertised
 
     def connected(self, packet_bytes: int | None) -> None:
         """Record a new connection and the Maximum Packet Size that the broker advertised."""
         self._proved = SMALL_BYTES
-        self._named = WHOLE_BYTES_MAX
+        self._advertised = UNFRAGMENTED_BYTES_MAX
         if packet_bytes:
-            self._named = min(WHOLE_BYTES_MAX, max(packet_bytes - _OVERHEAD_BYTES, packet_bytes // 2))
+            self._advertised = min(UNFRAGMENTED_BYTES_MAX, max(packet_bytes - _OVERHEAD_BYTES, packet_bytes // 2))
 
     def probe_for(self, peer: str, frame: bytes) -> tuple[bytes, ...]:
         """Return the probe payloads, if any, to publish to our own topic before this frame."""
-        size = min(len(frame), self.most)
+        size = min(len(frame), self.payload_max)
         if size <= self._proved or (items := items_of(frame)) is None:
             return ()
         if items > self._newest.get(peer, ()):
@@ -67,7 +67,7 @@ class PacketSize:
             self._unprobed = max(self._unprobed, size)
             return ()
         # Otherwise each new connection would probe the same small frame, and be closed for a larger one behind it.
-        size = min(max(size, self._unprobed), self.most)
+        size = min(max(size, self._unprobed), self.payload_max)
         self._unprobed = 0
         self._probe = size
         self._probe_until = monotonic() + _PROBE_SECONDS + 2 * seconds_for(size)

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Protocol, runtime_checkable
 from participant.runtime.base.part import Part
 from protocol.channels.addresses import without_key
 from protocol.control.alerts import UNREACHABLE_PEER, Alert
-from protocol.limits import ALERTS_LISTED_MAX, PEER_LOOK_NS, PEER_SILENT_LOOKS
+from protocol.limits import ALERTS_LISTED_MAX, PEER_CHECK_NS, PEER_SILENT_CHECKS
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -54,7 +54,7 @@ class PeerWatch(Part):
         self._clock = clock
         self._changed = changed
         self._peers: dict[str, Member] = {}
-        self._looks: dict[str, int] = {}
+        self._silent_polls: dict[str, int] = {}
         """Number of consecutive polls in which each peer was silent."""
         self._alerts: dict[str, Alert] = {}
         self._timer: Cancellable | None = None
@@ -66,9 +66,9 @@ class PeerWatch(Part):
         same = {
             peer for peer, member in self._peers.items() if peer in before and before[peer].session == member.session
         }
-        self._looks = {peer: count for peer, count in self._looks.items() if peer in same}
+        self._silent_polls = {peer: count for peer, count in self._silent_polls.items() if peer in same}
         self._alerts = {peer: alert for peer, alert in self._alerts.items() if peer in same}
-        self._look_later()
+        self._schedule_poll()
 
     def alerts(self) -> list[Alert]:
         """Return one alert per unreachable peer."""
@@ -80,17 +80,17 @@ class PeerWatch(Part):
         if self._timer is not None:
             self._timer.cancel()
 
-    def _look_later(self) -> None:
+    def _schedule_poll(self) -> None:
         if self._peers and self._timer is None:
-            self._timer = self._clock.call_at(self._clock.now() + PEER_LOOK_NS, self._look)
+            self._timer = self._clock.call_at(self._clock.now() + PEER_CHECK_NS, self._poll)
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         self._timer = None
-        self._look_later()
+        self._schedule_poll()
         silent = self._wire.silent_peers()
         before = self._alerts
-        self._looks = {peer: self._looks.get(peer, 0) + 1 for peer in silent if peer in self._peers}
-        gone = [peer for peer, count in self._looks.items() if count >= PEER_SILENT_LOOKS]
+        self._silent_polls = {peer: self._silent_polls.get(peer, 0) + 1 for peer in silent if peer in self._peers}
+        gone = [peer for peer, count in self._silent_polls.items() if count >= PEER_SILENT_CHECKS]
         self._alerts = {peer: self._alert(self._peers[peer], silent[peer]) for peer in gone}
         for peer in [peer for peer in gone if peer not in before][:ALERTS_LISTED_MAX]:
             log.warning("%s; messages between them wait", self._alerts[peer].detail)

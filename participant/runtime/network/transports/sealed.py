@@ -25,7 +25,7 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from participant.runtime.network.transports.peer_watch import Watched
-from participant.runtime.network.transports.shared_port import ServeRequests, Shares
+from participant.runtime.network.transports.shared_port import ServeRequests, SharesPort
 from protocol.channels.addresses import key_of, with_key, without_key
 from protocol.channels.frames import HEADER_BYTES
 from protocol.errors import ForgedFrame
@@ -119,7 +119,7 @@ class SealedTransport:
         return with_key(self.inner.address, self._keys.public, self._certificate)
 
     def share_port(self, serve: ServeRequests) -> None:
-        if isinstance(self.inner, Shares):
+        if isinstance(self.inner, SharesPort):
             from protocol.host_certificates import own_context
 
             self.tls, self._certificate = own_context()

@@ -33,7 +33,7 @@ class ServeRequests(Protocol):
 
 
 @runtime_checkable
-class Shares(Protocol):
+class SharesPort(Protocol):
     """A transport that has a port."""
 
     def share_port(self, serve: ServeRequests) -> None:
@@ -71,10 +71,10 @@ class SharedPort:
         with suppress(OSError):  # no more files can be opened
             if not self._closed:
                 self.unsorted.add(connected := transport.get_extra_info("socket").dup())
-                self._tasks.spawn(self._sort(connected), name="new connection")
+                self._tasks.spawn(self._dispatch(connected), name="new connection")
         transport.abort()
 
-    async def _sort(self, connected: socket.socket) -> None:
+    async def _dispatch(self, connected: socket.socket) -> None:
         try:
             async with asyncio.timeout(HTTP_IDLE_SECONDS / 3):
                 first = await _first_bytes(connected)

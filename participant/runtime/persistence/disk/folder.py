@@ -1,9 +1,9 @@
 """A participant's local folder, and the fencing of processes that share it.
 
 A participant that was declared dead may only be frozen while its successor runs on the same disk. The newer process has
-the higher `Life`, an (incarnation, session) pair. It takes ownership *before* reading the logs, by replacing the owner
-file. A writer checks ownership *after* each fsync, and only then acknowledges the write. So every acknowledged record
-is visible to the successor.
+the higher `WriterId`, an (incarnation, session) pair. It takes ownership *before* reading the logs, by replacing the
+owner file. A writer checks ownership *after* each fsync, and only then acknowledges the write. So every acknowledged
+record is visible to the successor.
 """
 
 from __future__ import annotations
@@ -18,9 +18,9 @@ from typing import TYPE_CHECKING, Final, Protocol
 
 import msgspec
 
-from participant.logs.parts import Life
+from participant.logs.parts import WriterId
 from participant.logs.segment import CorruptLog
-from participant.runtime.persistence.disk.belonging import FOLDER_WAY_OUT
+from participant.runtime.persistence.disk.cluster_ownership import FOLDER_REMEDY
 from protocol.data_format import DATA_FORMAT, too_new
 from protocol.errors import ConfigError, FencedError, StoreError
 from protocol.system.disk_space import DiskSpace
@@ -33,9 +33,18 @@ from protocol.system.temp_files import remove_old
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from participant.runtime.persistence.disk.belonging import Belonging
+    from participant.runtime.persistence.disk.cluster_ownership import ClusterOwnership
 
-__all__ = ["OWNER_NAME", "Elsewhere", "Life", "LocalFolder", "Owner", "elsewhere_of", "refuse_later", "store_error"]
+__all__ = [
+    "OWNER_NAME",
+    "LocalFolder",
+    "LogRedirect",
+    "Owner",
+    "WriterId",
+    "read_redirect",
+    "refuse_newer_format",
+    "store_error",
+]
 
 OWNER_NAME: Final = "owner.json"
 ASIDE_MAX: Final = 3
@@ -45,7 +54,7 @@ ASIDE_MAX: Final = 3
 class Owner(Protocol):
     """Knows who owns the local folder."""
 
-    def take_over(self, life: Life) -> None:
+    def take_over(self, life: WriterId) -> None:
         """Become the owner, or raise `FencedError`."""
         ...
 
@@ -54,10 +63,10 @@ class Owner(Protocol):
         ...
 
 
-class Owned(msgspec.Struct, frozen=True):
+class OwnerRecord(msgspec.Struct, frozen=True):
     """The content of the owner file."""
 
-    life: Life
+    life: WriterId
     format: int = DATA_FORMAT
     cluster: str = ""
     """The identity of the cluster that owns the folder, or "" if not recorded."""
@@ -71,7 +80,7 @@ class Owned(msgspec.Struct, frozen=True):
         return json.dumps(refusal | msgspec.structs.asdict(self)).encode()
 
 
-class Elsewhere(msgspec.Struct, frozen=True):
+class LogRedirect(msgspec.Struct, frozen=True):
     """Replaces the owner file's content when the log is in a database. Writing it fences the previous owner."""
 
     sentence: str = msgspec.field(name="incarnation")
@@ -79,13 +88,13 @@ class Elsewhere(msgspec.Struct, frozen=True):
     log: str
     move: str
     """Id of the ``cleancut log move`` that copied the log, or "" if the log was never in this folder."""
-    life: Life
+    life: WriterId
     """The last owner."""
     whole: bool
     """Whether the move is complete."""
 
     @classmethod
-    def of(cls, log: str, *, move: str = "", life: Life = Life(0, 0), whole: bool = True) -> Elsewhere:  # noqa: B008 - a tuple
+    def of(cls, log: str, *, move: str = "", life: WriterId = WriterId(0, 0), whole: bool = True) -> LogRedirect:  # noqa: B008 - a tuple
         """Create a redirect to the log at this location."""
         remedy = (
             "start the participant with log=, and give commands no --local" if whole else "finish `cleancut log move`"
@@ -93,15 +102,15 @@ class Elsewhere(msgspec.Struct, frozen=True):
         return cls(f"its log {'is in' if whole else 'is on its way to'} {log}: {remedy}", log, move, life, whole)
 
 
-def elsewhere_of(path: Path) -> Elsewhere | None:
+def read_redirect(path: Path) -> LogRedirect | None:
     """Read a folder's redirect to a log in a database, or return None if it has none."""
     try:
-        return msgspec.json.decode(read_small(path / OWNER_NAME), type=Elsewhere)
+        return msgspec.json.decode(read_small(path / OWNER_NAME), type=LogRedirect)
     except (OSError, ValueError, RecursionError, msgspec.MsgspecError):
         return None
 
 
-def refuse_later(path: Path) -> None:
+def refuse_newer_format(path: Path) -> None:
     """Raise `ConfigError` if a later version of Cleancut has written a participant's folder."""
     try:
         data_format = int(json.loads(read_small(path / OWNER_NAME))["format"])
@@ -124,7 +133,7 @@ class LocalFolder:
 
     in_database = False
     """The log and the files beside it are in PostgreSQL, and the next process may not find `path`."""
-    belonging: Belonging | None = None
+    belonging: ClusterOwnership | None = None
     """This process's cluster. If None, the folder's cluster is neither checked nor recorded."""
 
     def __init__(self, root: Path, participant: str) -> None:
@@ -136,7 +145,7 @@ class LocalFolder:
         self._owner: int | None = None
         self._inode = 0
         """Inode number of the open owner file. A different inode at its path means that we are fenced."""
-        self._life: Life | None = None
+        self._life: WriterId | None = None
         self._taking = threading.Lock()
         """Needed because several parts take the folder over, each in a thread of its own."""
         try:
@@ -208,12 +217,12 @@ class LocalFolder:
         except OSError as error:
             raise store_error("delete", str(self.path / without), error) from error
 
-    def highest(self) -> Life | None:
+    def highest(self) -> WriterId | None:
         """The newest process that has owned the folder; None: there was none. Raises as `owned`."""
         owned = self.owned()
         return None if owned is None else owned.life
 
-    def owned(self) -> Owned | None:
+    def owned(self) -> OwnerRecord | None:
         """The owner's file; None: there is none.
 
         Raises:
@@ -221,23 +230,23 @@ class LocalFolder:
             CorruptLog: It cannot be read.
             StoreError: The system's error, or the log is in a database.
         """
-        refuse_later(self.path)
+        refuse_newer_format(self.path)
         path = self._owner_path
         try:
             document = json.loads(read_small(path))
             if "format" not in document:
-                return Owned(Life(int(document["incarnation"]), int(document["session"])), format=1)
-            return msgspec.convert(document, Owned)
+                return OwnerRecord(WriterId(int(document["incarnation"]), int(document["session"])), format=1)
+            return msgspec.convert(document, OwnerRecord)
         except FileNotFoundError:
             return None
         except OSError as error:
             raise store_error("get", str(path), error) from error
         except (ValueError, KeyError, TypeError, OverflowError, RecursionError, msgspec.MsgspecError) as error:
-            if (note := elsewhere_of(self.path)) is not None:
+            if (note := read_redirect(self.path)) is not None:
                 raise StoreError("open", str(self.path), note.sentence) from None
             raise CorruptLog(str(path), 0, f"invalid content: {error}") from None
 
-    def take_over(self, life: Life) -> None:
+    def take_over(self, life: WriterId) -> None:
         """Become the owner of the folder, durably. The same process may call this again.
 
         Raises:
@@ -247,18 +256,18 @@ class LocalFolder:
         """
         with self._taking:
             # Each attempt looks for a newer owner first.
-            self.space.anew(self.path, partial(self._take_over, life))
+            self.space.retry_write(self.path, partial(self._take_over, life))
 
-    def _take_over(self, life: Life) -> None:
+    def _take_over(self, life: WriterId) -> None:
         # After two rollbacks in a row, a slow log may still be at the first when another has come to the second.
         if self._life is not None and life <= self._life:
             self._check()
             return
-        current = self.owned() or Owned(life)
-        new = Owned(life, current.format, current.cluster)
+        current = self.owned() or OwnerRecord(life)
+        new = OwnerRecord(life, current.format, current.cluster)
         if self.belonging is not None and (ours := self.belonging.owner):
-            self.belonging.demand({current.cluster} - {""}, "local", self.path, FOLDER_WAY_OUT, told=ours)
-            new = Owned(life, DATA_FORMAT, ours)
+            self.belonging.require_ours({current.cluster} - {""}, "local", self.path, FOLDER_REMEDY, told=ours)
+            new = OwnerRecord(life, DATA_FORMAT, ours)
         if life < current.life:
             raise self._fenced(life, current.life)
         data = new.encode()
@@ -300,7 +309,7 @@ class LocalFolder:
         if owner is not None:
             os.close(owner)
 
-    def _fenced(self, life: Life, highest: Life | None) -> FencedError:
+    def _fenced(self, life: WriterId, highest: WriterId | None) -> FencedError:
         other = (
             "somebody else" if highest is None else f"session {highest.session} of incarnation {highest.incarnation}"
         )

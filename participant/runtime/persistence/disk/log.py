@@ -1,6 +1,6 @@
 """A participant's write-ahead log of inputs, turns and steps (its three *parts*), with group commit.
 
-One thread writes to the storage backend (`LogHome`). While one batch is synced, the next is collected.
+One thread writes to the storage backend (`LogBackend`). While one batch is synced, the next is collected.
 
 ::
 
@@ -34,16 +34,16 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from participant.logs.parts import PartName, Stretch, WritesAtOnce
+from participant.logs.parts import PartName, RecordRun, WritesAtOnce
 from participant.runtime.base.asyncio_internals import may_have_ready_callbacks
-from participant.runtime.base.threads import PromptThread
+from participant.runtime.base.threads import LowLatencyThread
 from protocol.errors import FencedError, LimitExceeded, StoreError
 from protocol.limits import KIB, LOG_BATCH_TARGET_BYTES, LOG_RECORD_BYTES_MAX, LOG_UNSYNCED_SECONDS
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
-    from participant.logs.parts import Extent, Life, LogHome
+    from participant.logs.parts import Extent, LogBackend, WriterId
     from participant.logs.segment import Batch
 
 logger = logging.getLogger("cleancut.participant.log")
@@ -70,17 +70,17 @@ class _Batch:
         """The part, if any, whose earlier records this batch supersedes."""
         self.count = self.size = 0
 
-    def runs(self) -> dict[PartName, Stretch]:
+    def runs(self) -> dict[PartName, RecordRun]:
         runs = {}
         for part, (first, records) in self.records.items():
-            runs[part] = Stretch(first, len(records), b"".join(records), part is self.anew)
+            runs[part] = RecordRun(first, len(records), b"".join(records), part is self.anew)
         return runs
 
 
 class Log:
     """One log and its thread. Call its methods on the event loop."""
 
-    def __init__(self, home: LogHome) -> None:
+    def __init__(self, home: LogBackend) -> None:
         self.home = home
         self._at_once = home.write_at_once if isinstance(home, WritesAtOnce) else None
         self.inputs, self.turns, self.effects = self._parts = tuple(LogPart(self, name) for name in PartName)
@@ -89,14 +89,14 @@ class Log:
         self.has_turns = False
         """Whether turns are logged, in which case everything they send out of the process waits for the log."""
         self.syncs = 0
-        self._thread = PromptThread("cleancut log")
+        self._thread = LowLatencyThread("cleancut log")
         self._waiting: deque[_Batch] = deque()
         self._write_due = self._sync_due = False
         self._unsynced = 0
         """The number of the oldest write that no sync has followed; 0: there is none."""
         self._writes = 0
         self._sync_timer: asyncio.TimerHandle | None = None
-        self.syncing: dict[PartName, Stretch] = {}
+        self.syncing: dict[PartName, RecordRun] = {}
         """The records that the current write will make durable."""
         self.writing = False
         """Whether a write is scheduled or running. Driven by callbacks, which are cheaper than a task per batch."""
@@ -105,13 +105,13 @@ class Log:
 
     async def open(self) -> None:
         await asyncio.to_thread(self.home.open)
-        self._found()
+        self._load_positions()
 
-    async def begin(self, life: Life) -> None:
+    async def begin(self, life: WriterId) -> None:
         await asyncio.to_thread(self.home.begin, life)
-        self._found()
+        self._load_positions()
 
-    def _found(self) -> None:
+    def _load_positions(self) -> None:
         for part in self._parts:
             if not part.appended_bytes:
                 part.next = part.extent.next
@@ -207,7 +207,7 @@ class Log:
         self._thread.run(partial(self.home.write, runs, sync=sync), partial(self._step, self._returned, runs, sync))
         return True
 
-    def _returned(self, runs: dict[PartName, Stretch], sync: bool, write: asyncio.Future[None]) -> bool:  # noqa: FBT001
+    def _returned(self, runs: dict[PartName, RecordRun], sync: bool, write: asyncio.Future[None]) -> bool:  # noqa: FBT001
         write.result()
         self.syncing = {}
         self._written(runs, sync=sync)
@@ -222,7 +222,7 @@ class Log:
             waiting.clear()
             self._written(runs, sync=False)
 
-    def _written(self, runs: dict[PartName, Stretch], *, sync: bool) -> None:
+    def _written(self, runs: dict[PartName, RecordRun], *, sync: bool) -> None:
         for part, run in runs.items():
             self._parts[part].written = run.first + run.records_count - 1
         self._writes += 1
@@ -283,7 +283,7 @@ class LogPart:
         return self.log.home.extent(self._name)
 
     def read(self, after: int | None = None) -> Iterator[Batch]:
-        """See `LogHome.read`; None: all records. Blocks."""
+        """See `LogBackend.read`; None: all records. Blocks."""
         return self.log.home.read(self._name, self.extent.first - 1 if after is None else after)
 
     def append(self, *records: bytes, start: bool = True) -> int:
@@ -307,7 +307,7 @@ class LogPart:
                 self.log.start()
         return self.next - 1
 
-    def start_anew(self, records: Sequence[bytes], *, first: int | None = None) -> int:
+    def reset_with(self, records: Sequence[bytes], *, first: int | None = None) -> int:
         """Like `append`, but once these records are durable they supersede all older ones.
 
         Args:
@@ -362,7 +362,7 @@ class LogPart:
         if number > self.durable:
             await self._wait(number, sync=True)
 
-    async def keep(self, *records: bytes) -> None:
+    async def append_durably(self, *records: bytes) -> None:
         """Add records, and wait until they and all before them are durable. Raises as `append` and `wait_durable`."""
         if (number := self.append(*records, start=False)) > self.durable:
             await self._wait(number, sync=True, last=True)
@@ -390,7 +390,7 @@ class LogPart:
         return future
 
     async def drop(self, before: int) -> None:
-        """See `LogHome.drop`. Writing goes on meanwhile."""
+        """See `LogBackend.drop`. Writing goes on meanwhile."""
         if self.log.failure is not None:
             raise self.log.failure
         await asyncio.to_thread(self.log.home.drop, self._name, before)

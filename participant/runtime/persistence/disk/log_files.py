@@ -1,7 +1,7 @@
 """The disk backend of a participant's log: a folder of segment files (format: `participant.logs.recovery`).
 
-Segments interleave the log's three *parts*: inputs, turns and effects. Each part numbers its own records. A `Stretch`
-is a run of one part's records, a `Mark` is a position in a part, and a `Life` is a writer's (incarnation, session).
+Segments interleave the log's three *parts*: inputs, turns and effects. Each part numbers its own records. A `RecordRun`
+is a run of one part's records, a `Mark` is a position in a part, and a `WriterId` is a writer's (incarnation, session).
 
 Rules:
     * A record is acknowledged only after a successful fsync, followed by a check that we still own the folder.
@@ -29,7 +29,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 
-from participant.logs.parts import Extent, Life, PartName, Stretch
+from participant.logs.parts import Extent, PartName, RecordRun, WriterId
 from participant.logs.recovery import KIND, Segment, batch_of, contents_of, encode_runs, oldest_in, runs_of, segments_of
 from participant.logs.segment import (
     Batch,
@@ -58,7 +58,7 @@ if TYPE_CHECKING:
 SEGMENT_BYTES: Final = LOG_SEGMENT_BYTES
 _DRAFT: Final = ".draft"
 """File name suffix of a rewritten segment until it replaces the original."""
-_LOOKS_MAX: Final = 100
+_RESCANS_MAX: Final = 100
 """Maximum number of times that a reader retries because the writer replaced a segment."""
 
 
@@ -85,7 +85,7 @@ def input_segment_bytes(bytes_max: int) -> int:
     return max(64 * KIB, min(LOG_SEGMENT_BYTES, bytes_max // 16))
 
 
-def home_in(folder: LocalFolder, identity: LogIdentity, input_bytes_max: int = INPUT_LOG_BYTES_MAX) -> LogFiles:
+def log_files_in(folder: LocalFolder, identity: LogIdentity, input_bytes_max: int = INPUT_LOG_BYTES_MAX) -> LogFiles:
     """The log in a participant's folder."""
     return LogFiles(
         folder.files(LOG_NAME),
@@ -98,7 +98,7 @@ def home_in(folder: LocalFolder, identity: LogIdentity, input_bytes_max: int = I
 
 
 class LogFiles:
-    """`LogHome` in a folder.
+    """`LogBackend` in a folder.
 
     Args:
         files: The log's folder.
@@ -122,7 +122,7 @@ class LogFiles:
         now: Callable[[], int] = time_ns,
     ) -> None:
         self._files = files
-        self._tidying = tidying or files
+        self._nonwaiting_files = tidying or files
         self.where = files.where
         self._identity = identity
         self._owner = owner
@@ -132,7 +132,7 @@ class LogFiles:
         self._lock = threading.RLock()
         """Held while the fields below change, and while a segment is fetched or replaced."""
         self._dropping = threading.Lock()
-        self._life: Life | None = None
+        self._life: WriterId | None = None
         self._segments: list[Segment] = []
         self._leftovers: list[str] = []
         self._floors = [Mark()] * len(PartName)
@@ -147,13 +147,13 @@ class LogFiles:
         """Effect records of the newest segment at startup, which the effect ledger reads after the first write."""
         self._verified: dict[tuple[Segment, Segment | None], Contents] = {}
         """Older segments cached during startup, so that each is verified once instead of once per part."""
-        self._verified_room = LOG_SEGMENT_BYTES
+        self._verified_capacity = LOG_SEGMENT_BYTES
         """Remaining capacity of `_verified`, in bytes."""
         self._damage: dict[PartName, CorruptLog] = {}
         """The parts that are corrupt in the newest segment."""
-        self._writes_as: Life | None = None
+        self._writes_as: WriterId | None = None
         """The writer that started the current segment, or None if the next batch needs a new segment."""
-        self._unsynced: list[Mapping[PartName, Stretch]] = []
+        self._unsynced: list[Mapping[PartName, RecordRun]] = []
         self._written: list[End] = []
         """End positions of the `_unsynced` batches that are already in the file."""
         self._fault: OSError | None = None
@@ -164,9 +164,9 @@ class LogFiles:
     def open(self) -> None:
         with self._lock, self._errors("get"):
             if self._life is None:
-                self._look()
+                self._scan()
 
-    def begin(self, life: Life) -> None:
+    def begin(self, life: WriterId) -> None:
         if self._owner is not None:
             self._owner.take_over(life)
         with self._lock, self._errors("get"):
@@ -174,22 +174,22 @@ class LogFiles:
                 # Without its draft, an earlier process that is about to replace a segment cannot do so any more.
                 if drafts := [name for name in self._files.names() if name.endswith(_DRAFT)]:
                     self._files.remove(drafts)
-                self._look()
+                self._scan()
                 if self._segments:
                     self._files.sync(self._segments[-1].name)
             self._life = max(life, self._life or life)
 
-    def _look(self) -> None:
-        for _ in range(_LOOKS_MAX):
+    def _scan(self) -> None:
+        for _ in range(_RESCANS_MAX):
             names = self._files.names()
             try:
-                return self._look_at(names)
+                return self._scan_segments(names)
             except (FileNotFoundError, CorruptLog) as error:
                 if isinstance(error, CorruptLog) and names == self._files.names():
                     raise
-        return self._look_at(self._files.names())
+        return self._scan_segments(self._files.names())
 
-    def _look_at(self, names: list[str]) -> None:
+    def _scan_segments(self, names: list[str]) -> None:
         segments = segments_of(names, self._files.read_head, self._identity, self.where)
         if not segments:
             return
@@ -229,7 +229,7 @@ class LogFiles:
         return Extent(floor.first, end.first, end.offset - floor.offset, part in self._damage)
 
     def read(self, part: PartName, after: int, before: int | None = None) -> Iterator[Batch]:
-        """See `LogHome.read`. It goes segment by segment, and gives no record from `before` on.
+        """See `LogBackend.read`. It goes segment by segment, and gives no record from `before` on.
 
         A drop may join a segment that was read with one that was not. Each record still comes once.
         """
@@ -253,9 +253,9 @@ class LogFiles:
                 try:
                     contents = self._kept_effects(span, part) or self._contents(span)
                 except FileNotFoundError:
-                    if self._life is not None or (retries := retries + 1) > _LOOKS_MAX:
+                    if self._life is not None or (retries := retries + 1) > _RESCANS_MAX:
                         raise
-                    self._look()
+                    self._scan()
                     continue
             for run in self._runs(span, contents(), part):
                 if (batch := batch_of(run, after, before)) is not None:
@@ -264,7 +264,7 @@ class LogFiles:
         if part is PartName.EFFECTS:
             # Startup reads the effects last, so the cache is no longer needed.
             self._verified = {}
-            self._verified_room = 0
+            self._verified_capacity = 0
 
     def beginnings(self, part: PartName) -> list[int]:
         """The number of a part's first record in each segment that has some."""
@@ -289,8 +289,8 @@ class LogFiles:
             return lambda: known
         data = self._fetch(segment)
         size = self._end.size
-        cacheable = following is not None and len(data) <= self._verified_room
-        self._verified_room -= cacheable * len(data)
+        cacheable = following is not None and len(data) <= self._verified_capacity
+        self._verified_capacity -= cacheable * len(data)
 
         def decode() -> Contents:
             contents = contents_of(data, segment, size, following, f"{self.where}/{segment.name}")
@@ -309,31 +309,31 @@ class LogFiles:
         recorded_end = span.following and (span.following.header.size, span.following.header.chain)
         return (lambda: kept) if recorded_end == (kept.end.size, kept.end.chain) else None
 
-    def _runs(self, span: _Span, contents: Contents, part: PartName) -> Iterator[Stretch]:
+    def _runs(self, span: _Span, contents: Contents, part: PartName) -> Iterator[RecordRun]:
         name, header, _ = span.segment
         return runs_of(contents, part, header.marks[part].first, span.ends[part].first, f"{self.where}/{name}")
 
     # --- writing ------------------------------------------------------------------------------------------------------
 
-    def write(self, runs: Mapping[PartName, Stretch], *, sync: bool) -> None:
-        """See `LogHome.write`. Raises `LogPoisoned`."""
+    def write(self, runs: Mapping[PartName, RecordRun], *, sync: bool) -> None:
+        """See `LogBackend.write`. Raises `LogPoisoned`."""
         if runs:
             self._unsynced.append(runs)
         try:
-            self._files.space.anew(self.where, lambda: self._attempt(sync=sync))
+            self._files.space.retry_write(self.where, lambda: self._attempt(sync=sync))
             # Check after the sync: a successor that takes over later is then certain to read these records.
             if self._owner is not None and sync:
-                self._files.space.anew(self.where, self._owner.check)
+                self._files.space.retry_write(self.where, self._owner.check)
         except FileExistsError as error:
             raise self._overtaken() from error
         except (OSError, StoreError) as error:
             raise self._poisoned(error) from error
 
-    def write_at_once(self, runs: Mapping[PartName, Stretch]) -> bool:
+    def write_at_once(self, runs: Mapping[PartName, RecordRun]) -> bool:
         if self._fault is not None or not self._fits(runs):
             return False
         try:
-            self._append(self._tidying, runs)
+            self._append(self._nonwaiting_files, runs)
         except OSError as error:
             self._fault = error
             return False
@@ -361,12 +361,12 @@ class LogFiles:
             else:
                 self._before_append()
                 self._sync()
-                self._tidying.close()  # `write_at_once` must not keep a file open that may be dropped
+                self._nonwaiting_files.close()  # `write_at_once` must not keep a file open that may be dropped
                 self._begin_segment(runs)
         if sync:
             self._sync()
 
-    def _fits(self, runs: Mapping[PartName, Stretch]) -> bool:
+    def _fits(self, runs: Mapping[PartName, RecordRun]) -> bool:
         """Whether the newest segment takes these records."""
         if self._writes_as is None or self._writes_as != self._life or True in [run.anew for run in runs.values()]:
             return False
@@ -379,7 +379,7 @@ class LogFiles:
         """Trigger the failpoint shared by appends and by the first batch of a new segment."""
         fp("log.before_append")
 
-    def _append(self, files: Files, runs: Mapping[PartName, Stretch]) -> None:
+    def _append(self, files: Files, runs: Mapping[PartName, RecordRun]) -> None:
         self._before_append()
         end = self._written[-1] if self._written else self._end
         batch, new_end = encode_batch(end, encode_runs(runs), self._now(), synced=not self._written)
@@ -403,7 +403,7 @@ class LogFiles:
         self._unsynced = self._unsynced[batches:]
         self._written = []
 
-    def _begin_segment(self, runs: Mapping[PartName, Stretch]) -> None:
+    def _begin_segment(self, runs: Mapping[PartName, RecordRun]) -> None:
         life = self._life
         ordinal = self._ordinal + 1
         assert life is not None, "begin comes first"
@@ -470,12 +470,12 @@ class LogFiles:
     # --- dropping -----------------------------------------------------------------------------------------------------
 
     def drop(self, part: PartName, before: int) -> None:
-        """See `LogHome.drop`. The newest segment always stays. What fails is done the next time."""
+        """See `LogBackend.drop`. The newest segment always stays. What fails is done the next time."""
         with self._dropping, self._errors("delete"):
             self._check_owner()
             with self._lock:
                 self._verified = {}
-                self._verified_room = 0
+                self._verified_capacity = 0
                 sealed = list(self._spans())[:-1]
                 start = self._floors[part].start
                 for span in sealed:
@@ -488,9 +488,9 @@ class LogFiles:
                 starts = [floor.start for floor in self._floors]
             self._remove_leftovers()
             damage = None
-            for spans in self._to_write_again(sealed, starts):
+            for spans in self._compaction_groups(sealed, starts):
                 try:
-                    self._write_again(spans, starts)
+                    self._compact(spans, starts)
                 except CorruptLog as error:
                     damage = error  # Compact the remaining segments first.
             self._remove_leftovers()
@@ -499,11 +499,11 @@ class LogFiles:
 
     def _remove_leftovers(self) -> None:
         if self._leftovers:
-            self._tidying.remove(())  # Syncs the folder: their replacement must be durable first.
-            self._tidying.remove(self._leftovers)
+            self._nonwaiting_files.remove(())  # Syncs the folder: their replacement must be durable first.
+            self._nonwaiting_files.remove(self._leftovers)
             self._leftovers = []
 
-    def _to_write_again(self, sealed: list[_Span], starts: list[int]) -> list[list[_Span]]:
+    def _compaction_groups(self, sealed: list[_Span], starts: list[int]) -> list[list[_Span]]:
         """Return the segments that contain dropped records, in groups that are each merged into one segment."""
         groups: list[list[_Span]] = []
         group: list[_Span] = []
@@ -520,7 +520,7 @@ class LogFiles:
                 groups.append(group)
         return groups
 
-    def _write_again(self, spans: list[_Span], starts: list[int]) -> None:
+    def _compact(self, spans: list[_Span], starts: list[int]) -> None:
         first = spans[0].segment
         last = spans[-1].segment
         marks = []
@@ -547,16 +547,16 @@ class LogFiles:
         assert self._life is not None, "begin comes first"
         draft = f"{last.name}.{self._life.session}{_DRAFT}"
         self._leftovers.append(draft)
-        self._tidying.create(draft, b"".join(data))
+        self._nonwaiting_files.create(draft, b"".join(data))
         # A successor may need the dropped records. If it takes over after this check, it deletes the draft.
         self._check_owner()
         fp("log.before_truncate")
         with self._lock:
-            self._tidying.rename(draft, last.name)
+            self._nonwaiting_files.rename(draft, last.name)
             at = self._segments.index(first)
             self._segments[at : at + len(spans)] = [Segment(last.name, header, beginning)]
         self._leftovers.remove(draft)
-        self._tidying.remove(())
+        self._nonwaiting_files.remove(())
         self._leftovers += [merged.segment.name for merged in spans[:-1]]
 
     def _check_owner(self) -> None:
@@ -573,4 +573,4 @@ class LogFiles:
     def close(self) -> None:
         with self._dropping:
             self._files.close()
-            self._tidying.close()
+            self._nonwaiting_files.close()

@@ -16,7 +16,7 @@ import shutil
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
-from participant.logs.parts import Life, PartName, Stretch
+from participant.logs.parts import PartName, RecordRun, WriterId
 from participant.logs.recovery import newest_first
 from participant.logs.segment import CorruptLog, array_header, ordinal_of, read_batches
 from participant.runtime.persistence.disk.folder import OWNER_NAME, store_error
@@ -140,7 +140,7 @@ def _fill(draft: Path, paths: list[Path], identity: LogIdentity, input_bytes: in
     """Copy all records. False: the turns are damaged."""
     home = LogFiles(FolderFiles.made(draft), identity, input_bytes=input_bytes)
     try:
-        home.begin(Life(0, 0))
+        home.begin(WriterId(0, 0))
         for part, path in zip(PartName, paths, strict=True):
             if not path.is_dir() or (part is PartName.TURNS and not with_turns):
                 continue
@@ -157,7 +157,7 @@ def _fill(draft: Path, paths: list[Path], identity: LogIdentity, input_bytes: in
     return True
 
 
-def joined(batches: Iterator[Batch], size: int) -> Iterator[Stretch]:
+def joined(batches: Iterator[Batch], size: int) -> Iterator[RecordRun]:
     """Regroup records into runs of about `size` bytes. The first run resets the part."""
     data = bytearray()
     count = 0
@@ -168,12 +168,12 @@ def joined(batches: Iterator[Batch], size: int) -> Iterator[Stretch]:
         count = count + batch.records_count
         end = batch.first + batch.records_count
         if len(data) >= size:
-            yield Stretch(end - count, count, bytes(data), is_first)
+            yield RecordRun(end - count, count, bytes(data), is_first)
             data = bytearray()
             count = 0
             is_first = False
     if count:
-        yield Stretch(end - count, count, bytes(data), is_first)
+        yield RecordRun(end - count, count, bytes(data), is_first)
 
 
 def _link(path: Path, to: Path) -> None:

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final
 
 from participant.runtime.base.part import Part
 from protocol.system.folder import ORIGINAL_NAME
-from protocol.system.original import APART_NS, described, is_copy, is_stamped
+from protocol.system.original import APART_NS, inode_fields, is_copy, is_stamped
 from protocol.system.reading import read_small
 
 if TYPE_CHECKING:
@@ -28,7 +28,7 @@ log = logging.getLogger("cleancut.participant")
 _ATTEMPTS: Final = 3
 
 
-class Original(Part):
+class CopyDetector(Part):
     """Maintains one folder's marker file. I/O errors silently disable the detection."""
 
     def __init__(self, folder: Path, tasks: TaskSet) -> None:
@@ -45,7 +45,7 @@ class Original(Part):
         with suppress(OSError):
             self._path.unlink(missing_ok=True)
             self._path.touch(0o600)
-            self._path.write_bytes(b" ".join(described(self._path.stat())))
+            self._path.write_bytes(b" ".join(inode_fields(self._path.stat())))
         self._stamp()
 
     def committed(self, epoch: int) -> None:

@@ -79,7 +79,7 @@ class TurnBase(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     lines: dict[str, int] = {}
     """Each peer's session lineage at `position`."""
     ledgers: tuple[str, ...] = ()
-    """Effect ledgers that this participant has had since then (`participant.effects.reach`), without the one in the
+    """Effect ledgers that this participant has had since then (`participant.effects.coverage`), without the one in the
     local snapshot. There are several if a ledger was lost and the log of turns was not."""
     resumed: str = ""
     """`protocol.members.Member.resumed` at that position."""

@@ -23,7 +23,7 @@ from participant.agents.hosting.placeholder import NO_STATE
 from participant.agents.persistence.forgetting import forgotten_host
 from participant.agents.persistence.shard_notes import RENEWED, ShardNotes
 from participant.agents.restoration import Restoration
-from participant.effects.reach import NONE, unnamed
+from participant.effects.coverage import NONE, unnamed
 from participant.logs.inputs import digests_as_sent
 from participant.runtime.base.backoff import Backoff
 from participant.runtime.base.python_gc import collector_off
@@ -31,7 +31,7 @@ from participant.runtime.base.scratch import ScratchFile
 from participant.runtime.base.threads import in_thread
 from participant.runtime.persistence.epochs.sources import SourceReader, Sources, joined, read_tokens
 from participant.snapshots.file_writer import NewScratch
-from participant.snapshots.filed import Filed
+from participant.snapshots.filed import SleeperIndex
 from participant.snapshots.loading import read_agent, split_envelopes
 from participant.snapshots.sleepers import is_forgotten, load_stored, samples, waking, was_quiet, with_ledgers
 from participant.snapshots.takeover import StateHash, renamed_bytes
@@ -95,13 +95,13 @@ class Loaded(NamedTuple):
     notes: ShardNotes
     asleep: dict[str, AgentSnapshot]
     """On-demand agents that stay in the store. Their timers are converted to this driver's clock."""
-    filed: Filed
+    filed: SleeperIndex
     """Sleeping agents whose records are in files instead of `asleep`."""
     carried_samples: Sequence[AgentHost] = ()
     """Throwaway copies of sampled sleeping agents whose class is missing or too old to run in this process."""
 
 
-class Own(NamedTuple):
+class OwnSnapshot(NamedTuple):
     """A participant's own part of an epoch. Messages in flight are not included, since the log of turns has them."""
 
     snapshot: LocalSnapshot
@@ -110,7 +110,7 @@ class Own(NamedTuple):
     hosts: list[AgentHost]
     notes: ShardNotes
     asleep: dict[str, AgentSnapshot]
-    filed: Filed
+    filed: SleeperIndex
 
 
 class EpochLoader:
@@ -222,7 +222,7 @@ class EpochLoader:
                 hosts[snapshot.id] = hosts.get(snapshot.id) or self._on_demand(snapshot)
                 self._load_one(hosts[snapshot.id], source, snapshot, saved, sources, restore)
                 if ledger and not self._covers(ledger):
-                    hosts[snapshot.id].has_done((ledger,))
+                    hosts[snapshot.id].add_unreachable_ledgers((ledger,))
         notes = self._notes(sources)
         self._note(notes, ledger or NONE, order.shards)
         return Loaded(list(hosts.values()), "", tuple(sources.unrouted), None, sources.tokens, notes, asleep, filed)
@@ -257,7 +257,7 @@ class EpochLoader:
                 for (source, snapshot), part in zip(batch, saved, strict=True):
                     hosts[snapshot.id] = hosts.get(snapshot.id) or self._on_demand(snapshot)
                     self._load_one(hosts[snapshot.id], source, snapshot, part, sources, order)
-                    state.agent(snapshot, sources.flying.get(snapshot.id, ()))
+                    state.agent(snapshot, sources.in_flight.get(snapshot.id, ()))
                     await self._sleep(0)
         finally:
             if prefetch is not None:
@@ -265,8 +265,8 @@ class EpochLoader:
         for host in fresh:
             # The epoch may be older than the agent, and the agent may have been renamed since. It does the same work
             # again, so it needs the positions of its first name.
-            host.descend(order.ancestry.first_name(host.id))
-            self._note_stays(host, order)
+            host.set_lineage(order.ancestry.first_name(host.id))
+            self._tag_former_hosts(host, order)
             self._fresh(host, self._clock.now())
             state.fresh(host.id)
         ordered = sorted((*hosts.values(), *fresh), key=lambda host: host.id)
@@ -284,15 +284,17 @@ class EpochLoader:
             carried_samples,
         )
 
-    def _sleepers(self, sources: Sources, order: Restore) -> tuple[dict[str, AgentSnapshot], Filed]:
+    def _sleepers(self, sources: Sources, order: Restore) -> tuple[dict[str, AgentSnapshot], SleeperIndex]:
         """See `Loaded.asleep` and `Loaded.filed`. They get the effect ledgers that `_load_one` would give them."""
         asleep: dict[str, AgentSnapshot] = {}
-        filed = Filed()
+        filed = SleeperIndex()
         for source, shards in sources.plan.shards.items():
             cut = self._clock.now() - order.elapsed_ns - sources.older.get(source, 0)
-            asleep |= self._quiet(sources.snapshots[source], sources.filed[source], shards, cut, sources.need_ledger)
+            asleep |= self._idle_agents(
+                sources.snapshots[source], sources.filed[source], shards, cut, sources.need_ledger
+            )
             filed.extend(sources.filed[source])
-        for agent in sources.flying:
+        for agent in sources.in_flight:
             asleep.pop(agent, None)
         for stay in sources.stays:
             if stay.shards and not self._covers(name := unnamed(stay.host, 0)):
@@ -302,8 +304,13 @@ class EpochLoader:
                 filed.add_ledger(name, stay.shards)
         return asleep, filed
 
-    def _quiet(
-        self, part: LocalSnapshot, filed: Filed, shards: Shards, cut: int, need_ledger: Iterable[str] | None = None
+    def _idle_agents(
+        self,
+        part: LocalSnapshot,
+        filed: SleeperIndex,
+        shards: Shards,
+        cut: int,
+        need_ledger: Iterable[str] | None = None,
     ) -> dict[str, AgentSnapshot]:
         """The agents of these shards that stay asleep. `cut` is the instant of the cut in this driver's time.
 
@@ -328,7 +335,7 @@ class EpochLoader:
         return asleep
 
     async def _check_sleepers(
-        self, asleep: Mapping[str, AgentSnapshot], filed: Filed, named: list[str], order: Restore | None
+        self, asleep: Mapping[str, AgentSnapshot], filed: SleeperIndex, named: list[str], order: Restore | None
     ) -> None:
         """Refuse an epoch with damage in sleeping agents, if a recent one is free of it."""
         self.damaged = []
@@ -356,7 +363,11 @@ class EpochLoader:
             self.damaged = sorted(damage.agents)
 
     async def _try_samples(
-        self, asleep: Mapping[str, AgentSnapshot], filed: Filed, reader: ChunkReader, allowed: PickleAllowed | None
+        self,
+        asleep: Mapping[str, AgentSnapshot],
+        filed: SleeperIndex,
+        reader: ChunkReader,
+        allowed: PickleAllowed | None,
     ) -> list[AgentHost]:
         """Load sample sleeping agents to detect incompatible code early. Returns `Loaded.carried_samples`."""
         carried = []
@@ -385,10 +396,10 @@ class EpochLoader:
         for host in hosts:
             # `fresh` is for agents that may have begun before. These have not, so no step of theirs is in doubt.
             self._fresh(host, self._clock.now())
-            host.unheard = {}
+            host.unreachable_ledgers = {}
             host.mailbox.clear()
             host.start_fresh(identity_of(order.ancestry, self._cluster))
-        return Loaded(hosts, "", (), None, (), ShardNotes(), {}, Filed())
+        return Loaded(hosts, "", (), None, (), ShardNotes(), {}, SleeperIndex())
 
     def _on_demand(self, snapshot: AgentSnapshot) -> AgentHost:
         assert self._make is not None, "shards are placed on those who host their kind"
@@ -419,7 +430,7 @@ class EpochLoader:
         if shards and (note == RENEWED or not self._covers(note)):
             notes.add(note, shards)
 
-    async def load_own(self, named: str, *, clock: int | None = None, elapsed_ns: int) -> Own:
+    async def load_own(self, named: str, *, clock: int | None = None, elapsed_ns: int) -> OwnSnapshot:
         """Load the agents here from a local snapshot of this participant, as they were at the cut.
 
         Args:
@@ -443,7 +454,7 @@ class EpochLoader:
         shards = own.snapshot.shards or NO_SHARDS
         self._carry_notes(own.notes, own.snapshot, shards)
         with collector_off():
-            own.asleep.update(self._quiet(own.snapshot, own.filed, shards, cut))
+            own.asleep.update(self._idle_agents(own.snapshot, own.filed, shards, cut))
         await self._check_sleepers(own.asleep, own.filed, [named], None)
         await self._try_samples(own.asleep, own.filed, reader, allowed)
         agents = [(str(self._participant), agent) for agent in own.snapshot.agents if agent.id not in own.asleep]
@@ -453,8 +464,8 @@ class EpochLoader:
             for (_, snapshot), part in zip(batch, saved, strict=True):
                 host = self._on_demand(snapshot) if snapshot.id in shards else self._host_of(snapshot.id)
                 own.hosts.append(host)
-                host.descend(snapshot.was or snapshot.id)
-                self._note_ledgers(host, own.snapshot, snapshot)
+                host.set_lineage(snapshot.was or snapshot.id)
+                self._tag_ledgers(host, own.snapshot, snapshot)
                 age = elapsed_ns + own.snapshot.timers_age(snapshot)
                 host.load(
                     part.fields,
@@ -478,14 +489,14 @@ class EpochLoader:
             await self._sleep(0)
         return own
 
-    def _read_own(self, snapshot: LocalSnapshot) -> Own:
+    def _read_own(self, snapshot: LocalSnapshot) -> OwnSnapshot:
         snapshot, filed = self._sources.with_sleepers(snapshot, snapshot.shards or NO_SHARDS)
         reader = ChunkReader(self._store)
         name = f"unrouted messages of {self._participant}"
         reader.expect((*snapshot.unrouted, *(snapshot.input_tokens or ())))
         held = split_envelopes(joined(reader, snapshot.unrouted), name)
         tokens = read_tokens(snapshot, reader)
-        return Own(
+        return OwnSnapshot(
             snapshot, tuple((decode_envelope(data, name), data) for data in held), tokens, [], ShardNotes(), {}, filed
         )
 
@@ -498,7 +509,7 @@ class EpochLoader:
         sources: Sources,
         order: Restore,
     ) -> None:
-        in_flight = sources.flying.get(snapshot.id, [])
+        in_flight = sources.in_flight.get(snapshot.id, [])
         renames = sources.renames
         mailbox = saved.mailbox
         letters = saved.letters
@@ -516,15 +527,15 @@ class EpochLoader:
                 )
                 for letter in letters
             ]
-        host.descend(snapshot.was or snapshot.id)
+        host.set_lineage(snapshot.was or snapshot.id)
         part = sources.snapshots[source]
         if sources.need_ledger is not None and snapshot.id not in sources.need_ledger:
             part = msgspec.structs.replace(part, ledger=NONE)
-        self._note_ledgers(host, part, snapshot)
+        self._tag_ledgers(host, part, snapshot)
         if host.on_demand:
             stays = (unnamed(stay.host, 0) for stay in sources.stays if host.id in stay.shards)
-            host.has_done(name for name in stays if not self._covers(name))
-        self._note_stays(host, order)
+            host.add_unreachable_ledgers(name for name in stays if not self._covers(name))
+        self._tag_former_hosts(host, order)
         host.load(
             saved.fields,
             state_version=snapshot.state_version,
@@ -556,17 +567,17 @@ class EpochLoader:
             overdue=sum(left <= 0 for left, _ in timers),
             was=snapshot.id if host.id != snapshot.id else "",
         )
-        host.come_back(identity_of(order.ancestry, self._cluster), restoration, in_flight)
+        host.finish_restore(identity_of(order.ancestry, self._cluster), restoration, in_flight)
 
-    def _note_ledgers(self, host: AgentHost, part: LocalSnapshot, snapshot: AgentSnapshot) -> None:
+    def _tag_ledgers(self, host: AgentHost, part: LocalSnapshot, snapshot: AgentSnapshot) -> None:
         """Tag the agent with the unreachable effect ledgers that may hold its steps."""
         source_ledger = part.ledger or unnamed(part.participant, part.session)
-        host.has_done(name for name in (*snapshot.ledgers, source_ledger) if not self._covers(name))
+        host.add_unreachable_ledgers(name for name in (*snapshot.ledgers, source_ledger) if not self._covers(name))
 
-    def _note_stays(self, host: AgentHost, order: Restore) -> None:
+    def _tag_former_hosts(self, host: AgentHost, order: Restore) -> None:
         """Tag the agent with the effect ledgers of former hosts that no epoch records."""
         names = (unnamed(participant, 0) for participant, agents in order.elsewhere.items() if host.id in agents)
-        host.has_done(name for name in names if not self._covers(name))
+        host.add_unreachable_ledgers(name for name in names if not self._covers(name))
 
     # --- in threads ---------------------------------------------------------------------------------------------------
 

@@ -12,12 +12,12 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 
-from participant.logs.inputs import NO_DIGEST, HadInputs, came_with_token, message_digest
+from participant.logs.inputs import NO_DIGEST, ReceivedInputs, came_with_token, message_digest
 from participant.snapshots.file_writer import NewScratch
-from participant.snapshots.filed import Filed
+from participant.snapshots.filed import SleeperIndex
 from participant.snapshots.loading import split_envelopes
 from participant.snapshots.sleepers import is_forgotten
-from participant.snapshots.takeover import Placed, Plan, goes_on_here, in_flight, plan, renamed_delivery
+from participant.snapshots.takeover import Placed, Plan, in_flight, messages_to_forward, plan, renamed_delivery
 from participant.state.encoding.serializers import allow_pickle, refuse_foreign_pickles
 from protocol.control.messages import Restore
 from protocol.epochs.contents import decode_envelope, decode_tokens
@@ -54,9 +54,9 @@ class Sources(NamedTuple):
     plan: Plan
     manifest: Manifest | None
     snapshots: dict[str, LocalSnapshot]
-    filed: dict[str, Filed]
+    filed: dict[str, SleeperIndex]
     """By source: the sleeping agents of the plan's shards that are not listed in its snapshot's `agents`."""
-    flying: dict[str, list[Delivery]]
+    in_flight: dict[str, list[Delivery]]
     """In-flight messages, by target agent."""
     unrouted: list[Delivery]
     allowed: PickleAllowed | None
@@ -155,16 +155,16 @@ class SourceReader:
 
     def with_sleepers(
         self, part: LocalSnapshot, shards: Shards, needed: Iterable[str] = ()
-    ) -> tuple[LocalSnapshot, Filed]:
+    ) -> tuple[LocalSnapshot, SleeperIndex]:
         """Copy the sleeper files of these shards, and move the `needed` agents into the snapshot's `agents`."""
         if not part.sleepers:
-            return part, Filed()
-        filed = Filed.copy_of(part.sleepers, shards, self._store, self._new_scratch)
+            return part, SleeperIndex()
+        filed = SleeperIndex.copy_of(part.sleepers, shards, self._store, self._new_scratch)
         for agent in part.agents:
             filed.lift(agent.id)
         more = [*filter(None, map(filed.lift, needed))] if self._sleeps else [*filed.records()]
         agents = (*(agent for agent in part.agents if not is_tombstone(agent)), *more)
-        return msgspec.structs.replace(part, agents=agents), filed if self._sleeps else Filed()
+        return msgspec.structs.replace(part, agents=agents), filed if self._sleeps else SleeperIndex()
 
     def of_restore(self, order: Restore) -> Sources:
         """What this participant takes from the order's epoch."""
@@ -196,7 +196,7 @@ class SourceReader:
         unrouted: list[Delivery] = []
         tokens: list[TokenPair] = []
         reader = ChunkReader(self._store).expect(_shared_refs(snapshots.values()))
-        filed: dict[str, Filed] = {}
+        filed: dict[str, SleeperIndex] = {}
         for source, stored_snapshot in snapshots.items():
             here = Placed(frozenset(wanted.agents.get(source, ())), wanted.shards.get(source, NO_SHARDS))
             # A sleeping turn may have called an agent that is renamed.
@@ -210,7 +210,7 @@ class SourceReader:
             snapshots[source] = snapshot
             read = read_tokens(snapshot, reader)
             tokens += read
-            seen_inputs = HadInputs(read, self._digests)
+            seen_inputs = ReceivedInputs(read, self._digests)
             heir = source in wanted.inherits
             theirs = Placed(frozenset(agent.id for agent in snapshot.agents), snapshot.shards or NO_SHARDS)
             self._refuse_foreign_pickles(source, snapshot, filed[source], here)
@@ -224,7 +224,7 @@ class SourceReader:
                 for agent in {message.source for message, _ in released}
                 if agent in theirs
             }
-            unrouted += goes_on_here(released, self._participant, senders, heir=heir)
+            unrouted += messages_to_forward(released, self._participant, senders, heir=heir)
             # What was in flight beside released shards belongs to the agents that stayed, and has arrived since.
             for channel in () if rows[source].left else snapshot.incoming:
                 name = f"channel {channel.source}->{source}"
@@ -281,7 +281,7 @@ class SourceReader:
             manifest=None,
             snapshots={part.participant: snapshot},
             filed={part.participant: filed},
-            flying={},
+            in_flight={},
             unrouted=_released(snapshot, reader, part.row(), rest),
             allowed=allowed,
             tokens=read_tokens(snapshot, reader),
@@ -291,7 +291,7 @@ class SourceReader:
             session=order.session,
         )
 
-    def _refuse_foreign_pickles(self, writer: str, snapshot: LocalSnapshot, filed: Filed, here: Placed) -> None:
+    def _refuse_foreign_pickles(self, writer: str, snapshot: LocalSnapshot, filed: SleeperIndex, here: Placed) -> None:
         """Check sleeping agents too, or our next snapshot would present their pickles as our own."""
         taken = (agent for agent in snapshot.agents if agent.id in here)
         refuse_foreign_pickles(self._keys, writer, chain(taken, filed.records()))

@@ -20,9 +20,9 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 from blake3 import blake3
 
-from participant.agents.replay.history import rests
+from participant.agents.replay.history import is_dormant
 from participant.effects.entries import Entry, Kind, State
-from participant.effects.ledger import Lasts
+from participant.effects.ledger import RetentionClass
 from protocol.errors import ObjectCorrupt, Unreachable
 from protocol.system.fsync import sync
 
@@ -30,12 +30,12 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Sequence
     from pathlib import Path
 
-    from participant.effects.undone import Wanted
+    from participant.effects.undone import StepRequest
 
 _ROWS_AT_ONCE: Final = 500
 """Rows per INSERT. Batching matters because the thread must reacquire the GIL after each statement."""
 _CHANGED_AT_ONCE: Final = 20_000
-_WAY_OUT: Final = (
+_REMEDY: Final = (
     "restore the participant's folder from a backup, or start with an empty one: steps are then resolved or in doubt"
 )
 
@@ -129,7 +129,7 @@ class Archive:
         """See `EffectLedger.spare`."""
         with self._errors():
             return self._lookups.execute("SELECT lasts FROM entries WHERE token = ?", (token,)).fetchall() == [
-                (Lasts.SPARED,)
+                (RetentionClass.SPARED,)
             ]
 
     def loose_at(self, name: str | bytes) -> list[Entry]:
@@ -138,7 +138,7 @@ class Archive:
         own = self._select(self._lookups, f"message = ? AND {_LOOSE}", hashed)
         return [*own, *self._select(self._lookups, "token IN (SELECT token FROM aliases WHERE alias = ?)", hashed)]
 
-    def open_like(self, agent: str, wanted: Wanted) -> Generator[Entry]:
+    def open_like(self, agent: str, wanted: StepRequest) -> Generator[Entry]:
         """Entries without a key for the same call, whose turns have not committed. The newest comes first."""
         return self._select(self._lookups, "call = ? AND closed_after < 0 ORDER BY rowid DESC", _call(agent, wanted))
 
@@ -180,7 +180,7 @@ class Archive:
 
     # --- changes ------------------------------------------------------------------------------------------------------
 
-    def add(self, entries: Sequence[tuple[Entry, Lasts]]) -> None:
+    def add(self, entries: Sequence[tuple[Entry, RetentionClass]]) -> None:
         """Write entries durably, in place of older rows."""
         rows = [_row(entry, lasts) for entry, lasts in entries]
         aliases = {
@@ -203,7 +203,7 @@ class Archive:
             with self._transaction() as database:
                 _delete(database, where, listed)
 
-    def forget_some(self, oldest: int, up_to: Lasts) -> int:
+    def forget_some(self, oldest: int, up_to: RetentionClass) -> int:
         """Delete some entries that only older epochs than this could bring back. Returns how many; 0: none is left."""
         where = f"lasts IN ({', '.join(map(str, range(up_to + 1)))}) AND closed_after BETWEEN 0 AND ?"
         if not self._any(where, oldest - 1):
@@ -290,20 +290,20 @@ class Archive:
         return Unreachable(f"{self._path}: {error}")
 
     def _damaged(self, how: str) -> ObjectCorrupt:
-        return ObjectCorrupt("get", str(self._path), f"the archive of steps is damaged: {how}; {_WAY_OUT}")
+        return ObjectCorrupt("get", str(self._path), f"the archive of steps is damaged: {how}; {_REMEDY}")
 
 
 def _hash(value: object) -> int:
     return int.from_bytes(blake3(msgspec.msgpack.encode(value)).digest(6)) >> 1
 
 
-def _call(agent: str, call: Entry | Wanted) -> int:
+def _call(agent: str, call: Entry | StepRequest) -> int:
     return _hash((agent, call.kind, call.name, call.intent, call.arguments))
 
 
-def _row(entry: Entry, lasts: Lasts) -> tuple[Any, ...]:
+def _row(entry: Entry, lasts: RetentionClass) -> tuple[Any, ...]:
     data = msgspec.msgpack.encode(entry)
-    agent = entry.had_by[-1].agent
+    agent = entry.assignments[-1].agent
     is_step = entry.kind is Kind.STEP and entry.state is not State.RELEASED
     call = _call(agent, entry) if not entry.key and entry.state in {State.DONE, State.FAILED} else None
     return (
@@ -314,7 +314,7 @@ def _row(entry: Entry, lasts: Lasts) -> tuple[Any, ...]:
         int(lasts),
         is_step,
         bool(entry.places),
-        entry.spent or rests(entry),
+        entry.spent or is_dormant(entry),
         entry.claimed_at,
         agent,
         _hash(entry.agent),

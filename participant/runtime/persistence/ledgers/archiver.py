@@ -13,9 +13,9 @@ import logging
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from participant.agents.replay.history import rests
+from participant.agents.replay.history import is_dormant
 from participant.effects.entries import State
-from participant.effects.ledger import Archived, Lasts, Put, Spared, encode_change
+from participant.effects.ledger import Archived, Put, RetentionClass, Spared, encode_change
 from participant.runtime.persistence.disk.folder import LocalFolder
 from protocol.errors import SnapshotError, StoreError
 from protocol.limits import EFFECTS_RECENT, EFFECTS_RECENT_BYTES, LOG_RECORD_BYTES_MAX
@@ -108,7 +108,7 @@ class Archiver:
         if self.archive is None:
             return 0
         # An older row would count again once the log has lost its entry.
-        await asyncio.to_thread(self.archive.remove, self._ledger.going(pruned))
+        await asyncio.to_thread(self.archive.remove, self._ledger.tokens_to_delete(pruned))
         if pruned.expired:
             self.expiring = pruned  # it may be the steps of a whole day
             self.work_if_due()
@@ -125,7 +125,7 @@ class Archiver:
         if self.live_bytes > LOG_RECORD_BYTES_MAX:
             self.live_bytes = self._log.extent.size
             return  # it fits no single batch, so the log stays as it is for now
-        await self._log.wait_durable(self._log.start_anew(records))
+        await self._log.wait_durable(self._log.reset_with(records))
         try:
             await self._log.drop(0)
         except StoreError as error:
@@ -138,19 +138,19 @@ class Archiver:
 
     def work_if_due(self) -> None:
         """Move and delete in the background."""
-        if self._task is None and not self._closed and (self.expiring or self._crowded()):
+        if self._task is None and not self._closed and (self.expiring or self._needs_archiving()):
             loop = asyncio.get_running_loop()
             if loop.time() >= self._retry_at:
                 self._task = loop.create_task(self._work(), name="archive steps", context=contextvars.Context())
 
-    def _crowded(self) -> bool:
+    def _needs_archiving(self) -> bool:
         many = len(self._ledger.entries) >= 2 * self._stayed + EFFECTS_RECENT
         return many or self._log.extent.size >= 2 * self.live_bytes + EFFECTS_RECENT_BYTES
 
     async def _work(self) -> None:
         try:
-            while not self._closed and (self.expiring or self._crowded()):
-                if self._crowded():
+            while not self._closed and (self.expiring or self._needs_archiving()):
+                if self._needs_archiving():
                     await self._move()
                 await self._expire_some()
             self._retry_at = 0.0
@@ -172,14 +172,18 @@ class Archiver:
 
     async def _move(self) -> None:
         ledger = self._ledger
-        moved: list[tuple[Entry, Lasts]] = []
-        entries = list(filter(self._at_rest, ledger.entries.values()))
+        moved: list[tuple[Entry, RetentionClass]] = []
+        entries = list(filter(self._is_archivable, ledger.entries.values()))
         stayed = len(ledger.entries) - len(entries)
         for batch in _batches(entries):
             async with self._lock:
                 if self._closed:
                     return
-                rows = [(entry, ledger.lasts(entry)) for entry in batch if ledger.entries.get(entry.token) is entry]
+                rows = [
+                    (entry, ledger.retention_class(entry))
+                    for entry in batch
+                    if ledger.entries.get(entry.token) is entry
+                ]
                 await self._log.wait_durable()
                 archive = await asyncio.to_thread(self._opened)
                 await asyncio.to_thread(archive.add, rows)
@@ -189,21 +193,25 @@ class Archiver:
                 return
             if self.archive is not None:
                 # Entries that changed while they were being archived must stay in memory.
-                same = (e.token for e, lasts in moved if ledger.entries.get(e.token) is e and ledger.lasts(e) is lasts)
+                same = (
+                    e.token
+                    for e, lasts in moved
+                    if ledger.entries.get(e.token) is e and ledger.retention_class(e) is lasts
+                )
                 change = Archived(self.archive.generation, tuple(same))
                 ledger.apply(change)
                 self._log.append(encode_change(change))
             self._stayed = stayed
             await self.rewrite()
 
-    def _at_rest(self, entry: Entry) -> bool:
+    def _is_archivable(self, entry: Entry) -> bool:
         """Whether an entry can be archived: it has an outcome and its turn is not running.
 
         An open turn's entries stay, because the turn log may yet turn out to have lost that turn.
         """
         if entry.state is State.CLAIMED:
-            return rests(entry)
-        last = entry.had_by[-1]
+            return is_dormant(entry)
+        last = entry.assignments[-1]
         return entry.closed_after >= 0 or last.incarnation < self._ledger.fence.incarnation or not last.participant
 
     def _opened(self) -> Archive:

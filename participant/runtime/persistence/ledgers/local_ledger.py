@@ -22,16 +22,16 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from participant.effects.backend import RuledEffects, by_time
+from participant.effects.backend import BaseEffects, by_time
+from participant.effects.coverage import LedgerCoverage
 from participant.effects.entries import Kind, State
 from participant.effects.ledger import EffectLedger, Fenced, Pruned, decode_changes, encode_change
-from participant.effects.reach import Reach
-from participant.logs.parts import Life, PartName
+from participant.logs.parts import PartName, WriterId
 from participant.logs.recovery import LogIdentity
 from participant.logs.segment import CorruptLog, ordinal_of
 from participant.runtime.persistence.disk.folder import store_error
 from participant.runtime.persistence.disk.log import Log
-from participant.runtime.persistence.disk.log_files import home_in
+from participant.runtime.persistence.disk.log_files import log_files_in
 from participant.runtime.persistence.ledgers.archiver import ARCHIVE_FILE, Archiver
 from participant.runtime.persistence.ledgers.view import LedgerView
 from protocol.errors import FencedError, StoreError
@@ -66,13 +66,13 @@ class _Named(msgspec.Struct, frozen=True):
     id: str
     """Hex digits."""
     adopted: bool
-    """See `Reach.adopted`."""
+    """See `LedgerCoverage.adopted`."""
 
 
 _decode_named = msgspec.json.Decoder(_Named).decode
 
 
-class LocalEffects(RuledEffects):
+class LocalEffects(BaseEffects):
     """`EffectBackend` on a `LocalFolder`.
 
     Args:
@@ -103,18 +103,18 @@ class LocalEffects(RuledEffects):
         self._ledger = EffectLedger()
         self._shared_log = log
         self._log: LogPart | None = None
-        self._life: Life | None = None
+        self._life: WriterId | None = None
         self._opening = asyncio.Lock()
         self._participant = participant
         self._id = ""
-        self._reach: Reach | None = None
+        self._reach: LedgerCoverage | None = None
         self._untouched = False
         """No process has owned the folder before."""
         self._archiver: Archiver | None = None
 
     async def open(self, fence: FencingToken) -> None:
         """See `EffectBackend.open`. Takes the folder over, then reads the log."""
-        life = Life(fence.incarnation, fence.session)
+        life = WriterId(fence.incarnation, fence.session)
         async with self._opening:
             if self._life == life:
                 return
@@ -125,9 +125,11 @@ class LocalEffects(RuledEffects):
                 self._open_archiver().expiring = None
             else:
                 await self._close()
-                part = (self._shared_log or Log(await asyncio.to_thread(home_in, self._folder, self._identity))).effects
+                part = (
+                    self._shared_log or Log(await asyncio.to_thread(log_files_in, self._folder, self._identity))
+                ).effects
                 await part.log.begin(life)
-                await self._leave_others(part, fence)
+                await self._reset_if_foreign(part, fence)
                 self._ledger = await asyncio.to_thread(_recovered, part)
                 archiver = Archiver(self._ledger, part, self._folder, self._opening)
                 await archiver.open()
@@ -164,11 +166,11 @@ class LocalEffects(RuledEffects):
         self._id = stored.id
         if copy is None:
             name = f"{self._participant}/{stored.id}"
-            self._reach = Reach(name, self._participant, adopted=stored.adopted, late=LATE_FILE in names)
+            self._reach = LedgerCoverage(name, self._participant, adopted=stored.adopted, late=LATE_FILE in names)
         else:
             self._reach = self._reach_of_copy(copy.decode("ascii", "replace"))
 
-    async def _leave_others(self, part: LogPart, fence: FencingToken) -> None:
+    async def _reset_if_foreign(self, part: LogPart, fence: FencingToken) -> None:
         """Reset the ledger if it belongs to another cluster of the same name, whose results must not be reused."""
         identity = self._identity.cluster if self._cluster is None else self._cluster()
         if identity == self._identity.cluster:
@@ -186,7 +188,7 @@ class LocalEffects(RuledEffects):
             await asyncio.to_thread(self._folder.set_aside, str(PartName.EFFECTS), without=COPY_FILE)
             await asyncio.to_thread(self._remove, NAME_FILE, LATE_FILE)
             fenced = Fenced(fence.participant, fence.incarnation, fence.session)
-            await part.wait_durable(part.start_anew([encode_change(fenced)]))
+            await part.wait_durable(part.reset_with([encode_change(fenced)]))
             await asyncio.to_thread(self._remove, *(ARCHIVE_FILE + ending for ending in ("-wal", "-shm", "")))
             await asyncio.to_thread(self.prepare)
         await asyncio.to_thread(self._folder.replace, CLUSTER_FILE, identity.encode())
@@ -208,8 +210,8 @@ class LocalEffects(RuledEffects):
         self._folder.replace(COPY_FILE, copy.encode())
         self._reach = self._reach_of_copy(copy)
 
-    def _reach_of_copy(self, copy: str) -> Reach:
-        return Reach(f"{self._participant}/{self._id}.{copy}", self._participant, adopted=False, late=True)
+    def _reach_of_copy(self, copy: str) -> LedgerCoverage:
+        return LedgerCoverage(f"{self._participant}/{self._id}.{copy}", self._participant, adopted=False, late=True)
 
     def came_late(self) -> None:
         """Note that earlier processes of this participant may have run. Blocks.
@@ -255,7 +257,7 @@ class LocalEffects(RuledEffects):
             # Replay history needs no write of its own: it shares the sync of the claim that follows.
             part.append(*records, start=False)
         elif what == "claim":
-            await part.keep(*records)
+            await part.append_durably(*records)
         elif what == "end" and kind is Kind.STEP and part.log.has_turns:
             # Steps only. A question's answer is synced, since it is acknowledged and will not be given again.
             await part.wait_written(part.append(*records, start=False))
@@ -312,7 +314,7 @@ class LocalEffects(RuledEffects):
     async def _forget(self, pruned: Pruned, fence: FencingToken) -> int:
         async with self._opening:
             archiver = self._admitted(fence)
-            count = await archiver.forget(pruned) + len(self._ledger.going(pruned))
+            count = await archiver.forget(pruned) + len(self._ledger.tokens_to_delete(pruned))
             self._append(self._ledger.forget(pruned, fence))
             if self._open_log().extent.size >= max(self._rewrite_bytes_min, 4 * archiver.live_bytes):
                 await archiver.rewrite()

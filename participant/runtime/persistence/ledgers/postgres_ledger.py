@@ -6,7 +6,7 @@ only if the row's version is unchanged. Otherwise it returns the current row, an
 Changes are sent through the participant's log, so they are ordered, committed and fenced together with its inputs and
 turns. If turns are logged, a handler does not wait for a short step's outcome to commit. Nothing that depends on it
 leaves the process before that commit, which fails as a whole if the claim has changed. Such a failure stops the
-process, so the handler does wait whenever anyone but an operator may have changed the claim (see `_Held`).
+process, so the handler does wait whenever anyone but an operator may have changed the claim (see `_HeldClaim`).
 
 The server's fence is raised only once an incarnation has *begun*, meaning that all its members have entered it. If the
 first member raised it, the server would refuse healthy hosts whose restore commands are still in flight.
@@ -21,11 +21,11 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
 import msgspec
 
-from participant.effects.backend import RuledEffects, applied, by_time
+from participant.effects.backend import BaseEffects, applied, by_time
+from participant.effects.coverage import NONE, is_unnamed
 from participant.effects.entries import Kind, State
-from participant.effects.ledger import Claimed, Known, Lasts, Put
-from participant.effects.reach import NONE, is_unnamed
-from participant.logs.parts import Life
+from participant.effects.ledger import Claimed, Known, Put, RetentionClass
+from participant.logs.parts import WriterId
 from participant.logs.segment import array_header
 from participant.runtime.persistence.ledgers.view import LedgerView
 from participant.runtime.persistence.postgres import step_rows
@@ -39,7 +39,7 @@ if TYPE_CHECKING:
 
     from participant.effects.backend import Operation, Rule
     from participant.effects.entries import Entry
-    from participant.logs.parts import Stretch
+    from participant.logs.parts import RecordRun
     from participant.runtime.persistence.disk.log import Log
     from participant.runtime.persistence.ledgers.archive import Archive
     from participant.runtime.persistence.postgres.folder import DatabaseFolder
@@ -57,7 +57,7 @@ _encode: Final = msgspec.msgpack.Encoder().encode
 _decode: Final = msgspec.msgpack.Decoder(list[Change]).decode
 
 
-class _Held(msgspec.Struct):
+class _HeldClaim(msgspec.Struct):
     """The claim of a step that no other host has a reason to change or delete.
 
     That stops being true after a rollback, which may move the agent, or once the step's turn ends. The claim is
@@ -69,10 +69,10 @@ class _Held(msgspec.Struct):
     """None: the server has not confirmed the claim."""
 
 
-_NOT_HELD: Final = _Held(0.0)
+_NOT_HELD: Final = _HeldClaim(0.0)
 
 
-class PostgresEffects(RuledEffects):
+class PostgresEffects(BaseEffects):
     """`EffectBackend` on a `DatabaseFolder`. Until it is opened, it only reads.
 
     Args:
@@ -101,7 +101,7 @@ class PostgresEffects(RuledEffects):
         self._has_begun: Callable[[], bool] = lambda: True
         self._reading = asyncio.Lock()
         """Ensures that at most one pool thread is blocked while the server is unavailable."""
-        self._held: dict[str, _Held] = {}
+        self._held: dict[str, _HeldClaim] = {}
         self._outcomes: dict[int, list[Any]] = {}
         """Outcomes of awaited changes, by record number. Filled by the log's thread; empty means applied."""
 
@@ -158,7 +158,7 @@ class PostgresEffects(RuledEffects):
         self._fence.admit(fence, "the effect ledger")
         self._held.clear()
         self._folder.home.carry_steps = self._carry
-        await self._log.log.begin(Life(fence.incarnation, fence.session))
+        await self._log.log.begin(WriterId(fence.incarnation, fence.session))
         if self._has_begun():
             self._raised = max(self._raised, fence.incarnation)
             await self._change(Change("open", fence.incarnation), fence)
@@ -167,9 +167,9 @@ class PostgresEffects(RuledEffects):
         self._admit(fence)
         if what == "end" and (ended := self._end_without_waiting(token, fence, rule)) is not None:
             return ended
-        answer = await self._until_taken(what, token, fence, rule)
+        answer = await self._apply_until_accepted(what, token, fence, rule)
         if what == "place" and answer.entry.kind is Kind.QUESTION:  # it may have been spared while its turn slept
-            lasts = Lasts.KEYED if answer.entry.key else Lasts.PLAIN
+            lasts = RetentionClass.KEYED if answer.entry.key else RetentionClass.PLAIN
             self._log.append(_encode(Change("spare", fence.incarnation, (token,), lasts=lasts)), start=False)
         return answer
 
@@ -189,10 +189,12 @@ class PostgresEffects(RuledEffects):
         self._log.append(_encode(change))
         return answer
 
-    async def _until_taken(self, what: Operation, token: str, fence: FencingToken, rule: Rule) -> Claimed | Known:
+    async def _apply_until_accepted(
+        self, what: Operation, token: str, fence: FencingToken, rule: Rule
+    ) -> Claimed | Known:
         """Apply a rule to an entry until the server accepts the result. A claim first assumes that no row exists."""
         row = self._held.get(token, _NOT_HELD).row
-        held = _Held(asyncio.get_running_loop().time())
+        held = _HeldClaim(asyncio.get_running_loop().time())
         # Until an incarnation has begun, only steps of undone turns come here, and their agents may be moving.
         begun = self._has_begun()
         if row is None and what != "claim":
@@ -258,23 +260,25 @@ class PostgresEffects(RuledEffects):
     async def spare(self, tokens: Iterable[str], fence: FencingToken) -> None:
         """See `EffectLedger.spare`. If this is lost, so is the next change, which closes the turn."""
         self._admit(fence)
-        self._log.append(_encode(Change("spare", fence.incarnation, tuple(tokens), lasts=Lasts.SPARED)))
+        self._log.append(_encode(Change("spare", fence.incarnation, tuple(tokens), lasts=RetentionClass.SPARED)))
 
     async def reopen(self, base: int, fence: FencingToken) -> None:
-        await self._until_none(Change("reopen", fence.incarnation, epoch=base, most=10 * step_rows.PAGE_ROWS), fence)
+        await self._apply_in_batches(
+            Change("reopen", fence.incarnation, epoch=base, most=10 * step_rows.PAGE_ROWS), fence
+        )
 
     async def prune(self, oldest: int, fence: FencingToken) -> int:
-        return await self._forget(oldest, Lasts.SPARED, fence)
+        return await self._forget(oldest, RetentionClass.SPARED, fence)
 
     async def expire(self, oldest: int, fence: FencingToken, *, keys: bool = False) -> None:
         """See `EffectLedger.expire`. It deletes the steps of all participants, also of those that are gone."""
-        await self._forget(oldest, Lasts.KEYED if keys else Lasts.PLAIN, fence)
+        await self._forget(oldest, RetentionClass.KEYED if keys else RetentionClass.PLAIN, fence)
 
-    async def _forget(self, oldest: int, up_to: Lasts, fence: FencingToken) -> int:
+    async def _forget(self, oldest: int, up_to: RetentionClass, fence: FencingToken) -> int:
         change = Change("forget", fence.incarnation, epoch=oldest, most=step_rows.PAGE_ROWS, lasts=up_to)
-        return await self._until_none(change, fence)
+        return await self._apply_in_batches(change, fence)
 
-    async def _until_none(self, change: Change, fence: FencingToken) -> int:
+    async def _apply_in_batches(self, change: Change, fence: FencingToken) -> int:
         self._admit(fence)
         count = 0
         changed = change.most
@@ -322,7 +326,7 @@ class PostgresEffects(RuledEffects):
             if tuple(outcome) != _UNKNOWN:
                 return outcome
 
-    def _carry(self, run: Stretch, commit: Callable[..., list[tuple[Any, ...]] | None]) -> None:
+    def _carry(self, run: RecordRun, commit: Callable[..., list[tuple[Any, ...]] | None]) -> None:
         """See `LogRows.carry_steps`. Runs in the log's thread."""
         changes = _decode(array_header(run.records_count) + run.data)
         exclusive = any(change.what in {"open", "reopen"} for change in changes)

@@ -20,7 +20,7 @@ log = logging.getLogger("cleancut.participant.steps")
 _TIMEOUT_SECONDS: Final = 5.0
 WAIT_MS: Final = 3_000
 """How long one attempt waits for replicas. Must be less than the socket timeout."""
-_FOR_NOW: Final = ("MISCONF", "BUSY", "NOREPLICAS", "UNBLOCKED")
+_TRANSIENT_ERRORS: Final = ("MISCONF", "BUSY", "NOREPLICAS", "UNBLOCKED")
 """Errors that mean that Redis cannot write at the moment, and for which the client has no class."""
 _DURABLE: Final = {"appendonly": "yes", "appendfsync": "always", "no-appendfsync-on-rewrite": "no"}
 _WRONG_SETTINGS: Final = {
@@ -106,12 +106,12 @@ class RedisClient:
             ConfigError: It has such a setting, does not tell whether it syncs, or is part of a Redis Cluster.
             Unreachable: It does not answer.
         """
-        info = await self._told(self.redis.info())
+        info = await self._query_optional(self.redis.info())
         if info.get("cluster_enabled"):
             raise self._no_cluster()
         settings: dict[str, str] = {}
         for name in (*_DURABLE, "maxmemory-policy"):
-            settings |= await self._told(self.redis.config_get(name))
+            settings |= await self._query_optional(self.redis.config_get(name))
         # Hosted servers refuse CONFIG, and tell the policy in INFO.
         policy = settings.get("maxmemory-policy") or info.get("maxmemory_policy", "noeviction")
         if policy != "noeviction" and not policy.startswith("volatile-"):
@@ -137,7 +137,7 @@ class RedisClient:
             has, needs = (" and ".join(f"{name} {source[name]}" for name in wrong) for source in (settings, _DURABLE))
             raise ConfigError("effects", f"{self.shown} has {has}; set {needs} there, {_RELAX}")
 
-    async def _told(self, request: Awaitable[Any]) -> dict[str, Any]:
+    async def _query_optional(self, request: Awaitable[Any]) -> dict[str, Any]:
         """The answer to INFO or CONFIG GET; empty if the server refuses the command."""
         try:
             return dict(await self.call(request))
@@ -208,7 +208,7 @@ class RedisClient:
             if isinstance(error, errors.ConnectionError | errors.TimeoutError | OSError):
                 raise Unreachable(f"{self.shown} does not answer: {printable(text)}") from error
             transient = errors.ReadOnlyError, errors.OutOfMemoryError, errors.MasterDownError
-            if isinstance(error, transient) or text.startswith(_FOR_NOW):
+            if isinstance(error, transient) or text.startswith(_TRANSIENT_ERRORS):
                 raise Unreachable(f"{self.shown} cannot write at the moment: {printable(text)}") from error
             if isinstance(error, errors.AskError | errors.ClusterDownError):
                 raise self._no_cluster() from None

@@ -31,10 +31,10 @@ from typing import TYPE_CHECKING, Any, Final, cast
 import msgspec
 
 from participant.agents.failures.failed_steps import DONE_BUT
-from participant.effects.backend import RuledEffects, applied, by_time
+from participant.effects.backend import BaseEffects, applied, by_time
+from participant.effects.coverage import SHARED, covered_by_shared
 from participant.effects.entries import Entry, Kind, Place, State
 from participant.effects.ledger import Claimed, Known
-from participant.effects.reach import SHARED, covered_by_shared
 from participant.runtime.persistence.ledgers import redis_history
 from participant.runtime.persistence.ledgers.redis_client import RedisClient
 from protocol.control.alerts import GAP, Alert
@@ -179,7 +179,7 @@ _BYTES: Final = frozenset(
 _decode_places: Final = msgspec.msgpack.Decoder(tuple[Place, ...]).decode
 
 
-class RedisEffects(RuledEffects):
+class RedisEffects(BaseEffects):
     """`EffectBackend` on a Redis server.
 
     Args:
@@ -260,7 +260,7 @@ class RedisEffects(RuledEffects):
             if taken:
                 break
             if entry is None and what != "claim":
-                entry = await self._put_back(token)
+                entry = await self._restore_claim(token)
             is_a_guess = False
         assert entry is not None, "a rule that is not refused leaves an entry"
         if what == "claim" and entry.state is State.CLAIMED:
@@ -309,9 +309,9 @@ class RedisEffects(RuledEffects):
 
     async def entry(self, token: str) -> Entry | None:
         fields = await self._call(self._redis.hgetall(self._keys[4] + token))
-        return self._note(_entry(fields)) if fields else await self._put_back(token)
+        return self._note(_entry(fields)) if fields else await self._restore_claim(token)
 
-    async def _put_back(self, token: str) -> Entry | None:
+    async def _restore_claim(self, token: str) -> Entry | None:
         """Write an open claim again that the server has lost, so that its result or answer has a place."""
         if token not in self._open:
             return None

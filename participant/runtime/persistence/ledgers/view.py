@@ -10,10 +10,10 @@ import heapq
 from itertools import chain, islice
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from participant.agents.replay.history import rests
+from participant.agents.replay.history import is_dormant
 from participant.effects.backend import by_time
+from participant.effects.documents import cursor
 from participant.effects.entries import Kind, State
-from participant.effects.shown import cursor
 from protocol.limits import CONSULT_ROWS_MAX, UNDONE_LOADED_BYTES_MAX, UNDONE_LOADED_MAX
 
 if TYPE_CHECKING:
@@ -30,7 +30,7 @@ class LedgerView(NamedTuple):
     """A ledger to read. With an archive its methods block, and raise as `Archive` does."""
 
     recent: Mapping[str, Entry]
-    """In-memory entries by id, which override archived ones. Includes all unfinished ones unless `rests` holds."""
+    """In-memory entries by id, which override archived ones. Includes all unfinished ones unless `is_dormant` holds."""
     archive: Archive | None = None
 
     def get(self, token: str) -> Entry | None:
@@ -68,7 +68,7 @@ class LedgerView(NamedTuple):
         """Agents with an entry that is not `Entry.spent`, apart from the `ignored` tokens."""
         older = self.archive.unspent_agents({*self.recent, *ignored}) if self.archive else set()
         recent = (entry for entry in self.recent.values() if entry.token not in ignored)
-        return older | {entry.had_by[-1].agent for entry in recent if not (entry.spent or rests(entry))}
+        return older | {entry.assignments[-1].agent for entry in recent if not (entry.spent or is_dormant(entry))}
 
     def not_closed_before(self, epoch: int | None) -> Iterator[Entry]:
         """Entries whose turns have not committed, or have since this epoch."""

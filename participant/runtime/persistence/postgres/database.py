@@ -1,6 +1,6 @@
 """A participant's PostgreSQL connection, and the head row that fences the writers of its log.
 
-A writer is ranked by its `Life`, an (incarnation, session) pair.
+A writer is ranked by its `WriterId`, an (incarnation, session) pair.
 
 Rules:
     * Each transaction is one statement. So a frozen host holds no lock, and a pooler may switch the server connection
@@ -20,19 +20,19 @@ import time
 from functools import cache
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from participant.effects.reach import IN_DATABASE
-from participant.logs.parts import Life
+from participant.effects.coverage import IN_DATABASE
+from participant.logs.parts import WriterId
 from participant.runtime.persistence.postgres.schema import SCHEMA, TABLES
 from protocol.data_format import DATA_FORMAT, too_new
 from protocol.errors import ConfigError, FencedError, StoreError
 from protocol.postgres.receipts import receipts_for
 from protocol.postgres.statements import ASYNC_REPLICAS, STANDBY, UNSAFE, Frequent, loses_commits
-from protocol.system.disk_space import SERVER_AWAY, SERVER_OLDER, DiskSpace
+from protocol.system.disk_space import SERVER_OLDER, SERVER_UNAVAILABLE, DiskSpace
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Sequence
 
-    from participant.runtime.persistence.disk.belonging import Belonging
+    from participant.runtime.persistence.disk.cluster_ownership import ClusterOwnership
     from protocol.postgres.connection import Connection
 
 log = logging.getLogger("cleancut.participant.log")
@@ -81,7 +81,7 @@ SELECT quote_ident(name), pg_table_is_visible(logs)
 FROM unnest(current_schemas(false)) WITH ORDINALITY AS path (name, place), to_regclass(format('%%I.cleancut_logs', \
 name)) AS logs
 WHERE place > 1 AND has_table_privilege(logs, 'SELECT') ORDER BY place"""
-_WAY_OUT: Final = (
+_REMEDY: Final = (
     "give each cluster a database, or a schema, of its own (CREATE SCHEMA staging, and ?schema=staging in log=). "
     "If the other one is gone for good, delete its rows in the tables cleancut_..."
 )
@@ -99,7 +99,7 @@ class _Head(NamedTuple):
 
     writer: str
     """Names the process; "": there was none."""
-    life: Life
+    life: WriterId
     commits: int
 
 
@@ -116,10 +116,10 @@ class Outage(DiskSpace):
     """The server and start time of the running statement."""
 
     @property
-    def lacking(self) -> str:
+    def wait_reason(self) -> str:
         if not self.reason and (asked := self.asked) is not None and time.monotonic() - asked[1] > SILENT_SECONDS:
             return f"{asked[0]}: it does not answer; it may be waiting for a synchronous standby, or for a lock"
-        return self.reason or super().lacking
+        return self.reason or super().wait_reason
 
     def wait(self, where: str, reason: str) -> bool:
         """Sleep before a retry. Returns False if retries are disabled, during startup or shutdown."""
@@ -148,7 +148,9 @@ class Database:
         ImportError: psycopg is not installed.
     """
 
-    def __init__(self, url: str, name: str, belonging: Belonging | None = None, *, reads_only: bool = False) -> None:
+    def __init__(
+        self, url: str, name: str, belonging: ClusterOwnership | None = None, *, reads_only: bool = False
+    ) -> None:
         self._connection = connection_to(url)
         self.where = f"{self._connection.where}#{name}"
         """For messages; it has no password."""
@@ -160,9 +162,9 @@ class Database:
         self._belonging = belonging
         self._owns = False
         self._writer = secrets.token_hex(16)
-        self._life: Life | None = None
+        self._life: WriterId | None = None
         self._commits = 0
-        self._place = ""
+        self._ctid = ""
         """The last known ctid of the head row."""
         self._failure: StoreError | FencedError | None = None
         self._closed = False
@@ -224,12 +226,12 @@ class Database:
         owners, version = self.owners()
         if version > DATA_FORMAT:
             raise ConfigError("log", too_new(self.where, version))
-        self.demand_ours(owners or (), told)
+        self.require_ours(owners or (), told)
 
-    def demand_ours(self, owners: Collection[str], told: str = "") -> None:
-        """See `Belonging.demand`."""
+    def require_ours(self, owners: Collection[str], told: str = "") -> None:
+        """See `ClusterOwnership.require_ours`."""
         if self._belonging is not None:
-            self._belonging.demand(owners, "log", self.where, _WAY_OUT, told=told)
+            self._belonging.require_ours(owners, "log", self.where, _REMEDY, told=told)
 
     def _own(self) -> None:
         """Once this process is admitted, mark the rows as this cluster's and lock out earlier versions."""
@@ -255,7 +257,7 @@ class Database:
                         reason, transient, unavailable = self._explain(error)
                         # A server or pooler may have closed an idle connection. That is no outage.
                         if not (transient and (was_open or self.outage.wait(self.where, reason))):
-                            name = SERVER_AWAY if unavailable else None
+                            name = SERVER_UNAVAILABLE if unavailable else None
                             raise StoreError("open", self.where, reason, errno_name=name, definite=False) from None
                     else:
                         if self.outage.reason:
@@ -281,7 +283,7 @@ class Database:
         return self._connection.explain(error)
 
     def _head(self) -> _Head:
-        _, unsafe, version, writer, incarnation, session, commits, self._place = self.run(_HEAD)[0]
+        _, unsafe, version, writer, incarnation, session, commits, self._ctid = self.run(_HEAD)[0]
         if unsafe:
             raise StoreError("put", self.where, loses_commits(unsafe))
         # A takeover is itself a commit, so a legitimate successor's counter is above ours.
@@ -297,7 +299,7 @@ class Database:
             )
         if version > DATA_FORMAT:
             raise StoreError("open", self.where, too_new("it", version))
-        return _Head(writer, Life(incarnation, session), commits)
+        return _Head(writer, WriterId(incarnation, session), commits)
 
     # --- the cluster's effect ledger
 
@@ -310,7 +312,7 @@ class Database:
         self.run(f"UPDATE cleancut_ledgers SET gap = '' WHERE {_OUR_LEDGER} AND gap = ANY(%(names)s)", names=[*settled])
         return list(self.run(f"SELECT names FROM cleancut_ledgers WHERE {_OUR_LEDGER}")[0][0])
 
-    def stand_for(self, name: str) -> None:
+    def record_import(self, name: str) -> None:
         """Record that this ledger has imported all steps of the named ledger."""
         if name not in self.ledger_names():
             self.run(f"UPDATE cleancut_ledgers SET names = names || %(name)s::text WHERE {_OUR_LEDGER}", name=name)
@@ -346,13 +348,13 @@ class Database:
         """The highest incarnation in which this process has become the writer; 0: none."""
         return 0 if self._life is None else self._life.incarnation
 
-    def highest(self) -> Life | None:
+    def highest(self) -> WriterId | None:
         """The newest process that has been the writer; None: there was none."""
         with self.lock:
             head = self._head()
         return head.life if head.writer else None
 
-    def take_over(self, life: Life) -> None:
+    def take_over(self, life: WriterId) -> None:
         """Become the writer. The same process may call this again. Raises `FencedError` if a newer one is."""
         with self.lock:
             self._own()
@@ -402,14 +404,14 @@ class Database:
         assert self._life is not None, "taken over before"
         statement = first = _statement(changes, call)
         values |= {"writer": self._writer, **self._life._asdict()}
-        while not (rows := self.run(statement, commits=self._commits, place=self._place, **values)):
+        while not (rows := self.run(statement, commits=self._commits, place=self._ctid, **values)):
             if self._own_head().commits > self._commits:
                 # An attempt committed but its response was lost. A restarted server exposes it before the standbys
                 # have it, so make one more, empty commit to wait for them.
                 self._commits += 1
                 statement = f"{_COMMIT} SELECT commits, place FROM allowed"
         self._commits = self._commits + 1
-        self._place = rows[0][-1]
+        self._ctid = rows[0][-1]
         for receipts in receipts_for(self._url):
             receipts.log_committed(self._name, self._commits)
         return [row[:-1] for row in rows] if statement is first else None
@@ -440,7 +442,7 @@ def connection_to(url: str) -> Connection:
     return Connection(url, tables=TABLES)
 
 
-def _fenced(where: str, life: Life, newer: Life) -> FencedError:
+def _fenced(where: str, life: WriterId, newer: WriterId) -> FencedError:
     return FencedError(
         f"{where} belongs to another process now, with session {newer.session} of incarnation {newer.incarnation}; "
         f"this one, with session {life.session} of incarnation {life.incarnation}, must stop"

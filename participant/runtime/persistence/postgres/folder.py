@@ -17,11 +17,11 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from participant.logs.parts import Life
-from participant.runtime.persistence.disk.folder import OWNER_NAME, Elsewhere, LocalFolder, elsewhere_of, store_error
+from participant.logs.parts import WriterId
+from participant.runtime.persistence.disk.folder import OWNER_NAME, LocalFolder, LogRedirect, read_redirect, store_error
 from participant.runtime.persistence.postgres.database import LEFT_NAME, Database
-from participant.runtime.persistence.postgres.gone_logs import Left, delete_spent
 from participant.runtime.persistence.postgres.log_rows import LogRows
+from participant.runtime.persistence.postgres.obsolete_logs import ShutdownMarker, delete_obsolete
 from protocol.errors import ConfigError, FencedError, StoreError
 from protocol.system.files import FolderFiles
 from protocol.system.folder import LOG_NAME, OLD_LOG_NAMES
@@ -29,7 +29,7 @@ from protocol.system.folder import LOG_NAME, OLD_LOG_NAMES
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from participant.runtime.persistence.disk.belonging import Belonging
+    from participant.runtime.persistence.disk.cluster_ownership import ClusterOwnership
     from protocol.restore.ancestry import Ancestry
 
 log = logging.getLogger("cleancut.participant.log")
@@ -74,7 +74,7 @@ class DatabaseFolder(LocalFolder):
         *,
         cluster: str,
         participant: str,
-        belonging: Belonging | None = None,
+        belonging: ClusterOwnership | None = None,
         moving: bool = False,
     ) -> None:
         redirect = None if root is None else _refuse_own_log(root / participant)
@@ -86,7 +86,7 @@ class DatabaseFolder(LocalFolder):
             if not moving:
                 self._refuse_half_a_move(redirect)
             self._make(root, participant)
-            self.entered = (self.highest() or Life(0, 0)).incarnation
+            self.entered = (self.highest() or WriterId(0, 0)).incarnation
             """The highest incarnation that an earlier process entered; 0: none."""
         except BaseException:
             self.close()
@@ -94,7 +94,7 @@ class DatabaseFolder(LocalFolder):
         self.space = self.database.outage
         self.home = LogRows(self.database, self.take_over)
 
-    def _refuse_half_a_move(self, redirect: Elsewhere | None) -> None:
+    def _refuse_half_a_move(self, redirect: LogRedirect | None) -> None:
         if self.get(MOVING_NAME) is not None:
             raise ConfigError("log", f"the log in {self.database.where} is incomplete: run `cleancut log move` again")
         if redirect is not None and redirect.move and self.get(MOVED_NAME) != redirect.move.encode():
@@ -167,30 +167,30 @@ class DatabaseFolder(LocalFolder):
         del part, of
         self.remove([without])
 
-    def highest(self) -> Life | None:
+    def highest(self) -> WriterId | None:
         life = self.database.highest()
         most = self.session_max
         if life is not None and most is not None and life.session > most and not self.database.taken_over:
             raise FencedError(f"{self.path.name} is back")
         return life
 
-    def take_over(self, life: Life) -> None:
+    def take_over(self, life: WriterId) -> None:
         self.database.take_over(life)
         # Not earlier: after a start that was refused, the folder must still be free for a log of its own.
         if self._lacks_note:
             self._lacks_note = False
             try:
-                super().replace(OWNER_NAME, msgspec.json.encode(Elsewhere.of(self.database.where)))
+                super().replace(OWNER_NAME, msgspec.json.encode(LogRedirect.of(self.database.where)))
             except StoreError as error:
                 log.info("could not record in %s that its log is in the database: %s", self.path, error)
 
-    def note_left(self, life: Life, epoch: int) -> None:
-        self.replace(LEFT_NAME, msgspec.json.encode(Left(*life, epoch)))
+    def note_left(self, life: WriterId, epoch: int) -> None:
+        self.replace(LEFT_NAME, msgspec.json.encode(ShutdownMarker(*life, epoch)))
 
     def delete_gone_logs(self, horizon: int, ancestry: Ancestry) -> None:
         """See `gone_logs.delete_spent`. It has a connection of its own, so that no commit waits for a long log."""
         with closing(self._connect_again()) as database:
-            delete_spent(database, horizon, ancestry)
+            delete_obsolete(database, horizon, ancestry)
 
     def check(self) -> None:
         """See `Owner.check`. It asks the server."""
@@ -232,8 +232,8 @@ class _Rows(FolderFiles):
         self._rows.remove([self._prefix + name for name in names])
 
 
-def _refuse_own_log(path: Path) -> Elsewhere | None:
-    redirect = elsewhere_of(path)
+def _refuse_own_log(path: Path) -> LogRedirect | None:
+    redirect = read_redirect(path)
     try:
         has_log = any((path / name).exists() for name in (OWNER_NAME, *OLD_LOG_NAMES))
     except OSError as error:

@@ -13,7 +13,7 @@ from protocol.limits import MIB
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
 
-    from participant.logs.parts import Life, Stretch
+    from participant.logs.parts import RecordRun, WriterId
     from participant.runtime.persistence.postgres.database import Database
 
 PAGE_ROWS: Final = 2_000
@@ -42,15 +42,15 @@ SELECT log, {part}, %(first{part})s, %(last{part})s, commits, %(checksum{part})s
 
 
 class LogRows:
-    """`LogHome` in a database."""
+    """`LogBackend` in a database."""
 
-    def __init__(self, database: Database, take_over: Callable[[Life], None]) -> None:
+    def __init__(self, database: Database, take_over: Callable[[WriterId], None]) -> None:
         self._take_over = take_over
         self._database = database
         self.where = database.where
         self._extents = dict.fromkeys(PartName, Extent())
         self._begun = False
-        self.carry_steps: Callable[[Stretch, Callable[..., Any]], None] | None = None
+        self.carry_steps: Callable[[RecordRun, Callable[..., Any]], None] | None = None
         """Set by the PostgreSQL effect ledger. Receives the step records, which are then not stored as log rows, and a
         function that commits its changes atomically with the other records."""
 
@@ -60,7 +60,7 @@ class LogRows:
                 extents = {part: Extent(*numbers) for part, *numbers in self._database.run(_EXTENTS)}
                 self._extents = {part: extents.get(part, Extent()) for part in PartName}
 
-    def begin(self, life: Life) -> None:
+    def begin(self, life: WriterId) -> None:
         with self._database.lock:
             self._take_over(life)
             self.open()
@@ -91,8 +91,8 @@ class LogRows:
                 after = last
                 yield Batch(first, count, 0, memoryview(array_header(count) + data))
 
-    def write(self, runs: Mapping[PartName, Stretch], *, sync: bool) -> None:
-        """See `LogHome.write`. What outlives this process is in the database, so each write is durable."""
+    def write(self, runs: Mapping[PartName, RecordRun], *, sync: bool) -> None:
+        """See `LogBackend.write`. What outlives this process is in the database, so each write is durable."""
         del sync
         if not runs:
             return
@@ -119,7 +119,7 @@ class LogRows:
                 self._extents[part] = Extent(old.first, run.first + run.records_count, old.size + len(run.data))
 
     def drop(self, part: PartName, before: int) -> None:
-        """See `LogHome.drop`. A part's newest row is kept, because it determines the next record number."""
+        """See `LogBackend.drop`. A part's newest row is kept, because it determines the next record number."""
         self._database.check()
         while self._drop_some(part, before):
             pass
@@ -138,4 +138,4 @@ class LogRows:
             return True
 
     def close(self) -> None:
-        """See `LogHome.close`. The connection is closed with the `DatabaseFolder`, which uses it longer."""
+        """See `LogBackend.close`. The connection is closed with the `DatabaseFolder`, which uses it longer."""

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from protocol.postgres.statements import making
+from protocol.postgres.statements import create_tables_sql
 
 TABLES: Final = tuple(f"cleancut_{name}" for name in ("logs", "records", "files", "ledgers", "steps"))
 _DEFINITIONS: Final = """
@@ -116,6 +116,6 @@ AND token = one;
     IF outcome IS NOT NULL THEN RETURN NEXT; END IF;
   END LOOP;
 END $function$"""
-SCHEMA: Final = making("cleancut_steps", _DEFINITIONS)
+SCHEMA: Final = create_tables_sql("cleancut_steps", _DEFINITIONS)
 """``cleancut_logs.steps`` counts a log's step changes. ``cleancut_ledgers.names`` lists the ledger's own name, then the
 ledgers imported into it. ``ledger`` is the cluster's identity. `step_rows.Change` describes the function's input."""

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
 import msgspec
 
 from participant.effects.entries import Entry
-from participant.effects.ledger import Lasts
+from participant.effects.ledger import RetentionClass
 from protocol.errors import ObjectCorrupt
 from protocol.limits import MIB
 
@@ -101,7 +101,7 @@ def columns_of(entry: Entry) -> dict[str, Any]:
         "kind": entry.kind.value,
         "state": entry.state.value,
         "agent": _in_ascii(entry.agent),
-        "lasts": int(Lasts.KEYED if entry.key else Lasts.PLAIN),
+        "lasts": int(RetentionClass.KEYED if entry.key else RetentionClass.PLAIN),
         "moved": bool(entry.places),
         "claimed_at": entry.claimed_at,
         "checksum": zlib.crc32(data),
@@ -167,7 +167,7 @@ class StepRows:
 
     def closed(self, first: int, last: int) -> Iterator[Entry]:
         """Entries whose `closed_after` is one of these epochs."""
-        for lasts in Lasts:
+        for lasts in RetentionClass:
             yield from self._search(f"lasts = {lasts:d} AND {_CLOSED}", "closed_after", first=first, last=last)
 
     def newest(self, until: int, agent: str) -> Iterator[Entry]:
@@ -195,7 +195,7 @@ class StepRows:
         for entry in chain(entries, (None,)):
             if entry is not None:
                 row = {**columns_of(entry), "closed_after": entry.closed_after, "closed_in": entry.closed_in}
-                page.append(row | {"version": 0} | ({"lasts": Lasts.SPARED} if is_spared(entry.token) else {}))
+                page.append(row | {"version": 0} | ({"lasts": RetentionClass.SPARED} if is_spared(entry.token) else {}))
                 size += len(row["data"])
             if entry is None or len(page) == PAGE_ROWS or size > 8 * MIB:
                 self._database.run(_ADD, ledger=self._ledger, rows=msgspec.json.encode(page))

@@ -35,13 +35,13 @@ class CauseOfDeath:
         with suppress(OSError):
             oom_kills, _, dump = read_small(self._path).decode(errors="replace").partition("\n")
             self._path.unlink()
-            self.previous = CRASHED if dump or oom_kills != _memory_kills() else KILLED
+            self.previous = CRASHED if dump or oom_kills != _oom_kills() else KILLED
             if dump:
                 log.warning("the previous process crashed: %s", dump[:_SHOWN_CHARS_MAX])
 
     def prepare(self) -> None:
         """Create the crash file for the next process to read. If that fails, the cause will be unknown."""
-        oom_kills = _memory_kills()
+        oom_kills = _oom_kills()
         if oom_kills is None or faulthandler.is_enabled():
             return
         with suppress(OSError):
@@ -61,7 +61,7 @@ class CauseOfDeath:
                 self._path.unlink()
 
 
-def _memory_kills() -> str | None:
+def _oom_kills() -> str | None:
     """Return the kernel's OOM kill counter line, or None if it is unavailable."""
     try:
         return next((line for line in _COUNTERS.read_text().splitlines() if line.startswith("oom_kill ")), None)

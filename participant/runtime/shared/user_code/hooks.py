@@ -70,10 +70,10 @@ class Hooks(Part):
     """
 
     def __init__(self, hooks: object = ()) -> None:
-        self.of_turns: list[_Method] = []
-        self.of_steps: list[_Method] = []
-        self._of_waits: list[_Method] = []
-        self._of_threads: list[_Method] = []
+        self.turn_hooks: list[_Method] = []
+        self.step_hooks: list[_Method] = []
+        self._wait_hooks: list[_Method] = []
+        self._thread_hooks: list[_Method] = []
         self.instead: Callable[..., Callable[..., Any]] | None = None
         """In tests, returns the fake to call in place of a step's function (`participant.testing.stand_ins`)."""
         for hook in listed_hooks(hooks):
@@ -91,14 +91,14 @@ class Hooks(Part):
                 raise ConfigError(
                     "hooks", f"{hook!r} must define at least one of the methods turn, step, wait and in_thread"
                 )
-            self.of_turns += turn
-            self.of_steps += step
-            self._of_waits += wait
-            self._of_threads += thread
-        if self._of_waits:
-            self.of_turns.append(_Method("waits", lambda _: nullcontext(WAITS.set(self))))
-        if self._of_threads:
-            self.of_turns.append(_Method("threads", lambda turn: nullcontext(self.bind(turn.agent, turn.handler))))
+            self.turn_hooks += turn
+            self.step_hooks += step
+            self._wait_hooks += wait
+            self._thread_hooks += thread
+        if self._wait_hooks:
+            self.turn_hooks.append(_Method("waits", lambda _: nullcontext(WAITS.set(self))))
+        if self._thread_hooks:
+            self.turn_hooks.append(_Method("threads", lambda turn: nullcontext(self.bind(turn.agent, turn.handler))))
         self.incarnation: Callable[[], int] = int
         """Returns the current incarnation. Set by the participant."""
         self._open: dict[Turn, _Entered] = {}
@@ -129,7 +129,7 @@ class Hooks(Part):
             again=bool(context.attempt > 1 or context.committed or host.journals.get(context.turn_id)),
         )
         before = current_trace()
-        self._open[turn] = self._enter(self.of_turns, info)
+        self._open[turn] = self._enter(self.turn_hooks, info)
         context.carried = _in_new_span(context.carried, before)
         try:
             coroutine = turn.start()
@@ -153,13 +153,13 @@ class Hooks(Part):
         """Exit a turn's hooks. Idempotent. Call this with the turn's context variables."""
         if turn.context.closed and not isinstance(error, asyncio.CancelledError):
             error = asyncio.CancelledError()  # the turn was abandoned, so the handler's outcome is irrelevant
-        self._leave(self._open.pop(turn, []), turn.context.self_id, error)
+        self._exit(self._open.pop(turn, []), turn.context.self_id, error)
 
     # --- steps --------------------------------------------------------------------------------------------------------
 
     def step(self, info: StepInfo) -> AbstractContextManager[None]:
         """Return a context manager that runs the step hooks around one attempt."""
-        return self._around(self.of_steps, info)
+        return self._around(self.step_hooks, info)
 
     # --- waits --------------------------------------------------------------------------------------------------------
 
@@ -175,7 +175,7 @@ class Hooks(Part):
             info = WaitInfo(agent=agent, kind=kind, name=plain_name(call.name), target="", again=again)
         else:
             return await work()  # a sleep
-        with self._around(self._of_waits, info):
+        with self._around(self._wait_hooks, info):
             if request is not None:
                 begun.request = msgspec.structs.replace(request, headers=_in_new_span(request.headers, before))
             return await work()
@@ -184,16 +184,16 @@ class Hooks(Part):
 
     def bind(self, agent: str, handler: str) -> Token[Any]:
         """Set `THREAD_HOOKS` for a turn or a read."""
-        return THREAD_HOOKS.set(partial(self._in_thread, agent, handler) if self._of_threads else None)
+        return THREAD_HOOKS.set(partial(self._in_thread, agent, handler) if self._thread_hooks else None)
 
     def _in_thread(self, agent: str, handler: str, kind: Work, step: str, work: Callable[[], Any]) -> Any:  # noqa: ANN401 - the work's own
-        entered = self._enter(self._of_threads, ThreadInfo(agent=agent, kind=kind, name=plain_name(step) or handler))
+        entered = self._enter(self._thread_hooks, ThreadInfo(agent=agent, kind=kind, name=plain_name(step) or handler))
         try:
             result = work()
         except BaseException as error:
-            self._leave(entered, agent, error)
+            self._exit(entered, agent, error)
             raise
-        self._leave(entered, agent, None)
+        self._exit(entered, agent, None)
         return result
 
     # --- internals ----------------------------------------------------------------------------------------------------
@@ -204,9 +204,9 @@ class Hooks(Part):
         try:
             yield
         except BaseException as error:
-            self._leave(entered, info.agent, error)
+            self._exit(entered, info.agent, error)
             raise
-        self._leave(entered, info.agent, None)
+        self._exit(entered, info.agent, None)
 
     def _enter(self, methods: list[_Method], info: TurnInfo | StepInfo | WaitInfo | ThreadInfo) -> _Entered:
         entered: _Entered = []
@@ -222,7 +222,7 @@ class Hooks(Part):
                 entered.append((name, manager))
         return entered
 
-    def _leave(self, entered: _Entered, agent: str, error: BaseException | None) -> None:
+    def _exit(self, entered: _Entered, agent: str, error: BaseException | None) -> None:
         for name, manager in reversed(entered):
             try:
                 if error is None:

@@ -82,7 +82,7 @@ class Aligned(Coordinated):
         queue.popleft()
         if source not in self._forward:
             self._recording.remove(source)
-            return self._store_if_whole()
+            return self._store_if_complete()
         self._awaited.remove(source)
         return (Block(source),) if self._awaited else self._cut(marker.epoch)
 
@@ -92,7 +92,7 @@ class Aligned(Coordinated):
         self._recording = set(self.sources) - self._forward
         self._recorded = []
         markers = (Send(Marker(self.me, target, epoch)) for target in self.targets)
-        return (Cut(), *markers, Unblock(), *self._store_if_whole())
+        return (Cut(), *markers, Unblock(), *self._store_if_complete())
 
-    def _store_if_whole(self) -> Effects:
+    def _store_if_complete(self) -> Effects:
         return () if self._recording else (Store(self.number, tuple(self._recorded)),)

@@ -49,7 +49,8 @@ class State(NamedTuple):
 
     def after(self, message: Message, target: int | None) -> State:
         """The state after a turn that handles `message` and sends one to `target`."""
-        handled, sent = list(self.handled), list(self.sent)
+        handled = list(self.handled)
+        sent = list(self.sent)
         handled[message.source] = message.number
         if target is not None:
             sent[target] += 1
@@ -155,7 +156,7 @@ Effects: TypeAlias = tuple[Effect, ...]
 # --- recovery -------------------------------------------------------------------------------------------------------
 
 
-class Remains(NamedTuple):
+class SurvivingState(NamedTuple):
     """What one participant has after a failure."""
 
     checkpoints: Sequence[Checkpoint]
@@ -204,7 +205,7 @@ class Machine(ABC):
 
     @classmethod
     @abstractmethod
-    def recover(cls, remains: Sequence[Remains]) -> Plan:
+    def recover(cls, remains: Sequence[SurvivingState]) -> Plan:
         """Plan the recovery from a failure."""
 
     def unsaved(self) -> tuple[Message, ...]:

@@ -49,7 +49,7 @@ class ChandyLamport(Coordinated):
         self._received: Counter[int] = Counter()
         self._mailbox: dict[tuple[int, int], Message] = {}
         self._recorded: list[Message] = []
-        self._tell(product.TopologySet(incoming=tuple(self._incoming.values()), outgoing=self._outgoing), 0)
+        self._dispatch(product.TopologySet(incoming=tuple(self._incoming.values()), outgoing=self._outgoing), 0)
 
     def step(self, event: Event, now: float) -> Effects:
         match event:
@@ -61,7 +61,7 @@ class ChandyLamport(Coordinated):
                 return self._arrived(item, now)
             case Due(epoch):
                 incoming = tuple(self._incoming.values())
-                return self._tell(
+                return self._dispatch(
                     product.EpochStarted(epoch=Epoch(epoch), incoming=incoming, outgoing=self._outgoing), now
                 )
             case _:
@@ -69,17 +69,18 @@ class ChandyLamport(Coordinated):
 
     def _arrived(self, item: Message | Marker, now: float) -> Effects:
         self._received[item.source] += 1
-        channel, number = self._incoming[item.source], self._received[item.source]
+        channel = self._incoming[item.source]
+        number = self._received[item.source]
         if isinstance(item, Marker):
-            return self._tell(product.MarkerReceived(channel=channel, epoch=Epoch(item.epoch), number=number), now)
+            return self._dispatch(product.MarkerReceived(channel=channel, epoch=Epoch(item.epoch), number=number), now)
         self._mailbox[item.source, item.number] = item
         if not self._machine.recording:
             return ()
-        return self._tell(
+        return self._dispatch(
             product.ItemsReceived(channel=channel, first=number, items=[msgspec.msgpack.encode(item)]), now
         )
 
-    def _tell(self, event: product.Event, now: float) -> Effects:
+    def _dispatch(self, event: product.Event, now: float) -> Effects:
         effects: list[Effect] = []
         for effect in self._machine.step(event, Instant(round(now * 1e9))):
             match effect:

@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from simulations.components.strategies.machines.base import (
     Machine,
     Plan,
-    Remains,
     Restore,
+    SurvivingState,
 )
 
 
@@ -18,7 +18,7 @@ class Coordinated(Machine):
     coordinated = True
 
     @classmethod
-    def recover(cls, remains: Sequence[Remains]) -> Plan:
+    def recover(cls, remains: Sequence[SurvivingState]) -> Plan:
         """Roll all participants back to the newest epoch that all of them have stored."""
         stored = [{checkpoint.number: checkpoint for checkpoint in node.checkpoints} for node in remains]
         epoch = max(number for number in stored[0] if all(number in by_epoch for by_epoch in stored))

@@ -116,7 +116,8 @@ class Hmnr(Uncoordinated):
     def _learn(self, piggyback: Knowledge) -> None:
         clock, counts, taken, greater = self._known
         if piggyback.clock > clock:
-            clock, greater = piggyback.clock, piggyback.greater
+            clock = piggyback.clock
+            greater = piggyback.greater
         elif piggyback.clock == clock:
             greater &= piggyback.greater
         for who, (mine, theirs) in enumerate(zip(counts, piggyback.checkpoints, strict=True)):

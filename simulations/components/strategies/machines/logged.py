@@ -20,9 +20,9 @@ from simulations.components.strategies.machines.base import (
     Handled,
     Machine,
     Plan,
-    Remains,
     Restore,
     Store,
+    SurvivingState,
     Synced,
     send,
 )
@@ -46,7 +46,7 @@ class Logged(Machine):
                 return ()
 
     @classmethod
-    def recover(cls, remains: Sequence[Remains]) -> Plan:
+    def recover(cls, remains: Sequence[SurvivingState]) -> Plan:
         """The failed participant loads a checkpoint, and replays its log from there."""
         failed = next(who for who, node in enumerate(remains) if node.memory is None)
         checkpoints, log, _ = remains[failed]

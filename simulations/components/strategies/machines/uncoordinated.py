@@ -24,11 +24,11 @@ from simulations.components.strategies.machines.base import (
     Machine,
     Message,
     Plan,
-    Remains,
     Restore,
     Send,
     State,
     Store,
+    SurvivingState,
     Topology,
 )
 
@@ -87,11 +87,12 @@ class Uncoordinated(Machine):
 
     def _checkpoint(self, clock: object = None, *, forced: bool = False) -> Effects:
         self.number += 1
-        sent, self._sent = tuple(self._sent), []
+        sent = tuple(self._sent)
+        self._sent = []
         return (Cut(forced), Store(self.number, sent, clock))
 
     @classmethod
-    def recover(cls, remains: Sequence[Remains]) -> Plan:
+    def recover(cls, remains: Sequence[SurvivingState]) -> Plan:
         """Roll back to the newest consistent line. A survivor that depends on no undone work keeps its state."""
         points = [[*node.checkpoints, node.memory] if node.memory else node.checkpoints for node in remains]
         indexes = cls._search([[checkpoint.state for checkpoint in history] for history in points])

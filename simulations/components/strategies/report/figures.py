@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-from coordinator.cli.display.output import size, span
+from coordinator.cli.display.output import format_duration, size
 from simulations.components.strategies.measures import Measures
 from simulations.components.strategies.script import Setup
 
@@ -20,7 +20,7 @@ def number(value: float) -> str:
 def duration(seconds: float) -> str:
     """``0.3 ms``, ``12.4 s``, ``2.5 min``, ``3.0 h``: short enough for a cell."""
     if seconds < 60:
-        return span(seconds * 1000)
+        return format_duration(seconds * 1000)
     return f"{seconds / 60:.1f} min" if seconds < HOUR else f"{seconds / HOUR:,.1f} h"
 
 

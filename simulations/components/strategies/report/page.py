@@ -31,13 +31,13 @@ tr>:first-child{text-align:left;padding-left:0}
 def page(comparison: Comparison, notes: Sequence[str]) -> str:
     """Return the HTML report."""
     parts = [_HEAD, f"<p>{'<br>'.join(map(escape, heading(comparison)))}</p>", "<h2>Advice</h2>"]
-    parts += [_each("p", advice(comparison)), "<h2>Figures</h2>", f"<ul>{_each('li', [LEGEND, *notes])}</ul>"]
+    parts += [_elements("p", advice(comparison)), "<h2>Figures</h2>", f"<ul>{_elements('li', [LEGEND, *notes])}</ul>"]
     parts += [f"<div>{plot(comparison, headed=False)}</div>", "<h2>Tables</h2>"]
     for head, *rows in tables(comparison):
-        body = "".join(f"<tr>{_each('td', row)}</tr>" for row in rows)
-        parts.append(f"<div><table><tr>{_each('th', head)}</tr>{body}</table></div>")
+        body = "".join(f"<tr>{_elements('td', row)}</tr>" for row in rows)
+        parts.append(f"<div><table><tr>{_elements('th', head)}</tr>{body}</table></div>")
     return "\n".join([*parts, "</html>\n"])
 
 
-def _each(tag: str, texts: Sequence[str]) -> str:
+def _elements(tag: str, texts: Sequence[str]) -> str:
     return "".join(f"<{tag}>{escape(text)}</{tag}>" for text in texts)

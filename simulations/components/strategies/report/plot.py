@@ -60,7 +60,8 @@ def _chart(comparison: Comparison, figure: Figure, x: int, y: int) -> Iterator[s
     yield text(x, y, figure.label, "name")
     yield f'<path class="axis" d="M{x} {y + 6}v{_ROW * len(values)}"/>'
     for row, (value, measures) in enumerate(zip(values, comparison.measures.values(), strict=True), 1):
-        top, width = y + _ROW * row - 11, _BAR * min(1, value / full)
+        top = y + _ROW * row - 11
+        width = _BAR * min(1, value / full)
         if value > full:
             yield f'<path class="h-flight" d="M{x} {top}h{_BAR - 8}l8 7l-8 7H{x}z"/>'
         else:

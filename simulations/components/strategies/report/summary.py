@@ -25,7 +25,8 @@ def _range(values: Iterable[float], format_value: Callable[[float], str]) -> str
 def heading(comparison: Comparison) -> list[str]:
     """What was compared."""
     setup = comparison.setup
-    traffic, members = setup.traffic, setup.traffic.members
+    traffic = setup.traffic
+    members = setup.traffic.members
     turn = _range((member.turn_seconds for member in members), duration)
     state = _range((member.state_bytes for member in members), amount)
     change = _range((member.change_bytes for member in members), amount)
@@ -51,7 +52,8 @@ def tables(comparison: Comparison) -> Iterator[list[list[str]]]:
 
 def advice(comparison: Comparison) -> list[str]:
     """Return two sentences: which strategy loses the least time, and which of Cleancut's durability modes does."""
-    setup, measures = comparison.setup, comparison.measures
+    setup = comparison.setup
+    measures = comparison.measures
     lost = {name: time_lost(result, setup) for name, result in measures.items()}
     best, second, *_, worst = ranked = sorted(lost, key=lost.__getitem__)
     if lost[best] >= HOUR:
@@ -110,7 +112,8 @@ def caveats(comparison: Comparison) -> Iterator[str]:
 
 def document(comparison: Comparison) -> dict[str, Any]:
     """The setup and all figures, for programs."""
-    setup, traffic = comparison.setup, comparison.setup.traffic
+    setup = comparison.setup
+    traffic = comparison.setup.traffic
     names = [member.name for member in traffic.members]
     return {
         "workload": traffic.name,

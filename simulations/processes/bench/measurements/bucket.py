@@ -25,7 +25,7 @@ from protocol.ids import ClusterName
 from protocol.storage import connect
 from simulations.processes.bench.measure import Row, Settings, row_alone, row_of
 from simulations.processes.bench.programs.counter import Add
-from simulations.processes.bench.slow_bucket import Bucket, in_a_row, slow_bucket
+from simulations.processes.bench.slow_bucket import Bucket, count_sequential, slow_bucket
 from simulations.processes.bench.systems import systems
 
 if TYPE_CHECKING:
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
 NAME = "bucket"
 STORE: Final = "s3://bench"
-_PATIENCE_SECONDS: Final = 120
+_TIMEOUT_SECONDS: Final = 120
 _POLL_SECONDS: Final = 0.01
 _SLOWER_TO_COUNT: Final = 7
 """Delay multiplier. Participants and bucket share one GIL, so starting 48 concurrent requests takes over 30 ms."""
@@ -95,11 +95,13 @@ class _Team:
 
     def __init__(self, cluster: LocalCluster, bucket: Bucket, delay: float) -> None:
         self.members: list[Participant] = []
-        self._cluster, self._bucket, self._delay = cluster, bucket, delay
+        self._cluster = cluster
+        self._bucket = bucket
+        self._delay = delay
 
     async def epoch(self) -> int:
         """Take an epoch, as soon as all have accepted the newest topology. Returns its number."""
-        async with asyncio.timeout(_PATIENCE_SECONDS):
+        async with asyncio.timeout(_TIMEOUT_SECONDS):
             while True:
                 try:
                     ended = await self._cluster.call("POST", "/v1/epochs", {"reason": "bench", "wait": True})
@@ -116,21 +118,22 @@ class _Team:
         """Count the sequential requests of an epoch in which every participant has changed."""
         await self._call_all()
         await self._slowly(self.epoch(), _SLOWER_TO_COUNT)
-        return in_a_row(self._bucket.requests)
+        return count_sequential(self._bucket.requests)
 
     async def wake_in_a_row(self, agent: str) -> int:
         """Count the sequential requests of a call to an agent that was evicted from memory."""
         await self.members[0].call(agent, Add(0))
         await self.epoch()
-        async with asyncio.timeout(_PATIENCE_SECONDS):
+        async with asyncio.timeout(_TIMEOUT_SECONDS):
             while (await self._cluster.call("GET", "/v1/agents?kind=sleeper&asleep=0"))["agents"]:  # noqa: ASYNC110 - there is no event
                 await asyncio.sleep(_POLL_SECONDS)
         await self._slowly(self.members[0].call(agent, Add(0)))
-        return in_a_row(self._bucket.requests)
+        return count_sequential(self._bucket.requests)
 
     async def rollback_ms(self) -> float:
         """Time a rollback to the newest epoch."""
-        epoch, before = await self.epoch(), self.members[0].incarnation
+        epoch = await self.epoch()
+        before = self.members[0].incarnation
 
         async def go_back() -> None:
             await self._cluster.call("POST", f"/v1/epochs/{epoch}/restore", {})
@@ -153,6 +156,6 @@ class _Team:
     async def _slowly(self, work: Awaitable[Any], factor: int = 1) -> float:
         """Await `work` with the bucket's delay enabled, and return the elapsed milliseconds."""
         self._bucket.delay, self._bucket.requests, began = factor * self._delay, [], time.perf_counter()
-        await asyncio.wait_for(work, _PATIENCE_SECONDS)
+        await asyncio.wait_for(work, _TIMEOUT_SECONDS)
         self._bucket.delay = 0.0
         return 1000 * (time.perf_counter() - began)

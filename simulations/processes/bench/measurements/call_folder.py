@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from functools import partial
 
-from simulations.processes.bench.measure import Row, Settings, in_turns, rows_beside_peers
+from simulations.processes.bench.measure import Row, Settings, peer_comparison_rows, round_robin
 from simulations.processes.bench.running import python_program
 from simulations.processes.bench.systems import systems
 
@@ -20,7 +20,8 @@ NAME = "call-folder"
 
 async def run(settings: Settings) -> list[Row]:
     """Start all systems, and measure them alternately."""
-    peers, rows = settings.peers, []
+    peers = settings.peers
+    rows = []
     seconds, cycles = settings.pick((0.0, 1), (0.6, 5), (3.0, 15))
     async with systems() as harness:
         cases = [("a call in one folder", 0, 0, 0.25)]
@@ -38,6 +39,8 @@ async def run(settings: Settings) -> list[Row]:
                 name: partial(harness.median_ms, caller, seconds, steps=steps, sync_ms=sync_ms)
                 for name, caller in callers.items()
             }
-            await in_turns(measures, 1)
-            rows += rows_beside_peers(NAME, case, "ms", await in_turns(measures, cycles), peers, bars={"DBOS": bar})
+            await round_robin(measures, 1)
+            rows += peer_comparison_rows(
+                NAME, case, "ms", await round_robin(measures, cycles), peers, bars={"DBOS": bar}
+            )
     return rows

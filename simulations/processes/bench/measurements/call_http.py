@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from functools import partial
 
-from simulations.processes.bench.measure import Row, Settings, in_turns, rows_beside_peers
+from simulations.processes.bench.measure import Row, Settings, peer_comparison_rows, round_robin
 from simulations.processes.bench.systems import systems
 
 NAME = "call-http"
@@ -20,7 +20,8 @@ NAME = "call-http"
 
 async def run(settings: Settings) -> list[Row]:
     """Start all systems, and measure them alternately."""
-    peers, clients = settings.peers, settings.pick(4, 64, 64)
+    peers = settings.peers
+    clients = settings.pick(4, 64, 64)
     seconds, load_seconds = settings.pick((0.0, 0.0), (0.7, 10.0), (3.0, 10.0))
     async with systems() as harness:
         callers = {durability: await harness.cleancut(durability) for durability in ("turn", "epoch")}
@@ -31,13 +32,13 @@ async def run(settings: Settings) -> list[Row]:
         for caller in callers.values():
             await harness.per_second(caller, seconds, clients)
         latency = {name: partial(harness.median_ms, caller, seconds) for name, caller in callers.items()}
-        times = await in_turns(latency, settings.pick(1, 5, 15))
+        times = await round_robin(latency, settings.pick(1, 5, 15))
         del callers["epoch"]
         throughput = {
             name: partial(harness.per_second, caller, load_seconds, clients) for name, caller in callers.items()
         }
-        rates = await in_turns(throughput, settings.pick(1, 3, 9))
-    rows = partial(rows_beside_peers, NAME, peers=peers)
+        rates = await round_robin(throughput, settings.pick(1, 3, 9))
+    rows = partial(peer_comparison_rows, NAME, peers=peers)
     load_case = f"calls over HTTP from {clients} clients, with `turn`"
     return [
         *rows("a call over HTTP, with `turn`", "ms", times, ours="turn", bars={"Restate": 0.3}),

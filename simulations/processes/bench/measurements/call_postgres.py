@@ -14,7 +14,7 @@ from functools import partial
 from importlib.util import find_spec
 
 from simulations.processes.bench.installed import server_of
-from simulations.processes.bench.measure import Row, Settings, in_turns, rows_beside_peers
+from simulations.processes.bench.measure import Row, Settings, peer_comparison_rows, round_robin
 from simulations.processes.bench.running import python_program
 from simulations.processes.bench.systems import systems
 
@@ -23,7 +23,8 @@ NAME = "call-postgres"
 
 async def run(settings: Settings) -> list[Row]:
     """Start the server and both systems, and measure them alternately."""
-    peers, clients = settings.peers, settings.pick(4, 64, 64)
+    peers = settings.peers
+    clients = settings.pick(4, 64, 64)
     seconds, load_seconds, cycles = settings.pick((0.0, 0.0, 1), (0.6, 5.0, 5), (3.0, 10.0, 15))
     server = server_of("DBOS")
     if not server or find_spec("psycopg") is None:
@@ -36,15 +37,16 @@ async def run(settings: Settings) -> list[Row]:
             callers["DBOS"] = await harness.start(python_program("dbos_counter", url, python=peers["DBOS"].python))
         for caller in callers.values():
             await harness.per_second(caller, seconds, clients)
-        rows, compare = [], partial(rows_beside_peers, NAME, peers=peers)
+        rows = []
+        compare = partial(peer_comparison_rows, NAME, peers=peers)
         for case, steps, bars in (("a call", 0, {"DBOS": 1.0}), ("a call with ten steps", 10, {"DBOS": 0.7})):
             latency = {
                 name: partial(harness.median_ms, caller, seconds, steps=steps) for name, caller in callers.items()
             }
-            rows += compare(f"{case}, log in PostgreSQL", "ms", await in_turns(latency, cycles), bars=bars)
+            rows += compare(f"{case}, log in PostgreSQL", "ms", await round_robin(latency, cycles), bars=bars)
         throughput = {
             name: partial(harness.per_second, caller, load_seconds, clients) for name, caller in callers.items()
         }
-        rates = await in_turns(throughput, settings.pick(1, 3, 9))
+        rates = await round_robin(throughput, settings.pick(1, 3, 9))
     load_case = f"calls from {clients} clients, log in PostgreSQL"
     return [*rows, *compare(load_case, "a second", rates, bars={"DBOS": 3}, at_least=True)]

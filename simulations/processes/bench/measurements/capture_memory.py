@@ -44,7 +44,7 @@ async def run(settings: Settings) -> list[Row]:
         async with SoloParticipant(books, open_store(str(folder), CLUSTER)) as solo:
             for cycle in range(cycles + 1):
                 with Peak() as peak:
-                    await solo.control.order()
+                    await solo.control.start_epoch()
                 solo.control.abort()
                 await asyncio.sleep(0.05)
                 gc.collect()

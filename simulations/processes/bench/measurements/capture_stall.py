@@ -63,7 +63,7 @@ async def _case(folder: Path, agents: int, cycles: int, bar: float | None) -> li
     async with SoloParticipant(books, store) as solo:
         warm_up = agents < 1000  # a cycle that does not count takes too long at 1 GB
         for cycle in range(cycles + warm_up):
-            report = solo.control.order()
+            report = solo.control.start_epoch()
             began = time.perf_counter()
             gap, work = await _tick(report)
             took = time.perf_counter() - began
@@ -97,7 +97,8 @@ async def _case(folder: Path, agents: int, cycles: int, bar: float | None) -> li
 
 def _inline(state: list[dict[int, Page]]) -> tuple[float, float]:
     """Return the wall and CPU seconds of inline encoding. Wall time would flatter CPU ratios on a busy machine."""
-    began, cpu_start = time.perf_counter(), time.thread_time()
+    began = time.perf_counter()
+    cpu_start = time.thread_time()
     encoded = [_encode(pages) for pages in state]
     took = time.perf_counter() - began, time.thread_time() - cpu_start
     assert len(encoded) == len(state)
@@ -106,13 +107,17 @@ def _inline(state: list[dict[int, Page]]) -> tuple[float, float]:
 
 async def _tick(until: asyncio.Future[Any]) -> tuple[float, float]:
     """Longest gap between two ticks in seconds, and most CPU time of this thread in one gap."""
-    clock, work_clock = time.perf_counter, time.thread_time
+    clock = time.perf_counter
+    work_clock = time.thread_time
     gap = work = 0.0
-    before, cpu_before = clock(), work_clock()
+    before = clock()
+    cpu_before = work_clock()
     while not until.done():
         await asyncio.sleep(0)
-        now, cpu_now = clock(), work_clock()
+        now = clock()
+        cpu_now = work_clock()
         gap = max(gap, now - before)
         work = max(work, cpu_now - cpu_before)
-        before, cpu_before = now, cpu_now
+        before = now
+        cpu_before = cpu_now
     return gap, work

@@ -78,9 +78,11 @@ async def run(settings: Settings) -> list[Row]:
 
 async def _epoch(solo: SoloParticipant, store: ObjectStore) -> tuple[float, float]:
     """Seconds and CPU seconds of a full epoch, which is aborted and deleted afterwards."""
-    began, cpu_start = time.perf_counter(), time.process_time()
-    await solo.control.order()
-    took, work = time.perf_counter() - began, time.process_time() - cpu_start
+    began = time.perf_counter()
+    cpu_start = time.process_time()
+    await solo.control.start_epoch()
+    took = time.perf_counter() - began
+    work = time.process_time() - cpu_start
     solo.control.abort()
     # Otherwise the next epoch would find its objects there, and only compare them.
     for prefix in ("packs/", "snapshots/"):
@@ -91,7 +93,8 @@ async def _epoch(solo: SoloParticipant, store: ObjectStore) -> tuple[float, floa
 
 def _bare(folder: Path, state: list[dict[int, Page]]) -> tuple[float, float]:
     """Seconds and CPU seconds of the reference."""
-    began, cpu_start = time.perf_counter(), time.process_time()
+    began = time.perf_counter()
+    cpu_start = time.process_time()
     builder = PackBuilder()
     files = 0
     for pages in state:
@@ -103,7 +106,8 @@ def _bare(folder: Path, state: list[dict[int, Page]]) -> tuple[float, float]:
             files += 1
             builder = PackBuilder()
     _durable(folder / f"pack-{files}", builder)
-    took, work = time.perf_counter() - began, time.process_time() - cpu_start
+    took = time.perf_counter() - began
+    work = time.process_time() - cpu_start
     for path in folder.iterdir():
         path.unlink()
     return took, work

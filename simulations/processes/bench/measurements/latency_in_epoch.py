@@ -145,42 +145,46 @@ class _Bench:
         """Messages per second in a burst."""
         began = time.perf_counter()
         for _ in range(count // 500):
-            self._throw(500, began)
-            await self._all_here()
+            self._inject(500, began)
+            await self._wait_all_arrived()
         return len(self._latencies) / (time.perf_counter() - began)
 
     async def epoch(self) -> None:
         """Take one epoch and commit it."""
         assert self.solo is not None, "started"
-        await self.solo.control.order()
+        await self.solo.control.start_epoch()
         self.solo.control.commit()
 
     async def window(self, rate: float, seconds: float, epoch_seconds: float) -> _Window:
         """Run one window at this rate, with an epoch at this interval; 0: without epochs."""
         self._latencies.clear()
         self._sent = 0
-        clock, work_clock = time.perf_counter, time.thread_time
+        clock = time.perf_counter
+        work_clock = time.thread_time
         epochs: list[asyncio.Task[None]] = []
         gap = work = 0.0
         began = at = clock()
         cpu_before = work_clock()
         while at < began + seconds:
             await asyncio.sleep(TICK_SECONDS)
-            now, cpu_now = clock(), work_clock()
-            gap, work = max(gap, now - at - TICK_SECONDS), max(work, cpu_now - cpu_before)
-            at, cpu_before = now, cpu_now
+            now = clock()
+            cpu_now = work_clock()
+            gap = max(gap, now - at - TICK_SECONDS)
+            work = max(work, cpu_now - cpu_before)
+            at = now
+            cpu_before = cpu_now
             # Messages that were due while the loop was blocked keep the instant at which they were due.
             while rate and self._sent < (at - began) * rate:
-                self._throw(1, began + self._sent / rate)
+                self._inject(1, began + self._sent / rate)
             if epoch_seconds and at - began >= (len(epochs) + 0.5) * epoch_seconds:
                 epochs.append(asyncio.ensure_future(self.epoch()))
         await asyncio.gather(*epochs)
-        await self._all_here()
+        await self._wait_all_arrived()
         ordered = sorted(self._latencies)
         p99 = ordered[len(ordered) * 99 // 100] if ordered else 0.0
         return _Window(p99, gap, work, len(epochs))
 
-    def _throw(self, count: int, due: float) -> None:
+    def _inject(self, count: int, due: float) -> None:
         assert self.solo is not None, "started"
         for _ in range(count):
             number = self._sent
@@ -194,7 +198,7 @@ class _Bench:
         if len(self._latencies) == self._sent:
             self._here.set()
 
-    async def _all_here(self) -> None:
+    async def _wait_all_arrived(self) -> None:
         while len(self._latencies) < self._sent:
             self._here.clear()
             await self._here.wait()

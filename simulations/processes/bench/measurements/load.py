@@ -14,7 +14,14 @@ from array import array
 from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from simulations.processes.bench.measure import Row, Settings, in_turns, row_alone, rows_beside_peers, scratch_folder
+from simulations.processes.bench.measure import (
+    Row,
+    Settings,
+    peer_comparison_rows,
+    round_robin,
+    row_alone,
+    scratch_folder,
+)
 from simulations.processes.bench.running import python_program, run_to_end
 
 if TYPE_CHECKING:
@@ -42,13 +49,14 @@ async def run(settings: Settings) -> list[Row]:
     if peer := settings.peers.get("Bytewax"):
         commands["Bytewax"] = python_program("bytewax_load", python=peer.python)
     measures = {name: partial(_measure, name, command, load) for name, command in commands.items()}
-    results = await in_turns(measures, settings.pick(1, 3, 6))
+    results = await round_robin(measures, settings.pick(1, 3, 6))
     p99s, shares = ({name: [cycle[index] for cycle in cycles] for name, cycles in results.items()} for index in (0, 1))
-    work, peers = f"{load.rate:,} messages a second under snapshots", settings.peers
+    work = f"{load.rate:,} messages a second under snapshots"
+    peers = settings.peers
     return [
-        *rows_beside_peers(NAME, f"latency (p99) of {work}", "ms", p99s, peers, bars={"Bytewax": 0.15}, always=True),
+        *peer_comparison_rows(NAME, f"latency (p99) of {work}", "ms", p99s, peers, bars={"Bytewax": 0.15}, always=True),
         row_alone(NAME, f"CPU for {work}", "cores", shares["Cleancut"], bar=0.5),
-        *(rows_beside_peers(NAME, f"CPU for {work}", "cores", shares, peers, bars={}) if peer else ()),
+        *(peer_comparison_rows(NAME, f"CPU for {work}", "cores", shares, peers, bars={}) if peer else ()),
     ]
 
 
@@ -72,7 +80,8 @@ def p99_of(program: str, handled: Sequence[float], snapshots: Sequence[float], l
         raise RuntimeError(f"{program} has not handled every message")
     first = round(load.warm_up * load.rate)
     waits = sorted(at - number / load.rate for number, at in enumerate(handled[first:], first))
-    taken, due = sum(at > load.warm_up for at in snapshots), int(1000 * load.seconds / load.interval_ms)
+    taken = sum(at > load.warm_up for at in snapshots)
+    due = int(1000 * load.seconds / load.interval_ms)
     if taken < due // 2:
         raise RuntimeError(f"{program} took {taken} of {due} snapshots; measure again when the machine is less busy")
     return waits[len(waits) * 99 // 100]

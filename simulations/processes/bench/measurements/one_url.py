@@ -94,17 +94,23 @@ class _Fleet:
     """Workers on one database, and a client that checks each reply."""
 
     def __init__(self, harness: Systems, url: str, pool: Pool, client: Client, settings: Settings) -> None:
-        self._each, self._url, self._pool, self._client, self._settings = harness, url, pool, client, settings
+        self._harness = harness
+        self._url = url
+        self._pool = pool
+        self._client = client
+        self._settings = settings
         self._workers: dict[str, Program] = {}
         self._counts = dict.fromkeys((f"counter/k{number}" for number in range(64)), 0)
 
     async def under_load(self, size: int) -> list[Row]:
         await self._grow(size)
-        calls, began = sum(self._counts.values()), time.monotonic()
+        calls = sum(self._counts.values())
+        began = time.monotonic()
         (before,) = await asyncio.to_thread(self._pool.run, _COUNTS)
         await self._call(self._settings.pick(0, 10, 30))  # as long as from one epoch to the next
         (after,) = await asyncio.to_thread(self._pool.run, _COUNTS)
-        calls, case = sum(self._counts.values()) - calls, f"{size} worker{'s' * (size > 1)}"
+        calls = sum(self._counts.values()) - calls
+        case = f"{size} worker{'s' * (size > 1)}"
         return [
             row_alone(NAME, f"{case}: calls over HTTPS", "a second", [calls / (time.monotonic() - began)]),
             row_alone(NAME, f"{case}: commits", "for a call", [(after[0] - before[0]) / calls]),
@@ -135,7 +141,7 @@ class _Fleet:
         while len(self._workers) < size:
             # A short silence timeout, so that the rows for SIGSTOP measure the takeover and not the wait.
             command = python_program("counter", "counter", "", "turn", self._url)
-            worker = await self._each.start(command, {SILENCE_VARIABLE: "2s"})
+            worker = await self._harness.start(command, {SILENCE_VARIABLE: "2s"})
             self._workers[f"counter-{worker.process.pid}"] = worker
         async with asyncio.timeout(_SPREAD_SECONDS):
             while not await asyncio.to_thread(self._is_spread):  # noqa: ASYNC110 - other processes do it

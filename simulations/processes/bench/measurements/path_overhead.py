@@ -34,7 +34,7 @@ async def run(settings: Settings) -> list[Row]:
     windows: dict[int, list[tuple[float, float, int, float]]] = {interval: [] for interval in intervals}
     with scratch_folder() as folder:
         async with Processes(folder) as processes:
-            await processes.throw(UNDER_WAY)
+            await processes.inject(UNDER_WAY)
             await _window(processes, 200, min(seconds, 1.0))
             for cycle in range(cycles):
                 for position in range(len(intervals)):
@@ -43,7 +43,8 @@ async def run(settings: Settings) -> list[Row]:
             aborted = sum(epoch["state"] == "aborted" for epoch in await processes.epochs())
     rows = []
     for interval in intervals[1:]:
-        off, on = windows[0], windows[interval]
+        off = windows[0]
+        on = windows[interval]
         share = sum(share for _, _, _, share in off) / len(off)
         notes = (
             f"{sum(epochs for _, _, epochs, _ in on)} epochs in {len(on) * seconds:.0f} s, {aborted} aborted; "

@@ -139,16 +139,18 @@ class _World:
             host_of=hosts.__getitem__,
             fresh=_nobody_is_fresh,
         )
-        self._forget()
-        began, worked = time.perf_counter(), time.process_time()
+        self._drop_caches()
+        began = time.perf_counter()
+        worked = time.process_time()
         loaded = await loader.load(self._order)
-        took, work = time.perf_counter() - began, time.process_time() - worked
+        took = time.perf_counter() - began
+        work = time.process_time() - worked
         assert len(loaded.hosts) == len(self._snapshots)
         return took, work
 
     async def reference(self) -> tuple[float, float]:
         """Seconds and CPU seconds of the reference."""
-        self._forget()
+        self._drop_caches()
         gc.disable()
         try:
             began, worked = time.perf_counter(), time.process_time()
@@ -173,7 +175,7 @@ class _World:
             states.append(state)
         return states
 
-    def _forget(self) -> None:
+    def _drop_caches(self) -> None:
         """Make the kernel drop the store's files from its cache, and collect the last cycle's garbage."""
         gc.collect()
         for path in self._folder.rglob("*"):

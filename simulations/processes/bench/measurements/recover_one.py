@@ -26,7 +26,7 @@ from participant.agents.messaging.messages import MessageRegistry, encode_envelo
 from participant.logs.recovery import LogIdentity
 from participant.logs.turns.records import decode_records
 from participant.runtime.execution.turn_log.file import TurnLogFile
-from participant.runtime.persistence.disk.folder import Life
+from participant.runtime.persistence.disk.folder import WriterId
 from participant.runtime.persistence.disk.log import Log
 from participant.runtime.persistence.disk.log_files import LogFiles
 from participant.snapshots.capture import Capturer
@@ -159,9 +159,9 @@ class _World:
         """Make an agent with 500 KB of state, an epoch of it, and turns after the epoch."""
         host = self._host()
         log = self._log()
-        await log.begin(Life(1, 1))
+        await log.begin(WriterId(1, 1))
         logger = TurnLogFile(log.turns)
-        logger.note_life(Life(1, 1), [host])
+        logger.record_writer(WriterId(1, 1), [host])
         for number in range(KEYS):
             self._turn(host, logger, number)
         await log.turns.wait_durable(logger.flush())

@@ -13,7 +13,7 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING
 
-from simulations.processes.bench.measure import Row, Settings, in_turns, row_of, scratch_folder
+from simulations.processes.bench.measure import Row, Settings, round_robin, row_of, scratch_folder
 from simulations.processes.bench.running import python_program, run_to_end
 
 if TYPE_CHECKING:
@@ -26,8 +26,10 @@ async def run(settings: Settings) -> list[Row]:
     """Fill a folder, and start on it a few times."""
     count, cycles = settings.pick((20, 1), (100_000, 3), (100_000, 15))
     with scratch_folder() as folder:
-        await _life(folder, count)
-        results = await in_turns({"full": partial(_life, folder), "empty": partial(_first_life)}, cycles)
+        await _run_once(folder, count)
+        results = await round_robin(
+            {"full": partial(_run_once, folder), "empty": partial(_run_on_empty_folder)}, cycles
+        )
     if results["full"][-1][2] != 2 + cycles:
         raise RuntimeError("the agent that was called has lost its count")
     return [
@@ -44,12 +46,12 @@ async def run(settings: Settings) -> list[Row]:
     ]
 
 
-async def _life(folder: Path, new_agents: int = 0) -> tuple[float, float, int]:
+async def _run_once(folder: Path, new_agents: int = 0) -> tuple[float, float, int]:
     """Run the program once. Return its CPU seconds, peak memory in MB, and the agent's reply."""
     cpu, peak, reply = (await run_to_end(python_program("sleepers", "folder", new_agents), folder)).split()
     return float(cpu), int(peak) / 1e6, int(reply)
 
 
-async def _first_life() -> tuple[float, float, int]:
+async def _run_on_empty_folder() -> tuple[float, float, int]:
     with scratch_folder() as folder:
-        return await _life(folder)
+        return await _run_once(folder)

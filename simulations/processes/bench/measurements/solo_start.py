@@ -14,7 +14,7 @@ import time
 from functools import partial
 from typing import TYPE_CHECKING
 
-from simulations.processes.bench.measure import Row, Settings, in_turns, rows_beside_peers
+from simulations.processes.bench.measure import Row, Settings, peer_comparison_rows, round_robin
 from simulations.processes.bench.running import python_program, running
 from simulations.processes.bench.systems import systems
 
@@ -34,8 +34,8 @@ async def run(settings: Settings) -> list[Row]:
         measures = {
             name: partial(_restart_ms, command, harness.folder(), seconds) for name, command in commands.items()
         }
-        results = await in_turns(measures, cycles)
-    return rows_beside_peers(
+        results = await round_robin(measures, cycles)
+    return peer_comparison_rows(
         NAME, "from `kill -9` to the next reply", "ms", results, settings.peers, bars={"DBOS": 0.7}
     )
 
@@ -43,11 +43,11 @@ async def run(settings: Settings) -> list[Row]:
 async def _restart_ms(command: list[object], folder: Path, seconds: float) -> float:
     async with running(command, folder) as program:
         await program.line()
-        program.order("10 1 inf")
+        program.write_line("10 1 inf")
         await asyncio.sleep(seconds)
         killed = time.perf_counter()
     async with running(command, folder) as program:
         await program.line()
-        program.order("0 1 0")
+        program.write_line("0 1 0")
         await program.line()
         return 1000 * (time.perf_counter() - killed)

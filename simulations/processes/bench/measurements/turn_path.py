@@ -50,7 +50,7 @@ class Player(Agent, kind="player"):
     async def on_ball(self, ctx: Context, ball: Ball) -> None:
         """One turn."""
         self.seen += 1
-        if self._rally.goes_on():
+        if self._rally.should_continue():
             ctx.send(self._other, ball)
 
 
@@ -69,7 +69,7 @@ class Rally:
         self._over = asyncio.get_running_loop().create_future()
         return self._over
 
-    def goes_on(self) -> bool:
+    def should_continue(self) -> bool:
         """Count a hand-off. Returns whether the ball should be passed on."""
         self._left -= 1
         if self._left >= self._flying:
@@ -105,7 +105,8 @@ async def _case(*, sockets: bool, count: int, cycles: int) -> Row:
 
         samples = await interleave(turns, queue, cycles)
     case = f"messages {'over WebSocket' if sockets else 'in one process'}, {UNDER_WAY} under way"
-    metric, against = "messages per CPU-s / hand-offs per CPU-s", "hand-offs between tasks"
+    metric = "messages per CPU-s / hand-offs per CPU-s"
+    against = "hand-offs between tasks"
     return row_of(NAME, case, metric, samples, bar=0.5, at_least=True, against=against, unit="per CPU-s")
 
 
@@ -117,11 +118,12 @@ async def _queue_seconds(count: int) -> float:
     seen = [0, 0]
 
     async def play(me: int) -> None:
-        mine, other = queues[me], queues[1 - me]
+        mine = queues[me]
+        other = queues[1 - me]
         while True:
             ball = await mine.get()
             seen[me] += 1
-            if rally.goes_on():
+            if rally.should_continue():
                 other.put_nowait(ball)
 
     tasks = [asyncio.create_task(play(me)) for me in (0, 1)]

@@ -21,10 +21,10 @@ from simulations.processes.bench.running import python_program, run_to_end
 NAME = "workspace"
 
 
-async def _beside_git(settings: Settings, *, repository: bool) -> list[Row]:
+async def _compare_with_git(settings: Settings, *, repository: bool) -> list[Row]:
     count, rounds, cycles = settings.pick((20, 1, 1), (10_000, 15, 1), (10_000, 15, 5))
     has_git = bool(shutil.which("git"))
-    results = [await _life(count, 10_500, rounds, git=has_git, repository=repository) for _ in range(cycles)]
+    results = [await _run_once(count, 10_500, rounds, git=has_git, repository=repository) for _ in range(cycles)]
     prefix = "with its own .git: " if repository else ""
     rows = []
     for case, metric, selection, bar in (
@@ -46,15 +46,15 @@ async def _beside_git(settings: Settings, *, repository: bool) -> list[Row]:
 
 async def run(settings: Settings) -> list[Row]:
     """Compare a typical folder with git, with and without its own .git. Then measure many files and one large file."""
-    rows = await _beside_git(settings, repository=False)
+    rows = await _compare_with_git(settings, repository=False)
     if shutil.which("git"):
-        rows += await _beside_git(settings, repository=True)
+        rows += await _compare_with_git(settings, repository=True)
     many, large = settings.pick((30, 2 * 10**6), (100_000, 10**9), (100_000, 10**9))
     for case, count, size in (
         (f"{many:,} files of 1 kB", many, 1000),
         (f"one file of {large // 10**6:,} MB", 1, large),
     ):
-        result = await _life(count, size, settings.pick(1, 3, 3), git=False)
+        result = await _run_once(count, size, settings.pick(1, 3, 3), git=False)
         rows += [
             row_alone(NAME, f"{case}: CPU of a step", "s", result["step"][1:]),
             row_alone(NAME, f"{case}: its epoch's packs", "kB", [stored / 1000 for stored in result["stored"][1:]]),
@@ -63,7 +63,7 @@ async def run(settings: Settings) -> list[Row]:
     return rows
 
 
-async def _life(count: int, size: int, rounds: int, *, git: bool, repository: bool = False) -> dict[str, Any]:
+async def _run_once(count: int, size: int, rounds: int, *, git: bool, repository: bool = False) -> dict[str, Any]:
     with scratch_folder() as folder:
         program = python_program("coder", count, size, rounds, int(git), int(repository))
         return dict(json.loads(await run_to_end(program, folder)))

@@ -31,13 +31,15 @@ class Clock(StatefulSourcePartition):
 
     def next_batch(self) -> list[tuple[str, Parcel]]:
         """The messages since the last call."""
-        global began, cpu
+        global began, cpu  # noqa: PLW0603 - shared with the sink
         if not began:
-            began, cpu = time.perf_counter(), time.process_time()
+            began = time.perf_counter()
+            cpu = time.process_time()
         if self.sent == COUNT:
             sys.stdout.write(f"{time.process_time() - cpu}\n")
             raise StopIteration
-        first, self.sent = self.sent, min(COUNT, int((time.perf_counter() - began) * RATE))
+        first = self.sent
+        self.sent = min(COUNT, int((time.perf_counter() - began) * RATE))
         return [(str(number % KEYS), (number, number.to_bytes(100))) for number in range(first, self.sent)]
 
     def snapshot(self) -> int:

@@ -17,7 +17,7 @@ from typing import Any
 
 import msgspec
 
-from coordinator.cli.arguments.settings import Given, Session
+from coordinator.cli.arguments.settings import ConnectionFlags, Session
 from participant import Agent, Context, Participant, handler, workspace
 from protocol.limits import MIB
 
@@ -88,7 +88,7 @@ async def main(count: int, size: int, rounds: int, with_git: int, is_repository:
     """Measure each round. The first one only saves the initial files."""
     results: dict[str, Any] = {"step": [], "turn": [], "epoch": [], "stored": [], "git": []}
     async with Participant(hosts=[Coder], folder="data") as host:
-        api = Session(given=Given(folder=Path("data"), timeout=600)).client
+        api = Session(given=ConnectionFlags(folder=Path("data"), timeout=600)).client
         await asyncio.to_thread(api.call, "PUT", "policy", body={"kind": "manual", "pause_ms": 0})
         await host.call("coder/one", Edit(()), answer=float)
         paths = await asyncio.to_thread(fill, count, size)
@@ -100,7 +100,8 @@ async def main(count: int, size: int, rounds: int, with_git: int, is_repository:
             git("init -q")
         for number in range(1 + rounds):
             request = Edit(tuple(draw.sample(paths, min(3, count) if number else 0)))
-            before, began = stored(), time.process_time()
+            before = stored()
+            began = time.process_time()
             results["step"].append(await host.call("coder/one", request, answer=float, timeout=None))
             results["turn"].append(time.process_time() - began)
             epoch = await asyncio.to_thread(api.call, "POST", "epochs", body={"wait": True})

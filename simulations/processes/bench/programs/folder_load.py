@@ -55,10 +55,13 @@ async def main() -> float:
     names = [shelf.id for shelf in shelves]
     async with Participant(*shelves, folder="folder", durability="epoch") as participant:
         recorder = asyncio.create_task(note_epochs(participant))
-        began, cpu, sent = time.perf_counter(), time.process_time(), 0
+        began = time.perf_counter()
+        cpu = time.process_time()
+        sent = 0
         while sent < COUNT:
             await asyncio.sleep(0.001)
-            first, sent = sent, min(COUNT, int((time.perf_counter() - began) * RATE))
+            first = sent
+            sent = min(COUNT, int((time.perf_counter() - began) * RATE))
             for number in range(first, sent):
                 participant.ingest_nowait(names[number % KEYS], Parcel(number, number.to_bytes(100)))
         await participant.wait_idle()

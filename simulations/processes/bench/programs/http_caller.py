@@ -30,7 +30,8 @@ async def post(key: str, path: str, document: object, header: str) -> Any:  # no
 
 async def cleancut(key: str, steps: int, token: str) -> int:
     """Call an agent."""
-    path, message = f"/v1/agents/counter/{key}/messages?wait=60s", {"type": "Add", "body": {"steps": steps}}
+    path = f"/v1/agents/counter/{key}/messages?wait=60s"
+    message = {"type": "Add", "body": {"steps": steps}}
     return int((await post(key, path, {**message, "token": token}, f"authorization: Bearer {BEARER}"))["reply"])
 
 

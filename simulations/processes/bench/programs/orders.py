@@ -17,7 +17,7 @@ counts: dict[str, int] = {}
 """The last reply for each key."""
 
 
-class Order:
+class Measurement:
     """One line of input, and the seconds that each of its calls took."""
 
     def __init__(self, line: str) -> None:
@@ -29,7 +29,8 @@ class Order:
     def tokens(self) -> Iterator[str]:
         """Yield an idempotency key per call until time is up, at least once. Time each call across the yield."""
         while True:
-            token, began = os.urandom(12).hex(), time.perf_counter()
+            token = os.urandom(12).hex()
+            began = time.perf_counter()
             yield token
             ended = time.perf_counter()
             self._took.append(ended - began)
@@ -57,13 +58,13 @@ def check(key: str, count: int) -> None:
 async def serve(call: Callable[[str, int, str], Awaitable[int]]) -> None:
     """Run the requested measurements with ``call(key, steps, idempotency_key)`` until standard input closes."""
 
-    async def client(measurement: Order, key: str) -> None:
+    async def client(measurement: Measurement, key: str) -> None:
         for token in measurement.tokens():
             check(key, await call(key, measurement.steps, token))
 
     say("ready")
     while line := await asyncio.to_thread(sys.stdin.readline):
-        measurement = Order(line)
+        measurement = Measurement(line)
         await asyncio.gather(*(client(measurement, key) for key in measurement.keys))
         measurement.answer()
 
@@ -71,13 +72,13 @@ async def serve(call: Callable[[str, int, str], Awaitable[int]]) -> None:
 def serve_blocking(call: Callable[[str, int, str], int]) -> None:
     """Like `serve`, for a blocking function. Each client gets a thread; a single client runs on the main thread."""
 
-    def client(measurement: Order, key: str) -> None:
+    def client(measurement: Measurement, key: str) -> None:
         for token in measurement.tokens():
             check(key, call(key, measurement.steps, token))
 
     say("ready")
     for line in sys.stdin:
-        measurement = Order(line)
+        measurement = Measurement(line)
         with ThreadPoolExecutor(len(measurement.keys)) as pool:
             map_clients = pool.map if len(measurement.keys) > 1 else map
             list(map_clients(partial(client, measurement), measurement.keys))

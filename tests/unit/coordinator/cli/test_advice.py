@@ -6,7 +6,7 @@ import click
 import pytest
 
 from coordinator.cli.root import root
-from protocol.advice import PLACED, with_place
+from protocol.advice import LOCATION_COMMANDS, with_location
 
 
 @pytest.mark.parametrize(
@@ -21,10 +21,10 @@ from protocol.advice import PLACED, with_place
     ids=range(5),
 )
 def test_suggested_commands_include_the_cluster_location(wanted):
-    assert with_place(wanted.replace("@", ""), ("--dir", "a b")) == wanted.replace("@", " --dir 'a b'")
+    assert with_location(wanted.replace("@", ""), ("--dir", "a b")) == wanted.replace("@", " --dir 'a b'")
 
 
-@pytest.mark.parametrize("words", PLACED)
+@pytest.mark.parametrize("words", LOCATION_COMMANDS)
 def test_suggested_commands_accept_the_location_option(words):
     found = root
     for word in words.split():

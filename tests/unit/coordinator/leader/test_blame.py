@@ -2,7 +2,7 @@
 
 import pytest
 
-from coordinator.leader.blame import judge_deadline, why
+from coordinator.leader.blame import explain_deadline, why
 from coordinator.leader.progress import begin_notes
 from coordinator.ledger import EpochRecord, MemberRecord
 from coordinator.ledger.records import AbortRecord
@@ -30,8 +30,8 @@ def judge(told: dict[str, tuple[str, tuple[str, ...]]], reported: tuple[str, ...
         epoch.members[name].snapshot = "b3:x"
     notes = begin_notes(epoch, Instant(0))
     for name, (phase, open_channels) in told.items():
-        notes.told(name, phase, open_channels, Instant(SECOND))
-    return judge_deadline(epoch, notes, heard_at=lambda _: Instant(SECOND), now=Instant(2 * SECOND))
+        notes.record_phase(name, phase, open_channels, Instant(SECOND))
+    return explain_deadline(epoch, notes, heard_at=lambda _: Instant(SECOND), now=Instant(2 * SECOND))
 
 
 def test_participant_that_has_not_recorded_is_to_blame_before_those_that_wait_for_its_marker():
@@ -71,16 +71,16 @@ def test_the_phase_is_the_last_one_reported(phase, words):
 def test_progress_never_goes_backwards_and_unknown_phases_are_ignored():
     epoch = record("a")
     notes = begin_notes(epoch, Instant(0))
-    notes.told("a", "upload", (), Instant(1))
-    notes.told("a", "channels", ("b",), Instant(2))
-    notes.told("a", "dancing", (), Instant(3))
+    notes.record_phase("a", "upload", (), Instant(1))
+    notes.record_phase("a", "channels", ("b",), Instant(2))
+    notes.record_phase("a", "dancing", (), Instant(3))
     assert notes.progress["a"].phase == "upload"
 
 
 def test_a_repeated_phase_keeps_its_first_timestamp():
     notes = begin_notes(record("a"), Instant(0))
-    notes.told("a", "channels", ("b", "c"), Instant(1))
-    notes.told("a", "channels", ("c",), Instant(2))
+    notes.record_phase("a", "channels", ("b", "c"), Instant(1))
+    notes.record_phase("a", "channels", ("c",), Instant(2))
     assert (notes.progress["a"].told_at, notes.progress["a"].open_channels) == (1, ("c",))
 
 
@@ -94,7 +94,7 @@ def test_many_missing_participants_are_counted_and_some_named():
     names = [f"p{i:03}" for i in range(100)]
     epoch = record(*names)
     notes = begin_notes(epoch, Instant(0))
-    verdict = judge_deadline(epoch, notes, heard_at=lambda _: None, now=Instant(SECOND))
+    verdict = explain_deadline(epoch, notes, heard_at=lambda _: None, now=Instant(SECOND))
     assert verdict.waiting_count == 100
     assert len(verdict.waiting) == 16
     assert "last heard" not in verdict.cause

@@ -8,14 +8,14 @@ from coordinator.leader.events import AssemblyRequest, CutAssembled, CutRefused
 from coordinator.leader.known_objects import KnownObjects
 from coordinator.retention import Retention
 from coordinator.runtime.collector.work import StoreWork
-from participant.snapshots.capture import at_once
+from participant.snapshots.capture import run_to_completion
 from protocol.epochs.digests import digest, manifest_key, snapshot_key
 from protocol.epochs.layers import encode_alone
 from protocol.epochs.manifest import LAYERED, LocalSnapshot, ManifestMember
 from protocol.limits import SCRUB_NS
 from protocol.members import Member
 from tests.coordinator_world import KEYS, replace_struct
-from tests.distant_store import DistantStore
+from tests.high_latency_store import DistantStore
 
 MEMBERS = tuple(Member(id=f"p{number}", session=number, agents=(), targets=()) for number in range(1, 8))
 
@@ -111,4 +111,4 @@ def test_the_collector_leaves_the_table_that_the_next_idle_epoch_would_name():
         thorough=False,
         rules=Retention(),
     )
-    assert at_once(StoreWork(leader.store).steps(job)).sizes == {orphan: 1}
+    assert run_to_completion(StoreWork(leader.store).steps(job)).sizes == {orphan: 1}

@@ -887,7 +887,7 @@ def test_back_at_the_start_an_operator_s_names_come_on_top_of_those_that_were_gi
     assert (record.epoch, record.renames) == (0, (("worker/b", "worker/z"),))
     order = world.participants["a"].restore_orders[-1]
     assert order.ancestry.first_name("worker/z") == "worker/b"
-    assert order.ancestry.called("worker/y", 2) == "worker/z"
+    assert order.ancestry.current_name("worker/y", 2) == "worker/z"
 
 
 def test_going_further_back_than_a_rename_keeps_the_name_and_what_was_given_up():

@@ -6,15 +6,15 @@ from coordinator.leader.events import ForsakeManifest, ManifestFailed, ManifestF
 from coordinator.ledger import Ledger
 from protocol.epochs.digests import digest, manifest_key, snapshot_key
 from protocol.epochs.documents import decode_manifest, sign_manifest
-from protocol.epochs.tombstones import Tombstone, decode_tombstone, is_forsaken
+from protocol.epochs.tombstones import Tombstone, decode_tombstone, is_abandoned
 from protocol.errors import ObjectConflict, ObjectMissing, StoreError
 from protocol.ids import Instant
-from protocol.limits import FORSAKE_AFTER_NS
+from protocol.limits import ABANDON_AFTER_NS
 from protocol.storage.repair import put_manifest
 from tests.coordinator_world import KEYS, MANUAL, RECOVERING, SECOND, cluster, replace_struct
 from tests.epochs import plain_manifest
 
-PATIENCE_S = FORSAKE_AFTER_NS / SECOND
+PATIENCE_S = ABANDON_AFTER_NS / SECOND
 
 
 def orphaned(*, coordinators=3, **attributes):
@@ -89,7 +89,7 @@ def test_put_of_the_previous_leader_that_comes_late_is_refused_forever():
     world.run(until=lambda: world.state_of(1) == "aborted", limit=10)
     with pytest.raises(ObjectConflict, match="epoch 1 was abandoned"):
         put_manifest(world.store, manifest_key(1), dying)
-    assert is_forsaken(world.store, 1)
+    assert is_abandoned(world.store, 1)
 
 
 @pytest.mark.parametrize("at", [1.0, PATIENCE_S - 0.01])

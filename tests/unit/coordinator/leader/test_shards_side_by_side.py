@@ -29,8 +29,8 @@ def test_the_first_member_loads_alone_and_no_shard_is_ordered_twice(in_database,
     state.suspended, handovers = (part,), Handovers(context)
 
     def orders():
-        handovers.look_again()
-        handovers.keep(0)
+        handovers.replan()
+        handovers.reconcile(0)
         return [effect.message for effect in context.take_effects()]
 
     (first,) = orders()

@@ -6,7 +6,7 @@ from coordinator.ledger import LeadCommand, Ledger, encode_command, parse_result
 from coordinator.ledger.commands import GrantCommand, RevokeCommand
 from protocol.errors import ConfigError
 from protocol.keys import ClusterKeys
-from protocol.tokens import KINDS_MAX, LIFE_MS_MAX, grant_of, new_grant, token_of
+from protocol.tokens import KINDS_MAX, LIFETIME_MS_MAX, grant_of, new_grant, token_of
 
 KEYS = ClusterKeys.from_secret(bytes(range(32)))
 
@@ -41,7 +41,7 @@ def test_no_character_of_a_token_can_be_changed():
         {"name": "web-*"},
         {"role": "root"},
         {"life": 0},
-        {"life": LIFE_MS_MAX + 1},
+        {"life": LIFETIME_MS_MAX + 1},
         {"role": "viewer", "kinds": ["chat"]},
         {"kinds": ["chat"], "agent": "chat/ann"},
         {"kinds": ["chat/ann"]},

@@ -344,19 +344,19 @@ def test_a_dropped_or_renamed_agent_that_starts_fresh_is_a_new_agent(who, over):
     lose(log, "b")
     assert roll_back(log, **over)["ok"]
     assert log.register(who, agents=("w/b",), boot="boot-2")["ok"]
-    first = log.ledger.state.participants[who].fresh_as("w/b")
+    first = log.ledger.state.participants[who].id_seed_of("w/b")
     assert first != 0
     assert all(record.session != first for record in log.ledger.participants.all() if record.id != who)
     # Lost again, it is the same one: what it did is done again under the same names.
     lose(log, who)
     assert log.register(who, agents=("w/b",), boot="boot-3")["ok"]
-    assert log.ledger.state.participants[who].fresh_as("w/b") == first
+    assert log.ledger.state.participants[who].id_seed_of("w/b") == first
     begin(log, "a", "c")
     assert log.topology()["ok"]
     lose(log, who)
     assert roll_back(log, **over)["ok"]
     assert log.register(who, agents=("w/b",), boot="boot-4")["ok"]
-    assert log.ledger.state.participants[who].fresh_as("w/b") == first
+    assert log.ledger.state.participants[who].id_seed_of("w/b") == first
 
 
 def test_swapping_names_does_not_create_new_agents():
@@ -417,15 +417,15 @@ def test_one_agent_starting_fresh_does_not_rename_the_others_on_its_host():
     begin(log, "a", "b")
     assert roll_back(log, epoch=0)["ok"]
     record = log.ledger.state.participants["b"]
-    assert record.fresh_as("w/b") != 0
-    assert record.fresh_as("w/c") == 0
+    assert record.id_seed_of("w/b") != 0
+    assert record.id_seed_of("w/c") == 0
     # Moved, each takes its own number along.
     begin(log, "a", "b")
     session = log.ledger.state.participants["a"].session
     assert log.do(AdoptCommand, session=session, agents=("w/b", "w/c"), move=True)["ok"]
     assert roll_back(log, epoch=0)["ok"]
     members = {member.id: member for member in log.ledger.state.topology.members}
-    assert [number(members["a"], each) for each in ("w/a", "w/b", "w/c")] == [0, record.fresh_as("w/b"), 0]
+    assert [number(members["a"], each) for each in ("w/a", "w/b", "w/c")] == [0, record.id_seed_of("w/b"), 0]
 
 
 def test_agent_of_a_live_host_is_adopted_only_when_it_is_to_move():
@@ -576,7 +576,7 @@ def test_names_and_losses_follow_all_rollbacks_since_an_epoch():
     assert log.ledger.lineage.names_since(0, ()) == {"w/a": "w/n", "w/b": "w/m", "w/c": "w/z"}
     named = log.ledger.lineage.ancestry.named
     assert [(each.incarnation, each.base) for each in named] == [(2, 1), (3, 2), (4, 3)]
-    assert log.ledger.lineage.ancestry.called("w/a", 1) == "w/n"
+    assert log.ledger.lineage.ancestry.current_name("w/a", 1) == "w/n"
     assert log.ledger.lineage.ancestry.first_name("w/n") == "w/a"
     assert log.ledger.lineage.given_up_since(1) == log.ledger.lineage.given_up_since(2) == {"w/z"}
     assert log.ledger.lineage.given_up_since(3) == frozenset()
@@ -666,7 +666,7 @@ def test_names_are_told_from_the_last_time_that_everybody_was_back_at_the_start(
     begin(log, "a", "b")
     assert roll_back(log, epoch=0, renames=(("w/a", "w/n"),))["ok"]
     assert log.ledger.lineage.names_since(0, ()) == {"w/a": "w/n"}
-    assert log.ledger.lineage.ancestry.called("w/m", 2) == "w/n"
+    assert log.ledger.lineage.ancestry.current_name("w/m", 2) == "w/n"
     assert log.ledger.lineage.ancestry.first_name("w/n") == "w/a"
 
 

@@ -4,7 +4,7 @@ import pytest
 
 from coordinator.ledger import Ledger, MarkLostCommand, RegisterCommand, RollbackCommand
 from coordinator.ledger.commands import ReleaseCommand, encode_command
-from coordinator.ledger.shards import note_stay
+from coordinator.ledger.shards import record_former_host
 from protocol.limits import SHARD_STAYS_MAX
 from protocol.shards import Shards
 from tests.unit.coordinator.ledger.test_ledger import cluster
@@ -79,7 +79,7 @@ def test_a_rollback_spreads_a_lost_hosts_shards_and_remembers_it_even_after_one_
 def test_old_stays_lose_their_hosts_name_and_keep_their_shards():
     state = Ledger("shop").state
     for number in range(2 * SHARD_STAYS_MAX):
-        note_stay(state, f"host-{number}", SOME if number else ALL, number)
+        record_former_host(state, f"host-{number}", SOME if number else ALL, number)
     assert (len(state.shard_stays), state.shard_stays[0].host, state.shard_stays[0].shards) == (
         SHARD_STAYS_MAX,
         "",

@@ -5,7 +5,7 @@ from contextlib import aclosing
 
 from coordinator.runtime.http import audit as module
 from coordinator.runtime.http.audit import HOUR_MS, KEPT_DAYS, Audit, AuditReader, now_ms
-from protocol.audit import FURTHER, KINDS, ROWS_MAX, ROWS_OF_ONE_MAX, AuditEntry, Tally
+from protocol.audit import FURTHER, KINDS, ROWS_MAX, ROWS_PER_CALLER_MAX, AuditEntry, Tally
 from protocol.errors import StoreError
 from protocol.keys import ClusterKeys
 from protocol.storage.memory import MemoryStore
@@ -119,5 +119,5 @@ def test_a_participant_that_reports_many_callers_uses_up_only_its_own_rows():
         tally.add(AuditEntry(kind="refusal", at_ms=1, name=f"n{number}", server="p1"), reported=True)
     tally.add(AuditEntry(kind="refusal", at_ms=2, name="n1", server="c1", what="real"))
     *_, rest, real = tally.entries
-    assert (len(tally.entries), real.what) == (ROWS_OF_ONE_MAX + 2, "real")
-    assert (rest.name, rest.what, rest.count) == ("", FURTHER, 2 * ROWS_MAX - ROWS_OF_ONE_MAX)
+    assert (len(tally.entries), real.what) == (ROWS_PER_CALLER_MAX + 2, "real")
+    assert (rest.name, rest.what, rest.count) == ("", FURTHER, 2 * ROWS_MAX - ROWS_PER_CALLER_MAX)

@@ -9,7 +9,7 @@ import pytest
 from coordinator.leader.collector_jobs import Mark
 from coordinator.retention import Retention
 from coordinator.runtime.collector.work import StoreWork
-from coordinator.runtime.disasters.backup_files import FileBackup, bring_back, read_index
+from coordinator.runtime.disasters.backup_files import FileBackup, read_index, restore_files
 from protocol.epochs.digests import FORMAT_KEY, LEDGER_KEY
 from protocol.epochs.ledger_copy import LedgerCopy, Numbers, read_copy, write_copy
 from protocol.errors import StoreError
@@ -88,7 +88,7 @@ def back_up(tmp_path, *, finish=True):
 
 
 def brought_back(tmp_path):
-    bring_back(tmp_path / "backup", read_index("DEST", tmp_path / "backup"), tmp_path / "new")
+    restore_files(tmp_path / "backup", read_index("DEST", tmp_path / "backup"), tmp_path / "new")
     return {path.name: path for path in (tmp_path / "new/local/main/log").iterdir()}
 
 

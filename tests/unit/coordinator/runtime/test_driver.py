@@ -44,7 +44,7 @@ from protocol.epochs.digests import digest, manifest_key
 from protocol.epochs.documents import sign_manifest
 from protocol.epochs.tombstones import decode_tombstone
 from protocol.errors import Refused, StoreError, Unreachable
-from protocol.history.tidy import Tidy
+from protocol.history.compaction import CompactionJob
 from protocol.limits import COLLECTOR_JOBS_MAX
 from protocol.storage import MemoryStore
 from tests.epochs import KEYS, plain_manifest
@@ -318,7 +318,7 @@ async def test_a_store_that_hangs_gathers_no_work(monkeypatch):
 async def test_a_history_that_hangs_does_not_keep_the_collector_from_old_epochs(made, monkeypatch):
     release = threading.Event()
     made.store.before_operation = lambda _, key: key.startswith("history/") and release.wait(10)
-    job = Tidy(now_us=0, keep_us=1, links={}, epoch=1)
+    job = CompactionJob(now_us=0, keep_us=1, links={}, epoch=1)
     with monkeypatch.context() as patch:
         patch.setattr(driver_module, "STORE_SECONDS_MAX", 0.05)
         outcomes = await asyncio.gather(*(made.driver.collecting.run(job) for _ in range(COLLECTOR_JOBS_MAX)))

@@ -84,7 +84,7 @@ def test_a_preserved_field_is_written_once_and_lets_its_agent_sleep():
     world.handle(Add(""))
     world.epoch(2)
     assert world.written_bytes < 100
-    assert world.capturer.rest(world.host)
+    assert world.capturer.try_evict(world.host)
 
 
 def test_a_restore_to_before_the_field_discards_it():

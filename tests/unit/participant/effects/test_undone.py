@@ -8,10 +8,10 @@ import msgspec
 import pytest
 
 from participant.effects.entries import PLACES_MAX, UNKNOWN_ARGUMENTS, Entry, Kind, Place, State
-from participant.effects.undone import Descent, Found, UndoneEffects, Wanted
+from participant.effects.undone import Assignment, RecoveryHistory, StepRequest, UndoneEffects
 from protocol.restore.ancestry import Ancestry
 
-BACK_TO_3 = Descent(Ancestry(incarnation=2, through=((1, 3),)))
+BACK_TO_3 = RecoveryHistory(Ancestry(incarnation=2, through=((1, 3),)))
 
 
 def done(token: str, message: str, **more: Any) -> Entry:
@@ -40,12 +40,12 @@ def done(token: str, message: str, **more: Any) -> Entry:
     )
 
 
-def wanted(place: str, message: str = "other", **more: Any) -> Wanted:
+def wanted(place: str, message: str = "other", **more: Any) -> StepRequest:
     given = {"key": b"", "intent": b"five", "arguments": b"", "tells": True, "again": True, "replays": False, **more}
-    return Wanted(place=place, message_id=message.encode(), kind=Kind.STEP, name="act", **given)
+    return StepRequest(place=place, message_id=message.encode(), kind=Kind.STEP, name="act", **given)
 
 
-def undone(*entries: Entry, over: tuple[str, ...] = (), history: Descent = BACK_TO_3) -> UndoneEffects:
+def undone(*entries: Entry, over: tuple[str, ...] = (), history: RecoveryHistory = BACK_TO_3) -> UndoneEffects:
     found = UndoneEffects()
     for message in over:
         found.turn_over(message.encode())
@@ -55,7 +55,7 @@ def undone(*entries: Entry, over: tuple[str, ...] = (), history: Descent = BACK_
 
 def test_what_was_done_before_the_cut_or_did_not_happen_is_not_given():
     kept = undone(done("one", "m1", after=2), done("two", "m2", state=State.RELEASED))
-    assert kept.find(wanted("new"), known=False) == Found("new")
+    assert kept.find(wanted("new"), known=False) == Assignment("new")
     for message in (b"m1", b"other"):
         kept.turn_over(message)
     assert kept.over, "no turn is looked up any more"
@@ -65,7 +65,7 @@ def test_among_equal_steps_the_one_nobody_will_request_is_used_first():
     one, two, three = (done(f"t{number}", f"m{number}") for number in (1, 2, 3))
     left = undone(one, two, three, over=("m2",))
     assert [left.find(wanted(place), known=False).token for place in ("a", "b", "c")] == ["t2", "t3", "t1"]
-    assert left.find(wanted("d"), known=False) == Found("d"), "each is given once"
+    assert left.find(wanted("d"), known=False) == Assignment("d"), "each is given once"
     anew = left.find(wanted("t1", "m1"), known=True)
     assert anew.entry is None
     assert anew.token not in {"t1", "t2", "t3"}, "the world outside knows its own token for something else"
@@ -93,7 +93,7 @@ def test_arguments_that_are_not_known_to_be_the_same_are_for_a_person_too():
 
 def test_a_keyed_result_matches_only_that_key():
     left = undone(done("t1", "m1", key=b"k"), over=("m1",))
-    assert left.find(wanted("new"), known=False) == Found("new")
+    assert left.find(wanted("new"), known=False) == Assignment("new")
     assert left.find(wanted("t1", "m3", key=b"k", again=False), known=True).token == "t1"
 
 
@@ -106,7 +106,7 @@ def test_an_older_build_does_not_say_when_a_step_was_claimed():
     reopened = done("t1", "m1", after=-1, closed_in=1)
     assert undone(reopened).find(wanted("new"), known=False).token == "t1"
     unclosed = undone(msgspec.structs.replace(reopened, closed_in=0))
-    assert unclosed.find(wanted("new"), known=False) == Found("new")
+    assert unclosed.find(wanted("new"), known=False) == Assignment("new")
 
 
 def test_a_turn_that_was_waiting_continues_with_what_it_did_when_new_code_gives_a_key_or_takes_it_away():
@@ -115,17 +115,17 @@ def test_a_turn_that_was_waiting_continues_with_what_it_did_when_new_code_gives_
         for claimed in (2, 3):  # before the cut in which the turn was running, and after it
             entries = [done(f"t{number}", "m1", key=before, after=claimed) for number in (1, 2, 3)]
             left = undone(*entries, done("other", "m2", key=before, after=2))
-            left.come_to(wanted("t1", "m1", key=before))
+            left.mark_reached(wanted("t1", "m1", key=before))
             assert left.find(wanted("t1", "m1", key=before), known=True).token == "t1"
             found = [left.find(wanted(place, "m1", key=after), known=False) for place in "abc"]
             assert [each.token for each in found[:2]] == ["t2", "t3"]
             assert all(each.entry is not None for each in found[:2]), "the ledger is to hear of it"
-            assert found[2] == Found("c")
+            assert found[2] == Assignment("c")
 
 
 @pytest.mark.parametrize("key", [b"", b"k"])
 def test_the_same_holds_where_the_ledger_had_heard_of_the_turn_s_end_and_the_turn_log_had_not(key):
-    resumed = Descent(Ancestry(incarnation=1), participant="p1", session=2, base=3)
+    resumed = RecoveryHistory(Ancestry(incarnation=1), participant="p1", session=2, base=3)
     left = undone(done("t1", "m1", key=key, closed_after=3, closed_in=1), history=resumed)
     assert left.find(wanted("new", "m1", key=b"" if key else b"k"), known=False).token == "t1"
 

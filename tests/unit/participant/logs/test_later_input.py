@@ -5,14 +5,14 @@ import pytest
 from participant.agents.hosting.cancelling import why_left_out
 from participant.agents.messaging.messages import encode_envelope
 from participant.logs.inputs import InputRecord, JoinRecord, MarkRecord, TokensRecord
-from participant.logs.later_input import Sieve, cuts_in, later_inputs
+from participant.logs.later_input import InputFilter, cuts_in, later_inputs
 from protocol.calls import SIGNAL
 from protocol.envelope import OUTSIDE, Envelope
 from protocol.errors import LimitExceeded
 from protocol.headers import LEFT_OUT, checked_headers
 from protocol.limits import LEAVE_OUT_TOKENS_MAX, MESSAGE_BYTES_MAX
 from protocol.restore.ancestry import LeftOut
-from protocol.restore.leaving_out import Choice
+from protocol.restore.leaving_out import InputExclusion
 from protocol.restore.plan import LaterInputs, RestorePlan
 
 
@@ -44,7 +44,7 @@ def test_the_log_says_where_the_input_after_epoch_5_begins(log, position):
 
 def test_the_preview_finds_what_is_named_among_more_than_it_lists():
     log = [*(taken(f"m{each}") for each in range(2000)), taken()]
-    choice, plan = Choice(("m1999", "00" * 16, "m2000")), RestorePlan(epoch=0, agents=())
+    choice, plan = InputExclusion(("m1999", "00" * 16, "m2000")), RestorePlan(epoch=0, agents=())
     found = later_inputs(lambda: enumerate(log, 1), 0, choice.rules(0, 2))
     inputs = choice.preview(plan, {"a": found}).inputs
     assert (inputs.count, inputs.left_out, len(inputs.listed)) == (2001, 2, LEAVE_OUT_TOKENS_MAX)
@@ -58,14 +58,14 @@ def test_the_preview_says_when_input_may_come_again_in_another_order():
         return any("may overtake it" in note for note in choice.preview(RestorePlan(epoch=1, agents=()), logs).notes)
 
     some, none = LaterInputs(count=2), LaterInputs(count=1, left_out=1)
-    assert warns(Choice(), a=some, b=some)
-    assert warns(Choice(), a=none, b="it does not run")
-    assert not warns(Choice(), a=some, b=none)
-    assert not warns(Choice(everything=True), a=none, b="it does not run")
+    assert warns(InputExclusion(), a=some, b=some)
+    assert warns(InputExclusion(), a=none, b="it does not run")
+    assert not warns(InputExclusion(), a=some, b=none)
+    assert not warns(InputExclusion(everything=True), a=none, b="it does not run")
 
 
 def test_an_order_to_cancel_holds_and_the_largest_input_still_fits_a_channel():
-    sieve = Sieve([LeftOut(2, 5)], {})
+    sieve = InputFilter([LeftOut(2, 5)], {})
     assert sieve.rule_for(1, message(version=SIGNAL)) is None
     marked, data = sieve.marked(1, (message(body=bytes(MESSAGE_BYTES_MAX - 70)), b""))
     assert (why_left_out(marked), len(data) <= MESSAGE_BYTES_MAX) == ("left out by the restore to epoch 5", True)
@@ -79,4 +79,4 @@ def test_no_caller_can_give_the_mark():
 @pytest.mark.parametrize(("tokens", "everything"), [([""], False), (["a"], True), ([*map(str, range(201))], False)])
 def test_an_ambiguous_or_oversized_selection_is_refused(tokens, everything):
     with pytest.raises(LimitExceeded):
-        Choice.of({"leave_out": tokens, "leave_out_all": everything})
+        InputExclusion.of({"leave_out": tokens, "leave_out_all": everything})

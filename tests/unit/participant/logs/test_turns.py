@@ -20,7 +20,7 @@ from participant.logs.turns.records import (
 )
 from participant.logs.turns.replay import Replay
 from participant.runtime.execution.turn_log.file import TurnLogFile
-from participant.runtime.persistence.disk.folder import Life
+from participant.runtime.persistence.disk.folder import WriterId
 from participant.runtime.persistence.disk.log import Log
 from participant.runtime.persistence.disk.log_files import LogFiles
 from participant.state.changes import LIST_EDITS, NOTHING
@@ -30,7 +30,7 @@ from protocol.system.uptime import Clocks
 from tests.logs_world import IDENTITY
 from tests.turnlog_world import ALLOWED, World, body_of, content, replayed
 
-LIFE = Life(1, 1)
+LIFE = WriterId(1, 1)
 
 
 def decoded(world: World) -> list[Any]:
@@ -80,7 +80,7 @@ HOUR = 3600 * 10**9
 )
 def test_a_logged_timer_keeps_its_time_whatever_is_done_to_the_wall_clock(set_at, now, left):
     world = World()
-    world.writer.life(1, 1, {}, "", set_at.boot)
+    world.writer.process_started(1, 1, {}, "", set_at.boot)
     world.arrive("worker/a", ())
     world.flush()
     timer, data = world.message("worker/a", (), 2)
@@ -154,7 +154,7 @@ def test_an_agent_with_a_state_of_its_own_is_captured_once_a_turn():
 def test_positions_markers_acknowledgements_and_outputs_come_back():
     world = World()
     writer = world.writer
-    writer.life(3, 7, {"worker/a": 1}, "0.1")
+    writer.process_started(3, 7, {"worker/a": 1}, "0.1")
     writer.position("q", 4)
     writer.position("q", 4)
     for number in range(1, 4):
@@ -271,7 +271,7 @@ async def logged_world(files: Any, turns: int, **settings: Any) -> tuple[World, 
     world = World()
     assert logger.recover(world.hosts, now=0).turns == 0
     await logger.log.log.begin(LIFE)
-    logger.note_life(LIFE, world.hosts.values())
+    logger.record_writer(LIFE, world.hosts.values())
     world.writer = logger.writer
     for number in range(turns):
         world.arrive("worker/a", (("count", "", 1), ("append", "", number)))
@@ -326,7 +326,7 @@ async def test_a_log_cut_at_any_byte_gives_the_turns_before_it_and_nothing_half(
 
 async def test_after_a_rollback_the_log_restarts_and_forgets_what_did_not_happen(tmp_path: Any):
     world, logger = await logged_world(FolderFiles.made(tmp_path / "turns"), 4)
-    beginning = logger.start_over(Life(2, 1), world.hosts.values())
+    beginning = logger.start_over(WriterId(2, 1), world.hosts.values())
     world.writer = logger.writer
     world.arrive("worker/a", (("count", "", 100),))
     world.run("worker/a")

@@ -55,7 +55,7 @@ def fields(world):
 def as_released(world, versions):
     """Rewrite a log as a release did that named versions only at the start of a process."""
     old = World(made=[])
-    old.writer.life(1, 1, versions, "")
+    old.writer.process_started(1, 1, versions, "")
     records = old.writer.take()
     for _, batch in world.batches:
         for record in decode_records(body_of(batch)):

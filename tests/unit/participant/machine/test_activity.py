@@ -15,36 +15,36 @@ def meter():
     meter.watch(LIMITS)
     meter.cut(1, AT_CUT)
     meter.committed(1)
-    assert not meter.look(1, AT_CUT, 0).changed
+    assert not meter.poll(1, AT_CUT, 0).changed
     return meter
 
 
 @pytest.mark.parametrize(("more", "due"), [({"turns": 110}, "10 turns"), ({"bytes": 6000}, "1,000 bytes of messages")])
 def test_it_reports_the_first_change_and_the_limit_and_nothing_in_between(meter, more, due):
-    assert meter.look(1, Counts(101, 5000, 7), 0).changed
-    assert meter.look(1, Counts(109, 5999, 7), 0) is None
-    assert meter.look(1, AT_CUT._replace(**more), 0).due == due
+    assert meter.poll(1, Counts(101, 5000, 7), 0).changed
+    assert meter.poll(1, Counts(109, 5999, 7), 0) is None
+    assert meter.poll(1, AT_CUT._replace(**more), 0).due == due
 
 
 def test_the_oldest_output_sets_the_time(meter):
-    meter.look(1, Counts(101, 5000, 8), 50)
-    assert meter.look(1, Counts(102, 5000, 9), 249) is None
-    assert meter.look_at == 250
-    assert meter.look(1, Counts(102, 5000, 9), 250).due == "outputs wait"
-    assert meter.look_at is None
+    meter.poll(1, Counts(101, 5000, 8), 50)
+    assert meter.poll(1, Counts(102, 5000, 9), 249) is None
+    assert meter.next_poll_at == 250
+    assert meter.poll(1, Counts(102, 5000, 9), 250).due == "outputs wait"
+    assert meter.next_poll_at is None
 
 
 def test_what_a_failed_epoch_held_counts_again(meter):
     now = AT_CUT._replace(turns=200)
     meter.cut(2, now)
-    assert not meter.look(1, now, 0).changed
+    assert not meter.poll(1, now, 0).changed
     meter.dropped(2)
-    report = meter.look(1, now, 0)
+    report = meter.poll(1, now, 0)
     assert (report.epoch, report.due) == (1, "10 turns")
 
 
 def test_a_new_leader_gets_the_report_again_if_it_wants_any(meter):
     meter.watch(LIMITS)
-    assert meter.look(1, AT_CUT, 0).epoch == 1
+    assert meter.poll(1, AT_CUT, 0).epoch == 1
     meter.watch(None)
-    assert meter.look(1, Counts(900, 9000, 9), 0) is None
+    assert meter.poll(1, Counts(900, 9000, 9), 0) is None

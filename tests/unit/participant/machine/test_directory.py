@@ -3,7 +3,7 @@
 import msgspec
 import pytest
 
-from participant.machine.directory import AGAIN_SECONDS, LIST_SECONDS, PROBE_PAUSE_SECONDS_MAX, Directory
+from participant.machine.directory import LIST_SECONDS, PROBE_PAUSE_SECONDS_MAX, RETRY_SECONDS, Directory
 from protocol.control.hosts import Hosts, hosts_of
 from protocol.members import Member
 from protocol.shards import Shards
@@ -55,7 +55,7 @@ def test_a_host_gets_requests_only_between_a_probe_and_a_failure():
     assert [directory.url(a), directory.url(b), directory.wants_probe(a, 100)] == [A, "", False]
     assert not any(directory.failed(A, 100, probe=False) for _ in range(500))
     assert [directory.url(a), directory.wants_probe(a, 100), directory.is_promising(a)] == ["", False, False]
-    assert directory.wants_probe(a, 100 + AGAIN_SECONDS)
+    assert directory.wants_probe(a, 100 + RETRY_SECONDS)
 
 
 def test_a_caller_that_uses_tls_never_takes_an_address_without():

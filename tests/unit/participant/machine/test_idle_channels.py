@@ -25,7 +25,7 @@ def answer(world: World, epoch: int, names: str = "") -> None:
     for name, part in world.parts.items():
         for progress in part.said(EpochProgress):
             if progress.epoch == epoch:
-                marked.tell(name, progress.marked)
+                marked.report(name, progress.marked)
     for name in names or world.parts:
         world[name].control(AwaitMarkers, epoch=epoch, sources=tuple(marked.awaited(name)))
 

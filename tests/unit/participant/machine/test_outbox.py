@@ -15,11 +15,11 @@ from participant.machine.outbox import (
     BatchFailed,
     CutTaken,
     DeliverBatch,
+    DiscardOutputs,
     EndFenced,
     EpochCommitted,
     EpochDropped,
     HoldOutputs,
-    LetGoOutputs,
     Outbox,
     OutboxReset,
     OutboxTimerFired,
@@ -29,10 +29,10 @@ from participant.machine.outbox import (
     PutOutputAside,
     Receipt,
     RefuseEmits,
+    ReportDiverged,
+    ReportSinkFailing,
     SetOutboxTimer,
     SinkFenced,
-    TellDiverged,
-    TellSinkFailing,
     TurnsLogged,
     WantEpoch,
 )
@@ -107,7 +107,7 @@ def test_overlapping_epochs_release_each_what_its_own_cut_has():
     first = batch_of(box.step(EpochCommitted(epoch=Epoch(2)), 0))
     assert [output.payload for output in first.outputs] == [b"\1", b"\2"]
     assert numbers(box.step(EpochCommitted(epoch=Epoch(1)), 0)) == []
-    assert box.step(answered(first), 0) == [LetGoOutputs(outputs=((BUYER, 1), (BUYER, 2)))]
+    assert box.step(answered(first), 0) == [DiscardOutputs(outputs=((BUYER, 1), (BUYER, 2)))]
 
 
 def test_an_epoch_without_a_cut_here_releases_nothing():
@@ -160,7 +160,7 @@ def test_sinks_do_not_wait_for_each_other():
     assert numbers(effects, "audit") == [2]
     failed = batch_of(effects, "receipts")
     box.step(BatchFailed(sink="receipts", batch=failed.batch, reason="down"), 0)
-    assert box.step(answered(batch_of(effects, "audit")), 0) == [LetGoOutputs(outputs=((SELLER, 2),))]
+    assert box.step(answered(batch_of(effects, "audit")), 0) == [DiscardOutputs(outputs=((SELLER, 2),))]
 
 
 def test_a_failing_sink_is_retried_with_doubling_pauses_and_said_once():
@@ -170,7 +170,7 @@ def test_a_failing_sink_is_retried_with_doubling_pauses_and_said_once():
     told = 0
     for _ in range(15):
         effects = box.step(BatchFailed(sink="receipts", batch=batch.batch, reason="down"), now)
-        told += sum(isinstance(effect, TellSinkFailing) for effect in effects)
+        told += sum(isinstance(effect, ReportSinkFailing) for effect in effects)
         assert SetOutboxTimer(at=now + pause) in effects
         assert numbers(box.step(OutboxTimerFired(), now + pause - 1)) == []
         now += pause
@@ -190,7 +190,7 @@ def test_after_a_success_the_pauses_begin_small_again():
     batch = batch_of(box.step(answered(batch), 0))
     effects = box.step(BatchFailed(sink="receipts", batch=batch.batch, reason="down"), 0)
     assert SetOutboxTimer(at=RETRY_NS) in effects
-    assert any(isinstance(effect, TellSinkFailing) for effect in effects)
+    assert any(isinstance(effect, ReportSinkFailing) for effect in effects)
 
 
 def test_a_refused_output_is_set_aside_and_the_others_continue():
@@ -211,7 +211,7 @@ def test_a_payload_that_came_out_differently_is_reported():
     box = Outbox(["receipts"])
     batch = released(box, 1)
     effects = box.step(answered(batch, Receipt(Outcome.DIVERGED)), 0)
-    assert TellDiverged(output=batch.outputs[0]) in effects
+    assert ReportDiverged(output=batch.outputs[0]) in effects
     assert box.waiting == 0
 
 

@@ -4,7 +4,7 @@ import logging
 from types import SimpleNamespace
 
 from participant.runtime.network.transports.peer_watch import PeerWatch
-from protocol.limits import ALERTS_LISTED_MAX, PEER_SILENT_LOOKS
+from protocol.limits import ALERTS_LISTED_MAX, PEER_SILENT_CHECKS
 from protocol.members import Member
 
 
@@ -46,7 +46,7 @@ def test_a_peer_that_stays_silent_is_reported_once_and_at_once_and_so_is_its_ret
     caplog.set_level(logging.INFO)
     world = World(p2=2, p3=3)
     world.silent = {"p2": "no answer"}
-    assert world.look(PEER_SILENT_LOOKS - 1) == []
+    assert world.look(PEER_SILENT_CHECKS - 1) == []
     assert (world.look(), world.heartbeats) == (["p2"], 1)
     assert (world.look(20), world.heartbeats) == (["p2"], 1)
     world.silent = {}
@@ -63,7 +63,7 @@ def test_silence_counts_only_without_a_break_and_within_one_session():
         world.silent = {}
         world.look()
         world.silent = {"p2": "", "p3": ""}
-        assert world.look(PEER_SILENT_LOOKS - 1) == []
+        assert world.look(PEER_SILENT_CHECKS - 1) == []
     world.enter(p2=4, p3=3)
     assert world.look() == ["p3"]
     world.enter(p2=4)
@@ -73,7 +73,7 @@ def test_silence_counts_only_without_a_break_and_within_one_session():
 def test_a_thousand_silent_peers_do_not_fill_the_log(caplog):
     world = World(**{f"q{number}": number for number in range(1_000)})
     world.silent = {f"q{number}": "" for number in range(1_000)}
-    assert len(world.look(2 * PEER_SILENT_LOOKS)) == 1_000
+    assert len(world.look(2 * PEER_SILENT_CHECKS)) == 1_000
     assert len(caplog.messages) == ALERTS_LISTED_MAX
 
 

@@ -11,7 +11,7 @@ import pytest
 from participant.agents.agent import Agent, handler
 from participant.agents.failures.policies import DeadLetter, Stop
 from participant.machine.events import RecordedChannel
-from participant.snapshots.capture import at_once
+from participant.snapshots.capture import run_to_completion
 from participant.snapshots.loading import split_envelopes, split_timers
 from participant.snapshots.segments import OVERLAYS_MAX
 from participant.state.fields import keyed, value
@@ -429,7 +429,7 @@ def test_the_local_snapshot_names_channels_and_unrouted_messages():
     assert split_envelopes(world.read(snapshot.unrouted), "unrouted") == [messages[2]]
     assert snapshot.unrouted_count == 1
     assert snapshot.state_bytes > 300_000
-    name, objects = at_once(frozen.objects(snapshot))
+    name, objects = run_to_completion(frozen.objects(snapshot))
     assert decode_object(objects[name], name).head.snapshot == snapshot
 
 

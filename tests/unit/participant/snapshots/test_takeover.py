@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from participant.snapshots.takeover import goes_on_here
+from participant.snapshots.takeover import messages_to_forward
 from protocol.envelope import Envelope
 from protocol.ids import AgentId, MessageId
 
@@ -27,6 +27,6 @@ def held(*senders: str):
 )
 def test_a_message_that_waits_for_an_agent_continues_from_where_its_sender_is(me, heir, expected):
     messages = held("w/a", "w/gone", "outside/ingest", "w/a")
-    found = goes_on_here(messages, me, {"w/a": "p2", "w/gone": ""}, heir=heir)
+    found = messages_to_forward(messages, me, {"w/a": "p2", "w/gone": ""}, heir=heir)
     assert [envelope.source for envelope, _ in found] == expected
     assert found == [message for message in messages if message in found], "in their order"

@@ -9,7 +9,7 @@ from blake3 import blake3
 
 from protocol.channels.fifo import ReceivingEnd, SendingEnd, continued_digest
 from protocol.channels.items import END_ITEM, encode_message_item, split_items
-from protocol.channels.resumption import line_of, stream_base
+from protocol.channels.resumption import lineage_of, stream_base
 from protocol.errors import RemoteProtocolError
 from protocol.ids import ChannelId
 from protocol.members import Member, StreamEnd
@@ -27,8 +27,8 @@ def member(name: str, session: int, line: int = 0, *streams: StreamEnd) -> Membe
 
 
 def test_a_new_member_starts_its_own_lineage():
-    assert line_of(member("a", 7)) == 7
-    assert line_of(member("a", 7, 3)) == 3
+    assert lineage_of(member("a", 7)) == 7
+    assert lineage_of(member("a", 7, 3)) == 3
 
 
 def test_the_later_session_says_where_the_digest_begins():

@@ -7,7 +7,7 @@ from coordinator.cli.exits import Failure
 from coordinator.cli.sources import offline
 from protocol.epochs.digests import digest, manifest_key
 from protocol.epochs.documents import decode_manifest, sign_manifest
-from protocol.epochs.tombstones import TOMBSTONE_BYTES_MAX, decode_tombstone, is_forsaken, tombstone
+from protocol.epochs.tombstones import TOMBSTONE_BYTES_MAX, decode_tombstone, is_abandoned, tombstone
 from protocol.errors import ObjectConflict, ObjectCorrupt, ObjectMissing, StoreError
 from protocol.ids import ClusterName
 from protocol.keys import ClusterKeys
@@ -147,7 +147,7 @@ def test_an_oversized_manifest_is_replaced(monkeypatch):
     store = MemoryStore(ClusterName("c"))
     store.put(KEY, b"x" * 1001)
     assert take(store)
-    assert is_forsaken(store, 7)
+    assert is_abandoned(store, 7)
 
 
 def test_a_replacement_that_a_store_answers_and_does_not_do_is_not_a_success():
@@ -219,5 +219,5 @@ def test_commands_on_a_store_say_that_there_is_no_such_epoch(store):
 
 
 def test_a_missing_manifest_does_not_count_as_abandoned(store):
-    assert not is_forsaken(store, 7)
-    assert not is_forsaken(store, 0)
+    assert not is_abandoned(store, 7)
+    assert not is_abandoned(store, 0)

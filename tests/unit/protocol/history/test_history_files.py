@@ -9,13 +9,13 @@ import pytest
 from protocol.envelope import OUTSIDE, Envelope
 from protocol.errors import ObjectCorrupt
 from protocol.headers import LABEL
-from protocol.history import tidy as tidying
+from protocol.history import compaction as tidying
+from protocol.history.compaction import CompactionJob, compact
 from protocol.history.names import TOMBSTONES, TURNS
 from protocol.history.reader import HistoryReader
-from protocol.history.records import COMMITTED, FORGOTTEN, Line, Turn, encode_turn
+from protocol.history.records import COMMITTED, FORGOTTEN, Lineage, Turn, encode_turn
 from protocol.history.segments import OpenBlock, Segment, encode_segment, put_segment
-from protocol.history.tasks import TaskReader, Wanted
-from protocol.history.tidy import Tidy, tidy
+from protocol.history.tasks import TaskQuery, TaskReader
 from protocol.offline.history import Lookup
 from protocol.restore.ancestry import Ancestry
 from protocol.storage import MemoryStore
@@ -53,7 +53,7 @@ def numbers(store, agent="order/1", links=None, before=0, limit=10_000):
 
 
 def a_pass(store, **given):
-    return tidy(store, list_sizes, Tidy(**{"now_us": 0, "keep_us": DAY, "links": {}, "epoch": 9, **given}))
+    return compact(store, list_sizes, CompactionJob(**{"now_us": 0, "keep_us": DAY, "links": {}, "epoch": 9, **given}))
 
 
 @pytest.fixture
@@ -110,13 +110,13 @@ def test_a_question_reads_a_small_part_of_a_large_history(store):
 def test_a_turn_is_undone_if_it_came_after_the_epoch_that_its_successors_began_from():
     # 2 began from epoch 5 of incarnation 1, and was given up as a whole: 3 went back to epoch 4.
     links = Ancestry(incarnation=4, through=((3, 8), (1, 4))).links()
-    undone = Line([{2: (1, 5)}, links]).undone
+    undone = Lineage([{2: (1, 5)}, links]).undone
     for incarnation, after, expected in [(1, 3, 0), (1, 4, 1), (2, 5, 1), (3, 7, 0), (3, 8, 1), (4, 8, 0), (5, 9, 0)]:
         assert undone(turn(1, incarnation=incarnation, after=after)) == expected, (incarnation, after)
-    assert Line([Ancestry(incarnation=2).links()]).undone(turn(1)), "it went back to the start"
+    assert Lineage([Ancestry(incarnation=2).links()]).undone(turn(1)), "it went back to the start"
     forgetful = Ancestry(incarnation=4, through=((3, 8),), known_from=3).links()
-    assert not Line([forgetful]).undone(turn(1, after=4))
-    assert Line([forgetful, {3: (1, 4)}]).undone(turn(1, after=4)), "a segment remembers what the ledger does not"
+    assert not Lineage([forgetful]).undone(turn(1, after=4))
+    assert Lineage([forgetful, {3: (1, 4)}]).undone(turn(1, after=4)), "a segment remembers what the ledger does not"
 
 
 def test_a_forgotten_agent_is_hidden_at_once_and_purged_however_the_work_is_cut_off():
@@ -198,7 +198,7 @@ def test_a_large_segment_with_the_bytes_of_another_one_is_named_as_damaged(store
 def all_pages(store, links=None, **wanted):
     rows, more = [], True
     while more:
-        page, more = TaskReader(store, list_sizes, links or {}).page(Wanted(**wanted))
+        page, more = TaskReader(store, list_sizes, links or {}).page(TaskQuery(**wanted))
         rows += [(each.token, each.state) for each in page]
         wanted["before"] = page[-1].place if more else None
     return rows

@@ -60,11 +60,11 @@ NAMED = Ancestry(
     ],
 )
 def test_a_name_means_an_agent_together_with_its_incarnation(agent, incarnation, called):
-    assert NAMED.called(agent, incarnation) == called
+    assert NAMED.current_name(agent, incarnation) == called
 
 
 def test_names_are_unchanged_without_renames():
-    assert LINE.called("w/a", 2) == "w/a"
+    assert LINE.current_name("w/a", 2) == "w/a"
     assert LINE.first_name("w/a") == "w/a"
 
 
@@ -76,5 +76,5 @@ def test_an_agents_work_is_identified_by_its_original_name():
 def test_of_what_is_not_remembered_any_more_the_rest_counts():
     forgotten = Ancestry(incarnation=6, named=NAMED.named[-1:])
     assert forgotten.first_name("w/n") == "w/m"
-    assert forgotten.called("w/m", 5) == "w/n"
-    assert forgotten.called("w/a", 2) == "w/a"
+    assert forgotten.current_name("w/m", 5) == "w/n"
+    assert forgotten.current_name("w/a", 2) == "w/a"

@@ -2,7 +2,7 @@
 
 from itertools import pairwise
 
-from protocol.restore.former_hosts import elsewhere, note_stays
+from protocol.restore.former_hosts import elsewhere, record_stays
 
 
 def through(*incarnations, renames=()):
@@ -10,7 +10,7 @@ def through(*incarnations, renames=()):
     stays = {}
     for number, (before, after) in enumerate(pairwise(incarnations), 1):
         last = number == len(incarnations) - 1
-        note_stays(stays, before, after, renames if last else (), number)
+        record_stays(stays, before, after, renames if last else (), number)
     return stays
 
 
@@ -47,7 +47,7 @@ def test_an_agent_under_another_name_has_been_where_it_was_under_the_old_one():
     stays = through({"w/old": "a"}, {"w/old": "b"}, {"w/new": "a"}, renames=renames)
     assert elsewhere(stays, ("w/new",), "a", 1) == {"b": ("w/new",)}
     # The next rollback names it by the epoch's name again; the incarnation before has the new one.
-    note_stays(stays, {"w/new": "a"}, {"w/new": "c"}, renames, 3)
+    record_stays(stays, {"w/new": "a"}, {"w/new": "c"}, renames, 3)
     assert elsewhere(stays, ("w/new",), "c", 1) == {"a": ("w/new",), "b": ("w/new",)}
     assert elsewhere(through({"w/old": "a"}, {"w/new": "a"}, renames=renames), ("w/new",), "a", 0) == {}
 

@@ -26,7 +26,7 @@ from participant.runtime.network.transports.websocket.framing import (
     read_close,
 )
 from protocol.limits import HTTP_HEAD_BYTES_MAX, KIB, MIB
-from protocol.system.slow_links import PIECE_BYTES_MIN, TELL_SECONDS
+from protocol.system.slow_links import NOTIFY_SECONDS, PIECE_BYTES_MIN
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -76,13 +76,13 @@ class WebSocket(asyncio.BufferedProtocol):
         self._deliver: Callable[[bytes], None] = self._keep
         self._pings: Pings | None = None
         self._owed_pong: bytes | None = None
-        self._tell_at = 0.0
+        self._next_pong_at = 0.0
         self._end: Closed | None = None
         self._reads = True
-        self._news = asyncio.Event()
+        self._changed = asyncio.Event()
         self._lost = asyncio.Event()
-        self._room = asyncio.Event()
-        self._room.set()
+        self._writable = asyncio.Event()
+        self._writable.set()
 
     # --- for `opening`
 
@@ -160,9 +160,9 @@ class WebSocket(asyncio.BufferedProtocol):
             at = at + _FRAGMENT_BYTES
             opcode = CONTINUATION
             await asyncio.sleep(0)
-            await self._room.wait()
+            await self._writable.wait()
         self.write(data[at:], FINAL | opcode)
-        await self._room.wait()
+        await self._writable.wait()
 
     def pings(self, seconds: float) -> Pings:
         """Pings for this connection. Each byte counts as an answer, since a pong may wait behind a large message."""
@@ -172,7 +172,7 @@ class WebSocket(asyncio.BufferedProtocol):
     async def close(self, code: int = NORMAL, reason: str = "") -> None:
         """Close gracefully, giving the other end `CLOSE_SECONDS` to read the remaining data and respond."""
         if self._early is None:
-            self._say_close(code, reason)
+            self._send_close(code, reason)
         elif self.stream is not None:
             self.stream.close()
         try:
@@ -206,10 +206,10 @@ class WebSocket(asyncio.BufferedProtocol):
 
     def pause_writing(self) -> None:
         if self._end is None:
-            self._room.clear()
+            self._writable.clear()
 
     def resume_writing(self) -> None:
-        self._room.set()
+        self._writable.set()
         if self._owed_pong is not None:
             self._pong(self._owed_pong)
 
@@ -220,17 +220,17 @@ class WebSocket(asyncio.BufferedProtocol):
         data = self._buffer[:nbytes]
         self.heard = True
         if self._pings is not None:
-            self._pings.heard = True
+            self._pings.received = True
         if (self._inbox or self._early) and self._end is None and self.stream is not None:
             self.stream.pause_reading()  # until the owner has taken what came before
         if self._early is not None:
             self._early += data
-            self._news.set()
+            self._changed.set()
             return
         self._parse(data)
-        if nbytes >= PIECE_BYTES_MIN and not self._mask and (now := self._clock()) >= self._tell_at:
+        if nbytes >= PIECE_BYTES_MIN and not self._mask and (now := self._clock()) >= self._next_pong_at:
             # The client's ping may wait behind this data (`protocol.system.slow_links`).
-            self._tell_at = now + TELL_SECONDS
+            self._next_pong_at = now + NOTIFY_SECONDS
             self._pong(self._owed_pong or b"")
 
     # --- inside
@@ -250,7 +250,7 @@ class WebSocket(asyncio.BufferedProtocol):
                     return
         except Closed as error:
             self._reads = False
-            self._say_close(error.code, error.reason)
+            self._send_close(error.code, error.reason)
 
     def _close_arrived(self, payload: bytes) -> None:
         code, reason = read_close(payload)
@@ -262,20 +262,20 @@ class WebSocket(asyncio.BufferedProtocol):
 
     def _keep(self, message: bytes) -> None:
         self._inbox.append(message)
-        self._news.set()
+        self._changed.set()
 
     async def _wait(self) -> None:
-        self._news.clear()
-        self._read_on()
-        await self._news.wait()
+        self._changed.clear()
+        self._resume_reading()
+        await self._changed.wait()
 
-    def _read_on(self) -> None:
+    def _resume_reading(self) -> None:
         if self.stream is not None and not self.stream.is_closing():
             self.stream.resume_reading()
 
     def _pong(self, payload: bytes) -> None:
         """While the other end does not read, only its newest ping is answered. So pongs cannot pile up."""
-        self._owed_pong = None if self._room.is_set() else payload
+        self._owed_pong = None if self._writable.is_set() else payload
         if self._owed_pong is None:
             self._control(PONG, payload)
 
@@ -283,13 +283,13 @@ class WebSocket(asyncio.BufferedProtocol):
         with contextlib.suppress(Closed):  # whoever receives learns of the end
             self.write(payload, FINAL | opcode)
 
-    def _say_close(self, code: int, reason: str) -> None:
+    def _send_close(self, code: int, reason: str) -> None:
         self._control(CLOSE, code.to_bytes(2) + reason.encode())
         self._ended(code, reason)
-        self._read_on()
+        self._resume_reading()
 
     def _ended(self, code: int, reason: str) -> None:
         if self._end is None:
             self._end = Closed(code, reason)
-            self._news.set()
-            self._room.set()
+            self._changed.set()
+            self._writable.set()

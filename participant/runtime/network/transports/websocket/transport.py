@@ -36,9 +36,9 @@ from participant.runtime.network.transports import handshake
 from participant.runtime.network.transports.large_frames import (
     LARGE_BYTES,
     PIECE,
-    WHOLE_BYTES_MAX,
-    Joiner,
-    Repeats,
+    UNFRAGMENTED_BYTES_MAX,
+    Reassembler,
+    RetransmitThrottle,
     keep_buffer_short,
     pieces,
 )
@@ -53,7 +53,7 @@ from protocol.limits import HANDSHAKES_MAX, MIB, PARTICIPANTS_MAX, SEND_BUFFER_B
 from protocol.settings import address_text
 from protocol.system.descriptors import keep_from_children
 from protocol.system.loopback import is_loopback
-from protocol.system.open_files import Shortage, files_max, is_shortage, raise_limit
+from protocol.system.open_files import DescriptorShortage, files_max, is_shortage, raise_limit
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -84,7 +84,7 @@ class _Connection:
         keep_buffer_short(self.stream.get_extra_info("socket"))
         self.outbox: deque[bytes] = deque()
         self.bytes_waiting = 0
-        self.repeats = Repeats()
+        self.repeats = RetransmitThrottle()
         self.announced = False
         self.wake = asyncio.Event()
         self.drained = asyncio.Event()
@@ -108,7 +108,7 @@ class _Connection:
                 if len(frame) <= LARGE_BYTES:
                     await self.socket.send_bytes(frame)
                     continue
-                for piece in pieces(frame, WHOLE_BYTES_MAX):
+                for piece in pieces(frame, UNFRAGMENTED_BYTES_MAX):
                     await self.socket.send_bytes(piece)
                 self.repeats.written(frame)
             self.drained.set()
@@ -188,7 +188,7 @@ class WebSocketTransport:
         self._sink = sink
         raise_limit(PARTICIPANTS_MAX + HANDSHAKES_MAX + _FILES_KEPT)
         loop = asyncio.get_running_loop()
-        self._shortage = Shortage.of(loop)
+        self._shortage = DescriptorShortage.of(loop)
         if self._beside is not None:
             self._advertised = self._beside._advertised  # noqa: SLF001 - same class
             self._beside._guests[self._me] = self  # noqa: SLF001 - same class
@@ -316,7 +316,7 @@ class WebSocketTransport:
         unsorted = 0 if self._shared is None else len(self._shared.unsorted)
         if len(self._accepted) + len(self._dialing) + unsorted >= max(files_max() - _FILES_KEPT, files_max() / 2):
             self._counts["refused"] += 1
-            self._shortage.tell()
+            self._shortage.warn()
             return _TurnedAway()
         return self._websocket() if self._shared is None else self._shared.protocol()
 
@@ -407,7 +407,7 @@ class WebSocketTransport:
             except (WireError, OSError, ValueError) as error:
                 problem = "no answer" if isinstance(error, TimeoutError) else f"{type(error).__name__}: {error}"
                 if is_shortage(error):
-                    self._shortage.tell()
+                    self._shortage.warn()
                 elif problem != self._problems.get(peer):
                     log.info("cannot reach %s at %s yet: %s", peer, address, problem)
                 self._problems[peer] = problem
@@ -426,7 +426,7 @@ class WebSocketTransport:
     async def _drop_when_broken(self, connection: _Connection, address: str) -> None:
         pings = connection.socket.pings(PING_SECONDS)
         while True:
-            await pings.silence()
+            await pings.wait_for_silence()
             if await self._answers(address) and not await pings.answered():
                 self._drop(connection, "silent, though the peer answers on a new connection")
                 return
@@ -474,7 +474,7 @@ class WebSocketTransport:
         if peer in self._peers:
             self._announce(connection)
         reason = "closed"
-        joiner = Joiner()
+        joiner = Reassembler()
 
         def received(message: bytes) -> None:
             frame = joiner.add(message) if message[:4] == PIECE else message

@@ -7,7 +7,7 @@ import click
 import pytest
 
 from coordinator.cli.arguments.parameter_types import EpochKind
-from coordinator.cli.display.output import moment
+from coordinator.cli.display.output import format_time
 from coordinator.cli.root import root
 from protocol.errors import ConfigError
 from protocol.offline.times import epoch_at, in_words, read_time
@@ -95,14 +95,14 @@ def test_the_time_that_is_printed_for_an_epoch_names_that_epoch():
     winter = int(datetime(2026, 3, 1, 13, tzinfo=UTC).timestamp()) * 10**9
     epochs = [(3, winter + 10**9), (2, winter + 400_500_000), (1, winter - 10**9)]
     told = in_words(epoch_at(epochs[1:], read_time("--at", "now", NOW))[1])
-    for printed in (told, moment(epochs[1][1] // 10**6), str(epochs[1][1] // 10**6)):
+    for printed in (told, format_time(epochs[1][1] // 10**6), str(epochs[1][1] // 10**6)):
         assert epoch_at(epochs, read_time("--at", printed, NOW))[0] == 2
     assert epoch_at(epochs, read_time("--at", "2026-03-01 14:00", NOW))[0] == 1
 
 
 def test_the_audit_begins_at_a_time_that_it_has_printed(ask, api):
     api.on("GET", "/v1/audit", {"entries": []})
-    assert ask("audit", "--since", moment(1772373600400)).code == 0
+    assert ask("audit", "--since", format_time(1772373600400)).code == 0
     assert api.asked[-1].query["since"] == "1772373600000"
 
 

@@ -5,7 +5,13 @@ from pathlib import Path
 
 import pytest
 
-from coordinator.cli.arguments.settings import Given, Session, parse_places, read_description, read_token
+from coordinator.cli.arguments.settings import (
+    ConnectionFlags,
+    Session,
+    parse_api_addresses,
+    read_description,
+    read_token,
+)
 from protocol.errors import ConfigError
 from protocol.keys import ClusterKeys
 from tests.unit.coordinator.cli.fake_api import Cli, FakeApi
@@ -27,19 +33,19 @@ def folder(tmp_path: Path) -> Path:
 
 
 def test_without_anything_the_coordinator_is_expected_on_this_machine() -> None:
-    assert addresses(Session(given=Given(), env={})) == ["127.0.0.1:7400"]
+    assert addresses(Session(given=ConnectionFlags(), env={})) == ["127.0.0.1:7400"]
 
 
 def test_a_flag_beats_the_environment_and_coordinators_beat_a_folder(folder: Path) -> None:
     env = {"CLEANCUT_COORDINATORS": "e1:1", "CLEANCUT_DIR": str(folder)}
-    assert addresses(Session(given=Given(coordinators="f1:1", folder=folder), env=env)) == ["f1:1"]
-    assert addresses(Session(given=Given(folder=folder), env=env)) == ["d1:1"]
-    assert addresses(Session(given=Given(), env=env)) == ["e1:1"]
-    assert addresses(Session(given=Given(), env={"CLEANCUT_DIR": str(folder)})) == ["d1:1"]
+    assert addresses(Session(given=ConnectionFlags(coordinators="f1:1", folder=folder), env=env)) == ["f1:1"]
+    assert addresses(Session(given=ConnectionFlags(folder=folder), env=env)) == ["d1:1"]
+    assert addresses(Session(given=ConnectionFlags(), env=env)) == ["e1:1"]
+    assert addresses(Session(given=ConnectionFlags(), env={"CLEANCUT_DIR": str(folder)})) == ["d1:1"]
 
 
 def test_the_folders_secret_gives_the_token_and_reading_takes_the_lesser_one(folder: Path) -> None:
-    session = Session(given=Given(folder=folder), env={"CLEANCUT_SECRET_FILE": "/another/cluster's"})
+    session = Session(given=ConnectionFlags(folder=folder), env={"CLEANCUT_SECRET_FILE": "/another/cluster's"})
     keys = ClusterKeys.from_secret(bytes.fromhex(SECRET))
     assert session.token(False) == keys.token("viewer")
     assert session.token(True) == keys.token("operator")
@@ -49,12 +55,12 @@ def test_a_token_file_beats_the_secret(folder: Path, tmp_path: Path) -> None:
     token = tmp_path / "token"
     token.write_text("cc1.viewer.ab\n")
     token.chmod(0o600)
-    session = Session(given=Given(folder=folder, token_file=token), env={})
+    session = Session(given=ConnectionFlags(folder=folder, token_file=token), env={})
     assert session.token(True) == "cc1.viewer.ab"
 
 
 def test_without_secret_and_token_no_token_is_sent() -> None:
-    assert Session(given=Given(), env={}).token(True) is None
+    assert Session(given=ConnectionFlags(), env={}).token(True) is None
 
 
 @pytest.mark.parametrize("content", ["", "two words", "line\r\nInjected: yes", "ümlaut", "x" * 5000])
@@ -94,12 +100,12 @@ def test_a_token_that_others_can_read_is_refused(tmp_path: Path) -> None:
 )
 def test_an_invalid_address_is_reported(text: str) -> None:
     with pytest.raises(ConfigError, match="is not host:port"):
-        parse_places("--coordinators", text)
+        parse_api_addresses("--coordinators", text)
 
 
 def test_an_address_with_escape_codes_is_shown_escaped() -> None:
     with pytest.raises(ConfigError) as raised:
-        parse_places("--coordinators", "\x1b[31mred:7400")
+        parse_api_addresses("--coordinators", "\x1b[31mred:7400")
     assert "\x1b" not in str(raised.value)
 
 

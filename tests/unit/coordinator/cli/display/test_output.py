@@ -6,7 +6,15 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coordinator.cli.display.output import CELL_CHARACTERS_MAX, listed, moment, print_table, safe, size, span
+from coordinator.cli.display.output import (
+    CELL_CHARACTERS_MAX,
+    format_duration,
+    format_time,
+    listed,
+    print_table,
+    safe,
+    size,
+)
 from coordinator.cli.exits import Exit, as_failure, from_http
 from protocol import errors
 
@@ -73,13 +81,13 @@ def test_sizes_are_formatted(count: object, shown: str) -> None:
     ],
 )
 def test_durations_are_formatted(milliseconds: object, shown: str) -> None:
-    assert span(milliseconds) == shown
+    assert format_duration(milliseconds) == shown
 
 
 def test_moments_are_utc_and_impossible_ones_are_numbers() -> None:
-    assert moment(0) == "1970-01-01 00:00:00Z"
-    assert moment(10**20) == f"{10**20} ms"
-    assert moment(None) == ""
+    assert format_time(0) == "1970-01-01 00:00:00Z"
+    assert format_time(10**20) == f"{10**20} ms"
+    assert format_time(None) == ""
 
 
 def test_long_lists_end_with_a_count() -> None:

@@ -6,7 +6,7 @@ import time
 
 import pytest
 
-from coordinator.cli.arguments.settings import parse_places
+from coordinator.cli.arguments.settings import parse_api_addresses
 from coordinator.cli.exits import Exit, Failure
 from coordinator.cli.sources import client as client_module
 from coordinator.cli.sources.client import ApiAddress, Client
@@ -22,7 +22,7 @@ def closed_port() -> int:
 
 
 def client(*addresses: str, token: str | None = None, timeout: float = 5.0) -> Client:
-    return Client(parse_places("test", ",".join(addresses)), lambda _writes: token, timeout=timeout)
+    return Client(parse_api_addresses("test", ",".join(addresses)), lambda _writes: token, timeout=timeout)
 
 
 def test_a_connection_failure_lists_every_coordinator_and_its_error() -> None:
@@ -193,7 +193,7 @@ def test_segments_of_the_path_are_quoted(api: FakeApi) -> None:
     ],
 )
 def test_common_address_formats_are_accepted(text: str, places: tuple[ApiAddress, ...]) -> None:
-    assert parse_places("--coordinators", text) == places
+    assert parse_api_addresses("--coordinators", text) == places
 
 
 def test_a_read_asks_for_a_fresh_answer_and_says_nothing_where_it_gets_one(

@@ -25,7 +25,7 @@ async def verified(report, listed_afterwards):
 
     epochs = StoredEpochs(SimpleNamespace(ledger=ledger, driver=SimpleNamespace(in_thread=in_thread)), None)
     job = Job(store="memory:", cluster="shop", secret_file="", epoch=3, manifest="")
-    return json.loads((await epochs._in_turn(make_mocked_request("POST", "/"), job, large=False)).body)
+    return json.loads((await epochs._run_queued(make_mocked_request("POST", "/"), job, large=False)).body)
 
 
 @pytest.mark.parametrize("listed", [[KEPT], []], ids=["kept", "no-longer-listed"])

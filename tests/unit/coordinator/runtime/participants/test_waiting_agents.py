@@ -27,12 +27,12 @@ def record(name: str, session: int) -> ParticipantRecord:
 def test_each_change_is_reported_once_and_heartbeats_that_say_the_same_are_no_news():
     told: list[tuple[str, str]] = []
     board = WaitingAgents(lambda kind, details: told.append((kind, details["agent"])))
-    board.heard("p1", beat(1))
-    board.heard("p1", beat(1, "x"))
-    board.heard("p1", beat(1, "x"))
-    board.heard("p1", beat(1, "x", "y"))
-    board.heard("p1", beat(1, "y"))
-    board.heard("p1", beat(1))
+    board.on_heartbeat("p1", beat(1))
+    board.on_heartbeat("p1", beat(1, "x"))
+    board.on_heartbeat("p1", beat(1, "x"))
+    board.on_heartbeat("p1", beat(1, "x", "y"))
+    board.on_heartbeat("p1", beat(1, "y"))
+    board.on_heartbeat("p1", beat(1))
     assert told == [
         ("agent-waits", "a/x"),
         ("agent-waits", "a/y"),
@@ -45,25 +45,25 @@ def test_each_change_is_reported_once_and_heartbeats_that_say_the_same_are_no_ne
 def test_one_that_was_only_pushed_off_the_list_is_not_said_to_continue():
     told: list[tuple[str, str]] = []
     board = WaitingAgents(lambda kind, details: told.append((kind, details["agent"])))
-    board.heard("p1", beat(1, "x"))
-    board.heard("p1", beat(1, "y", more=30))
+    board.on_heartbeat("p1", beat(1, "x"))
+    board.on_heartbeat("p1", beat(1, "y", more=30))
     assert told == [("agent-waits", "a/x"), ("agent-waits", "a/y")]
 
 
 def test_the_same_agent_waiting_for_another_step_is_news():
     told: list[str] = []
     board = WaitingAgents(lambda kind, details: told.append(f"{kind} {details['token']}"))
-    board.heard("p1", beat(1, "x"))
+    board.on_heartbeat("p1", beat(1, "x"))
     other = WaitingAgent(agent="a/x", step="charge", token="t2", cause="diverged")
-    board.heard("p1", Heartbeat(session=1, waiting=(other,), waiting_count=1))
+    board.on_heartbeat("p1", Heartbeat(session=1, waiting=(other,), waiting_count=1))
     assert told == ["agent-waits tx", "agent-waits t2", "agent-goes-on tx"]
 
 
 def test_the_status_adds_up_live_participants_only():
     board = WaitingAgents()
-    board.heard("p1", beat(1, "x", questions=2))
-    board.heard("p2", beat(2, "y", more=5))
-    board.heard("gone", beat(3, "z"))
+    board.on_heartbeat("p1", beat(1, "x", questions=2))
+    board.on_heartbeat("p2", beat(2, "y", more=5))
+    board.on_heartbeat("gone", beat(3, "z"))
     found = board.document([record("p1", 1), record("p2", 2), record("p4", 4)])
     assert (found["count"], found["questions"]) == (7, 2)
     assert [(each["participant"], each["agent"]) for each in found["agents"]] == [("p1", "a/x"), ("p2", "a/y")]
@@ -74,7 +74,7 @@ def test_participant_reports_are_bounded():
     board = WaitingAgents()
     many = waiting(*map(str, range(1_000)))
     for session in range(1, PARTICIPANTS_MAX + 50):
-        board.heard("p", Heartbeat(session=session, waiting=many, waiting_count=-5))
+        board.on_heartbeat("p", Heartbeat(session=session, waiting=many, waiting_count=-5))
         if session == 3:
             assert (len(board.of(3).agents), board.of(3).total) == (WAITING_LISTED_MAX, 0)
     assert board.of(1).total == 0

@@ -229,7 +229,7 @@ def test_in_the_order_of_the_agent_a_failing_timer_blocks_all_messages_and_no_ti
         world.now = world.host.next_wake()
         if restored:
             world.host.load({}, mailbox=[data for _, data in world.host.unhandled()])
-            world.host.come_back("cluster", None, ())
+            world.host.finish_restore("cluster", None, ())
     worker.fails = frozenset({"bad"})
     before = [] if restored else ["timer 0", "timer 1", "timer 2"]
     set_timers(world, "later")

@@ -95,7 +95,7 @@ def test_a_type_is_known_from_when_it_is_first_sent():
     sent = registry.encode(Order("a"))
     assert sent == listed.encode(Order("a"))
     assert registry.decode(*sent) == Order("a")
-    assert registry.spellings(*sent) == listed.spellings(*sent)
+    assert registry.known_encodings(*sent) == listed.known_encodings(*sent)
 
 
 def test_a_type_that_was_only_sent_gives_its_name_up_to_one_that_is_handled():
@@ -435,7 +435,7 @@ def test_posted_json_keeps_the_digits_of_a_decimal():
 def test_a_message_is_known_again_however_it_is_written():
     def spelled(cls: type, value: Any) -> bytes:
         registry = MessageRegistry([cls])
-        return registry.spellings(*registry.encode(value))[0]
+        return registry.known_encodings(*registry.encode(value))[0]
 
     def order(fields: list[Any]) -> type:
         return dataclasses.make_dataclass("Order", fields)
@@ -447,4 +447,4 @@ def test_a_message_is_known_again_however_it_is_written():
     assert spelled(new, new(id="o1", tags=frozenset(sorted(tags, reverse=True)))) == same
     assert spelled(new, new(id="o1", tags=tags, note="x")) != same
     assert spelled(new, new(id="o1", tags=frozenset("abc"))) != same
-    assert MessageRegistry([old]).spellings("Order", 1, b"\xc1") == (b"\xc1",)
+    assert MessageRegistry([old]).known_encodings("Order", 1, b"\xc1") == (b"\xc1",)

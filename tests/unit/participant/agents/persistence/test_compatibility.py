@@ -2,11 +2,11 @@
 
 import pytest
 
-from participant.agents.persistence.compatibility import MANY, Tried, unfit_kinds
+from participant.agents.persistence.compatibility import MANY, LoadResult, incompatible_kinds
 
 
 def some(count, kind, version, outcome):
-    return [Tried(f"{kind}/{outcome}-{version}-{number}", version, outcome) for number in range(count)]
+    return [LoadResult(f"{kind}/{outcome}-{version}-{number}", version, outcome) for number in range(count)]
 
 
 @pytest.mark.parametrize("failure", ["raises", "refused"])
@@ -27,4 +27,4 @@ def some(count, kind, version, outcome):
 )
 def test_a_kind_is_unfit_if_no_agent_of_a_version_loads_and_these_are_no_exception(failure, failing, others, unfit):
     bad = some(failing, "account", 1, failure)
-    assert unfit_kinds([*bad, *others]) == ({"account": bad[0]} if unfit else {})
+    assert incompatible_kinds([*bad, *others]) == ({"account": bad[0]} if unfit else {})

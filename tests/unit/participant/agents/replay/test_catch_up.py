@@ -2,11 +2,13 @@
 
 import pytest
 
-from participant.agents.replay.catch_up import lanes_behind, pauses_in_the_way
-from participant.agents.replay.history import LIMIT, PAUSE, Made, Traits
+from participant.agents.replay.catch_up import blocking_pauses, lanes_behind
+from participant.agents.replay.history import LIMIT, PAUSE, RecordedCall, Traits
 
 FIRST, SECOND = (("step", "pay", ordinal, b"") for ordinal in range(2))
-LEFT = {of: Made(of, b"", Traits(b"", "", lane, False, 0, 0, 0)) for of, lane in ((FIRST, ".1"), (SECOND, ".2"))}
+LEFT = {
+    of: RecordedCall(of, b"", Traits(b"", "", lane, False, 0, 0, 0)) for of, lane in ((FIRST, ".1"), (SECOND, ".2"))
+}
 
 
 @pytest.mark.parametrize(
@@ -35,5 +37,5 @@ def test_a_lane_is_behind_if_the_next_replay_event_or_call_is_its_own(missing, l
 )
 def test_only_the_pauses_nearest_to_a_lane_that_is_behind_may_end(behind, only_own, lanes):
     pauses = [(PAUSE, lane, 0, b"") for lane in (".1", ".2", ".3")]
-    found = pauses_in_the_way([*pauses, (LIMIT, ".1", 0, b"")], {behind}, pauses[2:], only_own=only_own)
+    found = blocking_pauses([*pauses, (LIMIT, ".1", 0, b"")], {behind}, pauses[2:], only_own=only_own)
     assert [of[1] for of in found] == lanes

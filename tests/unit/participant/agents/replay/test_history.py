@@ -4,7 +4,13 @@ import random
 
 import pytest
 
-from participant.agents.replay.history import Sight, Trail, decode_page, mishaps_in, past_after
+from participant.agents.replay.history import (
+    ReplayEvent,
+    ReplayHistory,
+    decode_page,
+    failed_calls_in,
+    next_history_digest,
+)
 from protocol.envelope import Envelope
 from protocol.epochs.course import Course
 from protocol.history.records import Step
@@ -13,11 +19,11 @@ MESSAGE = b"m" * 16
 
 
 def sight(number, **more):
-    return Sight(("step", "pay", number, b""), number, **more)
+    return ReplayEvent(("step", "pay", number, b""), number, **more)
 
 
 def fresh(in_journal=(), in_ledger=()):
-    return Trail(list(in_journal), list(in_ledger), 0, 0)
+    return ReplayHistory(list(in_journal), list(in_ledger), 0, 0)
 
 
 def pages_of(journal):
@@ -37,7 +43,7 @@ def test_a_page_is_written_only_after_a_nondeterministic_event():
 def test_an_always_failing_step_writes_few_pages_and_a_lost_page_loses_no_failure():
     trail, of, journal = fresh(), sight(0).of, {}
     for attempt in range(1, 101):
-        trail.mishap(
+        trail.record_failure(
             of,
             Step(
                 "step", "pay", 0, "failed", attempt, attempt, "", b"", f"error {attempt}", course=Course(runs=attempt)
@@ -51,7 +57,7 @@ def test_an_always_failing_step_writes_few_pages_and_a_lost_page_loses_no_failur
     again = fresh(in_ledger=[decode_page(trail.for_ledger()[1])])
     again.add(sight(0))
     again.write(journal, MESSAGE)
-    found = mishaps_in(journal.values())[of]
+    found = failed_calls_in(journal.values())[of]
     assert (found.began, found.course.runs, found.reason, found.failed_with) == (1, 100, "error 100", "error 99")
 
 
@@ -61,8 +67,8 @@ def test_when_the_first_of_a_batch_is_skipped_the_rest_does_not_join_the_batch_b
         first.add(each)
     trail = fresh(in_ledger=[decode_page(first.for_ledger()[1])])
     trail.follow(*trail.batch())
-    trail.pass_over(trail.batch()[:1])
-    assert trail.sights == [sight(0), sight(2)]
+    trail.skip(trail.batch()[:1])
+    assert trail.events == [sight(0), sight(2)]
     assert list(trail.ahead) == [sight(2).of]
 
 
@@ -78,13 +84,13 @@ def test_journal_and_ledger_give_the_replay_history_back_whatever_runs_do_and_wh
             case "see":
                 trail.add(sight(number, raced=True))
             case "pass over" if trail.ahead:
-                trail.pass_over(trail.batch())
+                trail.skip(trail.batch())
             case "cut":
                 trail.write(journal, MESSAGE)
-                assert fresh(pages_of(journal), ledger).sights == trail.sights
+                assert fresh(pages_of(journal), ledger).sights == trail.events
             case "claim":
                 ledger.append(decode_page(trail.for_ledger()[1]))
-                assert fresh(pages_of(journal), ledger).sights == fresh((), ledger).sights == trail.sights
+                assert fresh(pages_of(journal), ledger).sights == fresh((), ledger).sights == trail.events
             case "lose":
                 trail.for_ledger()
                 trail.lost()
@@ -93,13 +99,13 @@ def test_journal_and_ledger_give_the_replay_history_back_whatever_runs_do_and_wh
                     trail.failed(lambda _: chance.random() < 0.3)
                 trail.write(journal, MESSAGE)
                 trail, before = fresh(pages_of(journal), ledger), trail
-                assert (trail.sights, trail.failures) == (before.sights, before.failures)
+                assert (trail.events, trail.failures) == (before.events, before.failures)
 
 
 def after(history):
     past = 0
     for each in history:
-        past = past_after(past, Envelope(each.lower().encode() * 16, "a/a", "b/b", "t", 1, each.encode()))
+        past = next_history_digest(past, Envelope(each.lower().encode() * 16, "a/a", "b/b", "t", 1, each.encode()))
     return past
 
 

@@ -6,7 +6,7 @@ from zoneinfo import ZoneInfo
 import pytest
 
 from participant.agents.scheduling.schedules import duration_ns, moment_ns, next_time, read_schedule, this_time
-from protocol.settings import warn_of_reading
+from protocol.settings import warn_ambiguous
 
 BERLIN = ZoneInfo("Europe/Berlin")
 
@@ -98,6 +98,6 @@ def test_a_moment_needs_a_zone():
     ],
 )
 def test_a_schedule_that_is_often_meant_otherwise_is_told(schedule, zone, told, caplog):
-    warn_of_reading.cache_clear()
+    warn_ambiguous.cache_clear()
     read_schedule(schedule, zone)
     assert [told in each.getMessage() for each in caplog.records] == ([True] if told else [])

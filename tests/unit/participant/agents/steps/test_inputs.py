@@ -6,7 +6,7 @@ from datetime import UTC, datetime
 import pytest
 
 from cleancut.adapters.inputs import input_of
-from participant.agents.replay.history import Made, Traits
+from participant.agents.replay.history import RecordedCall, Traits
 from participant.agents.steps.matching import Matcher
 from tests.unit.participant.agents.steps.test_matching import call, pay
 
@@ -24,15 +24,15 @@ def last_run(*runs):
             prompt, has_object, _ = text.encode().partition(b"/")
             new.by_input, new.objects, new.ordinal = True, prompt.strip(b"0123456789"), number
             new.holds = has_object and prompt
-            if not matcher.at_once(new):
+            if not matcher.match_in_lane(new):
                 if matcher.inputs.was_lent(new):
                     return " ".join([*got, "refused"])
-                matcher.at_last(new, has_acted=acted_before)
+                matcher.match_by_position(new, has_acted=acted_before)
             if new.borrows:
                 return " ".join([*got, f"waits:{answers[new.position]}"])
             traits = Traits(new.holds, new.owner, "", True, 0, 0, 0, objects=new.objects, slot=new.slot, code=1)
-            made = earlier.setdefault(new.position, Made(new.position, new.intent, traits))
-            earlier[new.position] = Made(made.position, made.intent, traits)
+            made = earlier.setdefault(new.position, RecordedCall(new.position, new.intent, traits))
+            earlier[new.position] = RecordedCall(made.position, made.intent, traits)
             got.append(answers.get(new.position, "new"))
             has_acted |= "!" in word
             if "?" not in word:
@@ -105,14 +105,14 @@ def test_an_input_that_holds_itself_or_is_long_has_a_digest():
 @pytest.mark.parametrize(("has_acted", "ordinal"), [(True, 0), (False, 1)])
 def test_a_run_that_may_have_paid_waits_for_a_reworded_record_of_another_lane(has_acted, ordinal):
     old, new = call(pay, "ann"), call(pay, "Ann", lane=".1")
-    made = Made(old.position, old.intent, Traits(old.holds, old.owner, "", True, 0, 0, 0, objects=b"ann"))
+    made = RecordedCall(old.position, old.intent, Traits(old.holds, old.owner, "", True, 0, 0, 0, objects=b"ann"))
     new.by_input, new.objects = True, b"Ann"
-    Matcher([made], {old.position: old.intent}, by_order=False).at_last(new, has_acted=has_acted)
+    Matcher([made], {old.position: old.intent}, by_order=False).match_by_position(new, has_acted=has_acted)
     assert (new.ordinal, new.borrows) == (ordinal, has_acted)
 
 
 def test_a_run_with_a_new_token_finds_its_record_in_another_lane_and_behind_an_unknown_call():
     new, position = call(pay, "new token", lane=".1"), ("step", "pay", 1, b"")
-    made = Made(position, b"old token", Traits(b"ann", new.owner, ".2", True, 0, 0, 0, objects=b"ann"))
+    made = RecordedCall(position, b"old token", Traits(b"ann", new.owner, ".2", True, 0, 0, 0, objects=b"ann"))
     new.by_input, new.holds, new.objects = True, b"ann", b"ann"
-    assert Matcher([made], {position: made.intent}, by_order=False).at_last(new) is made
+    assert Matcher([made], {position: made.intent}, by_order=False).match_by_position(new) is made

@@ -2,8 +2,8 @@
 
 import functools
 
-from participant.agents.replay.history import Made, Traits
-from participant.agents.steps.matching import Matcher, is_twin
+from participant.agents.replay.history import RecordedCall, Traits
+from participant.agents.steps.matching import Matcher, differs_only_in_name
 from participant.agents.steps.options import step_call
 from participant.agents.steps.rules import EVERYTHING, TurnSteps
 
@@ -22,7 +22,7 @@ def call(function, *arguments, lane="", steps=None):
 def matcher(earlier, *, by_order=False):
     """`earlier`: the calls of the run before, by ordinal."""
     made = [
-        Made(
+        RecordedCall(
             ("step", each.name, ordinal, b""),
             each.intent,
             Traits(each.holds, each.owner, each.lane, False, 0, 0, 0),
@@ -33,9 +33,9 @@ def matcher(earlier, *, by_order=False):
 
 
 def ordinals(found, *calls):
-    waiting = [each for each in calls if not found.at_once(each)]
-    for each in [each for each in waiting if not found.in_any_lane(each)]:
-        found.at_last(each)
+    waiting = [each for each in calls if not found.match_in_lane(each)]
+    for each in [each for each in waiting if not found.match_in_any_lane(each)]:
+        found.match_by_position(each)
     return [each.ordinal for each in calls]
 
 
@@ -52,7 +52,7 @@ def test_a_call_finds_its_place_from_another_lane_before_a_new_call_in_its_old_l
 def test_a_call_with_other_arguments_takes_the_place_in_its_own_lane_and_no_other():
     found = matcher({0: call(pay, 5, lane=".1"), 1: call(pay, 7, lane=".2")})
     assert ordinals(found, call(pay, 8, lane=".2"), call(pay, 9, lane=".3")) == [1, 2]
-    assert list(found.left) == [("step", "pay", 0, b"")]
+    assert list(found.unmatched) == [("step", "pay", 0, b"")]
 
 
 def test_an_ordinal_of_which_nothing_is_known_comes_before_a_later_one():
@@ -73,25 +73,29 @@ def test_a_turn_without_a_replay_history_keeps_the_order_of_its_calls():
 def named(name, cents, function=pay):
     settings = {"retry": None, "resolve": None, "idempotent": False, "diverged": "refuse"}
     made = step_call("a/b", TurnSteps(), function, (cents,), {}, name=name, intent=EVERYTHING, **settings)
-    return Made(made.position, made.intent, Traits(made.holds, made.owner, "", False, 0, 0, 0, named=made.named))
+    return RecordedCall(
+        made.position, made.intent, Traits(made.holds, made.owner, "", False, 0, 0, 0, named=made.named)
+    )
 
 
 def test_a_step_that_differs_only_in_its_name_is_a_twin():
     old = named("old", 7)
-    assert is_twin(old, named("new", 7))
-    assert not any(is_twin(old, other) for other in (old, named("new", 8), named("new", 7, abs)))
+    assert differs_only_in_name(old, named("new", 7))
+    assert not any(differs_only_in_name(old, other) for other in (old, named("new", 8), named("new", 7, abs)))
 
 
 def test_a_step_is_still_to_come_until_the_run_has_come_to_its_twin():
     old, new = named("old", 7), named("new", 7)
-    assert Matcher([old, new], by_order=False).may_come(old, [old, new], lambda _: True)
-    assert not Matcher([old], by_order=False).may_come(old, [old, new], lambda _: True)
+    assert Matcher([old, new], by_order=False).may_reach(old, [old, new], lambda _: True)
+    assert not Matcher([old], by_order=False).may_reach(old, [old, new], lambda _: True)
 
 
 def test_a_call_renames_only_a_step_of_its_lane_with_its_arguments_and_another_name():
     def gone(name, cents, lane=""):
         owner = call(pay).owner.replace(":pay", ":no_such_function")
-        return Made(("step", name, cents, b""), call(pay, cents).intent, Traits(b"", owner, lane, False, 0, 0, 0))
+        return RecordedCall(
+            ("step", name, cents, b""), call(pay, cents).intent, Traits(b"", owner, lane, False, 0, 0, 0)
+        )
 
     old = gone("charge", 5)
     found = Matcher([gone("charge", 7), gone("debit", 5, lane=".1"), gone("pay", 5), old], by_order=False)
@@ -105,27 +109,27 @@ def test_a_call_renames_only_a_step_of_its_lane_with_its_arguments_and_another_n
 def test_a_call_that_is_given_up_leaves_a_guessed_place_to_one_equal_call():
     found, sooner = matcher({0: call(pay, 5)}), call(pay, 900)
     assert ordinals(found, sooner) == [0]
-    assert [bool(found.give_back(sooner, has_begun=True)) for _ in range(2)] == [True, False]
-    assert not found.left
+    assert [bool(found.release_guess(sooner, has_begun=True)) for _ in range(2)] == [True, False]
+    assert not found.unmatched
     assert ordinals(found, call(pay, 7), call(pay, 5), call(pay, 5)) == [1, 0, 2]
 
 
 def test_a_call_that_is_given_up_keeps_its_own_place():
     found, same = matcher({0: call(pay, 5)}), call(pay, 5)
     ordinals(found, same)
-    assert found.give_back(same, has_begun=True) is None
+    assert found.release_guess(same, has_begun=True) is None
 
 
 def test_a_call_keeps_a_guessed_place_under_whose_token_it_may_have_run():
     found, other = matcher({0: call(functools.partial(pay, 5))}), call(functools.partial(pay, 900))
     assert ordinals(found, other) == [0]
-    assert found.give_back(other, has_begun=True) is None
-    assert found.give_back(other, has_begun=False) is not None
+    assert found.release_guess(other, has_begun=True) is None
+    assert found.release_guess(other, has_begun=False) is not None
 
 
 def test_a_place_goes_back_to_the_call_that_has_ended_there_although_the_replay_history_has_the_guess():
     sooner, fallback = call(pay, 900), call(pay, 5)
     found = Matcher(matcher({0: sooner}).earlier.values(), {fallback.position: fallback.intent}, by_order=False)
     assert ordinals(found, sooner) == [0]
-    found.give_back(sooner, has_begun=True)
+    found.release_guess(sooner, has_begun=True)
     assert ordinals(found, fallback) == [0]

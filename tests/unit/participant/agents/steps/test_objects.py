@@ -16,7 +16,7 @@ import msgspec
 import pydantic
 import pytest
 
-from participant.agents.steps.arguments import compared, encoded_key, spelled_with_repr
+from participant.agents.steps.arguments import compared, encoded_key, with_legacy_message_id
 from participant.agents.steps.objects import Fixtures, digest_of
 from participant.effects.entries import same_objects
 
@@ -357,4 +357,4 @@ def test_an_entry_from_before_objects_were_recorded_fits_only_a_step_without_any
 def test_a_key_is_spelled_as_when_an_id_printed_like_any_bytes(key):
     identity = bytes(range(32, 48))
     now, then = (encoded_key("a/b", "step", key(each)) for each in (identity.hex(), identity))
-    assert spelled_with_repr(now, identity) == then != now
+    assert with_legacy_message_id(now, identity) == then != now

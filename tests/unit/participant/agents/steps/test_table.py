@@ -15,6 +15,7 @@ from participant.agents.steps.table import (
     Copy,
     Do,
     Facts,
+    LegacyEncoding,
     Move,
     Need,
     Park,
@@ -22,7 +23,6 @@ from participant.agents.steps.table import (
     Recorded,
     Resolve,
     Source,
-    Spelling,
     before_commit,
     decide,
 )
@@ -180,7 +180,7 @@ def test_an_end_with_other_arguments_counts_only_if_somebody_has_said_so():
 
 def test_decision_for_a_step_with_another_spelling():
     call, old = step(key="now"), step(key="then", cents=7)
-    spelling = Spelling(old.name, old.key, old.intent)
+    spelling = LegacyEncoding(old.name, old.key, old.intent)
     assert verdict(call, spelling=spelling) == Do(call.place)
     assert verdict(call, entry(old, State.RELEASED), spelling=spelling) == Do(call.place)
     assert verdict(call, entry(old, State.CLAIMED), spelling=spelling) == Move(old.name, old.key)
@@ -193,7 +193,9 @@ def test_decision_for_another_spelling_in_a_later_round():
     call, old = step(key="now"), step(key="then")
     ends = journal(entry(old, State.FAILED))
     next_round(ends, ends[old.position])
-    assert verdict(call, spelling=Spelling(old.name, old.key, old.intent), journal=ends) == Move(old.name, old.key)
+    assert verdict(call, spelling=LegacyEncoding(old.name, old.key, old.intent), journal=ends) == Move(
+        old.name, old.key
+    )
 
 
 def test_decision_for_a_step_that_fails_agent_start():

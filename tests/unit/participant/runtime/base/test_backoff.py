@@ -164,7 +164,7 @@ def test_once_a_coordinator_answers_again_the_next_attempts_are_soon() -> None:
         before = len(dialer.at)
         while len(dialer.at) == before:  # noqa: ASYNC110 - skipped time
             await asyncio.sleep(0.001)
-        assert dialer.at[before] - dialer.at[before - 1] <= control.LATER_SECONDS, "the longest wait of all"
+        assert dialer.at[before] - dialer.at[before - 1] <= control.OUTAGE_BACKOFF_SECONDS, "the longest wait of all"
         await asyncio.sleep(0.5)
         assert len(dialer.at) - before >= 3 * 3
         # A cluster that has no leader for long is not flooded either: answers alone are no success.
@@ -176,7 +176,7 @@ def test_once_a_coordinator_answers_again_the_next_attempts_are_soon() -> None:
 
 
 def test_the_longest_wait_leaves_a_new_leaders_grace_for_one_coordinator_that_hangs() -> None:
-    assert control.LATER_SECONDS + control.CONNECT_SECONDS < (LEASE_NS + RECONNECT_NS) / 1e9
+    assert control.OUTAGE_BACKOFF_SECONDS + control.CONNECT_SECONDS < (LEASE_NS + RECONNECT_NS) / 1e9
 
 
 @pytest.mark.parametrize(("first", "most", "later"), [(0, 1, None), (2, 1, None), (1, 2, 1.5)])

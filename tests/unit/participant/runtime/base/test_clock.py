@@ -17,7 +17,7 @@ def sleep(monkeypatch):
     """Lets the machine sleep, as the system shows it: the loop's time stands still, and the uptime does not."""
     slept, real = [0], time.clock_gettime_ns
     monkeypatch.setattr(time, "clock_gettime_ns", lambda which: real(which) + sum(slept))
-    monkeypatch.setattr(clock, "_LOOK_NS", 10_000_000)
+    monkeypatch.setattr(clock, "_SUSPEND_CHECK_NS", 10_000_000)
     return slept.append
 
 
@@ -31,7 +31,7 @@ async def test_timers_that_became_due_during_sleep_fire_in_their_order_and_other
         assert fired.empty()
         sleep(HOUR)
         assert await fired.get() == 9
-    assert not made._long
+    assert not made._long_timers
 
 
 async def test_a_timer_that_is_not_due_after_sleep_waits_only_for_the_rest(sleep):

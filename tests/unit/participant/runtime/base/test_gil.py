@@ -1,7 +1,14 @@
 """How long a busy loop pauses for the other threads."""
 
 from participant.runtime.base import gil
-from participant.runtime.base.gil import BURST_LOOKS, PAUSE_NS_MAX, PAUSE_NS_MIN, RARELY_NS, GilSharing, next_pause
+from participant.runtime.base.gil import (
+    BURST_CHECKS,
+    IDLE_INTERVAL_NS,
+    PAUSE_NS_MAX,
+    PAUSE_NS_MIN,
+    GilSharing,
+    next_pause,
+)
 from protocol.limits import TURN_SLICE_NS
 
 
@@ -37,12 +44,12 @@ def test_only_a_loop_that_stays_busy_pauses(monkeypatch):
 
     def look(times, *, more):
         for _ in range(times):
-            now[0] += RARELY_NS
+            now[0] += IDLE_INTERVAL_NS
             sharing.pause_if_busy(more=more)
 
     for _ in range(3):
-        look(BURST_LOOKS - 1, more=True)
+        look(BURST_CHECKS - 1, more=True)
         look(3, more=False)
     assert slept == []
-    look(BURST_LOOKS, more=True)
+    look(BURST_CHECKS, more=True)
     assert len(slept) == 1

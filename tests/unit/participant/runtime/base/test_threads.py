@@ -7,7 +7,7 @@ import threading
 
 import pytest
 
-from participant.runtime.base.threads import PromptThread, SerialThread
+from participant.runtime.base.threads import LowLatencyThread, SerialThread
 from tests.waiting import until
 
 
@@ -55,7 +55,7 @@ async def test_each_outcome_of_a_prompt_thread_comes_to_the_loop_in_order(system
         monkeypatch.delattr(os, "eventfd", raising=False)
     elif system == "without a free descriptor":
         monkeypatch.setattr(os, "eventfd", no_descriptor_is_left, raising=False)
-    thread, outcomes = PromptThread("test log"), []
+    thread, outcomes = LowLatencyThread("test log"), []
 
     def then(future):
         outcomes.append((type(future.exception() or future.result()), threading.current_thread()))
@@ -76,7 +76,7 @@ async def test_a_prompt_thread_does_without_the_loops_socket_and_leaves_no_descr
     made, closed, eventfd, close = [], [], os.eventfd, os.close
     monkeypatch.setattr(os, "eventfd", lambda *arguments: made.append(eventfd(*arguments)) or made[-1])
     monkeypatch.setattr(os, "close", lambda descriptor: close(descriptor) or closed.append(descriptor))
-    thread = PromptThread("test log")
+    thread = LowLatencyThread("test log")
     with monkeypatch.context() as patch:
         patch.setattr(asyncio.get_running_loop(), "call_soon_threadsafe", None)
         assert await asyncio.wait_for(run(thread, int), 60) == 0

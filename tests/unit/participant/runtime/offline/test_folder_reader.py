@@ -11,11 +11,11 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from participant.effects.entries import Entry, Kind, State
-from participant.logs.parts import PartName, Stretch
+from participant.logs.parts import PartName, RecordRun
 from participant.logs.recovery import LogIdentity
 from participant.logs.segment import segment_name
 from participant.runtime.offline import folder_reader
-from participant.runtime.persistence.disk.folder import Life, LocalFolder
+from participant.runtime.persistence.disk.folder import LocalFolder, WriterId
 from participant.runtime.persistence.disk.log_files import LogFiles
 from participant.runtime.persistence.ledgers.local_ledger import LocalEffects
 from protocol.errors import ObjectCorrupt, StoreError
@@ -159,7 +159,7 @@ def test_a_log_that_is_written_and_cut_off_at_its_beginning_meanwhile_is_read_wh
     """What is read is always an unbroken run of turns up to a newest one that only grows."""
     folder = tmp_path / "p1" / "log"
     log = LogFiles(FolderFiles.made(folder), LogIdentity("shop", "p1"), segment_bytes=4_000)
-    log.begin(Life(1, 1))
+    log.begin(WriterId(1, 1))
     stop = threading.Event()
     cuts = threading.Semaphore(0)  # a reader that is disturbed `TRIES` times in a row rightly gives up
 
@@ -167,7 +167,7 @@ def test_a_log_that_is_written_and_cut_off_at_its_beginning_meanwhile_is_read_wh
         while not stop.is_set():
             first = log.extent(PartName.TURNS).next
             data = b"".join(turn_record("buyer/a", first + more) for more in range(3))
-            log.write({PartName.TURNS: Stretch(first, 3, data)}, sync=True)
+            log.write({PartName.TURNS: RecordRun(first, 3, data)}, sync=True)
             if first % 30 == 1 and cuts.acquire(blocking=False):
                 log.drop(PartName.TURNS, first - 40)
 
@@ -197,11 +197,11 @@ def test_drops_that_change_no_name_are_not_taken_for_damage(tmp_path: Path, monk
     log = LogFiles(
         FolderFiles.made(tmp_path / "p1" / "log"), LogIdentity("shop", "p1"), segment_bytes=1, input_bytes=16
     )
-    log.begin(Life(1, 1))
+    log.begin(WriterId(1, 1))
     for number in range(1, 7):  # the input keeps each segment a file of its own
         runs = {
-            PartName.TURNS: Stretch(number, 1, turn_record("buyer/a", number)),
-            PartName.INPUTS: Stretch(number, 1, b"\xa1x"),
+            PartName.TURNS: RecordRun(number, 1, turn_record("buyer/a", number)),
+            PartName.INPUTS: RecordRun(number, 1, b"\xa1x"),
         }
         log.write(runs, sync=True)
     names, drops, read = sorted((tmp_path / "p1" / "log").iterdir()), [4, 3, 2], LogFiles.read
@@ -221,7 +221,7 @@ def test_drops_that_change_no_name_are_not_taken_for_damage(tmp_path: Path, monk
 def test_segments_that_an_epoch_covered_may_be_gone(tmp_path: Path):
     log_turns(tmp_path / "p1", "buyer/a", 40, segment_bytes=1_500)
     log = LogFiles(FolderFiles(tmp_path / "p1" / "log"), None)
-    log.begin(Life(1, 1))
+    log.begin(WriterId(1, 1))
     log.drop(PartName.TURNS, 20)
     page = folder_reader.history_page(tmp_path / "p1", "buyer/a", limit=1_000)
     assert page.more is False

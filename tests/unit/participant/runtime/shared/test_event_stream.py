@@ -17,11 +17,11 @@ async def heard(news):
 
 async def test_a_slow_subscriber_loses_the_oldest_events_and_they_are_counted():
     news = EventStream()
-    news.tell(Lost(reason="nobody listens yet"))
+    news.publish(Lost(reason="nobody listens yet"))
     listening = asyncio.create_task(heard(news))
     await asyncio.sleep(0)
     for number in range(EVENTS_WAITING_MAX + 3):
-        news.tell(Lost(reason=str(number)))
+        news.publish(Lost(reason=str(number)))
     news.end()
     assert await listening == [str(number) for number in range(3, EVENTS_WAITING_MAX + 3)]
     assert news.lost == 3
@@ -31,7 +31,7 @@ async def test_subscribers_get_all_events_until_close_and_none_after():
     news = EventStream()
     listening = [asyncio.create_task(heard(news)) for _ in range(2)]
     await asyncio.sleep(0)
-    news.tell(Lost(reason="cable"))
+    news.publish(Lost(reason="cable"))
     news.end()
     assert await asyncio.gather(*listening) == [["cable"], ["cable"]]
     assert await heard(news) == []
@@ -43,8 +43,8 @@ async def test_an_unsubscribed_listener_gets_no_more_events():
     async with aclosing(news.listen()) as listening:
         first = asyncio.create_task(anext(listening))
         await asyncio.sleep(0)
-        news.tell(Lost(reason="cable"))
+        news.publish(Lost(reason="cable"))
         assert (await first).reason == "cable"
     for _ in range(EVENTS_WAITING_MAX + 1):
-        news.tell(Lost(reason="again"))
+        news.publish(Lost(reason="again"))
     assert news.lost == 0

@@ -41,7 +41,7 @@ def test_parts_learn_of_each_change_when_the_roster_has_made_it():
     a, b, c, d = hosts_of("abcd")
     roster = Roster([a])
     part, same_list, notes = Witness(roster), roster.hosts, ShardNotes()
-    roster.serve([part])
+    roster.subscribe([part])
     roster.add([b, c])
     roster.remove([b])
     roster.remove([])

@@ -273,9 +273,9 @@ def test_values_that_are_certain_to_come_back_are_not_decoded_to_compare_them():
         ({"a": {"b": [1]}}, dict[str, Any]),
         ([[1, {"a": None}]], list[Any]),
     ):
-        assert Schema(declared).is_sure(value)
+        assert Schema(declared).passes_fast_check(value)
         assert again(value, declared) == value
-    assert not Schema(dict[str, Any]).is_sure({"a": (1,)})
+    assert not Schema(dict[str, Any]).passes_fast_check({"a": (1,)})
     cart = Cart(lines=[Line(name="tea")])
     cart.lines[0].count = "2"
-    assert not Schema(Cart).is_sure(cart)
+    assert not Schema(Cart).passes_fast_check(cart)

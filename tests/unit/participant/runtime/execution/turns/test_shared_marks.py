@@ -5,7 +5,7 @@ import threading
 import msgspec
 import pytest
 
-from participant.agents.failures.deaths import Legacy, Mark, State
+from participant.agents.failures.deaths import CrashRecords, Mark, State
 from participant.runtime.execution.turns import shared_marks
 from participant.runtime.execution.turns.shared_marks import SharedMarks
 from tests.waiting import block_until
@@ -17,12 +17,12 @@ class Worker:
     def __init__(self, write=None):
         self.written = []
         self.marks, self.slots = SharedMarks(write or self.written.append), {}
-        for mark in Legacy(noted=(b"a", b"b")).after_death().after_death().suspects():
+        for mark in CrashRecords(noted=(b"a", b"b")).after_death().after_death().suspects():
             self.slots[mark.message] = self.marks.take()
             self.slots[mark.message].write(mark._replace(deaths=5))
 
     def left(self):
-        return msgspec.msgpack.decode(self.written[-1], type=Legacy)
+        return msgspec.msgpack.decode(self.written[-1], type=CrashRecords)
 
     def guilty(self):
         return {
@@ -58,7 +58,7 @@ def test_a_turn_that_wakes_all_the_time_costs_one_write_for_each_step():
 
 
 def test_a_worker_that_leaves_gracefully_adds_no_death():
-    left = Legacy(marks=(Mark(b"a", State.RUNS, 2), Mark(b"b", State.RUNS)), noted=(b"c",))
+    left = CrashRecords(marks=(Mark(b"a", State.RUNS, 2), Mark(b"b", State.RUNS)), noted=(b"c",))
     assert left.suspects() == [Mark(b"a", State.NOT_BEGUN, 2)]
 
 

@@ -16,4 +16,4 @@ def test_a_small_frame_in_front_does_not_hide_the_limit(monkeypatch):
                 break
             size.came_back(probe)
         size.end_probe()
-    assert size.most == 20_000
+    assert size.payload_max == 20_000

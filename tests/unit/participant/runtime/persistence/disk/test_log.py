@@ -6,7 +6,7 @@ from contextlib import nullcontext
 
 import pytest
 
-from participant.logs.parts import Life
+from participant.logs.parts import WriterId
 from participant.runtime.persistence.disk import log as disk_log
 from participant.runtime.persistence.disk.log import Log
 from participant.runtime.persistence.disk.log_files import LogFiles, LogPoisoned
@@ -23,7 +23,7 @@ def files():
 @pytest.fixture
 async def log(files):
     log = Log(LogFiles(files, IDENTITY))
-    await log.begin(Life(1, 1))
+    await log.begin(WriterId(1, 1))
     await log.turns.wait_durable(log.turns.append(record(1)))
     yield log
     await log.close()
@@ -107,7 +107,7 @@ async def test_a_written_record_becomes_durable_although_nothing_follows(log, fi
 
 async def test_a_part_that_is_held_keeps_no_other_waiting(log, files):
     log.turns.hold()
-    beginning = log.turns.start_anew([record(2)])
+    beginning = log.turns.reset_with([record(2)])
     last = log.turns.append(record(3))
     await log.inputs.wait_durable(log.inputs.append(record(1)))
     assert found_in(files) == [1]

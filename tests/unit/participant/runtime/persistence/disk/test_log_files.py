@@ -7,10 +7,10 @@ from itertools import count
 
 import pytest
 
-from participant.logs.parts import PartName, Stretch
+from participant.logs.parts import PartName, RecordRun
 from participant.logs.recovery import LogIdentity
 from participant.logs.segment import CorruptLog, segment_name
-from participant.runtime.persistence.disk.folder import Life, LocalFolder
+from participant.runtime.persistence.disk.folder import LocalFolder, WriterId
 from participant.runtime.persistence.disk.log_files import LogFiles, LogPoisoned
 from protocol.errors import FencedError, StoreError
 from protocol.limits import LOG_SEGMENT_BYTES
@@ -279,12 +279,12 @@ def test_damage_in_one_part_leaves_the_others_and_ends_when_it_restarts(hit, whe
     for session, numbers in ((1, (1,)), (2, (2, 3))):
         log, _ = opened(files, session=session)
         for number in numbers:
-            log.write({part: Stretch(number, 1, record(number, 10 + part)) for part in PartName}, sync=True)
+            log.write({part: RecordRun(number, 1, record(number, 10 + part)) for part in PartName}, sync=True)
     name = segment_name(min(where, 2))
     files.flip_bit(name, files.read(name).index(record(where, 10 + hit)) + 6, 0)
     others = [part for part in PartName if part is not hit]
     log = LogFiles(files, IDENTITY)
-    log.begin(Life(1, 3))
+    log.begin(WriterId(1, 3))
     written(log, 4, parts=others)
     with pytest.raises(CorruptLog, match=f"records of {hit} do not verify"):
         found_in(files, part=hit)
@@ -300,7 +300,7 @@ def test_a_power_loss_may_tear_a_batch_that_waited_for_the_sync_of_the_next():
         log, _ = opened(files)
         written(log, 1)
         for number in (2, 3):
-            log.write({TURNS: Stretch(number, 1, record(number, 300))}, sync=False)
+            log.write({TURNS: RecordRun(number, 1, record(number, 300))}, sync=False)
         files.lose_power()
         outcomes.add(tuple(found_in(files)))
     assert outcomes >= {(1,), (1, 2)}
@@ -515,7 +515,7 @@ def test_a_file_that_vanished_is_an_error_with_its_path_not_a_new_file(tmp_path)
 
 def test_a_folder_is_closed_by_one_thread_at_a_time(tmp_path, monkeypatch):
     folder = LocalFolder(tmp_path, "p1")
-    folder.take_over(Life(1, 1))
+    folder.take_over(WriterId(1, 1))
     close, locked = os.close, []
     monkeypatch.setattr(os, "close", lambda file: locked.append(folder._taking.locked()) or close(file))
     folder.close()
@@ -527,20 +527,20 @@ def test_a_folder_belongs_to_the_latest_process_that_took_it(tmp_path):
     """I22, I24: who slept meanwhile finds out before it tells anybody anything."""
     folder = LocalFolder(tmp_path, "p1")
     assert folder.highest() is None
-    folder.take_over(Life(1, 3))
-    folder.take_over(Life(1, 3))
+    folder.take_over(WriterId(1, 3))
+    folder.take_over(WriterId(1, 3))
     folder.check()
     log, _ = opened(folder.files("log"), owner=folder, session=3)
     written(log, 1)
     successor = LocalFolder(tmp_path, "p1")
-    successor.take_over(Life(2, 4))
-    assert successor.highest() == Life(2, 4)
+    successor.take_over(WriterId(2, 4))
+    assert successor.highest() == WriterId(2, 4)
     with pytest.raises(FencedError, match="session 4 of incarnation 2 now; session 3 of incarnation 1 must stop"):
         written(log, 2)
     with pytest.raises(FencedError):
-        folder.take_over(Life(1, 3))
+        folder.take_over(WriterId(1, 3))
     with pytest.raises(FencedError):
-        LocalFolder(tmp_path, "p1").take_over(Life(2, 3))
+        LocalFolder(tmp_path, "p1").take_over(WriterId(2, 3))
     successor.check()
     successor.close()
     folder.close()
@@ -550,7 +550,7 @@ def test_an_unreadable_owner_is_damage(tmp_path):
     folder = LocalFolder(tmp_path, "p1")
     (folder.path / "owner.json").write_bytes(b"{")
     with pytest.raises(CorruptLog):
-        folder.take_over(Life(1, 1))
+        folder.take_over(WriterId(1, 1))
 
 
 def test_a_folder_that_cannot_be_made_is_reported_with_errno_and_path(tmp_path):
@@ -561,12 +561,12 @@ def test_a_folder_that_cannot_be_made_is_reported_with_errno_and_path(tmp_path):
 
 def test_a_process_is_not_fenced_by_its_own_later_incarnation(tmp_path):
     folder, successor = LocalFolder(tmp_path, "p1"), LocalFolder(tmp_path, "p1")
-    folder.take_over(Life(4, 4))
-    folder.take_over(Life(3, 4))
-    assert folder.highest() == Life(4, 4)
-    successor.take_over(Life(4, 5))
+    folder.take_over(WriterId(4, 4))
+    folder.take_over(WriterId(3, 4))
+    assert folder.highest() == WriterId(4, 4)
+    successor.take_over(WriterId(4, 5))
     with pytest.raises(FencedError):
-        folder.take_over(Life(3, 4))
+        folder.take_over(WriterId(3, 4))
     folder.close()
     successor.close()
 
@@ -574,12 +574,12 @@ def test_a_process_is_not_fenced_by_its_own_later_incarnation(tmp_path):
 def long_log(folder):
     """Its segment has zeros at its end. The last records were written in turns through both of its handles."""
     log = LogFiles(FolderFiles(folder), IDENTITY, tidying=FolderFiles(folder))
-    log.begin(Life(1, 1))
+    log.begin(WriterId(1, 1))
     written(log, 1, size=70_000)
     sizes = set()
     for number in range(2, 80, 2):
-        assert log.write_at_once({TURNS: Stretch(number, 1, record(number, 700))})
-        log.write({TURNS: Stretch(number + 1, 1, record(number + 1, 700))}, sync=True)
+        assert log.write_at_once({TURNS: RecordRun(number, 1, record(number, 700))})
+        log.write({TURNS: RecordRun(number + 1, 1, record(number + 1, 700))}, sync=True)
         sizes.add((folder / segment_name(1)).stat().st_size)
     assert len(sizes) <= 3, "few syncs have to write the file's length"
     log.close()
@@ -646,7 +646,7 @@ def test_a_start_reads_the_segments_of_earlier_processes_once_for_all_parts_unle
 
 def test_large_batches_soon_get_no_zeros(tmp_path):
     log = LogFiles(FolderFiles(tmp_path), IDENTITY)
-    log.begin(Life(1, 1))
+    log.begin(WriterId(1, 1))
     for number in range(1, 120):
         written(log, number, size=3000)
     log.close()

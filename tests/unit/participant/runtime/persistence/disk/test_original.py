@@ -9,7 +9,7 @@ import pytest
 
 from participant import Agent, Participant
 from participant.runtime.persistence.disk import original
-from participant.runtime.persistence.disk.original import Original
+from participant.runtime.persistence.disk.original import CopyDetector
 from protocol.system.folder import ORIGINAL_NAME
 from protocol.system.original import _SLACK_NS
 from tests.waiting import block_until
@@ -17,7 +17,7 @@ from tests.waiting import block_until
 
 def starts_as_a_copy(folder, caplog) -> bool:
     caplog.clear()
-    Original(folder, tasks=None).begin()
+    CopyDetector(folder, tasks=None).begin()
     return "is a copy" in caplog.text
 
 

@@ -1,0 +1,186 @@
+"""Records calls that raised, were abandoned or are still pending, for the history that operators inspect.
+
+A turn's journal holds only final outcomes, so these records are stored with its replay history. They do not affect
+replay. A step's `Course` summarizes its attempts, and its claim is the ledger entry written before it runs.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final, Protocol
+
+from msgspec.structs import replace
+
+from participant.agents.steps.courses import at_end
+from participant.agents.steps.rules import Parking, finished_of
+from participant.effects.entries import WITHDRAWN, Kind
+from protocol.calls import CALL, CANCELLED
+from protocol.control.alerts import one_line
+from protocol.envelope import Envelope
+from protocol.epochs.course import GIVEN_UP, IN_DOUBT, Course
+from protocol.errors import describe
+from protocol.history.records import Step, left_out, merge_step, step_of
+from protocol.limits import REASON_CHARS_MAX
+from protocol.system.uptime import read_clocks
+
+if TYPE_CHECKING:
+    import asyncio
+    from collections.abc import Iterator
+
+    from participant.agents.replay.history import ReplayHistory
+    from participant.agents.steps.rules import Call, StepCall
+    from participant.effects.entries import Entry
+    from participant.effects.ledger import Known
+    from participant.runtime.execution.replay.earlier import EarlierRuns
+    from participant.runtime.execution.replay.operation import Operation
+    from participant.runtime.execution.replay.sequencer import Sequencer
+    from protocol.epochs.journal import Position
+
+_LATE_RESULT_BYTES_MAX: Final = 4_096
+"""Kept small, because the results of all losers of a race may go into one page of the replay history."""
+_ABANDONED_REASON: Final = "the turn has not waited for its end, so it may have happened"
+
+
+class RunCalls(Protocol):
+    """The members of `participant.runtime.execution.replay.run.Run` that this module uses."""
+
+    sequencer: Sequencer
+    earlier: EarlierRuns
+    began: dict[Position, int]
+    inside: list[Entry]
+
+    @property
+    def top(self) -> RunCalls: ...
+    @property
+    def history(self) -> ReplayHistory: ...
+    @property
+    def keeps_history(self) -> bool: ...
+    def reached_before(self, begun: Operation) -> bool: ...
+    def open_calls(self) -> Iterator[tuple[RunCalls, Operation]]: ...
+    def persist_soon(self, *, durable: bool) -> None: ...
+
+
+def course_so_far(run: RunCalls, call: Call, token: str, *, begun: bool) -> Course:
+    """Return the attempt summary of a step that is about to be claimed. `begun` means an earlier run reached it."""
+    known = _find_record(run, call)
+    if known is None or (known.course is not None and known.course.token != token):
+        return Course(exact=not begun, token=token)
+    return Course(exact=False, token=token) if known.course is None else replace(known.course)
+
+
+def record_interrupted(run: RunCalls, call: StepCall) -> None:
+    """Record that a step with nested steps was interrupted with its run. The next run calls its function again."""
+    if call.course is None or not call.claim:
+        return
+    history = run.top.sequencer.history
+    if history and call.turn_id == history.turn_id:
+        call.course.claim = call.claim
+        _record(run, call, "open", 0, "")
+
+
+def last_error(run: RunCalls, call: Call, claim: bytes) -> str:
+    """Return the error of the last attempt under this claim, or "" if it is unknown."""
+    known = _find_record(run, call)
+    if known is None or known.course is None or (known.course.how, known.course.claim) != (IN_DOUBT, claim):
+        return ""
+    return known.failed_with if known.state == CANCELLED else known.reason
+
+
+def record_parked(run: RunCalls, call: Call | None) -> None:
+    """Record that this call is in doubt, and parks its turn until an operator decides."""
+    if call is not None and call.course is not None and call.course.how == IN_DOUBT:
+        known = _find_record(run, call)
+        if known is None or (known.state, known.course) != ("open", call.course):
+            _record(run, call, "open", 0, "" if known is None or known.state == CANCELLED else known.reason)
+
+
+def record_error(run: RunCalls, call: Call | Envelope | None, error: BaseException, *, again: bool = False) -> None:
+    """Record the error of a step attempt or agent call. `again` means it is replayed, and probably recorded already."""
+    if call is not None and not (again and _find_record(run, call)):
+        reason = one_line(describe(error), REASON_CHARS_MAX)
+        _record(run, call, "failed", 0 if again else read_clocks().wall, reason)
+
+
+def ended_late(run: RunCalls, call: Call, task: asyncio.Task[Known]) -> None:
+    """Record the outcome of a step that finished after the handler stopped waiting for it."""
+    if task.cancelled() or isinstance(error := task.exception(), Parking):
+        return
+    if error is not None:
+        record_error(run, call, error)
+    elif (entry := task.result().entry).ended:
+        outcome = step_of(finished_of(entry), {})
+        outcome.course = at_end(call.course, entry, entry.incarnation, own=entry.message_id == call.turn_id)
+        result = outcome.result if len(outcome.result) <= _LATE_RESULT_BYTES_MAX else left_out(outcome.result)
+        _record(run, call, outcome.state, outcome.ended, outcome.reason, result, outcome.course)
+
+
+def record_abandoned(run: RunCalls, operation: Operation) -> None:
+    """Record that the handler has stopped waiting for a call."""
+    if (call := operation.call or operation.request) is None:
+        return
+    known = _find_record(run, call)
+    # A replay abandons the call again, but the history should keep the original time.
+    replayed = 0 < run.history.at <= run.earlier.event_count and (known is not None or run.reached_before(operation))
+    if known is None or not (replayed or known.state == "done"):
+        keeps_running = (
+            operation.call is not None and operation.call.kind is Kind.STEP and not operation.call.repeatable
+        )
+        _record(run, call, CANCELLED, 0 if replayed else read_clocks().wall, _ABANDONED_REASON if keeps_running else "")
+
+
+def collect_records(top: RunCalls, *, over: bool) -> dict[Position, Step]:
+    """Return a turn's records by position. If the turn is `over`, its pending calls count as abandoned."""
+    for run, operation in top.open_calls() if over else ():
+        record_abandoned(run, operation)
+    records = {} if top.sequencer.history is None else {**top.sequencer.history.failed_calls}
+    for outcome in (finished_of(entry) for entry in top.inside if entry.ended and entry.reason != WITHDRAWN):
+        records[outcome.position] = merge_step(records.get(outcome.position), step_of(outcome, {}))
+    for run, operation in () if over else top.open_calls():
+        if (call := operation.call or operation.request) is not None:
+            position, step = _new_record(run, call, "open")
+            records[position] = merge_step(records.get(position), step)
+    return records
+
+
+def _find_record(run: RunCalls, call: Call | Envelope) -> Step | None:
+    history = run.top.sequencer.history
+    return (
+        None if history is None or not history.failed_calls else history.failed_calls.get(_new_record(run, call, "")[0])
+    )
+
+
+def _record(
+    run: RunCalls,
+    call: Call | Envelope,
+    state: str,
+    at: int,
+    reason: str,
+    result: bytes = b"",
+    course: Course | None = None,
+) -> None:
+    """Store a record in the handler's replay history. A step's own history is discarded when the step finishes."""
+    if run.keeps_history:
+        position, step = _new_record(run, call, state)
+        step.ended = at
+        step.reason = reason
+        step.result = result
+        if course is not None:
+            step.course = replace(course, token=step.course.token if step.course else "")
+        if state == CANCELLED and not isinstance(call, Envelope):
+            known = _find_record(run, call)
+            so_far = step.course or (known.course if known else None) or Course()
+            step.course = so_far if so_far.how == IN_DOUBT else replace(so_far, how=GIVEN_UP)
+        run.top.history.record_failure(position, step)
+        run.top.persist_soon(durable=False)
+
+
+def _new_record(run: RunCalls, call: Call | Envelope, state: str) -> tuple[Position, Step]:
+    """Return a call's journal position, and a history record without an outcome."""
+    if isinstance(call, Envelope):
+        began = run.began.get((CALL, "", 0, call.id), 0)
+        step = Step(CALL, call.type, 0, state, began, 0, "", b"", "", call.target, call.id)
+        return (CALL, call.type, 0, call.id), step
+    position = call.position
+    course = None if call.course is None else replace(call.course)
+    return position, Step(
+        position[0], call.name, call.ordinal, state, run.began.get(position, 0), 0, call.shown, b"", "", course=course
+    )

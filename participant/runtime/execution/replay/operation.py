@@ -1,0 +1,33 @@
+"""The in-memory state of a step, question, agent call or sleep that a handler has started."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from participant.runtime.execution.replay.sequencer import Wait
+
+if TYPE_CHECKING:
+    import asyncio
+
+    from participant.agents.steps.rules import Call
+    from protocol.envelope import Envelope
+    from protocol.epochs.journal import Position
+
+
+class Operation(Wait):
+    """One operation, from its start until its outcome is delivered to the handler."""
+
+    __slots__ = ("call", "number", "placed", "request", "sent")
+
+    def __init__(self, of: Position, call: Call | None) -> None:
+        super().__init__(of)
+        self.call = call
+        """The step or question, or None for an agent call or a sleep."""
+        self.request: Envelope | None = None
+        """The request, if this is a call to another agent."""
+        self.sent = False
+        """Whether an earlier run of the turn already sent the request."""
+        self.placed: asyncio.Future[None] | None = None
+        """If set, resolves once the operation has been assigned its position in the replay history."""
+        self.number = 0
+        """The operation's sequence number within its run, from 1."""

@@ -1,0 +1,329 @@
+"""Finds the token (ledger id) of a step or question, so that a rollback does not repeat it.
+
+A token normally derives from the step's position: its message, name and ordinal. A rollback undoes turns, but their
+steps stay in the effect ledger as *undone* steps. If the same step then appears at another position, it takes over the
+undone step's token, and the ledger records the new position (a `Place`).
+
+Restoring an old epoch can undo more steps than fit in memory. `UndoneReader` then reads them from the ledger's archive
+on demand.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import closing
+from dataclasses import dataclass
+from itertools import islice
+from typing import TYPE_CHECKING, Final
+
+from participant.agents.failures.failed_steps import round_of
+from participant.agents.replay.history import objects_in, owner_in
+from participant.agents.steps.owners import is_another
+from participant.effects.entries import State, next_token
+from participant.effects.undone import StepRequest, UndoneEffects
+from protocol.errors import SnapshotError
+
+if TYPE_CHECKING:
+    from collections.abc import Container, Iterable, Iterator
+
+    from participant.agents.context import Context
+    from participant.agents.hosting.host import AgentHost
+    from participant.agents.steps.rules import Call
+    from participant.effects.entries import Entry, Place
+    from participant.effects.undone import RecoveryHistory
+    from participant.runtime.execution.steps.ledger_client import LedgerClient
+    from participant.runtime.persistence.ledgers.view import LedgerView
+    from protocol.shards import Shards
+
+_WRITE_BATCH: Final = 128
+
+
+@dataclass(eq=False)
+class PendingLoad:
+    """Agents whose undone steps are about to be read."""
+
+    hosts: dict[AgentHost, UndoneEffects]
+    shards: Shards
+    """Shards whose on-demand agents may be created or woken while the read is in progress."""
+
+
+class TokenLookup:
+    """Finds tokens for the agents of one participant.
+
+    Args:
+        ledger: The effect ledger.
+        hosts: A live view of the resident agents.
+    """
+
+    def __init__(self, ledger: LedgerClient, hosts: Iterable[AgentHost]) -> None:
+        self._ledger = ledger
+        self._hosts = hosts
+        self._expected: list[PendingLoad] = []
+        self._absent: dict[str, UndoneEffects] = {}
+        """Undone steps of on-demand agents that are not in memory."""
+        self._partial: RecoveryHistory | None = None
+        """Set if the archive has more undone steps than were read."""
+        self.loading: asyncio.Task[None] | None = None
+        """The task that reads which steps the last rollback has undone."""
+        self._unrecorded: dict[str, tuple[Place, ...]] = {}
+        """Token -> new positions of a reused step, until the ledger has recorded them."""
+        self.released: set[tuple[bytes, str]] = set()
+        """Message id and token of undone steps that never took effect. They do not count as records for replay."""
+
+    def rolled_back(self, shards: Shards) -> PendingLoad:
+        """Reset after a rollback. Run `load` next, in the task `loading`."""
+        self._unrecorded.clear()
+        self.released.clear()
+        self._absent = {}
+        self._expected = []
+        self._partial = None
+        return self.expect(self._hosts, shards)
+
+    def expect(self, hosts: Iterable[AgentHost], shards: Shards) -> PendingLoad:
+        """Like `rolled_back`, but only for these agents."""
+        undone = {host: UndoneEffects() for host in hosts}
+        for host, effects in undone.items():
+            host.undone = effects
+        self._absent = {agent: absent for agent, absent in self._absent.items() if agent not in shards}
+        self._expected.append(PendingLoad(undone, shards))
+        return self._expected[-1]
+
+    async def agents_with_undone(self) -> set[str]:
+        """Return the agents that may reach undone steps again. Waits until these steps are loaded."""
+        if self.loading is not None:
+            await asyncio.shield(self.loading)
+        hosts = (host.id for host in self._hosts if host.undone is not None and not host.undone.empty)
+        return {*hosts, *(agent for agent, effects in self._absent.items() if not effects.empty)}
+
+    def add_host(self, host: AgentHost) -> None:
+        """Attach an on-demand agent's undone steps to its new host."""
+        expected = next((pending for pending in reversed(self._expected) if host.id in pending.shards), None)
+        if expected is None:
+            host.undone = self._absent.pop(host.id, None)
+            if host.undone is None and self._partial is not None:
+                host.undone = UndoneEffects()
+                host.undone.learn((), self._partial, partial=True)
+        else:
+            host.undone = expected.hosts[host] = UndoneEffects()
+
+    def remove_host(self, host: AgentHost) -> None:
+        """Retain an agent's undone steps until it is in memory again."""
+        for expected in self._expected:
+            if expected.hosts.pop(host, None) is not None:
+                return
+        if host.undone is not None and (host.undone.unread or not host.undone.empty):
+            self._absent[host.id] = host.undone
+
+    async def load(self, history: RecoveryHistory, undone: PendingLoad) -> list[Entry]:
+        """Load the undone steps and return all entries read. The ledger must already know of the rollback.
+
+        Args:
+            history: History of the current incarnation.
+            undone: The result of `rolled_back`.
+        """
+        by_agent: dict[str, list[Entry]] = {}
+        entries, partial = await self._ledger.ask(lambda: self._perhaps_undone(history, undone))
+        lost = [(entry.token, places) for entry in entries if (places := history.lost(entry))]
+        while len(lost) > _WRITE_BATCH:  # concurrent writes share a sync, since all turns wait for this
+            await asyncio.gather(*(self._record_positions(*lost.pop()) for _ in range(_WRITE_BATCH)))
+        for token, places in lost:
+            await self._record_positions(token, places)
+        for entry in entries:
+            by_agent.setdefault(history.agent_of(entry), []).append(entry)
+            if entry.state is State.RELEASED:
+                self.released.add((entry.message_id, entry.token))
+        if partial and undone in self._expected:
+            self._partial = history
+        for host, effects in undone.hosts.items():
+            effects.learn(by_agent.pop(host.id, ()), history, partial=partial, running=host.journals)
+            if effects.over and host.undone is effects:
+                host.undone = None
+        if undone in self._expected:
+            self._expected.remove(undone)
+            for agent in filter(undone.shards.__contains__, by_agent):
+                effects = UndoneEffects()
+                effects.learn(by_agent[agent], history, partial=partial)
+                if not effects.empty:
+                    self._absent[agent] = effects
+        return entries
+
+    async def _perhaps_undone(self, history: RecoveryHistory, undone: PendingLoad) -> tuple[list[Entry], bool]:
+        # The ledger may know that a turn has ended although the log does not have that turn.
+        logged = bool(history.participant)
+        backend = self._ledger.backend
+        closed_from = history.base if history.session else None
+        if (read := self._ledger.extras.perhaps_undone) is not None:
+            resident = {host.id for host in undone.hosts}
+            # Turns lost from the log may belong to agents that have left, and a renamed agent's steps have its old
+            # name.
+            all_agents = history.session or history.ancestry.named
+            agent_filter = None if all_agents else lambda agent: agent in resident or agent in undone.shards
+            return await read(self._ledger.fence(), of=agent_filter, closed_from=closed_from), False
+        if self._ledger.extras.archived_view() is None:
+            return await (backend.entries(tuple(State)) if logged else backend.loose()), False
+        entries, partial = await self._ledger.search(lambda view: view.perhaps_undone(closed_from))
+        return [entry for entry in entries if logged or entry.loose], partial
+
+    @property
+    def partial(self) -> bool:
+        """Whether some undone steps are only in the archive, so that `read_ended` must be called periodically."""
+        return self._partial is not None
+
+    async def read_ended(self) -> None:
+        """Load the archived steps of finished turns, so that their message ids need not be retained."""
+        for agent, undone in [*((host.id, host.undone) for host in self._hosts), *self._absent.items()]:
+            if undone is not None and undone.unread:
+                await self._read(agent, undone, None)
+                await asyncio.sleep(0)
+        self._absent = {
+            agent: effects for agent, effects in self._absent.items() if effects.unread or not effects.empty
+        }
+
+    async def _read(self, agent: str, undone: UndoneEffects, wanted: StepRequest | None) -> None:
+        async def read() -> None:
+            view = self._ledger.extras.archived_view()
+            if view is not None and self._partial is not None:
+                reader = UndoneReader(view, self._partial, agent, self._unrecorded)
+                reader.read_ended(undone)
+                if wanted is not None:
+                    reader.read_for(undone, wanted)
+
+        await self._ledger.ask(read)
+
+    def earlier(self, host: AgentHost, message: bytes) -> list[Entry] | None:
+        """Return the entries of a turn's earlier runs, or None if they are not loaded yet."""
+        if host.undone is None:
+            return []
+        if self.loading is not None and not self.loading.done():
+            return None
+        try:
+            self._read_turn(host, message)
+        except SnapshotError:
+            return None  # `wait_earlier` tries again, or ends the participant
+        return host.undone.of_turn(message)
+
+    async def wait_earlier(self, host: AgentHost, message: bytes) -> None:
+        """Wait until `earlier` has a result."""
+
+        async def read() -> None:
+            self._read_turn(host, message)
+
+        await self._loaded(host)
+        await self._ledger.ask(read)
+
+    def _read_turn(self, host: AgentHost, message: bytes) -> None:
+        view = self._ledger.extras.archived_view() if host.undone is not None and host.undone.partial else None
+        if host.undone is not None and view is not None and self._partial is not None:
+            UndoneReader(view, self._partial, host.id, self._unrecorded).read_turn(host.undone, message)
+
+    async def token(self, host: AgentHost, context: Context, call: Call) -> tuple[str, str]:
+        """Return a call's token, and the reason if it is unclear whether the call was made before (otherwise "")."""
+        undone = None if host.undone is None else await self._loaded(host)
+        # What `on_restored` does, a login for instance, is new work after each restore. Only a key makes it the same.
+        if undone is None or (host.restoring and not call.key):
+            return call.place, ""
+        wanted = StepRequest(
+            place=call.place,
+            message_id=context.turn_id,
+            kind=call.kind,
+            name=call.name,
+            key=call.key,
+            intent=call.intent,
+            arguments=call.compared,
+            tells=call.tells,
+            again=context.taken_in < self._ledger.fence().incarnation,
+            replays=call.diverged == "replay",
+            anew=round_of(host.journals.get(context.turn_id, {}), call.position) > 0,
+            is_another=lambda entry: is_another(owner_in(entry.traits), call.owner),
+            objects=call.objects,
+            objects_of=lambda entry: objects_in(entry.traits),
+            harmless=call.harmless,
+        )
+        if undone.partial:
+            await self._read(host.id, undone, wanted)
+        undone.mark_reached(wanted)
+        matches = undone.matches(wanted)
+        known = matches and await self._is_known(call.place)
+        if undone.partial and matches:
+            await self._read(host.id, undone, wanted)  # an identical concurrent step may have taken what was read
+        match = undone.find(wanted, known=known)
+        if match.entry is not None:
+            self._unrecorded[match.token] = match.entry.placed(self._ledger.place(host.id, context, call))
+        if match.token in self._unrecorded:
+            # Record the new position before using the step, so that another crash finds the same match.
+            await self._record_positions(match.token, self._unrecorded[match.token])
+            self._unrecorded.pop(match.token, None)
+        if undone.asks(call.place):
+            await self._apply_decision(undone, match.token, self._ledger.place(host.id, context, call))
+        return match.token, match.unclear
+
+    async def _loaded(self, host: AgentHost) -> UndoneEffects | None:
+        if self.loading is not None:
+            # The caller may be cancelled, but the load must continue.
+            await asyncio.shield(self.loading)
+        return host.undone
+
+    async def _is_known(self, token: str) -> bool:
+        entry = await self._ledger.ask(lambda: self._ledger.backend.entry(token))
+        return entry is not None and entry.state is not State.RELEASED
+
+    async def _apply_decision(self, undone: UndoneEffects, token: str, place: Place) -> None:
+        entry = await self._ledger.ask(lambda: self._ledger.backend.entry(token))
+        given = undone.decided(place.token, entry) if entry is not None and entry.ended else None
+        if given is not None:
+            await self._record_positions(given.token, given.placed(place))
+
+    async def _record_positions(self, token: str, places: tuple[Place, ...]) -> None:
+        await self._ledger.ask(lambda: self._ledger.backend.place(token, places, self._ledger.fence()))
+
+
+class UndoneReader:
+    """Reads one agent's undone steps from the archive. Valid only until the next ``await``.
+
+    Args:
+        view: The ledger as it is now.
+        history: The rollback history of this incarnation.
+        agent: The agent's id.
+        given: Tokens that were reassigned to a position that the ledger has not recorded yet.
+    """
+
+    def __init__(self, view: LedgerView, history: RecoveryHistory, agent: str, given: Container[str]) -> None:
+        assert view.archive is not None, "there is more to read"
+        self._view = view
+        self._archive = view.archive
+        self._history = history
+        self._agent = agent
+        self._given = given
+
+    def read_ended(self, undone: UndoneEffects) -> None:
+        """Load the unused steps of turns that have finished."""
+        for message in list(undone.unread):
+            undone.add_left_by(message, list(self._ours(self._archive.loose_at(message))))
+
+    def read_turn(self, undone: UndoneEffects, message: bytes) -> None:
+        """Load the steps of a turn's earlier runs."""
+        if not undone.has_turn(message):
+            undone.add_turn(message, list(self._ours(self._archive.loose_at(message))))
+
+    def read_for(self, undone: UndoneEffects, wanted: StepRequest) -> None:
+        """Load every candidate that `UndoneEffects.find` may choose for this call."""
+        self.read_turn(undone, wanted.message_id)
+        undone.add(self._ours(self._archive.loose_at(wanted.place)))
+        token = wanted.place
+        while (entry := self._view.get(token)) is not None:
+            undone.add(self._ours([entry]))
+            token = next_token(token)
+        if not undone.may_match(wanted):
+            return
+        renames = (name for rollback in self._history.ancestry.named for pair in rollback.renames for name in pair)
+        for name in dict.fromkeys((self._agent, *renames)):
+            with closing(self._archive.open_like(name, wanted)) as alike:
+                undone.add(
+                    islice((candidate for candidate in self._ours(alike) if undone.may_give(candidate, wanted)), 1)
+                )
+
+    def _ours(self, archived: Iterable[Entry]) -> Iterator[Entry]:
+        for row in archived:
+            entry = self._view.recent.get(row.token, row)
+            if entry.loose and entry.token not in self._given and self._history.agent_of(entry) == self._agent:
+                yield entry

@@ -1,0 +1,145 @@
+"""Decides whether a waiting turn can be suspended: dropped from memory, and replayed when its wait ends.
+
+That is safe if replay loses nothing and repeats nothing that must happen only once. All of these must hold:
+
+    * It awaits only questions, agent calls, ``ctx.sleep``, or steps that themselves await only these.
+    * Such a step is harmless to repeat, even under a new step id. Any other would be in doubt afterwards.
+    * None of its other steps is running, and no task or thread is doing its own work.
+    * No asyncio timer or step timeout is pending, since replay would restart it.
+    * No adapter has asked to keep it awake.
+    * It is not still replaying, and none of the agent's messages is cancelled.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, cast
+
+import msgspec
+
+from participant.agents.hosting.cancelling import MARK
+from participant.runtime.execution.replay.run import run_of
+from participant.snapshots.sleepers import without_bodies
+from participant.state.encoding.json_schema import json_schema
+from protocol.calls import CALL
+from protocol.epochs.sleeping_turns import SleepingQuestion, SleepingTurn
+from protocol.limits import SLEEPING_MESSAGES_MAX
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from participant.agents.context import Context
+    from participant.agents.hosting.host import AgentHost
+    from participant.agents.steps.nested import InnerContext
+    from participant.agents.steps.rules import StepCall
+    from participant.runtime.execution.steps.runner import StepRunner
+    from participant.runtime.execution.turns.calls import CallRunner
+
+
+def may_be_suspended(host: AgentHost) -> bool:
+    """Whether the agent has a running turn, its class allows suspension, and it could sleep afterwards."""
+    if host.turn is None or host.turn.stays_awake or not (host.on_demand and host.agent.__cleancut_sleeps__):
+        return False
+    # With a custom `capture`, nothing stops a handler's `finally` from changing the state after its turn.
+    must_stay_awake = host.whole is not None or host.beginning or host.letters or host.retries
+    return not must_stay_awake and len(host.mailbox) <= SLEEPING_MESSAGES_MAX
+
+
+def progress_of(host: AgentHost) -> tuple[int, ...]:
+    """Return a fingerprint that changes whenever the agent makes progress."""
+    if host.turn is None or host.turn.context.run is None:
+        return (host.turns,)
+    sequencers = (run_of(context).sequencer for context in _contexts(host.turn.context))
+    return (
+        host.turns,
+        host.turn.began,
+        *(count for sequencer in sequencers for count in (sequencer.calls_started, len(sequencer.calls))),
+    )
+
+
+def waits_of(host: AgentHost, steps: StepRunner | None, calls: CallRunner) -> SleepingTurn | None:
+    """Describe what an agent's turn is waiting for, or return None if it cannot be suspended."""
+    if host.turn is None or host.turn.context.run is None or not may_be_suspended(host):
+        return None
+    contexts = list(_contexts(host.turn.context))
+    if any(MARK in journal for journal in host.journals.values()):
+        return None  # a message is cancelled
+    if not all(_is_idle(context, calls) for context in contexts):
+        return None
+    if any(cast("InnerContext", inner).stays_awake for inner in contexts[1:]):
+        return None
+    enclosing_steps = [cast("StepCall", run_of(context).step) for context in contexts[1:]]
+    tokens = {token for context in contexts for token in run_of(context).calls.tokens}
+    running = sorted(token for token in tokens if steps is not None and token in steps.running)
+    if len(running) != len(enclosing_steps) or not all(map(may_be_interrupted, enclosing_steps)):
+        return None
+    waits = calls.waits_of(host.id)
+    call_deadlines = calls.call_deadlines(host.id)
+    if call_deadlines is None:
+        return None
+    open_calls = sum(position[0] == CALL for context in contexts for position in run_of(context).sequencer.calls)
+    if len(waits) != open_calls:
+        return None
+    if steps is not None and steps.questions.has_updates(host, tokens):
+        return None
+    sleeps = [end for context in contexts for end in calls.sleep_deadlines(context)]
+    deadlines = [question.deadline for question in host.questions.values() if question.deadline is not None]
+    questions = tuple(
+        SleepingQuestion(
+            token=question.token,
+            question=question.question,
+            asked_at=question.asked_at,
+            schema=msgspec.json.encode(question.answer and json_schema(question.answer)),
+            at=question.at,
+            deadline=question.deadline,
+        )
+        for question in host.questions.values()
+    )
+    return SleepingTurn(
+        messages=without_bodies(host),
+        until=min((*call_deadlines, *sleeps, *deadlines), default=None),
+        questions=questions,
+        calls=tuple((wait.since, wait.request, wait.target, wait.name) for wait in waits),
+        sleeps=bool(sleeps),
+        steps=tuple(running),
+    )
+
+
+def may_be_interrupted(step: StepCall) -> bool:
+    """Whether a turn may be suspended while it waits inside this step."""
+    return step.harmless and step.timeout_ns is None
+
+
+def _contexts(context: Context) -> Iterator[Context]:
+    """Yield a handler's context, and those of its running steps that have nested steps."""
+    yield context
+    for inner in run_of(context).inner:
+        yield from _contexts(inner)
+
+
+def _is_idle(context: Context, calls: CallRunner) -> bool:
+    run = run_of(context)
+    steps = context.calls
+    sequencer = run.sequencer
+    if (
+        steps is None
+        or sequencer.history is None
+        or sequencer.closed
+        or not sequencer.calls
+        or run.cancellation is not None
+    ):
+        return False
+    if (
+        sequencer.busy
+        or sequencer.timers
+        or sequencer.stalled
+        or sequencer.unmatched
+        or sequencer.on_idle
+        or sequencer.history.ahead
+    ):
+        return False
+    if sequencer.suspended:
+        return False  # it waits for the end of a drain, which wakes no sleeping turn
+    waiting = steps.waiting + len(run.inner) + len(calls.sleep_deadlines(context))
+    if waiting != sum(position[0] != CALL for position in sequencer.calls):
+        return False
+    return sequencer.is_idle() and not sequencer.children.any_waits_for_io(list(sequencer.tasks))

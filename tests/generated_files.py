@@ -1,0 +1,232 @@
+"""Draws tasks that change files, and crashes, failures, rollbacks and people's edits around them. A dict is the oracle.
+
+Each change appends, so one that is lost or made twice shows. ``python -m tests.generated_files FIRST LAST`` runs many
+seeds.
+"""
+
+# ruff: noqa: ASYNC110, ASYNC240 - small files, and conditions that outlast crashes
+
+import asyncio
+import logging
+import random
+import sys
+import tempfile
+import time
+from collections import Counter
+from dataclasses import dataclass
+from pathlib import Path
+
+from cleancut import Agent, Backoff, Context, Happened, Rejected, Retry, current, handler, value, workspace
+from cleancut.testing import Cluster
+from tests.folders import read
+
+ACTS = ("step", "step", "once", "direct", "inner", "both", "raises", "retried", "commit", "ask", "remove")
+
+
+@dataclass
+class Task:
+    word: str
+    acts: list[tuple[str, str]]
+    end: str
+
+
+def append(path: Path, word: str) -> None:
+    path.parent.mkdir(exist_ok=True)
+    with path.open("a") as file:
+        file.write(f"{word} ")
+
+
+class World:
+    """What no crash undoes."""
+
+    def __init__(self) -> None:
+        self.calls = Counter()
+        self.holds = set()
+        self.held = ""
+
+    async def point(self, word):
+        if word in self.holds:
+            self.holds.remove(word)
+            self.held = word
+            await asyncio.Event().wait()
+
+
+world = World()
+
+
+async def write(path: Path, word: str) -> None:
+    world.calls[word] += 1
+    append(path, word)
+    await world.point(word)
+
+
+async def remove(path: Path) -> None:
+    path.unlink(missing_ok=True)
+
+
+async def fail(path: Path, word: str, times: int) -> None:
+    await write(path, word)
+    if world.calls[word] <= times:
+        raise OSError(word)
+
+
+async def outer(path: Path, word: str) -> None:
+    append(path, "(")
+    await current().step(write, path, f"{word}i", repeatable=True)
+    append(path, ")")
+    await world.point(word)
+
+
+async def second(path: Path, word: str) -> None:
+    """Runs beside another step, and writes both before and after that has ended."""
+    append(path.with_name("early"), word)
+    while not world.calls[f"{word}a has ended"]:
+        await asyncio.sleep(0.001)
+    await write(path, word)
+
+
+def coder(pattern: str):
+    class Coder(Agent, kind="coder", sleeps_while_waiting=True):
+        files = workspace(pattern)
+        done = value(dict[str, int], default={})
+        failure = Retry(attempts=3, backoff=Backoff(first=1))
+
+        @handler
+        async def on_task(self, ctx: Context, task: Task) -> None:
+            for at, (act, name) in list(enumerate(task.acts))[self.done.get(task.word, 0) :]:
+                await self.act(ctx, act, self.files / name, f"{task.word}.{at}")
+                if act == "commit":
+                    self.done[task.word] = at + 1
+                    await ctx.commit()
+            await world.point(task.word)
+            world.calls[task.word] += 1
+            if task.end == "fails" and world.calls[task.word] == 1:
+                raise OSError(task.word)
+            if task.end == "rejects":
+                raise Rejected(task.word)
+
+        async def act(self, ctx, act, path, word):
+            async def first():
+                await asyncio.to_thread(time.sleep, 0.05)  # also in a later run the other step comes first
+                await ctx.step(write, path, f"{word}a", repeatable=True)
+                world.calls[f"{word}a has ended"] = 1
+
+            match act:
+                case "step" | "once":
+                    await ctx.step(write, path, word, repeatable=act == "step")
+                case "direct":
+                    append(path, word)
+                case "inner":
+                    await ctx.step(outer, path, word, repeatable=True)
+                case "both":
+                    world.calls[f"{word}a has ended"] = 0
+                    await asyncio.gather(ctx.step(second, path, word, repeatable=True), first())
+                case "raises":
+                    await asyncio.gather(ctx.step(fail, path, word, 99, repeatable=True), return_exceptions=True)
+                case "retried":
+                    await ctx.step(
+                        fail, path, word, 1, repeatable=True, retry=Retry(attempts=2, backoff=Backoff(first=0))
+                    )
+                case "remove":
+                    await ctx.step(remove, path, repeatable=True)
+                case "ask":
+                    await ctx.ask([path.name, word], answer=bool)
+
+    return Coder
+
+
+def expected(files: dict, task: Task) -> dict:
+    """The files after a task. A person writes to the file of each question, unless the task is rejected."""
+    files, committed = dict(files), dict(files)
+    for at, (act, name) in enumerate(task.acts):
+        word = f"{task.word}.{at}"
+        if act == "both":
+            files["early"] = files.get("early", b"") + f"{word} ".encode()
+        if act == "commit":
+            committed = dict(files)
+        elif act == "remove":
+            files.pop(name, None)
+        elif act != "ask" or not task.end:
+            words = {"inner": f"( {word}i ) ", "both": f"{word}a {word} "}.get(act, f"{word} ")
+            files[name] = files.get(name, b"") + words.encode()
+    return committed if task.end == "rejects" else files
+
+
+async def run(seed: int, root: Path) -> Counter:
+    """Raises `AssertionError` if the folder is not as the oracle says. Returns what has happened."""
+    world.__init__()
+    draw, files, seen, folder = random.Random(seed), {}, Counter(), root / "projects" / "ann"
+    durability = draw.choice(("turn", "epoch"))
+    kind = coder(f"{root}/projects/{{name}}")
+    async with Cluster(hosts=[kind], local=str(root / "local"), durability=durability, idle_after=100) as cluster:
+
+        async def crash():
+            await cluster.crash("p1")
+            await (cluster.resume() if durability == "turn" else cluster.restore(epochs[-1]))
+
+        async def disturb(*choices):
+            seen[what := draw.choice(choices)] += 1
+            if "sleep" in what:
+                await cluster.advance(300)
+            if "epoch" in what:
+                epochs.append(await cluster.epoch())
+            if "crash" in what:
+                await crash()
+            if "restore" in what:
+                await cluster.restore(draw.choice(epochs))
+
+        async def finish(task):
+            while True:
+                idle = asyncio.create_task(cluster.idle())
+                while not (idle.done() or world.held):
+                    await asyncio.sleep(0.001)
+                idle.cancel()
+                if world.held:
+                    world.held = ""
+                    await disturb("crash in a turn", "epoch and crash in a turn")
+                elif doubts := [host.parked for host in cluster.participants["p1"]._driver.roster.hosts if host.parked]:
+                    seen["settled"] += 1
+                    await cluster.settle(doubts[0].token, Happened(None))
+                elif questions := cluster.questions():
+                    if not task.end:
+                        append(folder / questions[0].question[0], questions[0].question[1])
+                    await disturb("nothing", "crash in a wait", "sleep and epoch in a wait", "restore in a wait")
+                    await cluster.idle()
+                    await cluster.answer(questions[0].token, True)
+                elif world.calls[task.word] <= (task.end == "fails"):
+                    await cluster.advance(5)
+                    assert not cluster.dead_letters, cluster.dead_letters
+                else:
+                    return
+
+        epochs = [await cluster.epoch()]
+        for number in range(4):
+            acts = [(draw.choice(ACTS), draw.choice("ab")) for _ in range(draw.randint(1, 5))]
+            task = Task(f"t{number}", acts, draw.choice(("", "", "", "fails", "rejects")))
+            world.holds = {word for word in (task.word, *(f"t{number}.{at}" for at in range(5))) if draw.random() < 0.3}
+            await cluster.send("coder/ann", task)
+            await asyncio.wait_for(finish(task), 10)
+            files, world.holds = expected(files, task), set()
+            assert read(folder) == files, (task, durability, seen, read(folder), files)
+            if draw.random() < 0.4:
+                seen["edit"] += 1
+                append(folder / (name := draw.choice("abc")), f"p{number}")
+                files[name] = files.get(name, b"") + f"p{number} ".encode()
+            await disturb("nothing", "epoch", "crash", "restore", "sleep and epoch")
+            await asyncio.wait_for(finish(task), 10)
+            assert read(folder) == files, ("afterwards", task, durability, seen, read(folder), files)
+    return seen
+
+
+if __name__ == "__main__":
+    logging.disable(logging.WARNING)
+    total = Counter()
+    for each in range(int(sys.argv[1]), int(sys.argv[2]) + 1):
+        with tempfile.TemporaryDirectory() as temporary:
+            try:
+                total += asyncio.run(run(each, Path(temporary)))
+            except (AssertionError, TimeoutError) as error:
+                total["FAILED"] += 1
+                print(each, repr(error), flush=True)
+    print(dict(total))
+    sys.exit("FAILED" in total)

@@ -1,0 +1,42 @@
+"""A store in memory that is read as a bucket is, and counts round trips without a clock."""
+
+import threading
+from contextlib import contextmanager
+
+from protocol.storage import MemoryStore
+from protocol.storage.distant import RemoteReads
+
+
+class DistantStore(MemoryStore):
+    def __init__(self):
+        super().__init__("test")
+        self.distant = RemoteReads()
+
+    @contextmanager
+    def round_trips(self, *sizes):
+        """Demand exactly these round trips, each with so many requests. Gives the list of the requests.
+
+        No request is answered before all of its round trip have come. So requests that wait for each other cannot pass
+        as one.
+        """
+        barriers = [barrier for size in sizes for barrier in [threading.Barrier(size)] * size]
+        requests, lock = [], threading.Lock()
+
+        def arrive(operation, key):
+            with lock:
+                requests.append(f"{operation} {key.partition('/')[0]}")
+                number = len(requests) - 1
+            if number < len(barriers):
+                try:
+                    barriers[number].wait(timeout=60)
+                except threading.BrokenBarrierError:
+                    for each in barriers:
+                        each.abort()
+
+        self.before_operation = arrive
+        try:
+            yield requests
+        finally:
+            self.before_operation = None
+        assert len(requests) == len(barriers), requests
+        assert not any(each.broken for each in barriers), requests

@@ -1,0 +1,34 @@
+"""Hosts that are cut off, still reach the bank, and are replaced meanwhile."""
+
+import pytest
+
+from simulations.faults.partitioned_host import generate_partitioned_host
+from simulations.run import run
+from simulations.sweeps.seeds import generate_run
+
+pytestmark = pytest.mark.simulation
+
+
+@pytest.mark.thorough(but=["2"])
+@pytest.mark.parametrize("seed", [2, 16])  # with one effect ledger for all, and with one for each
+def test_a_host_that_is_cut_off_and_replaced_charges_nothing_twice(seed):
+    outcome = run(generate_partitioned_host(seed))
+    assert outcome.ok, outcome.text
+    assert outcome.probes["effect.in_doubt"]
+
+
+@pytest.mark.thorough
+def test_clients_that_go_straight_to_a_replaced_host_are_sent_elsewhere():
+    world = generate_partitioned_host(16)
+    world.options.api = world.options.listens = True
+    outcome = run(world)
+    assert outcome.ok, outcome.text
+    assert outcome.probes["http.taken_at_host"]
+    assert outcome.probes["http.refused_by_former_host"]
+
+
+def test_sweeps_have_such_worlds_and_leases_wherever_there_are_rollbacks():
+    worlds = [generate_run(seed).options for seed in range(400)]
+    assert any(each.own_ledgers for each in worlds)
+    assert any(each.api and each.listens and each.own_ledgers for each in worlds)
+    assert all(each.leases == each.recovery for each in worlds)
