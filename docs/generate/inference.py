@@ -65,7 +65,7 @@ def attribute(owner: Any, name: str) -> Any:  # noqa: ANN401 - a type
     if inspect.isclass(owner) and issubclass(owner, Enum) and name == "value":
         return _union([type(member.value) for member in owner])
     for cls in owner.__mro__ if inspect.isclass(owner) else ():
-        if name in (annotations := vars(cls).get("__annotations__", {})):
+        if name in (annotations := inspect.get_annotations(cls)):
             return evaluated(annotations[name], cls.__module__)
         descriptor = vars(cls).get(name)
         if isinstance(descriptor, property | cached_property):

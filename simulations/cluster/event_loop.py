@@ -328,21 +328,23 @@ class SimulatedLoop(base_events.BaseEventLoop):
         *,
         name: object = None,
         context: Context | None = None,
+        **options: Any,  # noqa: ANN401 - `eager_start`, from Python 3.14 on
     ) -> SimulatedTask:
         """See asyncio. The product puts a task factory of its own around this loop's."""
         factory: Any = self.get_task_factory() or self._new_task
-        task: SimulatedTask = factory(self, coro) if context is None else factory(self, coro, context=context)
+        if context is not None:
+            options["context"] = context
+        task: SimulatedTask = factory(self, coro, **options)
         if name is not None:
             task.set_name(name)
         return task
 
     def _new_task(self, _loop: object, coro: Any, /, **options: Any) -> SimulatedTask:  # noqa: ANN401 - asyncio's own
         self._serial += 1
+        serial = self._serial  # An eager task may create other tasks before its constructor returns.
         # asyncio's own names have a counter, and would differ between two runs in one process.
-        task = (_OrderedTask if self.in_order else SimulatedTask)(
-            coro, loop=self, name=f"task {self._serial}", **options
-        )
-        task.serial = self._serial
+        task = (_OrderedTask if self.in_order else SimulatedTask)(coro, loop=self, name=f"task {serial}", **options)
+        task.serial = serial
         if len(self._tasks) >= self._prune_at:
             self._tasks = {existing: None for existing in self._tasks if not existing.done()}
             self._prune_at = 2 * len(self._tasks) + _PRUNE
