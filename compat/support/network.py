@@ -41,7 +41,8 @@ def renew_certificates(folder: Path, expected: dict[str, Any]) -> None:
     if len(names) <= 1 or -0.9 < age_days < 3600:
         return
     from coordinator import make_certificates
+    from protocol import CoordinatorId
 
     print("the fixture's certificates are not valid today; using new ones for this run", flush=True)
     shutil.rmtree(folder / "tls")
-    make_certificates(folder / "tls", {name: ["127.0.0.1"] for name in names}, cluster=folder.name)
+    make_certificates(folder / "tls", {CoordinatorId(name): ["127.0.0.1"] for name in names}, cluster=folder.name)

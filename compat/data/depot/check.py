@@ -71,7 +71,7 @@ def check_final_state(report: Report, depot: Depot, expected: dict[str, Any], la
     check_idle_agents(report, depot, expected, expected["fills"], label)
     asked = depot.request_all("call", ("asker/main", "Wish", {"id": "holiday"}, "wish"))
     equal(asked, ["the boss says yes"], f"{label}: the open call gets its reply")
-    again = [("archivist/main", "Work", {}, "")]
+    again: list[tuple[str, str, dict[str, Any], str]] = [("archivist/main", "Work", {}, "")]
     again += [("archivist/main", "Fill", {"number": 1}, "")] * ("scan 1" in expected["bank"])
     equal(depot.request_all("call", *again), [True] * len(again), f"{label}: results of steps with a key")
     equal(depot.effects, sorted({*expected["bank"], "behind the poison"}), f"{label}: each step is done once")

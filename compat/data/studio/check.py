@@ -224,7 +224,7 @@ def _check_scenario(report: Report, data: Path, name: str, scenario: str) -> Non
             import psycopg
 
             (root / "database.url").write_text(url := stack.enter_context(temporary_database(programs)))
-            for statements in (dump.read_bytes(), *[IN_PLACE] * (scenario == "in place")):
+            for statements in (dump.read_bytes(), *[IN_PLACE.encode()] * (scenario == "in place")):
                 with psycopg.connect(url) as connection:
                     connection.execute(statements)
         studio = stack.enter_context(Studio(root / "studio", data / "studio.py", "turn"))

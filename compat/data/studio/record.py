@@ -50,7 +50,7 @@ def run_workload(studio: Studio) -> dict[str, Any]:
         studio.ingest(*((f"{kind}/{name}", "Job", {"id": name}, name) for name in names))
 
     def until_it_asks(agent: str) -> None:
-        studio.say(agent, "pay", how="ingest")
+        studio.say(agent, "pay", method="ingest")
         wait(lambda: agent in studio.questions())
 
     def awake() -> set[str]:
