@@ -48,6 +48,7 @@ SAMPLE_VALUES: dict[str, list[Any]] = {
     "policy.max_concurrent": [2],
     "policy.recovery": ["manual", "off", "auto"],
     "policy.takeover_after_ms": [0],
+    "policy.silence_timeout_ms": [45000],
     "policy.max_rollbacks": [0],
     "policy.rollback_window_ms": [1234],
     "policy.durability": ["turn", "epoch"],
