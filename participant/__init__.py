@@ -49,6 +49,8 @@ if TYPE_CHECKING:
     from participant.agents.streaming import Missed as Missed, Restarted as Restarted, Words as Words
     from participant.agents.steps.usage import report_usage as report_usage
     from participant.runtime.api.calling.stream import Stream as Stream
+    from participant.runtime.api.calling.task_handle import TaskHandle as TaskHandle
+    from protocol.control.tasks import TaskStatus as TaskStatus
     from participant.config import ParticipantConfig as ParticipantConfig
     from participant.effects.backend import EffectBackend as EffectBackend
     from participant.effects.entries import State as State
@@ -165,6 +167,8 @@ else:
             "participant.clients.blocking_client": ("BlockingClient", "BlockingStream"),
             "participant.clients.client": ("Client",),
             "participant.runtime.api.calling.stream": ("Stream",),
+            "participant.runtime.api.calling.task_handle": ("TaskHandle",),
+            "protocol.control.tasks": ("TaskStatus",),
             "participant.runtime.participant": ("Participant",),
             "participant.runtime.execution.steps.settlement": ("AnswerResult", "Happened", "Question", "TakeRecorded"),
             "participant.state.fields": ("keyed", "value"),

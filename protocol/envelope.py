@@ -75,7 +75,7 @@ class Envelope(msgspec.Struct, array_like=True, frozen=True, gc=False):
     timer: Timer | None = None
     """Set if it comes from a timer with a key or a time of day."""
     begun_by: str = ""
-    """`origin` of the message whose turn has sent it."""
+    """`origin` of the message whose turn has sent it, or the token of the task that it starts."""
     headers: Headers = ()
 
     @property
@@ -104,3 +104,18 @@ class Envelope(msgspec.Struct, array_like=True, frozen=True, gc=False):
     def begins_agent(self) -> bool:
         """Whether it creates an on-demand agent. An external cancellation does, since it may precede its input."""
         return bool(self.version) or self.source == OUTSIDE
+
+
+def task_of(message: Envelope) -> str:
+    """Return the token of the task that a message keeps running, or "" if there is none.
+
+    Signals need no turn, and a schedule outlives the task that has set it.
+    """
+    if not message.version or (message.timer is not None and message.timer.schedule is not None):
+        return ""
+    return message.origin
+
+
+def starts_task(message: Envelope) -> bool:
+    """Whether a message is known to be the first of its task: it is an input, or the task is named after it."""
+    return message.source == OUTSIDE or message.origin == message.id.hex()

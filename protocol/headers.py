@@ -29,6 +29,8 @@ LEFT_OUT: Final = "left out"
 """The first header of an input that a restore has left out. No program can give a name with a space.
 
 Its value begins with the same words, and is the reason that the caller and the history get."""
+CLEANUP: Final = ("after cancellation", "")
+"""The header of messages that a cancelled handler sends to clean up. Cancelling their task does not affect them."""
 
 _NAME: Final = re.compile(r"[A-Za-z0-9._-]{1,64}")
 _LABEL_NAME: Final = re.compile(r"[A-Za-z0-9._-]{1,40}")

@@ -392,6 +392,24 @@ CONSULT_ROW_BYTES_MAX: Final = 256 * KIB
 RUNNING_LISTED_MAX: Final = 10_000
 """Messages in mailboxes that a participant names for one list of tasks. Each takes some microseconds of its event
 loop."""
+TOKEN_CHARS_MAX: Final = 256
+"""The length of an idempotency key, which also names its task. Every message of the task carries it."""
+
+TASK_CONTROLS_MAX: Final = 4_096
+"""Paused and cancelled tasks that the ledger remembers. Each participant receives all of them when it registers."""
+
+TASK_CONTROL_KEPT_NS: Final = 7 * 86_400 * 1_000_000_000
+"""How long a cancellation outlives its task, in case of a restore. After that its token can name a new task."""
+
+TASK_REQUESTS_MAX: Final = 20_000
+"""Open waits and other requests about tasks at the leader. Each takes a few kilobytes, and part of each probe."""
+
+TASKS_PER_PROBE_MAX: Final = 1_000
+"""Tasks about which a participant is asked at once, so that its response fits into one message."""
+
+TASK_ITEMS_SHOWN_MAX: Final = 100
+"""Questions and failures in the status of a task. Their own lists have all of them, in pages."""
+
 CONSULT_ROWS_MAX: Final = 1_000
 """Rows of one page."""
 WAITING_LISTED_MAX: Final = 20

@@ -32,11 +32,13 @@ if TYPE_CHECKING:
     from coordinator.ledger import Command, CommandId, Result
     from coordinator.ledger.commands import (
         CloseGapCommand,
+        ControlTaskCommand,
         ForgetRuleCommand,
         GrantCommand,
         LetGoCommand,
         ReadmitCommand,
         RevokeCommand,
+        TaskEndedCommand,
     )
     from coordinator.policy import PolicySettings
     from coordinator.retention import Retention
@@ -338,7 +340,15 @@ class CommandRequested(Plain, frozen=True, kw_only=True):
     """An operator decides about a named token or a rule; answered by `Answer`."""
 
     request: str
-    command: GrantCommand | RevokeCommand | LetGoCommand | ForgetRuleCommand | CloseGapCommand
+    command: (
+        GrantCommand
+        | RevokeCommand
+        | LetGoCommand
+        | ForgetRuleCommand
+        | CloseGapCommand
+        | ControlTaskCommand
+        | TaskEndedCommand
+    )
 
 
 class ForgetRequested(Plain, frozen=True, kw_only=True):

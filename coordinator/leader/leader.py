@@ -228,6 +228,11 @@ class Leader:
         return self._context.ages
 
     @property
+    def ledger(self) -> Ledger:
+        """This process's replica, for reading."""
+        return self._ledger
+
+    @property
     def leading(self) -> bool:
         """This coordinator leads, and its `LeadCommand` is applied: it speaks for the group."""
         return self._active
@@ -737,6 +742,7 @@ class Leader:
         self._effect_leases.reconcile()
         self._rules.reconcile(now)  # before commits are announced, so that a new rule holds back their outputs
         self._members.broadcast_gaps()
+        self._members.broadcast_tasks()
         self._members.broadcast_catalogs()
         self._epochs.reconcile(now)
         self._stand_ins.reconcile(now)

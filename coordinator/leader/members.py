@@ -47,6 +47,7 @@ from protocol.control.messages import (
     Registered,
     RegisterRefused,
     StreamBroken,
+    TasksChanged,
     TopologyChanged,
 )
 from protocol.control.same_version import PROTOCOL_VERSION, other_version
@@ -77,6 +78,7 @@ if TYPE_CHECKING:
     from coordinator.leader.recovery_workers import RecoveryWorkers
     from coordinator.ledger import ParticipantRecord, Result
     from coordinator.ledger.commands import WaitingNote
+    from protocol.control.tasks import TaskControl
 
     Where = Callable[[str, Instant], tuple[int, tuple[WaitingNote, ...], int]]
 
@@ -115,6 +117,7 @@ class Members:
         self._where = where
         self._settle_ns = settle_ns
         self._prober = Prober(context)
+        self._tasks: dict[str, TaskControl] = {}
         self._gaps = NO_GAPS
         """The gaps (periods whose steps may be unrecorded) as last sent to the participants."""
         self._catalogs: tuple[CatalogStatus, ...] = ()
@@ -449,6 +452,7 @@ class Members:
         context = self._context
         participant = message.participant
         self.broadcast_catalogs()
+        self.broadcast_tasks()
         replaced = context.leases.attach(participant, session, connection, now)
         if replaced is not None:
             context.close(replaced, "superseded by a new connection of this session")
@@ -476,6 +480,7 @@ class Members:
                 returns=record is not None and record.lost_as_member and not record.line,
                 clearance=context.ledger.rules.clearance(),
                 gaps=state.gaps,
+                tasks=state.tasks or msgspec.UNSET,
                 catalogs=self._catalogs,
                 lease_rule=self._effect_leases.rule_for(session),
                 brief_lease=context.in_database or msgspec.UNSET,
@@ -499,6 +504,17 @@ class Members:
                 if record.live:
                     message = CatalogsChanged(term=context.term, session=record.session, catalogs=catalogs)
                     context.send(record.session, message)
+
+    def broadcast_tasks(self) -> None:
+        """Send all participants the changes of the paused and cancelled tasks."""
+        context = self._context
+        before = self._tasks
+        tasks = self._tasks = context.ledger.state.tasks
+        if tasks is before:
+            return
+        changes = {token: tasks.get(token) for token in before | tasks if tasks.get(token) != before.get(token)}
+        for record in context.ledger.participants.all() if changes else ():
+            context.send(record.session, TasksChanged(term=context.term, session=record.session, changes=changes))
 
     def broadcast_gaps(self) -> None:
         """Notify all participants if a gap was opened or closed."""

@@ -37,6 +37,7 @@ from coordinator.policy import PolicySettings
 from coordinator.retention import Retention
 from protocol.channels.resumption import Resumption, UnfitLog
 from protocol.control.rules import RULE_PATTERN, VerdictState
+from protocol.control.tasks import TaskMode
 from protocol.errors import LimitExceeded
 from protocol.ids import AGENT_PATTERN, IDENTITY_CHARS, SAVEPOINT_PATTERN, has_free_name
 from protocol.limits import (
@@ -47,6 +48,7 @@ from protocol.limits import (
     HOSTED_KINDS_MAX,
     KINDS_MAX,
     RENAMES_CARRIED_MAX,
+    TOKEN_CHARS_MAX,
 )
 from protocol.shards import NO_SHARDS, Shards
 from protocol.tokens import Grant, KeyName
@@ -616,6 +618,31 @@ class ForgetRuleCommand(CommandBase, frozen=True, kw_only=True, tag="forget-rule
     rule: RuleName
 
 
+TaskToken: TypeAlias = Annotated[str, msgspec.Meta(min_length=1, max_length=TOKEN_CHARS_MAX)]
+
+
+class ControlTaskCommand(CommandBase, frozen=True, kw_only=True, tag="control-task"):
+    """Pause, resume or cancel a task."""
+
+    kind: ClassVar[str] = "control-task"
+    command_version: ClassVar[int] = LATER_KINDS
+    v: int = LATER_KINDS
+    task: TaskToken
+    mode: TaskMode
+    by: Sentence = ""
+
+
+class TaskEndedCommand(CommandBase, frozen=True, kw_only=True, tag="task-ended"):
+    """An epoch of this incarnation has no work of a cancelled task."""
+
+    kind: ClassVar[str] = "task-ended"
+    command_version: ClassVar[int] = LATER_KINDS
+    v: int = LATER_KINDS
+    task: TaskToken
+    epoch: Positive
+    incarnation: Positive
+
+
 class CloseGapCommand(CommandBase, frozen=True, kw_only=True, tag="close-gap"):
     """Close a gap, a period whose steps may be unrecorded, after an operator has checked it."""
 
@@ -663,6 +690,8 @@ Command: TypeAlias = (
     | VerdictCommand
     | LetGoCommand
     | ForgetRuleCommand
+    | ControlTaskCommand
+    | TaskEndedCommand
     | CloseGapCommand
 )
 

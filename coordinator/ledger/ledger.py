@@ -55,6 +55,7 @@ Results are JSON objects: ``{"ok": true, ...}`` or ``{"ok": false, "code": ..., 
 ``no-key``              no access token has this name; ``key-taken``: its tokens have other rights; ``revoked``;
                         ``too-many-keys``
 ``no-rule``             no rule has this name; ``holds-nothing``: it only alerts; ``still-hosted``; ``too-many``
+``task-cancelled``      a cancelled task cannot be paused or resumed
 ``foreign``             the session has no part in this rollback
 ======================  ===============================================================================================
 """
@@ -80,6 +81,7 @@ from coordinator.ledger.commands import (
     Command,
     CommitCommand,
     ConfigureCommand,
+    ControlTaskCommand,
     DismissCommand,
     FenceCommand,
     ForgetCommand,
@@ -107,6 +109,7 @@ from coordinator.ledger.commands import (
     SealCommand,
     StartCommand,
     SuspendCommand,
+    TaskEndedCommand,
     TopologyCommand,
     UnpinCommand,
     VerdictCommand,
@@ -134,6 +137,7 @@ from coordinator.ledger.retirement import Retirement
 from coordinator.ledger.rollbacks import Rollbacks
 from coordinator.ledger.rules import Rules
 from coordinator.ledger.savepoints import Savepoints
+from coordinator.ledger.tasks import control_task, end_task, expire_tasks, reopen_tasks
 from coordinator.policy import PolicySettings
 from protocol.errors import RecoveryError
 from protocol.limits import CLIENTS_REMEMBERED_MAX, COMMAND_BYTES_MAX, LEDGER_RESULTS_REMEMBERED_MAX
@@ -371,7 +375,7 @@ class Ledger:
             case AdoptCommand():
                 return self.participants.adopt(command)
             case RollbackCommand():
-                return self.rollbacks.begin(command)
+                return self._roll_back(command)
             case FenceCommand():
                 return self.rollbacks.fence(command)
             case RestoredCommand():
@@ -398,6 +402,10 @@ class Ledger:
                 return self.rules.let_go(command)
             case ForgetRuleCommand():
                 return self.rules.forget(command)
+            case ControlTaskCommand():
+                return control_task(self.state, command)
+            case TaskEndedCommand():
+                return end_task(self.state, command)
             case CloseGapCommand():
                 self.state.gaps = self.state.gaps.with_closed(command.gap)
                 return yes(gap=command.gap)
@@ -502,8 +510,16 @@ class Ledger:
             rollback_done=self.state.incarnation_begun and not begun,
         )
 
+    def _roll_back(self, command: RollbackCommand) -> Result:
+        result = self.rollbacks.begin(command)
+        if result.get("outcome") == "begun":
+            reopen_tasks(self.state)
+        return result
+
     def _commit(self, command: CommitCommand) -> Result:
         result = self.epochs.commit(command)
+        if self.state.tasks and result.get("outcome") == "committed":
+            expire_tasks(self.state, command.at)
         if result.get("outcome") == "committed" and self.state.topology.leaving:
             result["left"] = self.handovers.committed(self.state.epochs[command.epoch])
         return result

@@ -17,6 +17,7 @@ from coordinator.retention import DEFAULT, KEEP_ALL, Retention
 from protocol.control.catalogs import Catalog
 from protocol.control.gaps import NO_GAPS, Gaps
 from protocol.control.rules import VerdictState
+from protocol.control.tasks import TaskControl
 from protocol.epochs.suspension import SuspendedPart
 from protocol.members import Member, StreamEnd
 from protocol.restore.ancestry import LeftOut
@@ -547,6 +548,8 @@ class LedgerState(msgspec.Struct, kw_only=True):
     """Users' rules, by name."""
     catalogs: dict[int, Catalog] = {}
     """Message catalogs by number, ascending (`coordinator.ledger.catalogs`)."""
+    tasks: dict[str, TaskControl] = {}
+    """Paused and cancelled tasks, by token (`coordinator.ledger.tasks`)."""
     gaps: Gaps = NO_GAPS
     """Periods in which steps may have run that no effect ledger records."""
     leap: Leap | None = None

@@ -93,7 +93,8 @@ if TYPE_CHECKING:
     from coordinator.policy import PolicySettings
     from coordinator.retention import Retention
     from coordinator.runtime.participants.probes import ProbeResult
-    from protocol.control.messages import ToCoordinator
+    from coordinator.runtime.tasks.service import TaskService
+    from protocol.control.messages import AskTasks, ToCoordinator
     from protocol.keys import ClusterKeys
     from protocol.ports import ObjectStore
 
@@ -200,6 +201,8 @@ class Driver:
     ) -> None:
         self.leader = leader
         self.hub = ParticipantHub(self, clock=lambda: clock.now() / 1e9)
+        self.hub.task_asks = self._task_asked
+        self._task_service: TaskService | None = None
         self._group = group
         self._store = store
         self._keys = keys
@@ -262,10 +265,11 @@ class Driver:
             self._dead = True
             self._crashed(error)
 
-    def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         task = asyncio.get_running_loop().create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._done)
+        return task
 
     def _done(self, task: asyncio.Task[None]) -> None:
         self._tasks.discard(task)
@@ -285,6 +289,8 @@ class Driver:
     def command_applied(self, command: CommandId, result: Result, *, old: bool = False) -> None:
         """Report an applied entry. `old` marks one that is replayed from the existing log."""
         self.feed(CommandApplied(id=command, result=result, wall=self._clock.wall(), old=old))
+        if self._task_service is not None or (self.leader.leading and self.leader.ledger.state.tasks):
+            self.task_service().ledger_changed()
 
     def leadership_changed(self, leads: bool, term: int) -> None:  # noqa: FBT001 (the shape of the group's callback)
         """Report that leadership was lost, or was gained with all entries of earlier terms applied."""
@@ -317,6 +323,20 @@ class Driver:
     def connection_lost(self, connection: int, reason: str) -> None:
         """Report a closed control connection."""
         self.feed(Disconnected(connection=connection, reason=reason))
+        if self._task_service is not None:
+            self._task_service.connection_lost(connection)
+
+    def task_service(self) -> TaskService:
+        """Return the service behind task handles. It is created on first use."""
+        if self._task_service is None:
+            from coordinator.runtime.tasks.service import TaskService
+
+            self._task_service = TaskService(self, self._store, self._spawn)
+        return self._task_service
+
+    def _task_asked(self, connection: int, message: AskTasks) -> None:
+        if not self._dead:
+            self.task_service().asked(connection, message)
 
     # --- effects ---
 

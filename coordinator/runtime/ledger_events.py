@@ -41,6 +41,7 @@ from coordinator.ledger import (
 from coordinator.ledger.commands import (
     BeginCommand,
     CloseGapCommand,
+    ControlTaskCommand,
     ForgetRuleCommand,
     GrantCommand,
     LetGoCommand,
@@ -51,6 +52,7 @@ from coordinator.ledger.commands import (
     RetireCommand,
     RevokeCommand,
     SuspendCommand,
+    TaskEndedCommand,
     VerdictCommand,
 )
 from protocol.control.messages import CALLER_WAITS
@@ -218,6 +220,11 @@ class LedgerEvents:
                     yield f"rule-{command.state}", {"rule": command.rule, "epoch": command.epoch, "says": command.says}
             case LetGoCommand():
                 yield "outputs-released", {"rule": command.rule, "epoch": result["through"]}
+            case ControlTaskCommand():
+                if result["changed"]:
+                    yield f"task-{command.mode}", {"task": command.task, "by": command.by}
+            case TaskEndedCommand():
+                pass
             case CloseGapCommand():
                 yield "gap-closed", {"gap": command.gap}
             case ForgetRuleCommand():

@@ -84,6 +84,8 @@ GIVEN_TO_USERS: Final = {
     "EpochView",
     "KeyedState",
     "Stream",
+    "TaskHandle",
+    "TaskStatus",
     "UndoReport",
 }
 """Classes that users receive but never construct, so the constructor is not shown."""

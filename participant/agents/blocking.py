@@ -11,6 +11,7 @@ from typing import Any, ParamSpec, Protocol, TypeVar, cast, overload
 from uuid import UUID  # noqa: TID251 - only the type
 
 from participant.agents.steps.rules import DoubtfulStep
+from protocol.control.tasks import TaskStatus
 from protocol.ids import AgentId
 
 T = TypeVar("T")
@@ -55,7 +56,16 @@ class AsyncContext(Protocol):
     def step(self) -> Callable[..., Awaitable[Any]]: ...
     def call(self, target: str, message: object) -> Awaitable[Any]: ...
     def ask(self, question: object) -> Awaitable[Any]: ...
-    def send(self, target: str, message: object) -> None: ...
+    def send(
+        self,
+        target: str,
+        message: object,
+        *,
+        task: bool | str = False,
+        labels: Mapping[str, str] | None = None,
+        headers: Mapping[str, str] | None = None,
+    ) -> Any: ...  # noqa: ANN401 - the token of a new task, or None
+    def wait_task(self, token: str, *, timeout: float | str | timedelta | None = None) -> Awaitable[TaskStatus]: ...
     def after(self, seconds: float | str | timedelta, message: object, *, key: str | None = None) -> None: ...
     def at(self, when: datetime, message: object, *, key: str | None = None) -> None: ...
     def every(
@@ -191,6 +201,10 @@ class BlockingContext:
     def sleep(self, duration: float | str | timedelta) -> None:
         """As `Context.sleep`."""
         self._wait(lambda: self._context.sleep(duration))
+
+    def wait_task(self, token: str, *, timeout: float | str | timedelta | None = None) -> TaskStatus:
+        """As `Context.wait_task`."""
+        return cast("TaskStatus", self._wait(lambda: self._context.wait_task(token, timeout=timeout)))
 
     @property
     def random(self) -> Random:

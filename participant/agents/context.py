@@ -52,10 +52,12 @@ from participant.agents.steps.rules import (
 from participant.agents.steps.signatures import with_checked_arguments
 from participant.state.encoding.message_id import PrintedId
 from participant.state.warn_once import warn_once
+from protocol.control.tasks import TaskStatus
 from protocol.envelope import BY_HANDLER, BY_START, START_TYPE, Envelope, Timer
 from protocol.errors import ConfigError, LimitExceeded, LocalProtocolError, Overloaded
+from protocol.headers import CLEANUP, TRACE, Headers, checked_headers
 from protocol.ids import MESSAGE_ID_BYTES, AgentId, agent_id
-from protocol.limits import CALL_SECONDS, MESSAGE_BYTES_MAX
+from protocol.limits import CALL_SECONDS, MESSAGE_BYTES_MAX, TOKEN_CHARS_MAX
 from protocol.outputs.output import output_id
 
 if TYPE_CHECKING:
@@ -68,7 +70,6 @@ if TYPE_CHECKING:
     from participant.agents.streaming import Streamer, TurnSource
     from participant.state.in_step import HandlerActivity
     from protocol.epochs.journal import Position
-    from protocol.headers import Headers
     from protocol.history.records import Step
 
 SENDS_MAX: Final = 100_000
@@ -133,6 +134,8 @@ class Caller(Protocol):
         ...
 
     def sleep(self, context: Context, ns: int) -> Awaitable[None]: ...
+
+    def wait_task(self, context: Context, token: str, timeout_ns: int | None) -> Awaitable[TaskStatus]: ...
 
     def commit(self, context: Context) -> Awaitable[None]: ...
 
@@ -271,6 +274,18 @@ class SinkName(Protocol):
         ...
 
 
+def new_task(task: object, labels: object, headers: object) -> tuple[str, Headers]:
+    """Check the arguments with which `Context.send` starts a task. Returns its token, or "", and its headers."""
+    token = "" if isinstance(task, bool) else _check_task_token(task)
+    return token, checked_headers({} if headers is None else headers, labels)
+
+
+def _check_task_token(token: object) -> str:
+    if not (isinstance(token, str) and 0 < len(token) <= TOKEN_CHARS_MAX and token.isprintable()):
+        raise ValueError(f"a task's token must be 1 to {TOKEN_CHARS_MAX} printable characters, got {token!a:.40}")
+    return token
+
+
 def _from_anywhere(method: F) -> F:
     """Make a method callable from any thread, and inside a step that contains nested steps."""
 
@@ -371,11 +386,11 @@ class Context:
     @property
     def headers(self) -> Mapping[str, str]:
         """The message's headers, with lower-case names. They propagate to this turn's sends, calls and timers."""
-        return MappingProxyType(dict(self._message.headers))
+        return MappingProxyType(dict(header for header in self._message.headers if header != CLEANUP))
 
     @property
     def origin(self) -> str:
-        """The token (or else the id) of the input that caused this turn through any sends, calls and timers, or ""."""
+        """The token of this turn's task: usually that of the input which caused it, or else its id. It may be ""."""
         return self._message.origin
 
     @property
@@ -415,7 +430,15 @@ class Context:
         """
         return self.run is not None and self.run.cancelled and not self.closed
 
-    def send(self, target: str, message: object) -> None:
+    def send(
+        self,
+        target: str,
+        message: object,
+        *,
+        task: bool | str = False,
+        labels: Mapping[str, str] | None = None,
+        headers: Mapping[str, str] | None = None,
+    ) -> Any:  # noqa: ANN401 - the token of a new task, or None
         """Send a message to an agent anywhere in the cluster.
 
         It is sent when the turn commits; messages to one agent keep their order. The message is encoded now, so later
@@ -424,6 +447,13 @@ class Context:
         Args:
             target: ``kind/name``.
             message: A dataclass, a msgspec Struct or a pydantic model.
+            task: True starts a new [task](docs/tasks.md) with this message, and a string also gives it that token.
+                By default the message belongs to this turn's task, and has its labels and headers.
+            labels: Start a new task with these labels.
+            headers: Start a new task with these headers. It inherits only the trace context.
+
+        Returns:
+            The token of the new task, or None if the message starts none.
 
         Raises:
             IllegalName: `target` is not a valid agent id.
@@ -445,7 +475,59 @@ class Context:
                 if len(host.targets) >= TARGETS_REMEMBERED_MAX:
                     host.targets.clear()
                 host.targets[target] = known
-        self.sends.append(self._envelope(known, host.registry.encode(message, host.id)))
+        if task is False and labels is None and headers is None:
+            self.sends.append(self._envelope(known, host.registry.encode(message, host.id)))
+            return None
+        return self.start_task(known, host.registry.encode(message, host.id), *new_task(task, labels, headers))
+
+    def start_task(self, target: AgentId, content: tuple[str, int, bytes], token: str, headers: Headers) -> str:
+        """Internal: send the first message of a new task, and return its token. By default that is the message id."""
+        envelope, _ = self._envelope(target, content)
+        trace = {name: value for name, value in self.carried if name in TRACE}
+        token = token or envelope.id.hex()
+        envelope = msgspec.structs.replace(envelope, begun_by=token, headers=tuple((trace | dict(headers)).items()))
+        data = encode_envelope(envelope)
+        if len(data) > MESSAGE_BYTES_MAX:
+            raise too_long(envelope.type, len(data))
+        self.sends.append((envelope, data))
+        return token
+
+    @_from_anywhere
+    def wait_task(self, token: str, *, timeout: float | str | timedelta | None = None) -> Awaitable[TaskStatus]:
+        """Wait until a task has finished, as `TaskHandle.wait` does. The agent handles nothing else meanwhile.
+
+        A task that `send` starts exists once the turn has committed, so call `commit` in between.
+
+        Args:
+            token: What `send` has returned.
+            timeout: Written as for `sleep`; None: no limit. The deadline survives restarts.
+
+        Raises:
+            TimeoutError: The task has not finished in time. It continues.
+            CallDeadlock: The task has a message for this agent.
+            Refused: There is no such task.
+            LocalProtocolError: The task's first message is not committed yet, or as for `sleep`.
+        """
+        caller = self._caller_for("wait_task()")
+        _check_task_token(token)
+        if token == self.origin:
+            raise LocalProtocolError(f"agent {self.self_id} cannot wait for its own task: start one with task=True")
+        if self.is_unsent(token):
+            raise LocalProtocolError(
+                f"agent {self.self_id}: task {token!r} starts only when this turn commits. "
+                "Call `await ctx.commit()` in the handler before you wait for it"
+            )
+        return caller.wait_task(self, token, None if timeout is None else limit_ns(timeout, "wait_task"))
+
+    def is_unsent(self, token: str) -> bool:
+        """Internal: whether a message of this task waits for the turn's commit."""
+        return any(message.begun_by == token for message, _ in self.sends)
+
+    def outgoing_headers(self) -> Headers:
+        """Internal: the headers for a message that is created now."""
+        if self.cancelled and CLEANUP not in self.carried:
+            return (*self.carried, CLEANUP)
+        return self.carried
 
     @overload
     def call(
@@ -1027,7 +1109,7 @@ class Context:
             "",
             timer,
             origin,
-            self.carried,
+            self.carried if self.run is None else self.outgoing_headers(),
         )
         data = encode_envelope(envelope)
         if len(data) > MESSAGE_BYTES_MAX:

@@ -34,6 +34,7 @@ from blake3 import blake3
 from protocol.envelope import OUTSIDE
 from protocol.errors import LimitExceeded, ObjectCorrupt, RecoveryError, Refused
 from protocol.ids import MESSAGE_ID_BYTES, MessageId
+from protocol.limits import TOKEN_CHARS_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -45,7 +46,6 @@ if TYPE_CHECKING:
     from protocol.ids import ClusterIdentity
     from protocol.restore.ancestry import Ancestry
 
-TOKEN_CHARS_MAX: Final = 256
 TOKENS_KEPT: Final = 100_000
 """Tokens retained after their inputs are deleted from the log. They use 4 MB on disk and about 20 MB in memory."""
 JOINS_KEPT: Final = 256

@@ -26,6 +26,7 @@ from participant.rules.rule import Rule
 from participant.runtime.api.calling.api_link import UNKNOWN_OUTCOME
 from participant.runtime.api.calling.quiet import check_for_work, until_quiet
 from participant.runtime.api.calling.stream import Stream
+from participant.runtime.api.calling.task_handle import TaskHandle
 from participant.runtime.api.calling.undo_methods import UndoMethods
 from participant.runtime.api.ingress.input_log import Taken
 from participant.runtime.base.clock import Clock
@@ -57,6 +58,7 @@ from participant.runtime.shared.observer import Observer
 from participant.runtime.shared.program import Program
 from participant.sinks.base import Sink
 from protocol.control.embedded import ApiPort
+from protocol.control.tasks import TaskAction, TaskStatus
 from protocol.errors import ConfigError, Overloaded, Refused
 from protocol.ids import agent_id
 from protocol.limits import (
@@ -406,6 +408,17 @@ class Participant(Lifecycle, UndoMethods):
     async def wait_idle(self) -> None:
         """Wait until no turn runs or can begin here, and other participants have acknowledged all that was sent."""
         await self._running().wait_idle()
+
+    def task(self, token: str) -> TaskHandle:
+        """Return a handle for everything that the input with this token has caused, on any worker."""
+        return TaskHandle(token, self._ask_about_task)
+
+    @on_own_loop
+    @retry_after_restart
+    async def _ask_about_task(self, token: str, action: TaskAction, seconds: float | None) -> TaskStatus:
+        driver = self._running()
+        await driver.lifetime.wait(driver.lifetime.member)
+        return await driver.local_tasks().requests.send(token, action, seconds)
 
     @on_own_loop
     @retry_after_restart

@@ -43,6 +43,7 @@ from participant.rules.cut import EpochView as EpochView  # noqa: PLC0414 - prog
 from participant.rules.rule import Rule, Verdict, listed_rules
 from participant.runtime.api.calling.quiet import QUIET_WANTED
 from participant.runtime.api.calling.stream import Stream
+from participant.runtime.api.calling.task_handle import TaskHandle, unfinished
 from participant.runtime.api.calling.undo_methods import UndoMethods
 from participant.runtime.cluster.operators.failures import Decided
 from participant.runtime.execution.steps.settlement import AnswerResult, Question, Settlement
@@ -57,6 +58,7 @@ from participant.testing.clock import ManualClock
 from participant.testing.coordinator import coordinator_in_memory
 from participant.testing.moment import Moment
 from participant.testing.stand_ins import StandIns
+from protocol.control.tasks import TaskAction, TaskStatus
 from protocol.epochs.stored import read_outline
 from protocol.errors import ConfigError, LimitExceeded, Refused, UnknownAgent
 from protocol.ids import cluster_name
@@ -86,6 +88,8 @@ _SLOW_NS: Final = 10_000_000_000
 _PATIENCE_NS: Final = 2_000_000_000
 """Real time before a call may fast-forward the clock, so that another test task can answer or cancel first."""
 _TRAVEL_STEPS_MAX: Final = 100_000
+_TASK_SECONDS: Final = 3_600
+_TASK_POLL_SECONDS: Final = 0.05
 
 
 _T = TypeVar("_T")
@@ -167,6 +171,7 @@ class Cluster(UndoMethods):
         self._crashed: dict[str, tuple[Agent, ...]] = {}
         self._kinds = {agent.kind: type(agent) for group in self._groups for agent in group}
         self._hosts: dict[str, Participant] = {}
+        self._task_progress: object = None
         self._agents: dict[str, Agent] = {}
         self._registry = MessageRegistry.of_agents(
             [*self._hosted, *(agent for group in self._groups for agent in group)], self._messages
@@ -435,6 +440,8 @@ class Cluster(UndoMethods):
         for _ in range(_TRAVEL_STEPS_MAX):
             await self._settle()
             if not any(participant.outgoing_bytes for participant in self.participants.values()):
+                if await self._end_task_waits():
+                    continue
                 # A crash loses all turns whose log has not begun, and the speed of the disk must not decide that.
                 for turn_log in filter(None, [_driver(member).turn_log for member in self.participants.values()]):
                     await turn_log.wait_begun()
@@ -448,6 +455,51 @@ class Cluster(UndoMethods):
             most = self.clock.now() + _STEP_NS
             self.clock.move_to(most if at is None else min(at, most))
         raise LimitExceeded("the cluster never became idle: do agents send messages in an endless cycle?")
+
+    def task(self, token: str) -> TaskHandle:
+        """As `Participant.task`. The cluster's clock moves on during ``wait``, whose timeout is on that clock.
+
+        Without a timeout, it gives up after an hour.
+        """
+        return TaskHandle(token, self._ask_about_task, wait=self._wait_for_task)
+
+    async def _ask_about_task(self, token: str, action: TaskAction, seconds: float | None) -> TaskStatus:
+        if not self.participants:
+            raise Refused("not-running", "all participants have crashed; call restore() or resume() first")
+        requests = _driver(next(iter(self.participants.values()))).local_tasks().requests
+        return await self._while_time_passes(requests.send(token, action, seconds))
+
+    async def _wait_for_task(self, token: str, seconds: float | None) -> TaskStatus:
+        seconds = _TASK_SECONDS if seconds is None else seconds
+        began = self.clock.now()
+        while not (status := await self._ask_about_task(token, "status", None)).finished:
+            passed = (self.clock.now() - began) / NS_PER_SECOND
+            if passed >= seconds:
+                raise unfinished(token, seconds, status)
+            # While handlers await something real, the clock must not run ahead of them.
+            if any(participant.busy for participant in self.participants.values()):
+                await asyncio.sleep(_TASK_POLL_SECONDS)
+            else:
+                await self.advance(min(max(passed, 0.1), seconds - passed))
+        return status
+
+    async def _end_task_waits(self) -> bool:
+        """Wake the turns that wait for a finished task, and return whether anything may have changed.
+
+        The coordinator polls in real time, which must not decide what a test sees.
+        """
+        drivers = [_driver(participant) for participant in self.participants.values()]
+        waiting = [driver for driver in drivers if driver.scheduler.calls.task_waits]
+        progress = [
+            (driver.scheduler.turns, driver.scheduler.mailbox_bytes, *driver.scheduler.calls.task_waits)
+            for driver in drivers
+        ]
+        if not waiting or self._crashed or progress == self._task_progress:
+            return False
+        self._task_progress = progress
+        for driver in waiting:
+            await self._while_time_passes(driver.local_tasks().waits.check_now())
+        return True
 
     async def wait_quiet(self, *, timers: bool = False, timeout: float = 60) -> int:
         """As `Client.wait_quiet`. The cluster's clock moves on meanwhile, and `timeout` is on that clock."""

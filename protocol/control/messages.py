@@ -29,6 +29,7 @@ from protocol.control.lease import LeaseRule
 from protocol.control.operator_requests import ConsultRequest, ReadReply, ReadStreams
 from protocol.control.rules import Clearance, VerdictState
 from protocol.control.same_version import PROTOCOL_VERSION
+from protocol.control.tasks import TaskControl, TaskRequest
 from protocol.control.triggers import Triggers
 from protocol.control.written import NOTHING_WRITTEN, Written
 from protocol.epochs.suspension import SuspendedPart
@@ -382,6 +383,14 @@ class RuleAnswered(Control, frozen=True, kw_only=True, tag="rule-answered"):
     says: str = ""
 
 
+class AskTasks(Control, frozen=True, kw_only=True, tag="ask-tasks"):
+    """Requests about tasks. Each gets a `TaskAnswered`, unless it is withdrawn or the connection is lost."""
+
+    session: int
+    requests: tuple[TaskRequest, ...] = ()
+    withdrawn: tuple[int, ...] = ()
+
+
 class StreamBroken(Control, frozen=True, kw_only=True, tag="stream-broken"):
     """A peer that resumed from its log is missing items it had acknowledged: its disk lost synced data.
 
@@ -431,6 +440,8 @@ class Registered(Control, frozen=True, kw_only=True, tag="registered"):
     gaps: Gaps = NO_GAPS
     catalogs: tuple[CatalogStatus, ...] = ()
     """As in `CatalogsChanged`."""
+    tasks: dict[str, TaskControl] | msgspec.UnsetType = msgspec.UNSET
+    """All paused and cancelled tasks, by token."""
     brief_lease: bool | msgspec.UnsetType = msgspec.UNSET
     """The effect leases of this cluster last `BRIEF_EFFECT_LEASE_NS`."""
 
@@ -450,6 +461,24 @@ class CatalogsChanged(Control, frozen=True, kw_only=True, tag="catalogs-changed"
     session: int
     catalogs: tuple[CatalogStatus, ...]
     """Oldest first."""
+
+
+class TasksChanged(Control, frozen=True, kw_only=True, tag="tasks-changed"):
+    """Changes of `Registered.tasks`. None removes an entry."""
+
+    term: int
+    session: int
+    changes: dict[str, TaskControl | None]
+
+
+class TaskAnswered(Control, frozen=True, kw_only=True, tag="task-answered"):
+    """The response to one request of `AskTasks`: a `TaskStatus` as JSON, or an error."""
+
+    session: int
+    request: int
+    status: bytes = b""
+    code: str = ""
+    sentence: str = ""
 
 
 class OutputsCleared(Control, frozen=True, kw_only=True, tag="outputs-cleared"):
@@ -789,11 +818,13 @@ ToParticipant: TypeAlias = (
     | Fenced
 )
 
-FromParticipant: TypeAlias = ToCoordinator | Ingested | Inspected | Consulted | CallsAnswered | AskRevoked
+FromParticipant: TypeAlias = ToCoordinator | Ingested | Inspected | Consulted | CallsAnswered | AskTasks | AskRevoked
 """Every message that a participant sends."""
-FromLeader: TypeAlias = ToParticipant | StandIn | AskRule | OutputsCleared | GapsChanged | CatalogsChanged
+FromLeader: TypeAlias = (
+    ToParticipant | StandIn | AskRule | OutputsCleared | GapsChanged | CatalogsChanged | TasksChanged
+)
 """What the leader's machine sends. A participant's machine gets only `ToParticipant`."""
-FromCoordinator: TypeAlias = FromLeader | Ingest | Inspect | Consult | Revoked | Coordinators
+FromCoordinator: TypeAlias = FromLeader | Ingest | Inspect | Consult | Revoked | TaskAnswered | Coordinators
 """All that a participant is sent."""
 
 _encoder = msgspec.msgpack.Encoder()

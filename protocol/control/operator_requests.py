@@ -104,6 +104,22 @@ class ReadRecords(msgspec.Struct, frozen=True, kw_only=True, tag="read-records")
     """Instead, return all such records and the unhandled messages."""
 
 
+class ProbeTasks(msgspec.Struct, frozen=True, kw_only=True, tag="probe-tasks"):
+    """Report the local work of some tasks (`protocol.control.task_reports`), and remove that of cancelled ones."""
+
+    tokens: tuple[str, ...]
+    details: bool = False
+    """Count all messages, and list questions and failures. Otherwise one pending message is enough."""
+    agent: str = ""
+    """See `TaskReport.settled`."""
+    acknowledged: tuple[str, ...] = ()
+    """Tasks of whose cancellation all participants know."""
+    wake: tuple[str, ...] = ()
+    """Agents that have a timer of a cancelled task."""
+    retry_by: str = ""
+    """If set, retry the failed messages instead, in the name of this requester."""
+
+
 class ListLetters(msgspec.Struct, frozen=True, kw_only=True, tag="list-letters"):
     """Dead letters, newest first."""
 
@@ -228,6 +244,7 @@ ConsultRequest: TypeAlias = (
     | AnswerQuestion
     | ReadHistory
     | ReadRecords
+    | ProbeTasks
     | ListAgents
     | ReadAgent
     | SaveOutsideEdits

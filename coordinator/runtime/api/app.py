@@ -51,6 +51,7 @@ from coordinator.runtime.api.restore_check import add_check_routes
 from coordinator.runtime.api.retention import StoreCollection, retention_status
 from coordinator.runtime.api.rules import add_rule_routes
 from coordinator.runtime.api.stored_epochs import add_stored_routes
+from coordinator.runtime.api.tasks import add_task_routes
 from coordinator.runtime.api.through_leader import LeaderRouter
 from coordinator.runtime.api.undo import add_undo_routes
 from coordinator.runtime.api.watchdogs import add_watchdog_route
@@ -455,6 +456,7 @@ def build_app(service: RunningCoordinator) -> web.Application:
     add_check_routes(app, service, reader)
     asking = add_consult_routes(app, service)
     add_history_routes(app, service, asking)
+    add_task_routes(app, service)
     add_agent_routes(app, service, reader, asking)
     add_dead_letter_routes(app, service, asking)
     add_key_routes(app, keys)

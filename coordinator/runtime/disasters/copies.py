@@ -105,7 +105,15 @@ class LedgerCopies:
             tuple(state.rules),
             state.gaps,
         )
-        return state.term, state.incarnation, state.membership, settings, state.key_changes, state.epoch // EPOCHS_APART
+        return (
+            state.term,
+            state.incarnation,
+            state.membership,
+            settings,
+            state.tasks,
+            state.key_changes,
+            state.epoch // EPOCHS_APART,
+        )
 
     def _is_due(self) -> bool:
         return self._driver.leader.leading and self._fingerprint() != self._written

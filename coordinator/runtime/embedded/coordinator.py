@@ -112,6 +112,7 @@ class EmbeddedCoordinator(Driver):
             keep_ages=keep_ages,
         )
         self.hub = self._direct = DirectHub(self, clock=lambda: self.clock.now() / 1e9)
+        self.hub.task_asks = self._task_asked
         self.ledger = ledger
         self.changes = Changes()
         self.failure: SnapshotError | None = None

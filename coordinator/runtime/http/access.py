@@ -45,9 +45,9 @@ ROLE_KEY: Final = web.RequestKey("role", str)
 PARTICIPANT_KEY: Final = web.RequestKey("participant", str)
 """The participant to which the token is bound; "": any."""
 _REPLY_PATH: Final = re.compile(
-    r"/v1/hosts|/v1/(inputs|streams)/.+|/v1/agents/.+/(replies|streams)/([0-9a-f]+|\{message\})"
+    r"/v1/hosts|/v1/(inputs|streams|task-status)/.+|/v1/agents/.+/(replies|streams)/([0-9a-f]+|\{message\})"
 )
-"""Routes that a caller needs: hosts, streams and replies. The docs generator passes ``{message}`` literally."""
+"""Routes that a caller needs: hosts, streams, replies and tasks. The docs generator passes ``{message}`` literally."""
 _ANSWER_PATH: Final = re.compile(r"/v1/questions/[^/]+/answer")
 _TOKEN_PARAMETERS: Final = frozenset({"token", "access_token", "authorization", "auth"})
 
@@ -74,6 +74,8 @@ def allowed_roles(request: web.Request) -> frozenset[str]:
     if path == "/v1/participant":
         return PARTICIPATE
     if request.method == "POST" and path.startswith("/v1/agents/") and path.endswith(("/messages", "/cancel")):
+        return INPUT
+    if request.method == "POST" and path.startswith("/v1/tasks/"):
         return INPUT
     if request.method == "GET" and _REPLY_PATH.fullmatch(path):
         return READ | INPUT

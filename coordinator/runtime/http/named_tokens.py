@@ -126,6 +126,12 @@ def _void(grant: Grant, why: str) -> ApiError:
     return ApiError(401, "wrong-token", message, hint, headers=headers)
 
 
+def is_scoped(request: web.Request) -> bool:
+    """Whether the request's token is limited to some agents."""
+    grant = request.get(GRANT_KEY)
+    return grant is not None and grant.is_bound
+
+
 def may_reach(request: web.Request, agent: str) -> bool:
     """Whether the agent is within the scope of the request's token."""
     grant = request.get(GRANT_KEY)

@@ -29,6 +29,7 @@ from protocol.control.alerts import BLOCKED_LOOP, Alert, Alerts
 from protocol.control.answered import AnsweredCalls
 from protocol.control.messages import (
     AskRevoked,
+    AskTasks,
     CallsAnswered,
     Consulted,
     Coordinators,
@@ -56,7 +57,7 @@ if TYPE_CHECKING:
 
     from protocol.control.alerts import Restart
     from protocol.control.busy import Busy
-    from protocol.control.messages import Consult, FromLeader, Ingest, Inspect, Revoked, ToCoordinator
+    from protocol.control.messages import Consult, FromLeader, Ingest, Inspect, Revoked, TaskAnswered, ToCoordinator
 else:
     aiohttp = LazyModule("aiohttp")
     web = LazyModule("aiohttp.web")
@@ -252,6 +253,8 @@ class ParticipantHub:
         """Called for a session whose heartbeats may be delayed behind a large message."""
         self.on_revocation_request: Callable[[str, AskRevoked], Revoked | None] = lambda _participant, _asked: None
         """Returns the revocation list for a host that checks access tokens itself."""
+        self.task_asks: Callable[[int, AskTasks], None] = lambda _connection, _asked: None
+        """Serves requests about tasks."""
         self._blocked: dict[int, tuple[Alert, asyncio.TimerHandle]] = {}
         """Session -> what holds its event loop, and the timer that forgets it."""
         self._coordinators = Coordinators(urls=())
@@ -298,6 +301,11 @@ class ParticipantHub:
             case _:
                 link.put(self._encoder.encode(message))
         return True
+
+    def answer_task(self, connection: int, answer: TaskAnswered) -> None:
+        """Respond to a request about a task, unless its connection is gone."""
+        if connection in self._connections:
+            self._connections[connection].put(encode_control(answer))
 
     def send_to_session(self, session: int, message: FromLeader) -> bool:
         """Send on the session's present connection. False: it has none."""
@@ -570,6 +578,9 @@ class ParticipantHub:
             for request, call in message.calls:
                 if (call.participant, call.session) == (connection.participant, connection.session):
                     self.answered_now().add(request, call)
+            return True
+        if isinstance(message, AskTasks):
+            self.task_asks(connection.id, message)
             return True
         if isinstance(message, AskRevoked):
             if (revoked := self.on_revocation_request(connection.participant, message)) is not None:

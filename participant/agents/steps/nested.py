@@ -16,13 +16,13 @@ from typing import TYPE_CHECKING, Any, NoReturn, TypeAlias
 
 import msgspec
 
-from participant.agents.context import Context
+from participant.agents.context import Context, new_task
 from protocol.envelope import Timer
 from protocol.errors import LocalProtocolError
 from protocol.ids import agent_id
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable, Iterator, Mapping
     from concurrent.futures import Executor
 
     from participant.agents.context import SinkName
@@ -135,14 +135,34 @@ class InnerContext(Context):
         self.check_open()
         return self.held
 
-    def send(self, target: str, message: object) -> None:
+    def send(
+        self,
+        target: str,
+        message: object,
+        *,
+        task: bool | str = False,
+        labels: Mapping[str, str] | None = None,
+        headers: Mapping[str, str] | None = None,
+    ) -> Any:  # noqa: ANN401 - the token of a new task, or None
         """Buffer a message if `hold_sends` was called, and raise otherwise."""
         held = self._holding()
         host = self.host
         known = agent_id(target)
         if host.check_target is not None:
             host.check_target(host.id, known, message)
-        held.append(["send", str(known), list(host.registry.encode(message, host.id))])
+        content = list(host.registry.encode(message, host.id))
+        if task is False and labels is None and headers is None:
+            held.append(["send", str(known), content])
+            return None
+        token, own_headers = new_task(task, labels, headers)
+        # The message has no id until it is released.
+        token = token or self._seed(f"task {len(held)}", "").hex()
+        held.append(["task", str(known), content, token, dict(own_headers)])
+        return token
+
+    def is_unsent(self, token: str) -> bool:
+        is_held = any(entry[0] == "task" and entry[3] == token for entry in self.held or ())
+        return is_held or self.outer.is_unsent(token)
 
     def set_timer(self, delay: int, content: tuple[str, int, bytes], timer: Timer | None) -> None:
         """Buffer a timer if `hold_sends` was called, and raise otherwise."""
@@ -176,11 +196,13 @@ def hold_sends(ctx: Context) -> Held:
 
 def release_sends(ctx: Context, held: Held) -> None:
     """Send what `hold_sends` has collected. `ctx` is the handler's own."""
-    for action, argument, content, *timer in held:
+    for action, argument, content, *rest in held:
         if action == "send":
             ctx.sends.append(ctx._envelope(argument, tuple(content)))  # noqa: SLF001 - it is encoded already
+        elif action == "task":
+            ctx.start_task(argument, tuple(content), rest[0], tuple(rest[1].items()))
         elif action == "timer":
-            ctx.set_timer(argument, tuple(content), msgspec.msgpack.decode(timer[0], type=Timer | None))
+            ctx.set_timer(argument, tuple(content), msgspec.msgpack.decode(rest[0], type=Timer | None))
         else:
             ctx.emit(argument, content)
 

@@ -77,6 +77,7 @@ from participant.runtime.shared.lease import LeaseManager
 from participant.runtime.shared.lifetime import Lifetime
 from participant.runtime.shared.observer import observed_input
 from protocol.channels.frames import FrameCodec
+from protocol.control.messages import TaskAnswered, TasksChanged
 from protocol.system.disk_space import DiskSpace
 
 if TYPE_CHECKING:
@@ -85,12 +86,14 @@ if TYPE_CHECKING:
     from participant.config import ParticipantConfig
     from participant.machine.events import Delivery, Event
     from participant.runtime.base.part import Part
+    from participant.runtime.cluster.tasks.local import LocalTasks
     from participant.runtime.execution.turn_log.log import TurnLog
     from participant.runtime.persistence.postgres.folder import DatabaseFolder
     from participant.runtime.shared.observer import Observer
     from participant.runtime.shared.program import Program
     from participant.runtime.shared.resources import Resources
     from protocol.control.alerts import Restart
+    from protocol.control.messages import Registered
     from protocol.errors import SnapshotError
 
 
@@ -109,6 +112,7 @@ class Wiring(ABC):
         observer: Observer | None,
     ) -> None:
         self._outputs_changed = asyncio.Event()
+        self._local_tasks: LocalTasks | None = None
         self.id = config.participant_id
         self.config = config
         self.program = program
@@ -233,6 +237,38 @@ class Wiring(ABC):
         self.roster.woken(agent)
         self.replies.recheck_callers(agent)
         self.release.woken(agent)
+        if self._local_tasks is not None:
+            self._local_tasks.woken(agent)
+
+    def local_tasks(self) -> LocalTasks:
+        """Return the components behind task handles. They are created on first use."""
+        if self._local_tasks is None:
+            from participant.runtime.cluster.tasks.local import LocalTasks
+            from participant.runtime.cluster.tasks.requests import TaskRequests
+            from participant.runtime.cluster.tasks.waits import TaskWaits
+
+            requests = TaskRequests(self.core, self.control)
+            self._parts.append(requests)
+            self._local_tasks = LocalTasks(
+                self.core,
+                requests=requests,
+                waits=TaskWaits(self.core, requests, self.scheduler.calls),
+                scheduler=self.scheduler,
+                sleepers=self.sleepers,
+                sleeping=self.sleeping,
+                failures=self.failures,
+                gate=self.input,
+                turn_log=self.turn_log,
+            )
+        return self._local_tasks
+
+    def _task_message(self, message: Registered | TasksChanged | TaskAnswered) -> None:
+        if isinstance(message, TaskAnswered):
+            self.local_tasks().requests.answered(message)
+        elif isinstance(message, TasksChanged):
+            self.local_tasks().update(message.changes)
+        elif message.tasks or self._local_tasks is not None:
+            self.local_tasks().registered(message.tasks or {})
 
     def _add_workspace_service(self, resources: Resources) -> None:
         """Add the part for workspaces. The class of a factory's agents is known only when the first one comes."""
@@ -626,6 +662,9 @@ class Wiring(ABC):
             resources=resources,
             boot_id=boot_id,
         )
+        self.coordinators.task_message = self._task_message
+        self.operator_answers.probe_tasks = lambda query: self.local_tasks().probe(query)
+        scheduler.calls.wait_task = lambda context, token, ns: self.local_tasks().waits.wait(context, token, ns)
 
     def settled(self, token: str) -> None:
         """A step was settled. If a turn is parked on it, let that turn run again."""

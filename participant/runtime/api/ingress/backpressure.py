@@ -99,6 +99,7 @@ class Backpressure:
                 or host.lacks_code
                 or host.hold_reason
                 or host.retries
+                or (self._scheduler.controls is not None and host.id in self._scheduler.controls.blocked)
                 or host.id in self._scheduler.held
             ):
                 messages = host.unhandled()

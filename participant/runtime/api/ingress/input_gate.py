@@ -207,6 +207,10 @@ class InputGate:
         if named:
             self._enter_volatile(target, CANCEL_TYPE, SIGNAL, encode(named), by)
 
+    def has_received(self, token: str) -> bool:
+        """Whether an agent here has received an input with this idempotency key."""
+        return self._had(token_message_id(token_hash(self._core.cluster_identity(), token))) is not None
+
     def encoded(self, message: object) -> tuple[str, int, bytes]:
         """Registered name and version of a message's type, and its body."""
         return self._program.registry.encode(message)

@@ -28,6 +28,8 @@ from protocol.control.messages import (
     Revoked,
     StandIn,
     StartEpoch,
+    TaskAnswered,
+    TasksChanged,
 )
 from protocol.errors import RecoveryError, Refused
 from protocol.system.failpoints import fp
@@ -114,6 +116,8 @@ class CoordinatorLink:
         self._dry_run = resources.dry_run
         self._boot_id = boot_id
         self._shared_log = resources.shared_log
+        self.task_message: Callable[[Registered | TasksChanged | TaskAnswered], None] = lambda _: None
+        """Receives what concerns tasks."""
         self.other_durability: Callable[[], None] | None = None
         """Called instead of stopping if the cluster uses the other durability mode."""
         self.stand_in: Callable[[StandIn], None] = lambda _: None
@@ -190,11 +194,17 @@ class CoordinatorLink:
             if message.session == core.machine.session and not core.lifetime.ended.is_set():
                 self.stand_in(message)
             return
+        if isinstance(message, TaskAnswered):
+            self.task_message(message)
+            return
+        # This precedes the first topology, so no turn of a paused or cancelled task starts in a new process.
+        if isinstance(message, Registered | TasksChanged) and message.term >= core.machine.term:
+            self.task_message(message)
         if isinstance(message, Registered | GapsChanged) and self._gaps and message.term >= core.machine.term:
             self._gaps.update(message.gaps)
         if isinstance(message, Registered | CatalogsChanged) and message.term >= core.machine.term:
             self._held_messages.update(message.catalogs)
-        if isinstance(message, GapsChanged | CatalogsChanged):
+        if isinstance(message, GapsChanged | CatalogsChanged | TasksChanged):
             return
         if isinstance(message, AskRule | OutputsCleared):
             if (message.term, message.session) == (core.machine.term, core.machine.session):

@@ -41,6 +41,7 @@ from protocol.control.operator_requests import (
     ListEffects,
     ListLetters,
     ListQuestions,
+    ProbeTasks,
     ReadAgent,
     ReadHistory,
     ReadRecords,
@@ -119,6 +120,8 @@ class OperatorAnswers:
         self._clock = clock
         self.records: Callable[[ReadRecords], Awaitable[dict[str, Any]]] | None = None
         """Returns the history records that are not in the store yet."""
+        self.probe_tasks: Callable[[ProbeTasks], Awaitable[dict[str, Any]]]
+        """Set by the driver."""
         self.save_outside_edits: Callable[[], Awaitable[list[str]]] | None = None
         """Set if agents have workspaces."""
         self._reading = asyncio.Lock()
@@ -177,6 +180,8 @@ class OperatorAnswers:
                 return await self._history(request)
             case ReadRecords():
                 return {} if self.records is None else await self.records(request)
+            case ProbeTasks():
+                return await self.probe_tasks(request)
             case SaveOutsideEdits():
                 return {"failures": await self.save_outside_edits() if self.save_outside_edits else []}
             case ListAgents():

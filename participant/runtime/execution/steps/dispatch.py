@@ -399,7 +399,7 @@ class Dispatcher:
             assert isinstance(call, StepCall), "there are two kinds"
             existing = self._running.by_token.get(do.token)
             slot = None
-            if existing is None and (self._gate.drains or call.needs_thread):
+            if existing is None and (self._gate.drains or self._gate.controls or call.needs_thread):
                 slot = await self._gate.admit(context, calls, call)
                 if do.token in self._running.by_token or (run.top.cancellation and run.holds(state.operation)):
                     # During the wait, a call with the same key has started the step, or the turn was cancelled.

@@ -11,7 +11,7 @@ import contextvars
 import logging
 from contextlib import contextmanager
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, cast
 
 from participant.agents.hosting.host import files_of
 from participant.agents.steps.drain import Deadlines, may_start
@@ -23,6 +23,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Container, Iterable, Iterator
 
     from participant.agents.context import Context
+    from participant.agents.hosting.host import AgentHost
+    from participant.agents.hosting.task_controls import TaskControls
     from participant.agents.steps.rules import StepCall, TurnSteps
     from participant.runtime.execution.steps.running import Runner, RunningStep, RunningSteps
     from participant.runtime.execution.steps.thread_slots import Slot
@@ -70,6 +72,9 @@ class StepGate:
         self._runner = runner
         self.slots = ThreadSlots()
         self.drains: list[Drain] = []
+        self.controls: TaskControls | None = None
+        """The paused and cancelled tasks; None while there are none."""
+        self._review_due = False
         self._queued: dict[asyncio.Future[None], Context] = {}
         """Steps that wait for a thread."""
         self._suspended: dict[asyncio.Future[None], Context] = {}
@@ -100,7 +105,9 @@ class StepGate:
             slot.release()
 
     def is_open(self, context: Context) -> bool:
-        """Whether all drains allow a step to start in this context."""
+        """Whether its task and all drains allow a step to start in this context."""
+        if self.controls is not None and self._is_paused(context, self.controls):
+            return False
         for drain in self.drains:
             if not drain.covers(context.self_id):
                 continue
@@ -109,6 +116,29 @@ class StepGate:
             if drain.sealed or not may_start(enclosing, now, drain.until, awaited=context.self_id in drain.awaited):
                 return False
         return True
+
+    def _is_paused(self, context: Context, controls: TaskControls) -> bool:
+        """Whether a step waits because its task is paused, or is cancelled and its turn has yet to learn of that."""
+        turn = cast("AgentHost", context.host).turn
+        if turn is None or not controls.mode_of(turn.envelope) or run_of(turn.context).cancellation is not None:
+            return False
+        # A pause may outlast the process and any timeout. A step that this would put in doubt runs to its end.
+        for inner in enclosing_steps(context):
+            step = run_of(inner).step
+            if not _is_resumable(step, inner) or (step is not None and step.timeout_ns is not None):
+                return False
+        return not self.is_awaited(context.self_id)
+
+    def is_awaited(self, agent: str) -> bool:
+        """Whether a drain needs this agent to keep working. See `Drain.awaited`."""
+        return any(agent in drain.awaited for drain in self.drains)
+
+    def review_soon(self) -> None:
+        """Check the waiting steps again, once for all changes in this iteration of the event loop."""
+        if not self._review_due:
+            self._review_due = True
+            loop = asyncio.get_running_loop()
+            loop.call_soon(self._review, loop, context=contextvars.Context())
 
     async def _suspend(self, context: Context, calls: TurnSteps, call: StepCall) -> None:
         # The code around the step must see nothing meanwhile. Otherwise its own timeout could expire because of the
@@ -186,6 +216,7 @@ class StepGate:
 
     def _review(self, loop: asyncio.AbstractEventLoop) -> None:
         """Wake each waiting step for which the gate has opened or closed."""
+        self._review_due = False
         if self._timer is not None:
             self._timer.cancel()
         if self.drains:

@@ -73,11 +73,13 @@ if TYPE_CHECKING:
 
     from participant.agents.context import CallSettings
     from participant.agents.failures.policies import DeadLettered
+    from participant.agents.hosting.task_controls import TaskControls
     from participant.agents.streaming import Streamer
     from participant.machine.events import Delivery
     from participant.runtime.base.clock import Clock
     from participant.runtime.execution.replay.operation import Operation
     from participant.runtime.execution.turns.cancelling import Canceller
+    from protocol.control.tasks import TaskStatus
     from protocol.epochs.sleeping_turns import SleepingTurn
     from protocol.ids import AgentId
 
@@ -202,6 +204,10 @@ class CallRunner:
         self.commit: Callable[[Context], Awaitable[None]]
         self.may_send: Callable[[AgentHost], bool]
         """This and `commit` are set by the scheduler."""
+        self.wait_task: Callable[[Context, str, int | None], Awaitable[TaskStatus]]
+        """Set by the driver."""
+        self.task_waits: dict[asyncio.Future[TaskStatus], Context] = {}
+        self.controls: TaskControls | None = None
         self._clock = clock
         self._send = send
         self._in_handler = in_handler
@@ -251,7 +257,7 @@ class CallRunner:
             context.input_token,
             None,
             context.origin,
-            context.carried,
+            context.outgoing_headers(),
         )
         run = run_of(context)
         operation = run.begin_other((CALL, "", 0, request_id))
@@ -427,7 +433,17 @@ class CallRunner:
         if timeout_ns is not None:
             remaining_ns = max(0, timeout_ns - max(0, self.time_of_day() - wait.since))
             description = f"{wait.target} has not answered {wait.name} within {timeout_ns / 1e9:g} s"
-            timer = self._later(remaining_ns, partial(self._fail, caller, wait, CallTimeout, description))
+
+            def expire() -> None:
+                nonlocal timer
+                extra_ns = self._extension(caller, timeout_ns)
+                if extra_ns:
+                    timer = self._later(extra_ns, expire)
+                    caller.deadlines[wait.request] = self._clock.now() + extra_ns
+                else:
+                    self._fail(caller, wait, CallTimeout, description)
+
+            timer = self._later(remaining_ns, expire)
             caller.deadlines[wait.request] = self._clock.now() + remaining_ns
         caller.probed = 0
         if caller.probe_timer is None:
@@ -444,6 +460,13 @@ class CallRunner:
                 caller.deadlines.pop(wait.request, None)
         if caller.context.closed or self.closed:
             raise asyncio.CancelledError
+
+    def _extension(self, caller: _Caller, timeout_ns: int) -> int:
+        """Return how much longer a call may take. Its callee is in the same task, and cannot answer during a pause."""
+        turn = caller.host.turn
+        if self.controls is None or turn is None or caller.context.cancelled:
+            return 0
+        return self.controls.extension(turn.envelope, timeout_ns, self._clock.now())
 
     def _fail(self, caller: _Caller, wait: Wait, error: type[Exception], description: str) -> None:
         if wait.request in caller.waits and not self.closed:
@@ -506,6 +529,7 @@ class CallRunner:
         """Return the agents whose turn waits only for replies or sleeps."""
         waiting = [caller.context for caller in self._callers.values() if caller.waits]
         waiting += (context for context, sleeps in self._sleeps.items() if sleeps and not context.within)
+        waiting += (context for context in self.task_waits.values() if not context.within)
         return {turn.self_id for turn in waiting if turn.calls and not turn.calls.running and not is_busy(turn)}
 
     def waits_of(self, agent: str) -> list[Wait]:

@@ -75,14 +75,15 @@ class Canceller:
             if not turn.may_await and turn.task is None:
                 raise asyncio.CancelledError
 
-    @staticmethod
-    def _cancel(turn: Turn) -> None:
+    def _cancel(self, turn: Turn) -> None:
         run = run_of(turn.context)
         if turn.task is not None:
             run.sequencer.add_task(turn.task)
             # The replay history may continue after a question that is open again, and will never be answered.
             run.sequencer.waits_indefinitely &= not cast("AgentHost", turn.context.host).questions
         run.cancel()
+        if self._steps is not None and self._steps.gate.controls is not None:
+            self._steps.gate.review_soon()  # a paused turn receives nothing until it leaves the gate
 
     def interrupt(self, context: Context) -> None:
         """Raise `asyncio.CancelledError` in a handler, and withdraw its questions."""
@@ -130,6 +131,15 @@ class Canceller:
         if (entries := earlier(host, turn)) is None:
             return None
         return bool(entries) or any(earlier(host, later) for later in later_turns(host, message))
+
+    def has_started(self, host: AgentHost, message: Envelope) -> bool | None:
+        """Whether an earlier run of a message has left anything to replay. None while the effect ledger is loading."""
+        turn = message.turn_id
+        has_question = any(question.message_id == turn for question in host.questions.values())
+        if message.commits or has_question or host.journals.get(turn):
+            return True
+        entries = [] if self._steps is None else self._steps.histories.earlier(host, turn)
+        return None if entries is None else bool(entries)
 
     def drop(self, host: AgentHost, messages: list[Delivery]) -> None:
         """Remove cancelled or skipped messages that have no running turn."""

@@ -61,6 +61,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Iterable, Sequence
 
     from participant.agents.hosting.host import AgentHost
+    from participant.agents.hosting.task_controls import TaskControls
     from participant.agents.hosting.turn import TurnResult
     from participant.agents.versions.policy import Mismatch
     from participant.machine.events import Delivery
@@ -168,6 +169,8 @@ class TurnScheduler(Part):
         """The agent whose turns `run` is executing without a task."""
         self.check_version: Callable[[AgentHost], Mismatch | None] | None = None
         """Says whether an agent's next message needs other code. It is set only while versions are mixed."""
+        self.controls: TaskControls | None = None
+        """The paused and cancelled tasks; None while there are none."""
         self._dropped_wakes = 0
         self._flagged: dict[AgentHost, None] = {}
         """See `needing_attention`."""
@@ -651,6 +654,43 @@ class TurnScheduler(Part):
         self._enqueue(self._runners[agent])
         self._listener.wake()
 
+    def apply_controls(self, controls: TaskControls) -> None:
+        """Check all paused messages and steps again, because a task was paused, resumed or cancelled."""
+        self.controls = self.calls.controls = controls if controls.table else None
+        blocked = controls.blocked
+        controls.blocked = {}
+        for agent in blocked:
+            if self._running and agent in self._runners:
+                self._enqueue(self._runners[agent])
+        if self._steps is not None:
+            self._steps.gate.controls = self.controls
+            self._steps.gate.review_soon()
+        self._listener.wake()
+
+    def cancel_marked(self, host: AgentHost) -> None:
+        """End the messages of an agent that were marked because their task is cancelled."""
+        if host.mailbox and mark_of(host, host.mailbox[0][0]) is not None:
+            host.away = None
+        self._cancelling.requested(host)
+        self._listener.wake()
+
+    def _apply_control(self, runner: _Runner, controls: TaskControls) -> bool:
+        """Mark the next message if its task is cancelled, or let another overtake it. False: the agent must wait."""
+        host = runner.host
+        message = host.mailbox[0][0]
+        controls.mark(host, message)
+        if not controls.is_paused(host, message):
+            return True
+        has_started = self._cancelling.has_started(host, message)
+        if has_started is None:
+            self._unblock_when_loaded(runner, message.turn_id)
+            return False
+        # A turn that has started is replayed up to its next step, so that its questions can be answered.
+        if has_started or (self._steps is not None and self._steps.gate.is_awaited(host.id)):
+            return True
+        host.wait_until = 0  # a retry that is already due would wake the agent in a loop
+        return controls.overtake(host)
+
     def _burst(self, runner: _Runner, now: int, began: int, end: int) -> None:
         """Run consecutive turns of one agent. `began` and the slice's `end` are stopwatch readings."""
         host = runner.host
@@ -678,6 +718,11 @@ class TurnScheduler(Part):
             if mailbox[0][0].headers and why_left_out(mailbox[0][0]):
                 self._cancelling.drop(host, [mailbox[0]])
                 continue
+            if self.controls is not None and self.controls.mode_of(head := mailbox[0][0]):
+                if not self._apply_control(runner, self.controls):
+                    break
+                if mailbox[0][0] is not head:
+                    continue
             if host.journals and mark_of(host, mailbox[0][0]) is not None:
                 has_run = self._cancelling.has_run(host, mailbox[0][0])
                 if has_run is None:

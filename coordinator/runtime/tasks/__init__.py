@@ -1,0 +1,1 @@
+"""The leader's side of task handles: status, control, and termination detection."""

@@ -1,0 +1,98 @@
+"""Reads what the history has of a task: its finished turns, and their totals."""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+
+from coordinator.runtime.tasks.members import ask_members
+from protocol.calls import CALL
+from protocol.control.operator_requests import ReadRecords
+from protocol.control.tasks import TaskCounts, TaskUsage
+from protocol.envelope import OUTSIDE
+from protocol.errors import SnapshotError, describe
+from protocol.offline.history import Lookup
+from protocol.storage.listing import list_sizes
+
+if TYPE_CHECKING:
+    from coordinator.runtime.tasks.members import Coordinator
+    from protocol.offline.history import Task
+    from protocol.ports import ObjectStore
+
+_READ_SECONDS: Final = 20.0
+
+
+class Recorded(msgspec.Struct, kw_only=True):
+    """The history of a task, without what rollbacks have undone. It is empty if the cluster keeps none."""
+
+    turns: int = 0
+    state: str = ""
+    roots: list[str] = []
+    """The agent of its first turn, and any others that received an input with its token."""
+    labels: dict[str, str] = {}
+    counts: TaskCounts = msgspec.field(default_factory=TaskCounts)
+    usage: TaskUsage = msgspec.field(default_factory=TaskUsage)
+    began_ms: float = 0.0
+    ended_ms: float = 0.0
+    last_epoch: int | None = None
+    """The newest epoch that lacks one of its turns; None if that is not known."""
+    local: bool = False
+    """It is one input, whose turns so far have sent nothing, called nobody and set no timer."""
+    unanswered: list[str] = []
+
+
+async def read_recorded(coordinator: Coordinator, store: ObjectStore, token: str) -> Recorded:
+    """Read a task's records from the members and from the store."""
+    ledger = coordinator.leader.ledger
+    if not ledger.policy.keep_history_ns:
+        return Recorded()
+    # The members come first, or a record that is uploaded in between would be missed in both places.
+    answers = await ask_members(coordinator, ReadRecords(origin=token), dict[str, Any])
+    lookup = Lookup(store, list_sizes, ledger.lineage.ancestry.links())
+
+    def read() -> Recorded:
+        for report in answers.reports:
+            lookup.take(report)
+        return _summarize(lookup.task(token))
+
+    try:
+        recorded = await coordinator.in_thread(read, _READ_SECONDS)
+    except (SnapshotError, TimeoutError) as error:
+        recorded = Recorded(unanswered=[f"the history cannot be read: {describe(error)}"])
+    recorded.unanswered += answers.unanswered
+    return recorded
+
+
+def _summarize(task: Task) -> Recorded:
+    unanswered = [f"{source.participant}: {source.why}" for source in task.unanswered]
+    turns = [
+        turn for turn in task.turns if turn.outcome not in {"open", "files"} and (turn.taken_back or not turn.undone)
+    ]
+    if not turns:
+        return Recorded(unanswered=unanswered)
+    last = {(turn.agent, turn.message.id): turn.outcome for turn in sorted(turns, key=lambda turn: turn.number)}
+    outcomes = Counter(last.values())
+    inputs = [turn.agent for turn in turns if turn.message.source == OUTSIDE]
+    spread = any(
+        turn.sends or turn.timers or turn.left_out or any(step.kind == CALL for step in turn.steps) for turn in turns
+    )
+    parts = {turn.part for turn in turns}
+    return Recorded(
+        turns=len(turns),
+        state=task.state or "",
+        roots=list(dict.fromkeys(inputs or [turns[0].agent])),
+        labels=task.labels,
+        counts=TaskCounts(
+            done=outcomes["committed"],
+            cancelled=outcomes["cancelled"],
+            failed=sum(outcomes[outcome] for outcome in ("dead-letter", "dropped", "rejected", "stopped")),
+        ),
+        usage=TaskUsage(task.usage.input_tokens, task.usage.output_tokens, task.usage.cost),
+        began_ms=task.began_ms,
+        ended_ms=task.ended_ms,
+        last_epoch=None if task.more else max(turn.epoch for turn in turns),
+        local=len(last) == 1 and bool(inputs) and len(parts) == max(parts) and not (spread or task.more),
+        unanswered=unanswered,
+    )

@@ -1,0 +1,278 @@
+"""Serves task handles at the leader, for the HTTP routes and for requests on control connections.
+
+A pause or cancellation is one ledger entry, whatever the size of the task. The leader's state machine sends it to all
+participants, which apply it to each message of the task when they meet it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+
+from coordinator.leader.events import CommandRequested
+from coordinator.ledger.commands import ControlTaskCommand, TaskEndedCommand, sentence
+from coordinator.runtime.tasks.detector import Detector, Verdict
+from coordinator.runtime.tasks.members import probe
+from coordinator.runtime.tasks.recorded import read_recorded
+from coordinator.runtime.tasks.view import TaskView
+from protocol.control.messages import TaskAnswered
+from protocol.control.operator_requests import ProbeTasks
+from protocol.control.tasks import CANCELLED, PAUSED, RESUMED
+from protocol.epochs.course import PROGRAM
+from protocol.errors import Refused
+from protocol.limits import TASK_REQUESTS_MAX, TOKEN_CHARS_MAX
+from protocol.offline.task_census import Remaining
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Coroutine
+
+    from coordinator.runtime.tasks.members import Coordinator
+    from protocol.control.messages import AskTasks
+    from protocol.control.tasks import TaskAction, TaskControl, TaskMode, TaskRequest, TaskStatus
+    from protocol.ports import ObjectStore
+
+_MODES: Final[dict[str, TaskMode]] = {"pause": PAUSED, "resume": RESUMED, "cancel": CANCELLED}
+_CONFIRM_SECONDS: Final = 5.0
+"""How long a request other than ``wait`` waits for an epoch. Without one, the task counts as running."""
+_COMMAND_SECONDS: Final = 15.0
+_RETRY_SECONDS: Final = 0.5
+_VIEWS_AT_ONCE: Final = 8
+
+
+class TaskService:
+    """The task handles of one coordinator. `spawn` runs a coroutine until the coordinator closes."""
+
+    def __init__(
+        self,
+        coordinator: Coordinator,
+        store: ObjectStore,
+        spawn: Callable[[Coroutine[Any, Any, None]], asyncio.Task[None]],
+    ) -> None:
+        self._coordinator = coordinator
+        self._ledger = coordinator.leader.ledger
+        self._store = store
+        self._spawn = spawn
+        self._detector = Detector(coordinator, store, spawn)
+        self._viewing = asyncio.Semaphore(_VIEWS_AT_ONCE)
+        self._requests: dict[int, dict[int, asyncio.Task[None]]] = {}
+        """Requests of participants, by connection and number."""
+        self._open = 0
+        self._cancelling: set[str] = set()
+        self._controls: dict[str, TaskControl] | None = None
+        self._committed = 0
+
+    async def handle(
+        self,
+        token: str,
+        action: TaskAction,
+        *,
+        seconds: float | None = None,
+        by: str = PROGRAM,
+        exists: bool = False,
+        authorize: Callable[[TaskView], None] | None = None,
+    ) -> TaskStatus:
+        """Carry out an action, and return the task's status after it.
+
+        Args:
+            token: The task's token.
+            action: What to do.
+            seconds: The time limit of ``wait``, after which the status is returned as it is.
+            by: The requester, for the record.
+            exists: The requester has started the task.
+            authorize: Raises unless the requester may act on the task.
+
+        Raises:
+            Refused: ``no-task``, ``task-cancelled``, ``full``, or a transient error.
+        """
+        if not (0 < len(token) <= TOKEN_CHARS_MAX and token.isprintable()):
+            raise _no_task(token)
+        if self._open >= TASK_REQUESTS_MAX:
+            raise Refused("busy", f"{TASK_REQUESTS_MAX} requests about tasks are open; try again")
+        self._open += 1
+        try:
+            view = await self._view(token)
+            if action != "wait" or (authorize is not None and not view.exists):
+                view = await self._confirm(view)
+                self._require_task(view)
+            if authorize is not None:
+                authorize(view)
+            if action == "retry":
+                return await self._retry(token, by)
+            if action == "wait":
+                view = await self._wait(view, seconds)
+                if not exists:
+                    self._require_task(view)
+            elif action in _MODES:
+                view = await self._control(view, _MODES[action], by)
+            return view.status(self._ledger.state.tasks.get(token))
+        finally:
+            self._open -= 1
+
+    # --- observing ----------------------------------------------------------------------------------------------------
+
+    async def _view(self, token: str, verdict: Verdict | None = None, *, agent: str = "") -> TaskView:
+        async with self._viewing:
+            answers = await probe(self._coordinator, ProbeTasks(tokens=(token,), details=True, agent=agent))
+            view = TaskView(token, answers, await read_recorded(self._coordinator, self._store, token), verdict)
+        if not self._coordinator.leader.leading:
+            raise Refused("not-leader", "the leader has changed; try again")
+        if answers.incarnation != self._ledger.state.incarnation:
+            view.verdict = None
+        if self._detector.read_failure and not view.finished:
+            view.unanswered.append(self._detector.read_failure)
+        return view
+
+    def _require_task(self, view: TaskView) -> None:
+        if not view.finished or view.exists or view.token in self._ledger.state.tasks:
+            return
+        if view.unanswered:
+            raise Refused("not-found-yet", f"task {view.token!a} was not found, but {view.unanswered[0]}")
+        raise _no_task(view.token)
+
+    async def _wait(self, view: TaskView, seconds: float | None) -> TaskView:
+        token = view.token
+        try:
+            async with asyncio.timeout(seconds):
+                view = await self._confirm_locally(view)
+                # A member that has not answered may know of a failure, which decides between "done" and "failed".
+                while not (view.finished and view.quiet):
+                    view = await self._view(token, await self._detector.wait(token))
+        except TimeoutError:
+            # Epochs may take longer than the requester's polls, so use one that an earlier poll has caused.
+            view = await self._view(token)
+            await self._confirm_by_last_epoch(view)
+        return view
+
+    async def _confirm(self, view: TaskView) -> TaskView:
+        """If no member has work of a task, find out whether it has finished, in the cheapest way."""
+        view = await self._confirm_locally(view)
+        await self._confirm_by_last_epoch(view)
+        if view.quiet and not view.finished:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(_CONFIRM_SECONDS):
+                    verdict = await self._detector.wait(view.token, patient=False)
+                return await self._view(view.token, verdict)
+        return view
+
+    async def _confirm_locally(self, view: TaskView) -> TaskView:
+        """Decide without an epoch, if the task never left its agent and the turn log has its last turn."""
+        if not (view.quiet and view.recorded.local and self._ledger.policy.durability == "turn"):
+            return view
+        if any(report.sending for report in view.answers.reports):
+            return view  # an input with the same token may be on its way to another agent
+        # The history is read again after the host has answered, so that it includes the last turn.
+        later = await self._view(view.token, agent=view.recorded.roots[0])
+        settled = any(report.settled for report in later.answers.reports)
+        unchanged = view.answers.topology == self._ledger.state.topology.version
+        if settled and unchanged and later.recorded.local and len(later.parts) <= 1 and not later.unanswered:
+            later.verdict = Verdict(view.answers.incarnation, 0, Remaining())
+        return later
+
+    async def _confirm_by_last_epoch(self, view: TaskView) -> None:
+        """Decide on the newest epoch, if the history shows that it has all turns of the task."""
+        epoch = self._ledger.epochs.get(self._ledger.lineage.recovery_epoch)
+        lacking = view.recorded.last_epoch
+        if view.finished or not view.quiet or view.unanswered:
+            return
+        if epoch is None or lacking is None or epoch.epoch <= lacking:
+            return
+        counts = await self._detector.count(epoch, [view.token])
+        # Dead letters that have disappeared since the cut may have been retried.
+        if counts is not None and counts[view.token].dead_letters == view.retryable:
+            view.verdict = Verdict(self._ledger.state.incarnation, epoch.epoch, counts[view.token])
+
+    # --- controlling --------------------------------------------------------------------------------------------------
+
+    async def _control(self, view: TaskView, mode: TaskMode, by: str) -> TaskView:
+        if view.finished and view.token not in self._ledger.state.tasks:
+            return view
+        await self._propose(ControlTaskCommand(task=view.token, mode=mode, by=sentence(by)))
+        if self._coordinator.flush_ledger_copy is not None:
+            await self._coordinator.flush_ledger_copy()
+        # This probe follows the new entry on each connection, so every member that answers has applied it.
+        return await self._view(view.token, view.verdict)
+
+    async def _retry(self, token: str, by: str) -> TaskStatus:
+        control = self._ledger.state.tasks.get(token)
+        if control is not None and control.mode == CANCELLED:
+            raise Refused("task-cancelled", f"task {token!a} is cancelled; start it again with a new token")
+        answers = await probe(self._coordinator, ProbeTasks(tokens=(token,), retry_by=by))
+        retried = sum(report.retried for report in answers.reports)
+        if answers.unanswered and not retried:
+            raise Refused("not-found-yet", f"nothing was retried: {answers.unanswered[0]}; try again")
+        status = (await self._view(token)).status(control)
+        status.retried = retried
+        status.unanswered = list(dict.fromkeys((*status.unanswered, *answers.unanswered)))
+        if not all(report.durable for report in answers.reports):
+            status.unanswered.append("no epoch has the retry yet, so a crash would bring the dead letters back")
+        return status
+
+    async def _propose(self, command: ControlTaskCommand | TaskEndedCommand) -> None:
+        result = await self._coordinator.ask(
+            lambda request: CommandRequested(request=request, command=command), _COMMAND_SECONDS
+        )
+        if not result["ok"]:
+            raise Refused(result["code"], result["sentence"])
+
+    def ledger_changed(self) -> None:
+        """React to an applied entry: examine a new epoch, and take up open cancellations."""
+        state = self._ledger.state
+        if state.committed != self._committed:
+            self._committed = state.committed
+            self._detector.wake()
+        if self._coordinator.leader.leading and state.tasks is not self._controls:
+            self._controls = state.tasks
+            for token in state.tasks:
+                if self._is_being_cancelled(token) and token not in self._cancelling:
+                    self._cancelling.add(token)
+                    self._spawn(self._finish_cancellation(token))
+
+    def _is_being_cancelled(self, token: str) -> bool:
+        control = self._ledger.state.tasks.get(token)
+        return control is not None and control.mode == CANCELLED and not control.ended_in
+
+    async def _finish_cancellation(self, token: str) -> None:
+        """Wait for a cancelled task. The detector's probes make the members remove its messages and timers."""
+        while self._coordinator.leader.leading and self._is_being_cancelled(token):
+            try:
+                verdict = await self._detector.wait(token)
+                assert verdict is not None, "a patient wait ends with an epoch"
+                await self._propose(TaskEndedCommand(task=token, epoch=verdict.epoch, incarnation=verdict.incarnation))
+            except Refused:
+                await asyncio.sleep(_RETRY_SECONDS)
+        self._cancelling.discard(token)
+        self._controls = None  # if leadership was lost, the next term must take it up again
+
+    # --- requests on control connections ------------------------------------------------------------------------------
+
+    def asked(self, connection: int, message: AskTasks) -> None:
+        """Start and withdraw requests of a participant."""
+        requests = self._requests.setdefault(connection, {})
+        for request in message.requests:
+            if request.number not in requests:
+                requests[request.number] = self._spawn(self._serve(connection, message.session, request))
+        for number in message.withdrawn:
+            if number in requests:
+                requests.pop(number).cancel()
+
+    def connection_lost(self, connection: int) -> None:
+        """Drop the requests of a connection. The participant repeats them on its next one."""
+        for task in self._requests.pop(connection, {}).values():
+            task.cancel()
+
+    async def _serve(self, connection: int, session: int, request: TaskRequest) -> None:
+        try:
+            status = await self.handle(request.token, request.action, seconds=request.seconds, exists=request.exists)
+            answer = TaskAnswered(session=session, request=request.number, status=msgspec.json.encode(status))
+        except Refused as error:
+            answer = TaskAnswered(session=session, request=request.number, code=error.code, sentence=str(error))
+        self._requests.get(connection, {}).pop(request.number, None)
+        self._coordinator.hub.answer_task(connection, answer)
+
+
+def _no_task(token: str) -> Refused:
+    why = "the token is wrong, or the task has ended and the history does not have it"
+    return Refused("no-task", f"there is no task {token[:200]!a}: {why}. `cleancut task list` shows the tasks")

@@ -1,0 +1,108 @@
+"""Combines what the members, the history, an epoch and the ledger know about a task into its status. No I/O."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from coordinator.runtime.tasks.members import has_pending, work_of
+from protocol.control.tasks import CANCELLED, PAUSED, RESUMED, TaskCounts, TaskStatus
+from protocol.history.records import RUNNING, UNDONE, WAITING
+from protocol.history.summaries import DONE, FAILED
+from protocol.limits import TASK_ITEMS_SHOWN_MAX
+
+if TYPE_CHECKING:
+    from coordinator.runtime.tasks.detector import Verdict
+    from coordinator.runtime.tasks.members import Answers
+    from coordinator.runtime.tasks.recorded import Recorded
+    from protocol.control.task_reports import TaskReport
+    from protocol.control.tasks import TaskControl
+
+
+class TaskView:
+    """One observation of a task."""
+
+    def __init__(self, token: str, answers: Answers[TaskReport], recorded: Recorded, verdict: Verdict | None) -> None:
+        self.token = token
+        self.answers = answers
+        self.recorded = recorded
+        self.verdict = verdict
+        self.parts = work_of(answers, token)
+        self.unanswered = list(dict.fromkeys((*answers.unanswered, *recorded.unanswered)))
+
+    @property
+    def quiet(self) -> bool:
+        """Whether all members have answered, and none has reported work."""
+        return not self.answers.unanswered and not has_pending(self.answers, self.token)
+
+    @property
+    def finished(self) -> bool:
+        """Whether a cut had no work, and no rollback or retry has brought any back since."""
+        verdict = self.verdict
+        if verdict is None or verdict.remaining.has_work or verdict.incarnation != self.answers.incarnation:
+            return False
+        return not has_pending(self.answers, self.token)
+
+    @property
+    def exists(self) -> bool:
+        """Whether there is evidence of the task. A misspelled token has no work either, and must not count as done."""
+        if self.verdict is not None and (self.verdict.seen or self.verdict.remaining.dead_letters):
+            return True
+        return bool(self.recorded.turns or self.parts)
+
+    @property
+    def roots(self) -> list[str]:
+        """The agents at which the task started, as far as they are known."""
+        return list(dict.fromkeys((*self.recorded.roots, *(root for part in self.parts for root in part.roots))))
+
+    @property
+    def retryable(self) -> int:
+        """The number of failed messages that the members hold."""
+        return sum(part.counts.failed for part in self.parts)
+
+    def status(self, control: TaskControl | None) -> TaskStatus:
+        """Build the status. `control` is the task's entry in the ledger."""
+        recorded = self.recorded
+        parts = self.parts
+        return TaskStatus(
+            token=self.token,
+            state=self._state(RESUMED if control is None else control.mode),
+            finished=self.finished,
+            agent=next(iter(self.roots), ""),
+            labels=recorded.labels or next((part.labels for part in parts if part.labels), {}),
+            counts=self._counts(),
+            turns=recorded.turns,
+            usage=recorded.usage,
+            began_ms=recorded.began_ms,
+            duration_ms=recorded.ended_ms - recorded.began_ms,
+            questions=[question for part in parts for question in part.questions][:TASK_ITEMS_SHOWN_MAX],
+            failures=[failure for part in parts for failure in part.failures][:TASK_ITEMS_SHOWN_MAX],
+            by="" if control is None or control.mode == RESUMED else control.by,
+            epoch=self.verdict.epoch if self.verdict is not None and self.finished else 0,
+            unanswered=self.unanswered,
+        )
+
+    def _counts(self) -> TaskCounts:
+        counts = TaskCounts(
+            done=self.recorded.counts.done,
+            cancelled=self.recorded.counts.cancelled,
+            failed=max(self.recorded.counts.failed, self.retryable),
+            running=sum(part.counts.running for part in self.parts),
+            queued=sum(part.counts.queued for part in self.parts),
+            timers=sum(part.counts.timers for part in self.parts),
+        )
+        if self.verdict is not None and not counts.pending:
+            remaining = self.verdict.remaining
+            counts.queued = remaining.messages
+            counts.timers = sum(remaining.timers.values())
+            counts.failed = max(counts.failed, remaining.dead_letters)
+        return counts
+
+    def _state(self, mode: str) -> str:
+        if mode == CANCELLED or (mode == PAUSED and not self.finished):
+            return mode
+        in_epoch = self.verdict is not None and self.finished and self.verdict.remaining.dead_letters
+        if self.retryable or in_epoch or self.recorded.state == FAILED:
+            return FAILED
+        if not self.finished:
+            return WAITING if any(part.needs_person for part in self.parts) else RUNNING
+        return self.recorded.state if self.recorded.state in {CANCELLED, UNDONE} else DONE

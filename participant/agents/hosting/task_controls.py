@@ -1,0 +1,134 @@
+"""Applies the pauses and cancellations of tasks to single messages. No I/O.
+
+A task is all messages with the same `Envelope.origin`. Each participant has a copy of the ledger's table of controls,
+which it receives before its agents start. So no message has to be found in time: it is checked when it is about to run.
+
+Rules:
+    * A paused message that has not started stays in its mailbox, and messages of other tasks overtake it.
+    * One that has started keeps its place, because its replay depends on the agent's state. It stops at its next step.
+    * A message of a cancelled task gets the same mark as one that is cancelled alone (`cancelling`).
+    * A request from another agent is only paused until all participants know of the cancellation. Otherwise its caller
+      could receive `CallCancelled` first, and treat that as a failure.
+    * What a handler sends while it cleans up after a cancellation is exempt, so that a refund is not cancelled too.
+"""
+
+from __future__ import annotations
+
+from itertools import islice
+from typing import TYPE_CHECKING, NamedTuple
+
+from participant.agents.hosting.cancelling import mark_of, new_mark, put_mark
+from protocol.calls import UNDO_PREFIX
+from protocol.control.tasks import CANCELLED, PAUSED, RESUMED
+from protocol.envelope import OUTSIDE, task_of
+from protocol.headers import CLEANUP
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping
+
+    from participant.agents.hosting.interface import MailboxHost
+    from protocol.control.tasks import TaskControl
+    from protocol.envelope import Envelope
+
+
+class _Skipped(NamedTuple):
+    """The paused messages at the head of a mailbox. It spares each later turn a scan of all of them."""
+
+    length: int
+    first: Envelope
+    last: Envelope
+
+
+class TaskControls:
+    """The paused and cancelled tasks, as one participant knows them."""
+
+    def __init__(self) -> None:
+        self.table: dict[str, TaskControl] = {}
+        self.blocked: dict[str, _Skipped] = {}
+        """Agents with paused messages. They must be scheduled again when a control changes."""
+        self._acknowledged: set[str] = set()
+        self._resumed_at: dict[str, int] = {}
+
+    def update(self, changes: Mapping[str, TaskControl | None], now: int) -> None:
+        """Apply changes of the table. None removes an entry."""
+        for token, control in changes.items():
+            if control is None:
+                self.table.pop(token, None)
+                self._resumed_at.pop(token, None)
+                self._acknowledged.discard(token)
+            elif control != self.table.get(token):
+                self.table[token] = control
+                self._resumed_at[token] = now
+
+    def acknowledge(self, tokens: Iterable[str]) -> bool:
+        """Record that all participants know of these cancellations. Returns whether that is news."""
+        known = len(self._acknowledged)
+        self._acknowledged.update(token for token in tokens if token in self.table)
+        return len(self._acknowledged) > known
+
+    def is_cancelled(self, token: str) -> bool:
+        """Whether a task is cancelled."""
+        return token in self.table and self.table[token].mode == CANCELLED
+
+    def mode_of(self, message: Envelope) -> str:
+        """Return `PAUSED` or `CANCELLED`, or "" if the message may run."""
+        token = task_of(message)
+        control = self.table.get(token)
+        # An undo must complete, because other agents may already have followed it.
+        if control is None or control.mode == RESUMED or message.type.startswith(UNDO_PREFIX):
+            return ""
+        if CLEANUP in message.headers:
+            return ""
+        if message.is_call and message.source != OUTSIDE and not (control.ended_in or token in self._acknowledged):
+            return PAUSED
+        return control.mode
+
+    def mark(self, host: MailboxHost, message: Envelope) -> bool:
+        """Mark a message if its task is cancelled. Returns whether the mark is new."""
+        if self.mode_of(message) != CANCELLED or mark_of(host, message) is not None:
+            return False
+        put_mark(host, message.turn_id, new_mark(message.turn_id, message.commits, self.table[message.origin].by))
+        host.touch()
+        return True
+
+    def is_paused(self, host: MailboxHost, message: Envelope) -> bool:
+        """Whether a message must wait. One that is cancelled does not."""
+        return self.mode_of(message) == PAUSED and mark_of(host, message) is None
+
+    def overtake(self, host: MailboxHost) -> bool:
+        """Move the first message that may run ahead of the paused one at the head. Returns False if there is none."""
+        mailbox = host.mailbox
+        length = 1
+        known = self.blocked.get(host.id)
+        if (
+            known is not None
+            and known.length <= len(mailbox)
+            and mailbox[0][0] is known.first
+            and mailbox[known.length - 1][0] is known.last
+        ):
+            length = known.length
+        # Rotating costs only the distance to the nearer end, and skipping in an iterator costs the whole prefix.
+        mailbox.rotate(-length)
+        paused = 0
+        for message, _ in islice(mailbox, len(mailbox) - length):
+            if not self.is_paused(host, message):
+                break
+            paused += 1
+        mailbox.rotate(length)
+        length += paused
+        self.blocked[host.id] = _Skipped(length, mailbox[0][0], mailbox[length - 1][0])
+        if length == len(mailbox):
+            return False
+        runnable = mailbox[length]
+        del mailbox[length]
+        mailbox.appendleft(runnable)
+        return True
+
+    def extension(self, message: Envelope, timeout_ns: int, now: int) -> int:
+        """Return how much longer a call of this message's turn may take. Its timeout restarts when a pause ends."""
+        if self.mode_of(message):
+            return timeout_ns
+        control = self.table.get(message.origin)
+        if control is None or control.mode != RESUMED:
+            return 0
+        return max(0, self._resumed_at[message.origin] + timeout_ns - now)

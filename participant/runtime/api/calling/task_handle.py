@@ -1,0 +1,128 @@
+"""The handle with which a program waits for a task and controls it."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING, Final, TypeAlias
+from urllib.parse import quote
+
+import msgspec
+
+from participant.agents.steps.rules import nanoseconds
+from participant.logs.inputs import check_token
+from protocol.control.tasks import TaskAction, TaskStatus
+
+if TYPE_CHECKING:
+    from participant.runtime.api.calling.api_link import ApiLink
+
+log = logging.getLogger("cleancut.tasks")
+
+Send: TypeAlias = Callable[[str, TaskAction, float | None], Awaitable[TaskStatus]]
+"""Takes a token, an action and the time limit of a ``wait``. It may return from a ``wait`` early, unfinished."""
+
+_POLL_SECONDS: Final = 5.0
+"""The longest HTTP wait. Together with the time to build the status, it must stay below the client's read timeout."""
+_GRACE_SECONDS: Final = 1.0
+"""How long after its timeout a wait may still receive the status, so that the error can say what is left."""
+
+
+class TaskHandle:
+    """A [task](docs/tasks.md): everything that one input has caused, on any worker. Get one with ``task(token)``.
+
+    The handle has no state, so any process can create one at any time. Each method raises `Refused` with the code
+    ``no-task`` if the cluster knows no such task, and `TimeoutError` after `timeout` seconds. It is safe to repeat.
+    """
+
+    def __init__(
+        self, token: str, send: Send, wait: Callable[[str, float | None], Awaitable[TaskStatus]] | None = None
+    ) -> None:
+        self.token = check_token(token)
+        """The idempotency key of the input, or its id in hex if it had none."""
+        self._send = send
+        self._wait = wait
+
+    def __repr__(self) -> str:
+        return f"TaskHandle({self.token!r})"
+
+    async def status(self, *, timeout: float | None = 60) -> TaskStatus:
+        """Return the task's state, counts, usage, open questions and failures."""
+        return await self._act("status", timeout)
+
+    async def wait(self, timeout: float | None = None) -> TaskStatus:
+        """Wait until no message of the task is left in any mailbox, timer, turn or channel, and return its status.
+
+        A failed or cancelled task finishes too, so check ``state``. A timeout does not affect the task.
+        """
+        if self._wait is not None:
+            return await self._wait(self.token, timeout)  # a test cluster has a clock of its own
+        loop = asyncio.get_running_loop()
+        deadline = None if timeout is None else loop.time() + nanoseconds(timeout, "wait") / 1e9
+        status = None
+        limit = asyncio.timeout_at(None if deadline is None else deadline + _GRACE_SECONDS)
+        try:
+            async with limit:
+                while status is None or deadline is None or loop.time() < deadline:
+                    seconds = None if deadline is None else max(0.001, deadline - loop.time())
+                    status = await self._send(self.token, "wait", seconds)
+                    if status.finished:
+                        return status
+        except TimeoutError:
+            if not limit.expired():
+                raise
+        raise unfinished(self.token, timeout, status)
+
+    async def pause(self, *, timeout: float | None = 60) -> TaskStatus:
+        """Let running steps finish, and start no further step or turn of the task until `resume`."""
+        return await self._act("pause", timeout)
+
+    async def resume(self, *, timeout: float | None = 60) -> TaskStatus:
+        """Continue a paused task."""
+        return await self._act("resume", timeout)
+
+    async def cancel(self, *, timeout: float | None = 60) -> TaskStatus:
+        """Cancel all turns, messages and timers of the task. `wait` returns once its handlers have cleaned up."""
+        return await self._act("cancel", timeout)
+
+    async def retry_failed(self, *, timeout: float | None = 60) -> int:
+        """Retry the task's dead letters, and resume the agents that it has stopped. Returns how many there were."""
+        status = await self._act("retry", timeout)
+        if status.unanswered:
+            log.warning("the retry of task %a may be incomplete: %s", self.token, "; ".join(status.unanswered))
+        return status.retried
+
+    async def _act(self, action: TaskAction, seconds: float | None) -> TaskStatus:
+        try:
+            async with asyncio.timeout(seconds):
+                return await self._send(self.token, action, None)
+        except TimeoutError:
+            problem = f"no response to the {action} request for task {self.token!r} within {seconds} s"
+            raise TimeoutError(f"{problem}. It is safe to repeat; `cleancut doctor` checks the cluster") from None
+
+
+def unfinished(token: str, seconds: float | None, status: TaskStatus | None) -> TimeoutError:
+    """Build the error for a wait that has timed out."""
+    if status is None:
+        detail = "its status has not arrived"
+    else:
+        counts = status.counts
+        left = f"{counts.running} running, {counts.queued} queued, {counts.timers} in timers"
+        detail = "; ".join((f"it is {status.state} ({left})", *status.unanswered[:3]))
+    return TimeoutError(f"task {token!r} has not finished within {seconds} s: {detail}")
+
+
+def http_sender(link: ApiLink) -> Send:
+    """Return a `Send` that uses the HTTP API, and retries through outages."""
+
+    async def send(token: str, action: TaskAction, seconds: float | None) -> TaskStatus:
+        name = quote(token, safe="")
+        if action in {"status", "wait"}:
+            wait_ms = max(1, round(1000 * min(seconds or _POLL_SECONDS, _POLL_SECONDS)))
+            query = {"wait": f"{wait_ms}ms"} if action == "wait" else None
+            response = await link.ask("GET", f"task-status/{name}", query=query, seconds=None)
+        else:
+            response = await link.ask("POST", f"tasks/{name}/{action}", body={}, seconds=None)
+        return msgspec.convert(response, TaskStatus)
+
+    return send

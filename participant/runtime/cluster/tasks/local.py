@@ -1,0 +1,206 @@
+"""Applies task controls to a participant's agents, and answers the leader's probes.
+
+The scheduler and the step gate check each message that is about to run (`participant.agents.hosting.task_controls`).
+That alone keeps a paused or cancelled task from acting. A probe also *sweeps* the cancelled tasks among those it names:
+it finds their messages that wait behind others, in timers or at sleeping agents, so that the tasks end soon.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from itertools import islice
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+
+from participant.agents.failures.retries import Fired
+from participant.agents.hosting.task_controls import TaskControls
+from participant.agents.scheduling import timers
+from participant.runtime.cluster.tasks.tally import Tally, stopped_by
+from protocol.control.task_reports import TaskReport
+from protocol.control.tasks import CANCELLED
+from protocol.envelope import task_of
+from protocol.errors import Refused
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from participant.agents.hosting.host import AgentHost
+    from participant.runtime.api.ingress.input_gate import InputGate
+    from participant.runtime.cluster.operators.failures import Failures
+    from participant.runtime.cluster.tasks.requests import TaskRequests
+    from participant.runtime.cluster.tasks.waits import TaskWaits
+    from participant.runtime.execution.sleep.sleepers import Sleepers
+    from participant.runtime.execution.sleep.sleeping_turns import SleepingTurns
+    from participant.runtime.execution.turn_log.log import TurnLog
+    from participant.runtime.execution.turns.scheduler import TurnScheduler
+    from participant.runtime.shared.core import Core
+    from protocol.control.operator_requests import ProbeTasks
+    from protocol.control.tasks import TaskControl
+
+_AGENTS_PER_SLICE: Final = 1_000
+"""A probe yields to the event loop after this many agents."""
+_SWEPT_MAX: Final = 5_000
+"""Messages and timers of one agent that a probe cancels. The next probe continues."""
+_WOKEN_MAX: Final = 500
+_DURABLE_SECONDS: Final = 5.0
+
+
+class LocalTasks:
+    """The tasks of one participant."""
+
+    def __init__(
+        self,
+        core: Core,
+        *,
+        requests: TaskRequests,
+        waits: TaskWaits,
+        scheduler: TurnScheduler,
+        sleepers: Sleepers,
+        sleeping: SleepingTurns,
+        failures: Failures,
+        gate: InputGate,
+        turn_log: TurnLog | None,
+    ) -> None:
+        self.requests = requests
+        self.waits = waits
+        self._core = core
+        self._scheduler = scheduler
+        self._sleepers = sleepers
+        self._sleeping = sleeping
+        self._failures = failures
+        self._gate = gate
+        self._turn_log = turn_log
+        self._controls = TaskControls()
+
+    def registered(self, table: Mapping[str, TaskControl]) -> None:
+        """Take the complete table of controls from a leader, and repeat the open requests."""
+        self.update({**dict.fromkeys(self._controls.table), **table})
+        self.requests.registered()
+
+    def update(self, changes: Mapping[str, TaskControl | None]) -> None:
+        """Apply changed controls, and interrupt the running turns of cancelled tasks."""
+        self._controls.update(changes, self._core.clock.now())
+        for host in self._scheduler.needing_attention():
+            if host.turn is not None and self._may_change(host) and self._controls.mark(host, host.turn.envelope):
+                self._scheduler.cancel_marked(host)
+        self._scheduler.apply_controls(self._controls)
+
+    async def probe(self, query: ProbeTasks) -> dict[str, Any]:
+        """Report what is here of some tasks.
+
+        Raises:
+            Refused: The agents are not running, or input is still to be replayed. The leader relies on this.
+        """
+        self._require_running()
+        if query.retry_by:
+            report = await self._retry(query.tokens[0], query.retry_by)
+        else:
+            report = TaskReport(sending=bool(self._core.machine.outgoing_bytes))
+            report.tasks = dict((await self._scan(query)).found)
+            report.settled = bool(query.agent) and await self._is_settled(query.agent, query.tokens[0])
+            self._require_running()
+        return dict(msgspec.to_builtins(report))
+
+    def _require_running(self) -> None:
+        log = self._gate.log
+        if not self._scheduler.running or (log is not None and not log.takes_input):
+            raise Refused("not-running", "it is starting, shutting down or rolling back")
+
+    async def _scan(self, query: ProbeTasks) -> Tally:
+        tally = Tally(query.tokens, details=query.details)
+        cancelled = [] if query.details else list(filter(self._controls.is_cancelled, query.tokens))
+        if self._controls.acknowledge(query.acknowledged):
+            self.update({})
+        self.waits.break_deadlocks(query.tokens)
+        self._wake(query.wake, cancelled)
+        tally.add_messages(message for message, _ in self._core.machine.router.unrouted)
+        hosts = [
+            host for host in self._core.roster.hosts if host.mailbox or host.timers or host.retries or host.letters
+        ]
+        for number, host in enumerate(hosts, 1):
+            if not (tally.wanted or cancelled):
+                break
+            tally.add_agent(host)
+            if cancelled and self._may_change(host):
+                self._sweep(host)
+            if number % _AGENTS_PER_SLICE == 0:
+                await asyncio.sleep(0)
+        for token in list(tally.wanted):
+            await self._count_sleeping(tally, token)
+            if query.details and self._gate.has_received(token):
+                tally.found[token].has_input = True
+        return tally
+
+    async def _count_sleeping(self, tally: Tally, token: str) -> None:
+        counted: set[str] = set()
+        # The search yields a turn once for each of its questions.
+        for entry in self._sleeping.find(name=token):
+            if token not in tally.wanted:
+                return
+            if entry.agent not in counted:
+                counted.add(entry.agent)
+                tally.add_sleeping_turn(token, entry.agent, entry.turn)
+                if len(counted) % _AGENTS_PER_SLICE == 0:
+                    await asyncio.sleep(0)
+
+    def _wake(self, with_timers: tuple[str, ...], cancelled: list[str]) -> None:
+        """Wake the sleeping agents that have work of cancelled tasks, so that the next probe can sweep them."""
+        in_turns = (entry.agent for token in cancelled for entry in self._sleeping.find(name=token))
+        for agent in (*with_timers, *islice(in_turns, _WOKEN_MAX)):
+            if agent in self._sleepers.asleep and not self._scheduler.paused and agent not in self._scheduler.held:
+                self._sleepers.wake(agent)
+
+    def _may_change(self, host: AgentHost) -> bool:
+        """Whether an agent is loaded, and is not being handed over. Its last cut may already have been taken then."""
+        is_here = self._scheduler.running and self._core.roster.get(host.id) is host
+        return is_here and host.stored is None and not host.lacks_code and not self._scheduler.holds_back(host)
+
+    def _sweep(self, host: AgentHost) -> None:
+        controls = self._controls
+        # Timers fire early, and are then dropped like any message. So the log and the history need nothing new.
+        for timer in [timer for timer in host.timers if controls.mode_of(timer[2]) == CANCELLED][:_SWEPT_MAX]:
+            timers.remove(host, timer)
+            timers.note_fired(host, timer[2])
+            self._scheduler.deliver([Fired(*timer[2:])])
+        marked = (message for message, _ in host.unhandled() if controls.mark(host, message))
+        if list(islice(marked, _SWEPT_MAX)):
+            self._scheduler.cancel_marked(host)
+
+    def woken(self, agent: str) -> None:
+        """Sweep an agent that has just been loaded. It may be asleep again before the next probe."""
+        host = self._core.roster.get(agent)
+        if self._controls.table and host is not None and self._may_change(host):
+            self._sweep(host)
+
+    async def _is_settled(self, agent: str, token: str) -> bool:
+        if self._turn_log is None or not self._core.machine.router.is_here(agent) or agent in self._scheduler.held:
+            return False
+        host = self._core.roster.get(agent)
+        messages = [*self._sleepers.messages_of(agent)]
+        if host is not None:
+            messages += (message for message, _ in host.unhandled())
+        if any(task_of(message) == token for message in messages):
+            return False
+        await self._turn_log.covered()
+        return True
+
+    async def _retry(self, token: str, by: str) -> TaskReport:
+        failures = self._failures
+        letters = [(host, letter) for host, letter in failures.find() if letter.message.origin == token]
+        # An agent whose `on_start` has failed holds up the task too, although that message belongs to no task.
+        stopped = [
+            host.id
+            for host in self._core.roster.hosts
+            if (culprit := stopped_by(host)) is not None
+            if culprit.origin == token
+            or (host.beginning and any(task_of(queued) == token for queued, _ in host.mailbox))
+        ]
+        decisions = await asyncio.gather(
+            failures.decide(letters, retry=True, seconds=_DURABLE_SECONDS, by=by),
+            *(failures.resume(agent, seconds=_DURABLE_SECONDS, by=by) for agent in stopped),
+        )
+        return TaskReport(
+            retried=sum(decision.count for decision in decisions),
+            durable=all(decision.durable for decision in decisions),
+        )

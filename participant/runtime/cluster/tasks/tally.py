@@ -1,0 +1,113 @@
+"""Counts what agents have of some tasks, for a participant's response to a probe. No I/O."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from typing import TYPE_CHECKING, Final
+
+from participant.runtime.cluster.operators.failures import stop_reason
+from protocol.control.task_reports import LocalWork
+from protocol.control.tasks import TaskFailure, TaskQuestion
+from protocol.envelope import starts_task, task_of
+from protocol.epochs.contents import decode_value
+from protocol.headers import labels_in
+from protocol.limits import TASK_ITEMS_SHOWN_MAX
+from protocol.offline.reader import shown
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from participant.agents.hosting.host import AgentHost
+    from protocol.envelope import Envelope
+    from protocol.epochs.sleeping_turns import SleepingTurn
+
+_QUESTION_BYTES_MAX: Final = 2_048
+"""Longer questions are left out, so that a full list fits into a response."""
+_REASON_CHARS_MAX: Final = 500
+
+
+def stopped_by(host: AgentHost) -> Envelope | None:
+    """Return the message whose failure has stopped an agent, if any."""
+    if not (host.dead and host.mailbox) or (host.stop_cause is not None and host.stop_cause.full):
+        return None
+    return host.mailbox[0][0]
+
+
+class Tally:
+    """The work found so far. Without `details`, the search for a task ends at its first pending message."""
+
+    def __init__(self, tokens: Iterable[str], *, details: bool) -> None:
+        self.wanted = dict.fromkeys(tokens)
+        self.found: defaultdict[str, LocalWork] = defaultdict(LocalWork)
+        self._details = details
+
+    def add_agent(self, host: AgentHost) -> None:
+        """Count the messages, timers and dead letters of an agent in memory."""
+        # The open turn of an agent that is still waking is in the store, and is counted as a sleeping turn.
+        in_turn = host.stored is None and bool(host.turn or host.away or host.parked)
+        current = host.mailbox[0][0] if in_turn and host.mailbox else None
+        self.add_messages((message for message, _ in host.unhandled()), current)
+        for _, _, message, _ in host.timers:
+            if (work := self._work_for(message)) is not None:
+                work.counts.timers += 1
+        if not self._details:
+            return
+        if current is not None and (work := self._work_for(current)) is not None:
+            work.needs_person |= host.parked is not None
+            for question in host.questions.values():
+                if question.message_id == current.turn_id and not question.unsure:
+                    _add_question(work, host.id, question.token, question.question)
+        for letter in host.letters.all():
+            self._add_failure(host, letter.message, letter.reason)
+        if (culprit := stopped_by(host)) is not None:
+            self._add_failure(host, culprit, stop_reason(host))
+
+    def add_sleeping_turn(self, token: str, agent: str, turn: SleepingTurn) -> None:
+        """Count one task's messages at an agent that sleeps during a turn."""
+        current = turn.messages[0]
+        self.add_messages((message for message in turn.messages if message.origin == token), current)
+        if self._details and current.origin == token:
+            for question in turn.questions:
+                _add_question(self.found[token], agent, question.token, question.question)
+
+    def add_messages(self, messages: Iterable[Envelope], current: Envelope | None = None) -> None:
+        """Count unhandled messages. `current` is the one among them whose turn has started."""
+        for message in messages:
+            if not self.wanted:
+                return
+            work = self._work_for(message)
+            if work is None:
+                continue
+            if message is current:
+                work.counts.running += 1
+            else:
+                work.counts.queued += 1
+
+    def _work_for(self, message: Envelope) -> LocalWork | None:
+        token = task_of(message)
+        if token not in self.wanted:
+            return None
+        work = self.found[token]
+        if not self._details:
+            del self.wanted[token]
+            return work
+        if message.headers and not work.labels:
+            work.labels = labels_in(message.headers)
+        if starts_task(message) and len(work.roots) < TASK_ITEMS_SHOWN_MAX and message.target not in work.roots:
+            work.roots.append(message.target)
+        return work
+
+    def _add_failure(self, host: AgentHost, message: Envelope, reason: str) -> None:
+        work = self._work_for(message)
+        if work is not None:
+            work.counts.failed += 1
+            if len(work.failures) < TASK_ITEMS_SHOWN_MAX:
+                work.failures.append(TaskFailure(message.id.hex(), host.id, message.type, reason[:_REASON_CHARS_MAX]))
+
+
+def _add_question(work: LocalWork, agent: str, token: str, data: bytes) -> None:
+    work.needs_person = True
+    if len(work.questions) < TASK_ITEMS_SHOWN_MAX:
+        fits = len(data) <= _QUESTION_BYTES_MAX
+        question = shown(decode_value(data, "question")) if fits else {"left_out_bytes": len(data)}
+        work.questions.append(TaskQuestion(token, agent, question))

@@ -1,0 +1,141 @@
+"""Implements ``ctx.wait_task``: a turn waits for the end of another task, as a program does.
+
+The outcome and the deadline are recorded in the turn's replay history, so a turn that runs again sees the same. It
+still waits again for a recorded status, because a rollback may have brought the task's work back.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import re
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING, Final, cast
+
+import msgspec
+
+from participant.agents.calls.errors import CallDeadlock
+from participant.agents.steps.errors import decode_error
+from participant.runtime.execution.replay.run import run_of
+from protocol.control.tasks import TaskStatus
+from protocol.envelope import task_of
+from protocol.errors import Refused, SnapshotError
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Iterable
+
+    from participant.agents.context import Context
+    from participant.agents.hosting.host import AgentHost
+    from participant.runtime.cluster.tasks.requests import TaskRequests
+    from participant.runtime.execution.replay.operation import Operation
+    from participant.runtime.execution.turns.calls import CallRunner
+    from participant.runtime.shared.core import Core
+
+_KEY: Final = "task"
+_GENERATED_TOKEN: Final = re.compile("[0-9a-f]{32}")
+
+
+class TaskWaits:
+    """The turns of one participant that wait for tasks."""
+
+    def __init__(self, core: Core, requests: TaskRequests, calls: CallRunner) -> None:
+        self._core = core
+        self._requests = requests
+        self._calls = calls
+        self._waiting: dict[str, dict[asyncio.Future[TaskStatus], AgentHost]] = {}
+
+    def wait(self, context: Context, token: str, timeout_ns: int | None) -> Awaitable[TaskStatus]:
+        """Return an awaitable for the final status of a task."""
+        run = run_of(context)
+        lane = context.current_lane()
+        # For replay this is a durable sleep: it has no effect, and ends at some later time.
+        operation = run.begin_other(("sleep", lane.name, lane.count("sleep"), token.encode()))
+        return run.execute(operation, partial(self._recorded_wait, context, operation, token, timeout_ns))
+
+    async def _recorded_wait(
+        self, context: Context, operation: Operation, token: str, timeout_ns: int | None
+    ) -> TaskStatus:
+        run = run_of(context)
+        if (error := run.error_of(operation)) is not None:
+            operation.error = error
+            raise decode_error(error)
+        key = msgspec.msgpack.encode((_KEY, operation.position))
+        now = self._calls.time_of_day()
+        began = run.time(operation.position, now)
+        await run.persist(durable=True)
+        recorded = key in run.history.reads
+        left_ns = None if timeout_ns is None or recorded else max(0, timeout_ns - max(0, now - began))
+        # Only the history shows that a finished task has existed. It is needed for names, which can be misspelled.
+        has_history = cast("AgentHost", context.host).history is not None
+        exists = recorded or not has_history or _GENERATED_TOKEN.fullmatch(token) is not None
+        status = await self._until_finished(context, token, left_ns, exists=exists)
+        run.cancel_if_over()
+        run.history.record_read(key, msgspec.json.encode(status))
+        run.record_reply(run.history.reads[key])
+        return msgspec.json.decode(run.history.reads[key], type=TaskStatus)
+
+    async def _until_finished(self, context: Context, token: str, left_ns: int | None, *, exists: bool) -> TaskStatus:
+        future: asyncio.Future[TaskStatus] = asyncio.get_running_loop().create_future()
+        clock = self._core.clock
+        timer = None
+        if left_ns is not None:
+            timeout = TimeoutError(f"task {token!r} has not finished in time, and continues")
+            timer = clock.call_at(clock.now() + left_ns, partial(_fail, future, timeout))
+        asking = self._core.tasks.spawn(
+            self._ask(future, token, exists=exists),
+            name="wait for a task",
+            context=contextvars.Context(),
+        )
+        waiting = self._waiting.setdefault(token, {})
+        waiting[future] = cast("AgentHost", context.host)
+        run_of(context).calls.futures.append(future)  # the end of the turn cancels these
+        self._calls.task_waits[future] = context
+        self._core.wake()
+        try:
+            return await future
+        finally:
+            asking.cancel()
+            if timer is not None:
+                timer.cancel()
+            del self._calls.task_waits[future]
+            del waiting[future]
+            if not waiting:
+                del self._waiting[token]
+
+    async def _ask(self, future: asyncio.Future[TaskStatus], token: str, *, exists: bool) -> None:
+        try:
+            status = await self._requests.send(token, "wait", None, exists=exists)
+        except SnapshotError as error:
+            # Any other error means that the participant is ending. The turn is then abandoned, and must not fail.
+            if isinstance(error, Refused) and error.code == "no-task":
+                _fail(future, error)
+        else:
+            if not future.done():
+                future.set_result(status)
+
+    async def check_now(self) -> None:
+        """Return once the waits for tasks that have finished by now have ended. For `testing.Cluster`."""
+
+        async def check(token: str) -> None:
+            with suppress(Refused):  # an unknown task ends its waits, too
+                if not (await self._requests.send(token, "status", None)).finished:
+                    return
+            if token in self._waiting:
+                await asyncio.wait(self._waiting[token])
+
+        await asyncio.gather(*map(check, self._waiting))
+
+    def break_deadlocks(self, tokens: Iterable[str]) -> None:
+        """Fail each wait for a task that needs the waiting agent, which handles nothing else meanwhile."""
+        for token in tokens:
+            for future, host in self._waiting.get(token, {}).items():
+                message = next((queued for queued, _ in host.unhandled() if task_of(queued) == token), None)
+                if message is not None:
+                    problem = f"{host.id} waits for task {token!r}, whose {message.type} waits for {host.id}"
+                    _fail(future, CallDeadlock(f"{problem}. Send that message to another agent, or with task=True"))
+
+
+def _fail(future: asyncio.Future[TaskStatus], error: Exception) -> None:
+    if not future.done():
+        future.set_exception(error)

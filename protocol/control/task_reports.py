@@ -1,0 +1,35 @@
+"""A participant's response to `protocol.control.operator_requests.ProbeTasks`."""
+
+from __future__ import annotations
+
+import msgspec
+
+from protocol.control.tasks import TaskCounts, TaskFailure, TaskQuestion
+
+
+class LocalWork(msgspec.Struct, kw_only=True, omit_defaults=True):
+    """What one participant has of one task."""
+
+    counts: TaskCounts = msgspec.field(default_factory=TaskCounts)
+    needs_person: bool = False
+    """A turn waits for an answer, or for a decision about a step."""
+    has_input: bool = False
+    """An agent here has received an input whose idempotency key is the task's token."""
+    roots: list[str] = []
+    """Agents that still have the message which started the task."""
+    labels: dict[str, str] = {}
+    questions: list[TaskQuestion] = []
+    failures: list[TaskFailure] = []
+
+
+class TaskReport(msgspec.Struct, kw_only=True, omit_defaults=True):
+    """What one participant has of the requested tasks. Agents keep running while it is collected."""
+
+    tasks: dict[str, LocalWork] = {}
+    sending: bool = False
+    """Messages of any task may be in flight from this participant."""
+    settled: bool = False
+    """`ProbeTasks.agent` is here, has no message of the tasks, and its turns are durable."""
+    retried: int = 0
+    durable: bool = True
+    """Whether the retries survive a crash."""

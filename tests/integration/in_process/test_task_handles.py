@@ -1,0 +1,315 @@
+"""Task handles on two participants: waiting, pausing, cancelling and retrying, with both durabilities."""
+
+import asyncio
+from collections import Counter
+
+import msgspec
+import pytest
+
+from participant import Agent, CallDeadlock, Context, DeadLetter, Stop, current, handler, value
+from participant.agents.steps.nested import hold_sends, release_sends
+from participant.testing import Cluster
+from protocol.errors import LocalProtocolError, Refused
+from tests.waiting import until
+
+DOCS = 6
+
+
+class World:
+    """What the steps have done, and the switches that they obey."""
+
+    def __init__(self):
+        self.done = Counter()
+        self.model = asyncio.Event()
+        self.broken = True
+        self.seen = []
+
+
+world = World()
+
+
+class Job(msgspec.Struct):
+    way: str
+    count: int = DOCS
+    kind: str = "doc"
+
+
+async def act(what: str) -> None:
+    world.done[what] += 1
+
+
+async def think() -> None:
+    world.done["think"] += 1
+    await world.model.wait()
+
+
+async def think_and_publish() -> None:
+    await current().step(think, repeatable=True)
+    await current().step(act, "publish")
+
+
+class Doc(Agent, kind="doc"):
+    failure = DeadLetter()
+
+    @handler
+    async def on_job(self, ctx: Context, job: Job) -> None:
+        world.seen.append((ctx.origin, dict(ctx.headers)))
+        match job.way:
+            case "think":
+                await think_and_publish()
+            case "nested":
+                await ctx.step(think_and_publish, idempotent=True)
+            case "call":
+                await ctx.call(f"{self.id}-aide", Job("think"), timeout=30)
+            case "timer":
+                ctx.after(600, Job("publish"))
+            case "schedule":
+                ctx.every(600, Job("tick"))
+            case "ask":
+                await ctx.ask("publish?")
+                await ctx.step(act, "publish")
+            case "report":
+                ctx.send(ctx.source, Job("nothing", 0))
+            case "fail" if world.broken:
+                raise LookupError("no such document")
+            case "book":
+                try:
+                    await ctx.step(act, "book")
+                    await ctx.sleep(3000)
+                except asyncio.CancelledError:
+                    if not ctx.cancelled:
+                        raise
+                    await ctx.call("doc/bank", Job("refund"))
+                    ctx.send("doc/mail", Job("apologize"))
+            case way:
+                await ctx.step(act, way)
+
+
+class Strict(Doc, kind="strict"):
+    failure = Stop()
+
+
+class Batch(Agent, kind="batch"):
+    @handler
+    def on_job(self, ctx: Context, job: Job) -> None:
+        for number in range(job.count):
+            ctx.send(f"{job.kind}/{number}", job)
+
+
+async def start_inside() -> list:
+    held = hold_sends(current())
+    return [current().send("batch/1", Job("publish"), labels={"tenant": "south"}), held]
+
+
+class Boss(Agent, kind="boss"):
+    child = value(str, default="")
+    outcome = value(str, default="")
+
+    @handler
+    async def on_job(self, ctx: Context, job: Job) -> None:
+        if not job.count:
+            return
+        try:
+            if not ctx.committed:
+                if job.way == "inside":
+                    self.child, held = await ctx.step(start_inside, idempotent=True)
+                    release_sends(ctx, held)
+                else:
+                    target = "doc/0" if job.way == "report" else "batch/1"
+                    self.child = ctx.send(target, job, labels={"tenant": "south"})
+                if job.way != "hasty":
+                    await ctx.commit()
+            status = await ctx.wait_task(self.child, timeout=1000)
+            self.outcome = f"{status.state} after {world.done['publish']}"
+        except (TimeoutError, CallDeadlock, LocalProtocolError) as error:
+            self.outcome = type(error).__name__
+
+
+@pytest.fixture(params=["epoch", "turn"])
+async def cluster(request, tmp_path):
+    world.__init__()
+    hosts = [Batch, Doc, Strict, Boss]
+    async with Cluster([], [], hosts=hosts, local=str(tmp_path), durability=request.param, idle_after=20) as cluster:
+        cluster.is_logged = request.param == "turn"
+        yield cluster
+
+
+one_durability = pytest.mark.parametrize("cluster", ["turn"], indirect=True)
+
+
+async def start(cluster, way, token="job", **fields):
+    await cluster.send("batch/1", Job(way, **fields), token=token, labels={"tenant": "north"})
+    return cluster.task(token)
+
+
+async def thinking(cluster, way="think"):
+    job = await start(cluster, way)
+    await until(lambda: world.done["think"] == DOCS)
+    return job
+
+
+async def restart(cluster, epoch):
+    await cluster.crash("p2")
+    await (cluster.resume() if cluster.is_logged else cluster.restore(epoch))
+    await cluster.idle()
+
+
+async def fall_asleep(cluster):
+    for _ in range(3):
+        await cluster.advance(30)
+        await cluster.epoch()
+    assert cluster.statistics()["agents_asleep"] == DOCS + 1
+
+
+async def test_wait_returns_when_the_last_message_is_handled(cluster):
+    job = await thinking(cluster)
+    status = await job.status()
+    assert (status.state, status.finished, status.counts.running) == ("running", False, DOCS)
+    assert status.labels == {"tenant": "north"}
+    with pytest.raises(TimeoutError, match=f"{DOCS} running"):
+        await job.wait(0.1)
+    world.model.set()
+    status = await job.wait()
+    assert (status.state, status.finished, world.done["publish"]) == ("done", True, DOCS)
+    assert (await job.cancel()).state == "done"
+
+
+@one_durability
+async def test_an_unknown_token_is_not_a_finished_task(cluster):
+    job = cluster.task("misspelled")
+    for action in (job.status, job.wait, job.cancel, cluster.participants["p1"].task("misspelled").wait):
+        with pytest.raises(Refused, match="there is no task"):
+            await action()
+
+
+@one_durability
+async def test_a_timer_keeps_its_task_running_and_its_agent_stays_asleep(cluster):
+    job = await start(cluster, "timer")
+    await fall_asleep(cluster)
+    status = await job.status()
+    assert (status.finished, status.counts.timers) == (False, DOCS)
+    assert cluster.statistics()["agents_asleep"] == DOCS + 1
+    await job.wait()
+    assert world.done["publish"] == DOCS
+
+
+@one_durability
+async def test_a_schedule_does_not_keep_its_task_running(cluster):
+    assert (await (await start(cluster, "schedule")).wait(60)).state == "done"
+
+
+@pytest.mark.parametrize("way", ["think", "nested", "call"])
+async def test_a_pause_stops_at_the_next_step_and_survives_a_crash(cluster, way):
+    before = await cluster.epoch()
+    job = await thinking(cluster, way)
+    assert (await job.pause()).state == "paused"
+    world.model.set()
+    await cluster.advance(100)  # longer than the timeout of the calls
+    await restart(cluster, before)
+    assert world.done["publish"] == 0
+    await job.resume()
+    assert (await job.wait()).state == "done"
+    assert world.done == {"think": DOCS, "publish": DOCS}
+
+
+async def test_other_tasks_overtake_paused_messages(cluster):
+    job = await start(cluster, "timer")
+    await cluster.idle()
+    await job.pause()
+    await cluster.advance(700)
+    for token in ("second", "third"):
+        assert (await (await start(cluster, "other", token)).wait()).state == "done"
+    await restart(cluster, await cluster.epoch())
+    assert world.done == {"other": 2 * DOCS}
+    assert (await job.status()).counts.queued == DOCS
+    await job.resume()
+    await job.wait()
+    assert world.done["publish"] == DOCS
+
+
+@one_durability
+@pytest.mark.parametrize("way", ["think", "nested", "call"])
+@pytest.mark.parametrize("paused", [False, True])
+async def test_no_step_starts_after_a_cancellation_even_after_a_restore(cluster, way, paused):
+    job = await thinking(cluster, way)
+    before = await cluster.epoch()
+    if paused:
+        await job.pause()
+        world.model.set()
+        await cluster.idle()
+    assert (await job.cancel()).state == "cancelled"
+    world.model.set()
+    await job.wait()
+    await cluster.restore(before)
+    assert (await job.wait()).state == "cancelled"
+    assert world.done["publish"] == 0
+    assert not cluster.dead_letters
+    with pytest.raises(Refused, match="is cancelled"):
+        await job.resume()
+
+
+@pytest.mark.parametrize("way", ["timer", "ask"])
+async def test_a_cancellation_reaches_sleeping_agents(cluster, way):
+    job = await start(cluster, way)
+    await fall_asleep(cluster)
+    before = await cluster.epoch()
+    assert len((await job.status()).questions) == (DOCS if way == "ask" else 0)
+    await job.cancel()
+    await job.wait(60)
+    await restart(cluster, before)
+    await job.wait(60)
+    await cluster.advance(700)
+    assert not world.done
+    assert not cluster.questions()
+
+
+async def test_the_cleanup_of_a_cancelled_task_reaches_other_agents(cluster):
+    job = await start(cluster, "book")
+    await cluster.idle()
+    await job.cancel()
+    await job.wait()
+    assert world.done == {"book": DOCS, "refund": DOCS, "apologize": DOCS}
+    assert world.seen[-1] == ("job", {"cleancut.label.tenant": "north"})
+
+
+@pytest.mark.parametrize("kind", ["doc", "strict"])
+async def test_a_retry_takes_only_the_failures_of_its_task(cluster, kind):
+    job = await start(cluster, "fail", kind=kind)
+    other = await start(cluster, "fail", "other", count=1)
+    await cluster.idle()
+    status = await job.status()
+    assert (status.state, status.finished, status.counts.failed) == ("failed", kind == "doc", DOCS)
+    assert "no such document" in status.failures[0].reason
+    world.broken = False
+    assert await job.retry_failed() == DOCS
+    assert (await job.wait()).state == "done"
+    assert (await other.wait()).state == "failed"
+
+
+async def test_an_agent_waits_for_its_own_new_task_across_a_crash(cluster):
+    await cluster.send("boss/1", Job("timer"), token="parent", headers={"user": "ann"})
+    await cluster.idle()
+    epoch = await cluster.epoch()
+    await cluster.crash("p1")
+    await restart(cluster, epoch)
+    await cluster.task("parent").wait()
+    boss = cluster["boss/1"]
+    assert boss.outcome == f"done after {DOCS}"
+    assert world.seen[-1] == (boss.child, {"cleancut.label.tenant": "south"})
+
+
+@one_durability
+@pytest.mark.parametrize(
+    ("way", "outcome"),
+    [
+        ("inside", f"done after {DOCS}"),
+        ("fail", "failed after 0"),
+        ("ask", "TimeoutError"),
+        ("report", "CallDeadlock"),
+        ("hasty", "LocalProtocolError"),
+    ],
+)
+async def test_how_the_wait_of_an_agent_ends(cluster, way, outcome):
+    await cluster.send("boss/1", Job(way))
+    await cluster.advance(1100)
+    assert cluster["boss/1"].outcome == outcome
