@@ -9,9 +9,9 @@ from coordinator.policy import PolicySettings
 from coordinator.runtime.participants.inputs import WAITING_BYTES_MAX, WAITING_MAX
 from participant.agents.context import OUTPUTS_MAX, SENDS_MAX
 from participant.agents.failures.deaths import CRASHED, KILLED, UNKNOWN
-from participant.logs.inputs import MARKS_KEPT, TOKEN_BLOCKS_MAX, TOKEN_CHARS_MAX, TOKENS_KEPT, TOKENS_PER_BLOCK
+from participant.logs.inputs import MARKS_KEPT, TOKEN_BLOCKS_MAX, TOKENS_KEPT, TOKENS_PER_BLOCK
 from protocol import limits
-from protocol.limits import MIB
+from protocol.limits import MIB, TOKEN_CHARS_MAX
 
 DOCS = Path(__file__).parents[2] / "docs"
 SECOND = 1_000_000_000

@@ -48,7 +48,7 @@ async def think_and_publish() -> None:
     await current().step(act, "publish")
 
 
-class Doc(Agent, kind="doc"):
+class Doc(Agent, kind="doc", sleeps_while_waiting=True):
     failure = DeadLetter()
 
     @handler

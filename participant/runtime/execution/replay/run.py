@@ -488,6 +488,13 @@ class Run:
             or not self.sequencer.unseen()
         )
 
+    def outruns_cancellation(self, operation: Operation) -> bool:
+        """Whether this new nested step would start between the request for a cancellation and its delivery."""
+        cancellation = self.top.cancellation
+        if cancellation is None or cancellation.seen or not self._context.within:
+            return False
+        return not (self.holds(operation) or self.has_ended(operation) or self._catches_up(operation.call))
+
     async def hold(self, operation: Operation) -> None:
         """Wait until the call is cancelled, or until the handler cannot continue without it."""
         if (enclosing := self._enclosing()) is not None:

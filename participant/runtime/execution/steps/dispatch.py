@@ -401,10 +401,19 @@ class Dispatcher:
             slot = None
             if existing is None and (self._gate.drains or self._gate.controls or call.needs_thread):
                 slot = await self._gate.admit(context, calls, call)
-                if do.token in self._running.by_token or (run.top.cancellation and run.holds(state.operation)):
+                too_early = self._gate.controls is not None and run.outruns_cancellation(state.operation)
+                if (
+                    too_early
+                    or do.token in self._running.by_token
+                    or (run.top.cancellation and run.holds(state.operation))
+                ):
                     # During the wait, a call with the same key has started the step, or the turn was cancelled.
                     if slot is not None:
                         slot.release()
+                    if too_early:
+                        # A paused step leaves the gate so that its turn can be cancelled, not in order to start.
+                        await run.top.stall(state.operation, lambda: context.cancelled)
+                        run.cancel_if_over()
                     state.facts = state.facts or self._new_facts(state)
                     return
             step, ended = self._begin_or_join(state, call, do, existing, slot)
