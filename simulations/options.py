@@ -69,6 +69,7 @@ OPT_IN_WORKLOADS: Final = (
     "rules",
     "rota",
     "waiters",
+    "tasks",
     "undo",
     "left-out",
     "routine",

@@ -59,6 +59,7 @@ def simulate() -> None:
             "rules",
             "rota",
             "waiters",
+            "tasks",
             "undo",
             "left-out",
             "routine",

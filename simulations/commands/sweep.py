@@ -74,6 +74,7 @@ class SeedRange(click.ParamType[range]):
             "rules",
             "rota",
             "waiters",
+            "tasks",
             "undo",
             "left-out",
             "routine",

@@ -31,6 +31,7 @@ from simulations.mutants.execution import one_turn
 from simulations.mutants.execution import replay as at_same_way
 from simulations.mutants.execution import schedules as at_schedules
 from simulations.mutants.execution import sleep as at_sleep
+from simulations.mutants.execution import tasks as at_tasks
 from simulations.mutants.execution import turns as at_turns
 from simulations.mutants.execution import undo as at_undo
 from simulations.mutants.execution import waiting as at_waiting
@@ -1096,6 +1097,10 @@ MUTANTS: Final[dict[str, Mutant]] = {
     **{
         name: Mutant(what=what, patch=patch, blind=False, workload="left-out")
         for name, (what, patch) in at_left_out.BUGS.items()
+    },
+    **{
+        name: Mutant(what=what, patch=patch, blind=False, workload="tasks")
+        for name, (what, patch) in at_tasks.BUGS.items()
     },
     **{
         name: Mutant(what=what, patch=patch, blind=False, workload="undo")

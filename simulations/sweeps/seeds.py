@@ -25,6 +25,7 @@ from simulations.faults.replay import generate_replay
 from simulations.faults.routine import generate_routine
 from simulations.faults.ruled import generate_rules
 from simulations.faults.swarm import generate_faults, generate_rota, generate_swarm_run
+from simulations.faults.tasks import generate_tasks
 from simulations.faults.undo import generate_undo
 from simulations.faults.waiters import generate_waiters
 from simulations.mutants.catalog import MUTANTS
@@ -52,6 +53,7 @@ _DRAWS: Final[dict[str, Callable[[int], Run]]] = {
     "rules": generate_rules,
     "rota": generate_rota,
     "waiters": generate_waiters,
+    "tasks": generate_tasks,
     "undo": generate_undo,
     "left-out": generate_left_out,
     "routine": generate_routine,

@@ -26,6 +26,7 @@ from simulations.workloads.rota import Rota
 from simulations.workloads.routine.workload import Routine
 from simulations.workloads.ruled import Ruled
 from simulations.workloads.sub_agents import SubAgents
+from simulations.workloads.tasks import Tasks
 from simulations.workloads.token_retries import TokenRetries
 from simulations.workloads.undo import Undoing
 from simulations.workloads.waiters import Waiters
@@ -76,6 +77,7 @@ _KINDS: Final[dict[str, type[Workload]]] = {
     "rules": Ruled,
     "rota": Rota,
     "waiters": Waiters,
+    "tasks": Tasks,
     "undo": Undoing,
     "left-out": LeavingOut,
     "routine": Routine,

@@ -1,0 +1,87 @@
+"""The oracle of task handles: a wait never returns early (I95), and a paused or cancelled task starts no step (I96).
+
+It finds a task's messages in the simulator's own record of channels and agents, and recognizes them by the name that
+the workload puts into each body. So it relies neither on epochs nor on the product's propagation of tokens.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from participant.agents.hosting.host import decode_envelope
+from simulations.world.violations import Violation
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from protocol.control.tasks import TaskStatus
+    from protocol.envelope import Envelope
+    from simulations.cluster.cluster import SimulatedCluster
+
+
+class TaskOracle:
+    """The tasks of one run. Violations are collected, because the product would catch them inside a handler."""
+
+    def __init__(self, cluster: SimulatedCluster) -> None:
+        self._cluster = cluster
+        self.expected: dict[str, int] = {}
+        """Task -> the number of steps that it has when it runs to its end."""
+        self.stopped: dict[str, object] = {}
+        """Tasks whose pause or cancellation all members have acknowledged -> an identity of that request."""
+        self.may_be_cancelled: set[str] = set()
+        self.last_step_epoch = 0
+        """The newest epoch of its participant when the latest step returned."""
+        self._steps: defaultdict[str, set[int]] = defaultdict(set)
+        self._finished: set[tuple[str, int]] = set()
+        self._violations: list[Violation] = []
+
+    def turn_started(self, task: str, incarnation: int) -> None:
+        """Check a handler that starts for a task."""
+        if (task, incarnation) in self._finished:
+            self.fail("I95", f"a turn of {task} starts after a wait for it has returned")
+
+    def step_started(self, task: str, number: int, stopped_by: object) -> None:
+        """Check a step. `stopped_by` is the task's entry in `stopped` when its handler asked for the step."""
+        is_new = number not in self._steps[task]
+        self._steps[task].add(number)
+        if is_new and stopped_by is not None and self.stopped.get(task) is stopped_by:
+            self.fail("I96", f"step {number} of {task} starts while the task is paused or cancelled")
+
+    def wait_returned(self, status: TaskStatus, incarnation: int) -> None:
+        """Check the result of a wait in this incarnation."""
+        task = status.token
+        self._finished.add((task, incarnation))
+        self._cluster.probes.hit("task.ended_on_epoch" if status.epoch else "task.ended_locally")
+        for place, message in self._messages(incarnation):
+            body = msgspec.msgpack.decode(message.body) if message.version else None
+            if isinstance(body, dict) and body.get("task") == task:
+                self.fail("I95", f"a wait for {task} has returned, and one of its messages is {place}")
+        if status.state == "cancelled" and task in self.may_be_cancelled:
+            return
+        if status.state != "done" or len(self._steps[task]) != self.expected[task]:
+            self.fail("I95", f"{task} is {status.state} after {len(self._steps[task])} of {self.expected[task]} steps")
+
+    def _messages(self, incarnation: int) -> Iterator[tuple[str, Envelope]]:
+        truth = self._cluster.ghost
+        for stream in truth.streams.values():
+            if stream.incarnation == incarnation:
+                yield from ((f"in channel {stream}", decode_envelope(data)) for data in stream.sent[stream.delivered :])
+        for process in self._cluster.lives.values():
+            if not process.member or process.ghost.incarnation != incarnation or process.ghost.superseded:
+                continue
+            yield from ((f"held at {process.name}", decode_envelope(data)) for _, data in process.ghost.unrouted)
+            for host in process.ghost.sleep.hosts():
+                yield from ((f"in the mailbox of {host.id}", message) for message, _ in host.unhandled())
+                yield from ((f"in a timer of {host.id}", timer[2]) for timer in host.timers)
+
+    def fail(self, invariant: str, text: str) -> None:
+        """Record a violation."""
+        self._violations.append(Violation(invariant, text))
+
+    def raise_deferred(self) -> None:
+        """Raise the first violation, if there is one."""
+        if self._violations:
+            raise self._violations[0]
