@@ -47,6 +47,7 @@ if TYPE_CHECKING:
         StepUndecided as StepUndecided,
     )
     from participant.agents.streaming import Missed as Missed, Restarted as Restarted, Words as Words
+    from participant.agents.steps.limit import Limit as Limit, limited as limited
     from participant.agents.steps.usage import report_usage as report_usage
     from participant.runtime.api.calling.stream import Stream as Stream
     from participant.runtime.api.calling.task_handle import TaskHandle as TaskHandle
@@ -160,6 +161,7 @@ else:
                 "StepInDoubt",
                 "TurnDiverged",
             ),
+            "participant.agents.steps.limit": ("Limit", "limited"),
             "participant.agents.steps.usage": ("report_usage",),
             "participant.hooks": ("Hook", "StepInfo", "ThreadInfo", "TurnInfo", "WaitInfo"),
             "participant.rules.cut": ("EpochView",),

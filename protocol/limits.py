@@ -578,3 +578,14 @@ UNDO_PAUSES: Final = (0.05, 0.25, 0.7, 2.0)
 """Delays, in seconds, between an undo's polls of a busy agent, which may just be finishing a cancelled call."""
 COPY_BYTES_MAX: Final = MESSAGE_BYTES_MAX - 4 * MIB
 """The fields of a copy travel in one message. Its files do not."""
+
+PERMIT_LEASE_NS: Final = 2_000_000_000
+"""How long after sending a report that the leader answers a worker may start limited steps. Far above a round trip."""
+PERMIT_EXPIRY_NS: Final = 3_500_000_000
+"""How long a leader waits out such a lease. It adds the 1.2 s for which a replaced Raft leader may still renew one."""
+PERMIT_ACK_NS: Final = 500_000_000
+"""A worker that leaves a grant unacknowledged for this long gets no more permits until it answers."""
+PERMITS_REMEMBERED_MAX: Final = 10_000
+"""Finished permits that a worker keeps for the next leader. At a higher rate, the even pace alone is exact enough."""
+LIMITS_MAX: Final = 256
+"""Limits that one worker can use. Each has a ledger record and metrics, so tenants belong into ``per=``."""

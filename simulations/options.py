@@ -68,6 +68,7 @@ OPT_IN_WORKLOADS: Final = (
     "one-url",
     "rules",
     "rota",
+    "limits",
     "waiters",
     "tasks",
     "undo",

@@ -19,6 +19,7 @@ from cleancut.adapters.values import is_user_defined
 from participant import Backoff, Codec, Context, Rejected, Restarted, Retry, current
 from participant.agents.failures.retry_after import errors_in, retry_after_ns
 from participant.agents.replay.lanes import ONE_LANE
+from participant.agents.steps.limit import Limit, limited_by
 from participant.agents.steps.rules import INNER
 from participant.state.fields import TURN_CONTEXT
 from protocol.errors import SnapshotError
@@ -174,6 +175,8 @@ async def model_step(
     name: str = "model",
     codec: Codec | None = None,
     retry: Retry | None = RETRY,
+    limit: Limit | None = None,
+    tokens: int = 0,
 ) -> T:
     """Make a request to a model as a `repeatable` step of the current turn.
 
@@ -190,12 +193,15 @@ async def model_step(
         retry: The policy for outages. The backoff is never shorter than the server requests. After the last attempt the
             client's error is raised. Adapters pass None for one attempt, no timeout, and always the client's own
             error, which `verdict` classifies if it ends the run.
+        limit: Each attempt waits for a permit of this limit.
+        tokens: An estimate of the request's tokens, as for `cleancut.limited`.
 
     Raises:
         Rejected: The model refused the request (see `refusal`). Let it propagate to the caller.
     """
     ctx = current()
     work = _Request(request, name, codec, retry, asked, about)
+    work.__cleancut_limit__ = None if limit is None else limited_by(limit, tokens)
     with work.own_errors():
         return cast("T", await awaited(ctx.step, work.awaiting, _about(ctx, about), **work.settings))
 
@@ -208,9 +214,12 @@ def model_step_blocking(
     name: str = "model",
     codec: Codec | None = None,
     retry: Retry | None = RETRY,
+    limit: Limit | None = None,
+    tokens: int = 0,
 ) -> T:
     """`model_step` for a thread and a plain function."""
     ctx = current()
     work = _Request(request, name, codec, retry, asked, about)
+    work.__cleancut_limit__ = None if limit is None else limited_by(limit, tokens)
     with work.own_errors():
         return cast("T", ctx.blocking.step(work.blocking, _about(ctx, about), **work.settings))

@@ -24,6 +24,7 @@ from typing import Any, Final, Literal, TypeAlias, TypeVar, cast, get_args, over
 import msgspec
 
 from cleancut.adapters.inputs import input_of, stay_awake_in_step
+from cleancut.adapters.limits import tool_limit
 from cleancut.adapters.messages import Say
 from cleancut.adapters.models import noted_failure
 from cleancut.adapters.resumable_tools import SafeSection, record, record_blocking
@@ -32,6 +33,7 @@ from cleancut.adapters.turns import Work, awaited, in_turn, setting
 from participant import CallFailed, CallTimeout, Codec, NotDone, Rejected, current
 from participant.agents.failures.retry_after import errors_in
 from participant.agents.steps.arguments import values_bound_to
+from participant.agents.steps.limit import Limited
 from participant.agents.steps.rules import PLAIN, Parking, WithSteps, is_async
 from participant.effects.entries import shown_arguments
 from participant.state.fields import TURN_CONTEXT
@@ -90,6 +92,8 @@ class ToolRules:
         given = cut_off if isinstance(cut_off, Mapping) else {"*": cut_off}
         self.declared = {name: _checked(rule) for name, rule in given.items()}
         """The rules that the program has given, by tool name."""
+        self.limited: dict[str, Limited | None] = {}
+        """The marks that `of` has found on `cleancut.limited` functions, by tool name."""
 
     def of(self, name: str, function: object = None, *, harmless: bool = False, hints: object = None) -> CutOff:
         """Return a tool's rule. Pass it to `tool_step` unchanged.
@@ -101,6 +105,8 @@ class ToolRules:
             harmless: The framework knows that the tool can be repeated, as with a handoff.
             hints: The tool's MCP annotations, as a dict or an object. A read-only or idempotent tool is harmless.
         """
+        if function is not None:
+            self.limited[name] = getattr(function, "__cleancut_limit__", None)
         if getattr(function, MADE_OF_STEPS, False):
             return "repeat"
         annotations = hints if isinstance(hints, Mapping) else getattr(hints, "__dict__", {})
@@ -173,6 +179,7 @@ class _Call(Work):
         self._name = name
         self._cut_off = cut_off
         self._rules = rules or _RULES.get() or ToolRules()
+        self.__cleancut_limit__ = tool_limit(name, self._rules.limited.get(name))
         self._stretch = SafeSection(name, getattr(cut_off, "reading", None))
         _load_adapters()
 
@@ -403,6 +410,8 @@ def once(function: Any = None, /, *, cut_off: CutOff = "doubt", ignore: tuple[st
             topic = input_of(plain_arguments, whole=True).topic
             stay_awake_in_step()
         work = Work(functools.partial(function, *arguments, **keywords), tuple(objects), function, topic=topic)
+        if (limited := getattr(function, "__cleancut_limit__", None)) is not None:
+            work.__cleancut_limit__ = Limited(*limited.demand(function, arguments, keywords))
         if earlier:
             work.__cleancut_earlier_arguments__ = (plain_arguments | earlier,)
         return work, plain_arguments

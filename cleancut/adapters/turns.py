@@ -11,6 +11,7 @@ from contextvars import ContextVar
 from typing import Any, TypeVar, cast
 
 from participant import BlockingContext, Context, current
+from participant.agents.steps.limit import Limited
 from participant.state.fields import TURN_CONTEXT
 
 T = TypeVar("T")
@@ -62,6 +63,8 @@ class Work:
 
     __cleancut_catches_up__ = True
     """See `participant.runtime.execution.replay.cancellation`."""
+    __cleancut_limit__: Limited | None = None
+    """The limit of which the step needs a permit."""
     __cleancut_earlier_arguments__: tuple[object, ...] | None = None
     """The step's arguments as release 0.3.0 recorded them, if they differ."""
 

@@ -43,6 +43,7 @@ from cleancut.adapters import (
     verdict,
     watch_model_calls,
 )
+from cleancut.adapters.limits import with_limits
 from cleancut.adapters.pinned import program_of
 from cleancut.adapters.settings import Configure, options_for
 from cleancut.adapters.transcript import Answer
@@ -62,7 +63,7 @@ from cleancut.langgraph.threads import Find, Key, Rows, Saved, Thread, Write
 from cleancut.langgraph.tuples import with_lists
 from cleancut.langgraph.values import Values, ref_of
 from cleancut.langgraph.writes import can_save, check_targets
-from participant import Context, Rejected, handler, keyed, message, value
+from participant import Context, Limit, Rejected, handler, keyed, message, value
 from participant.agents.steps.interruptions import Interruptions
 from participant.state.warn_once import warn_once
 from participant.state.workspace import Folder, as_field
@@ -472,6 +473,7 @@ def kind(
     history: bool | Callable[[str], str] = True,
     workspace: Folder | None = None,
     undo: int = 0,
+    limits: Mapping[str, Limit] | None = None,
     configure: Configure | None = None,
     stream: bool = True,
     question: Callable[[Interrupt], Any] | None = None,
@@ -493,6 +495,7 @@ def kind(
         workspace: A folder per conversation, such as ``"./projects/{name}"``, whose content is saved as state. Tools
             find it with `cleancut.current_workspace`. It may also be a `cleancut.workspace`.
         undo: How many of its latest messages a conversation can undo, to edit one or to regenerate its reply.
+        limits: The `cleancut.Limit` of its model requests, under ``"model"``, and those of its tools, by name.
         configure: Takes the turn's ``ctx`` and the settings of a `SayWith`, and returns options for that message:
             ``context`` replaces the kind's, and ``config`` is merged into the kind's.
         stream: Whether to request streams from models, and send their text and tool calls to listeners.
@@ -541,4 +544,4 @@ def kind(
         async def on_run(self, ctx: Context, run: Run) -> Any:
             return plain(await self.run(ctx, run.input, **await run_options(ctx, None, run.context)))
 
-    return Graph
+    return with_limits(Graph, limits)

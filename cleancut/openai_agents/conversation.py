@@ -13,6 +13,7 @@ from typing import Any, Final, Union, cast
 import agents
 
 from cleancut.adapters import NOT_MADE, UNKNOWN, Answer, Conversation, CutOff, Say, ToolRules, in_turn, refusal, verdict
+from cleancut.adapters.limits import with_limits
 from cleancut.adapters.models import noted_failure
 from cleancut.adapters.pinned import program_of
 from cleancut.adapters.recording.clients import watch_model_calls
@@ -23,7 +24,7 @@ from cleancut.openai_agents.items import message_of, output_for, waits
 from cleancut.openai_agents.listing import list_team
 from cleancut.openai_agents.pinned import FRAMEWORK
 from cleancut.openai_agents.steps import RUN, Run, check, team
-from participant import Agent, Context, handler, keyed, value
+from participant import Agent, Context, Limit, handler, keyed, value
 from participant.agents.steps.interruptions import Interruptions
 from participant.state.warn_once import warn_once
 from participant.state.workspace import Folder, as_field
@@ -112,6 +113,7 @@ def kind(
     history: bool | Callable[[str], str] = True,
     workspace: Folder | None = None,
     undo: int = 0,
+    limits: Mapping[str, Limit] | None = None,
     **options: Any,
 ) -> type[Agent]:
     """Return an agent class for ``Participant(hosts=[...])``. Each agent is a conversation with `Say` and `History`.
@@ -130,6 +132,7 @@ def kind(
         workspace: A folder per conversation, such as ``"./projects/{name}"``, whose content is saved as state. Tools
             find it with `cleancut.current_workspace`. It may also be a `cleancut.workspace`.
         undo: How many of its latest messages a conversation can undo, to edit one or to regenerate its reply.
+        limits: The `cleancut.Limit` of its model requests, under ``"model"``, and those of its tools, by name.
         options: ``max_turns``, ``hooks``, ``run_config`` and ``error_handlers`` of `Runner.run`.
 
     Raises:
@@ -247,4 +250,4 @@ def kind(
         for output in output_types
     )
     Kind.on_say.__annotations__["return"] = Union[(object, *filter(None, outputs))]
-    return Kind
+    return with_limits(Kind, limits)

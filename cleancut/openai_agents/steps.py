@@ -30,6 +30,7 @@ from openai.types.responses import Response
 from cleancut import adapters
 from cleancut.adapters import UNKNOWN, Line, Shown, ToolRules, current_transcript, in_turn
 from cleancut.adapters.inputs import Naming
+from cleancut.adapters.limits import model_limit
 from cleancut.adapters.models import can_stream, in_client
 from cleancut.adapters.nested import nested_runs, own_transcript
 from cleancut.adapters.recording.shown import asked
@@ -297,7 +298,11 @@ class _Model:
         # Name the lane (the task's identity on replay). The runner's task order changes if a deploy adds a tool.
         with current().lane(f"model of {self._agent.name}{run.name}"):
             record = await adapters.model_step(
-                recorded, about=hashlib.sha256(identity.encode()).hexdigest(), asked=asked(given), retry=None
+                recorded,
+                about=hashlib.sha256(identity.encode()).hexdigest(),
+                asked=asked(given),
+                retry=None,
+                **model_limit(given),
             )
         # The runner looks up calls in this list. A tool that a deploy has removed may still have a recorded result.
         given["tools"].extend(

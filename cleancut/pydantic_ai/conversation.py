@@ -14,6 +14,7 @@ import pydantic_ai as ai
 from pydantic_ai.agent import AbstractAgent
 
 from cleancut.adapters import NOT_MADE, Answer, Attachment, Conversation, CutOff, Say, ToolRules, verdict
+from cleancut.adapters.limits import with_limits
 from cleancut.adapters.pinned import program_of
 from cleancut.adapters.recording.clients import watch_model_calls
 from cleancut.adapters.settings import Configure, options_for
@@ -24,7 +25,7 @@ from cleancut.pydantic_ai.listing import list_toolsets
 from cleancut.pydantic_ai.memory import Memory
 from cleancut.pydantic_ai.pinned import FRAMEWORK
 from cleancut.pydantic_ai.steps import SHARED
-from participant import Agent, Context, handler, keyed, value
+from participant import Agent, Context, Limit, handler, keyed, value
 from participant.agents.steps.interruptions import Interruptions
 from participant.state.workspace import Folder, as_field
 
@@ -89,6 +90,7 @@ def kind(
     history: bool | Callable[[str], str] = True,
     workspace: Folder | None = None,
     undo: int = 0,
+    limits: Mapping[str, Limit] | None = None,
     **run: Any,
 ) -> type[Agent]:
     """Return an agent class for ``Participant(hosts=[...])``. Each agent is a conversation with `Say` and `History`.
@@ -107,6 +109,7 @@ def kind(
         workspace: A folder per conversation, such as ``"./projects/{name}"``, whose content is saved as state. Tools
             find it with `cleancut.current_workspace`. It may also be a `cleancut.workspace`.
         undo: How many of its latest messages a conversation can undo, to edit one or to regenerate its reply.
+        limits: The `cleancut.Limit` of its model requests, under ``"model"``, and those of its tools, by name.
         run: Further arguments of ``agent.run``, such as ``usage_limits``.
 
     Raises:
@@ -194,7 +197,7 @@ def kind(
         if output is not ai.DeferredToolRequests
     )
     Talk.on_say.__annotations__["return"] = reduce(or_, map(_returned, outputs))
-    return Talk
+    return with_limits(Talk, limits)
 
 
 def _returned(output: Any) -> Any:

@@ -40,6 +40,7 @@ from cleancut.adapters import (
     tool_step,
 )
 from cleancut.adapters.inputs import input_of, stay_awake_in_step
+from cleancut.adapters.limits import model_limit
 from cleancut.adapters.models import in_client
 from cleancut.adapters.nested import nested_runs
 from cleancut.adapters.recording.streams import Meter, complete_streams, metered
@@ -144,7 +145,11 @@ class _Request:
                 return await original(model, *given, **named)
 
         with setting(REQUEST, None):
-            return await (answer() if len(self.models) == 1 else _answer_step(answer, about=next(self.tries)))
+            return await (
+                answer()
+                if len(self.models) == 1
+                else _answer_step(answer, about=next(self.tries), **model_limit(given[:1]))
+            )
 
 
 async def _events_of(response: ModelResponse) -> AsyncIterable[Any]:
@@ -251,9 +256,10 @@ async def _step(operation: Any, params: Any, *, config: object = None) -> Any:
     capability = re.sub(rf"{pinned.UNNAMED}\d{{9,}}$", "", getattr(operation_id, "capability_id", ""))
     about = [ctx.run_id, ctx.run_step, ctx.tool_call_id, capability]
     work = of_a_model if operation.config_role == "model" else of_the_program
+    limit = model_limit(getattr(params, "messages", ())) if operation.config_role == "model" else {}
     with current().lane(repr(about)):  # pydantic-ai need not start the same tasks in each run.
         record = await model_step(
-            work, about=about, asked=_asked(getattr(params, "messages", ())), name=name, retry=None
+            work, about=about, asked=_asked(getattr(params, "messages", ())), name=name, retry=None, **limit
         )
     if request is None:
         return operation.result_codec.load(record)

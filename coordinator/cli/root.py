@@ -65,6 +65,7 @@ COMMANDS: Final[dict[str, tuple[str, str]]] = {
         "coordinator.cli.commands.security.keys:keys",
         "Manage secrets, certificates and access tokens.",
     ),
+    "limits": ("coordinator.cli.commands.operations.limits:limits", "Show, change or pause the limits on steps."),
     "log": ("coordinator.cli.commands.recovery.log:log", "Move participants' logs into PostgreSQL."),
     "move": ("coordinator.cli.commands.recovery.move:move", "Move a folder or a cluster into a database."),
     "mqtt": ("coordinator.cli.commands.security.mqtt:mqtt", "Print the access rules for an MQTT broker."),
@@ -101,7 +102,7 @@ ALIASES: Final = {"effects": "steps"}
 GROUPS: Final = {
     "Get started": ("quickstart", "new", "demo"),
     "See what agents do": ("ui", "status", "doctor", "task", "agent", "files", "timers", "events"),
-    "Resolve blocked work": ("questions", "steps", "dead-letters"),
+    "Resolve blocked work": ("questions", "steps", "dead-letters", "limits"),
     "Test your code": ("check", "rules", "simulate", "bench"),
     "Back up and restore": ("epoch", "policy", "backup", "recover", "verify", "store", "move"),
     "Run a cluster": ("keys", "coordinator", "coordinators", "participants", "topology", "audit", "log", "mqtt"),

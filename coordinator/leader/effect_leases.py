@@ -58,6 +58,12 @@ class EffectLeases:
         lease.rule = self.rule
         return lease.rule
 
+    def surely_leads(self, now: Instant) -> bool:
+        """Whether this leader cannot have been replaced without knowing it."""
+        if self._is_unrivalled is not None and not self._is_unrivalled(now):
+            return False
+        return not self._needed or self._context.leases.was_awake(now)
+
     def renew(self, lease: Lease, asked_at: int, now: Instant) -> None:
         """Answer a live session, unless this leader may have been replaced without knowing it."""
         if self._is_unrivalled is not None and not self._is_unrivalled(now):

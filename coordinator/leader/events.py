@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from coordinator.leader.collector_jobs import Job, Outcome
     from coordinator.ledger import Command, CommandId, Result
     from coordinator.ledger.commands import (
+        ChangeLimitCommand,
         CloseGapCommand,
         ControlTaskCommand,
         ForgetRuleCommand,
@@ -345,6 +346,7 @@ class CommandRequested(Plain, frozen=True, kw_only=True):
         | RevokeCommand
         | LetGoCommand
         | ForgetRuleCommand
+        | ChangeLimitCommand
         | CloseGapCommand
         | ControlTaskCommand
         | TaskEndedCommand

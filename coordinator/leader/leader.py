@@ -103,6 +103,7 @@ from protocol.control.messages import (
     Heartbeat,
     Leave,
     LocalReport,
+    PermitReport,
     Register,
     Release,
     RenewLease,
@@ -122,6 +123,7 @@ from protocol.restore.forks import Fork
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
+    from coordinator.leader.limits.allocator import Allocator
     from protocol.control.messages import ToCoordinator
 
 _MS: Final = 1_000_000
@@ -194,6 +196,11 @@ class Leader:
         self._rollbacks = Rollbacks(self._context, fences, self._stand_ins)
         self._handovers = Handovers(self._context)
         self._rules = Rules(self._context)
+        self.limits: Allocator | None = None
+        """None unless this coordinator leads and the cluster uses limits."""
+        self.limits_clock: Callable[[], int] | None = None
+        """A test's clock for limits. Its owner then feeds a `TimerFired` at `Allocator.due`."""
+        self._remote_workers = effect_leases
         self.collector = Collector(self._context, collects, self._epochs.stuck, lambda: self._rollbacks.asked_for)
         self._ledger = ledger
         self._fork = fork
@@ -412,6 +419,8 @@ class Leader:
         self._handovers.begin()
         self._stand_ins.begin()
         self._rules.begin()
+        if self._ledger.state.limits:
+            self._allocator(now)
         if self._ledger.state.policy is None:
             if self._first_retention is not None and self._ledger.state.retention is None:
                 self._context.propose(("retain",), RetainCommand(rules=self._first_retention))
@@ -446,6 +455,7 @@ class Leader:
         was_leading = self._context.term != 0
         self._active = False
         self._context.term = 0
+        self.limits = None
         self._members.end()
         self._epochs.end()
         self._rollbacks.end()
@@ -582,6 +592,8 @@ class Leader:
                 self._epochs.heartbeat(lease.session, message.open_epochs)
             case RenewLease():
                 self._effect_leases.renew(lease, message.asked_at, now)
+            case PermitReport():
+                self._allocator(now).reported(message, self._limits_time(now))
             case Activity():
                 self.schedule.reported(lease.participant, message)
             case TopologyAccepted():
@@ -626,6 +638,16 @@ class Leader:
             # The session may be healthy: the message came on its old connection, or this leader is new. Fencing
             # would stop a process that only has to register again.
             self._context.close(connection, "register first")
+
+    def _allocator(self, now: Instant) -> Allocator:
+        if self.limits is None:
+            from coordinator.leader.limits.allocator import Allocator
+
+            self.limits = Allocator(self._context, self._limits_time(now), remote=self._remote_workers)
+        return self.limits
+
+    def _limits_time(self, now: Instant) -> int:
+        return now if self.limits_clock is None else self.limits_clock()
 
     # --- requests ---------------------------------------------------------------------------------------------------
 
@@ -750,6 +772,8 @@ class Leader:
         self.collector.reconcile(now)
         self._members.reconcile_topology(now)
         self._handovers.reconcile(now)  # after the members have been sent the topology
+        if self.limits is not None:
+            self.limits.reconcile(self._limits_time(now), is_sure=self._effect_leases.surely_leads(now))
         self._process_triggers(now)
         leaving = self._leaving
         due = self._due_at()
@@ -778,6 +802,8 @@ class Leader:
 
     def _catch_up(self, session: int, now: Instant) -> None:
         """Send a newly registered session every command that is pending for it."""
+        if self.limits is not None:
+            self.limits.registered(session)
         self._rollbacks.restoring.catch_up(session, now)
         self._epochs.catch_up(session, now)
         self._handovers.catch_up(session)
@@ -849,6 +875,8 @@ class Leader:
         yield from self._handovers.next_instant()
         yield from self._stand_ins.next_instant()
         yield from self._rules.next_instant()
+        if self.limits is not None and self.limits_clock is None:
+            yield Instant(self.limits.due)
         yield from (until for _, until in self._triggers)
         if self._requested is not None or self._leaving or self._triggers:
             yield self._earliest_start()

@@ -36,6 +36,7 @@ import msgspec
 from coordinator.policy import PolicySettings
 from coordinator.retention import Retention
 from protocol.channels.resumption import Resumption, UnfitLog
+from protocol.control.permits import LimitDefinition, LimitName, Quota
 from protocol.control.rules import RULE_PATTERN, VerdictState
 from protocol.control.tasks import TaskMode
 from protocol.errors import LimitExceeded
@@ -643,6 +644,29 @@ class TaskEndedCommand(CommandBase, frozen=True, kw_only=True, tag="task-ended")
     incarnation: Positive
 
 
+class DefineLimitCommand(CommandBase, frozen=True, kw_only=True, tag="define-limit"):
+    """Record a limit on steps as the application's code defines it."""
+
+    kind: ClassVar[str] = "define-limit"
+    command_version: ClassVar[int] = LATER_KINDS
+    v: int = LATER_KINDS
+    definition: LimitDefinition
+
+
+class ChangeLimitCommand(CommandBase, frozen=True, kw_only=True, tag="change-limit"):
+    """Apply an operator's change to a limit."""
+
+    kind: ClassVar[str] = "change-limit"
+    command_version: ClassVar[int] = LATER_KINDS
+    v: int = LATER_KINDS
+    limit: LimitName
+    reset: bool = False
+    """Drop earlier overrides first."""
+    override: Quota = Quota()
+    paused: bool | None = None
+    """None leaves this as it is."""
+
+
 class CloseGapCommand(CommandBase, frozen=True, kw_only=True, tag="close-gap"):
     """Close a gap, a period whose steps may be unrecorded, after an operator has checked it."""
 
@@ -692,6 +716,8 @@ Command: TypeAlias = (
     | ForgetRuleCommand
     | ControlTaskCommand
     | TaskEndedCommand
+    | DefineLimitCommand
+    | ChangeLimitCommand
     | CloseGapCommand
 )
 

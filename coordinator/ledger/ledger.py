@@ -56,6 +56,7 @@ Results are JSON objects: ``{"ok": true, ...}`` or ``{"ok": false, "code": ..., 
                         ``too-many-keys``
 ``no-rule``             no rule has this name; ``holds-nothing``: it only alerts; ``still-hosted``; ``too-many``
 ``task-cancelled``      a cancelled task cannot be paused or resumed
+``no-limit``            no step has used a limit of this name
 ``foreign``             the session has no part in this rollback
 ======================  ===============================================================================================
 """
@@ -77,11 +78,13 @@ from coordinator.ledger.commands import (
     AdoptCommand,
     AnnounceCommand,
     BeginCommand,
+    ChangeLimitCommand,
     CloseGapCommand,
     Command,
     CommitCommand,
     ConfigureCommand,
     ControlTaskCommand,
+    DefineLimitCommand,
     DismissCommand,
     FenceCommand,
     ForgetCommand,
@@ -119,6 +122,7 @@ from coordinator.ledger.commands import (
 from coordinator.ledger.epochs import Epochs
 from coordinator.ledger.handovers import Handovers
 from coordinator.ledger.keys import Keys
+from coordinator.ledger.limits import change_limit, define_limit
 from coordinator.ledger.lineage import Lineage
 from coordinator.ledger.participants import Participants
 from coordinator.ledger.records import (
@@ -280,6 +284,7 @@ class Ledger:
             epochs=dict(sorted(self.state.epochs.items())),
             savepoints=dict(sorted(self.state.savepoints.items())),
             keys=dict(sorted(self.state.keys.items())),
+            limits=dict(sorted(self.state.limits.items())),
             rules=dict(sorted(self.state.rules.items())),
             format=LEDGER_FORMAT,
         )
@@ -400,6 +405,10 @@ class Ledger:
                 return self.rules.verdict(command)
             case LetGoCommand():
                 return self.rules.let_go(command)
+            case DefineLimitCommand():
+                return define_limit(self.state, command)
+            case ChangeLimitCommand():
+                return change_limit(self.state, command)
             case ForgetRuleCommand():
                 return self.rules.forget(command)
             case ControlTaskCommand():

@@ -16,6 +16,7 @@ from coordinator.policy import PolicySettings
 from coordinator.retention import DEFAULT, KEEP_ALL, Retention
 from protocol.control.catalogs import Catalog
 from protocol.control.gaps import NO_GAPS, Gaps
+from protocol.control.permits import LimitDefinition, Quota
 from protocol.control.rules import VerdictState
 from protocol.control.tasks import TaskControl
 from protocol.epochs.suspension import SuspendedPart
@@ -469,6 +470,21 @@ class Leap(msgspec.Struct, kw_only=True):
     """A participant that has proved the ledger stale. If set, no turn log is used, and the cluster rolls back."""
 
 
+class LimitRecord(msgspec.Struct, frozen=True, kw_only=True):
+    """A limit on steps, and what operators have changed in it."""
+
+    definition: LimitDefinition
+    override: Quota = Quota()
+    paused: bool = False
+    session: int = 0
+    """The cluster's newest session when it was defined, which orders the records by age."""
+
+    @property
+    def quota(self) -> Quota:
+        """The figures in force."""
+        return self.definition.quota.overridden_by(self.override)
+
+
 class LedgerState(msgspec.Struct, kw_only=True):
     """The complete replicated state. Each log entry takes it from one consistent value to the next."""
 
@@ -546,6 +562,8 @@ class LedgerState(msgspec.Struct, kw_only=True):
     """How often `keys` has changed."""
     rules: dict[str, RuleRecord] = {}
     """Users' rules, by name."""
+    limits: dict[str, LimitRecord] = {}
+    """Limits on steps, by name."""
     catalogs: dict[int, Catalog] = {}
     """Message catalogs by number, ascending (`coordinator.ledger.catalogs`)."""
     tasks: dict[str, TaskControl] = {}

@@ -40,8 +40,10 @@ from coordinator.ledger import (
 )
 from coordinator.ledger.commands import (
     BeginCommand,
+    ChangeLimitCommand,
     CloseGapCommand,
     ControlTaskCommand,
+    DefineLimitCommand,
     ForgetRuleCommand,
     GrantCommand,
     LetGoCommand,
@@ -227,6 +229,13 @@ class LedgerEvents:
                 pass
             case CloseGapCommand():
                 yield "gap-closed", {"gap": command.gap}
+            case DefineLimitCommand():
+                yield "limit-defined", {"limit": command.definition.name}
+            case ChangeLimitCommand():
+                yield (
+                    "limit-changed",
+                    {"limit": command.limit, "paused": self._ledger.state.limits[command.limit].paused},
+                )
             case ForgetRuleCommand():
                 yield "rule-forgotten", {"rule": command.rule}
             case _:

@@ -162,9 +162,7 @@ class Cluster(UndoMethods):
         self.clock = ManualClock(now)
         self.hub = MemoryHub(faults=faults)
         self.store: ObjectStore = MemoryStore(self._name) if store is None else store
-        self.coordinator = coordinator_in_memory(
-            self._name, self.store, ClusterKeys.from_secret(SECRET), self.clock.now
-        )
+        self.coordinator = coordinator_in_memory(self._name, self.store, ClusterKeys.from_secret(SECRET), self.clock)
         self.effects = MemoryEffects()
         """The effect ledger. All participants share it, and it survives their crashes."""
         self.participants: dict[str, Participant] = {}
@@ -207,9 +205,7 @@ class Cluster(UndoMethods):
         keys = ClusterKeys.from_secret(SECRET)
         identity = moment.identity or mint_identity()
         fork = moment.fork(cluster.store, cluster._name, keys, identity)
-        cluster.coordinator = coordinator_in_memory(
-            cluster._name, cluster.store, keys, cluster.clock.now, identity, fork
-        )
+        cluster.coordinator = coordinator_in_memory(cluster._name, cluster.store, keys, cluster.clock, identity, fork)
         cluster._stand_ins = StandIns(stand_ins or {}, moment)
         cluster._hooks = [*cluster._hooks, cast("Hook", cluster._stand_ins)]
         return cluster

@@ -9,8 +9,9 @@ from protocol.control.embedded import LocalCoordinator
 from protocol.lazy import import_quickly
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Mapping
 
+    from participant.runtime.base.clock import Clock
     from protocol.control.rules import VerdictState
     from protocol.epochs.manifest import Manifest
     from protocol.ids import ClusterName
@@ -71,13 +72,13 @@ def coordinator_in_memory(
     cluster: ClusterName,
     store: ObjectStore,
     keys: ClusterKeys,
-    now: Callable[[], int],
+    clock: Clock,
     identity: str = "",
     fork: Fork | None = None,
 ) -> Coordinator:
-    """A new coordinator with an empty ledger. Its time of day moves with `now`."""
+    """A new coordinator with an empty ledger. Its time of day and its limits follow `clock`."""
     require_package("coordinator", "certificate_expiry")
     module = import_quickly("coordinator.runtime.embedded.in_memory")
     made = module.InMemoryCoordinator(cluster=cluster, store=store, keys=keys, identity=identity, fork=fork)
-    made.follow(now)
+    made.follow(clock.now, clock.call_at)
     return cast("Coordinator", made)

@@ -27,6 +27,7 @@ from protocol.control.catalogs import CatalogStatus
 from protocol.control.gaps import NO_GAPS, Gaps
 from protocol.control.lease import LeaseRule
 from protocol.control.operator_requests import ConsultRequest, ReadReply, ReadStreams
+from protocol.control.permits import LimitDefinition, PermitState
 from protocol.control.rules import Clearance, VerdictState
 from protocol.control.same_version import PROTOCOL_VERSION
 from protocol.control.tasks import TaskControl, TaskRequest
@@ -131,6 +132,18 @@ class RenewLease(Control, frozen=True, kw_only=True, tag="renew-lease"):
     session: int
     asked_at: int
     """By the participant's clock."""
+
+
+class PermitReport(Control, frozen=True, kw_only=True, tag="permit-report"):
+    """The permits that have changed at a worker (`protocol.control.permits`). Answered by `PermitsGranted`."""
+
+    session: int
+    sent_at: int
+    """By the participant's clock."""
+    complete: bool = False
+    """It lists all permits, including finished ones that may still count towards a rate."""
+    definitions: tuple[LimitDefinition, ...] = ()
+    permits: tuple[PermitState, ...] = ()
 
 
 class Activity(Control, frozen=True, kw_only=True, tag="activity"):
@@ -511,6 +524,21 @@ class LeaseRenewed(Control, frozen=True, kw_only=True, tag="lease-renewed"):
     lease_rule: LeaseRule
 
 
+class PermitsGranted(Control, frozen=True, kw_only=True, tag="permits-granted"):
+    """The leader's decisions on permits, by their ids. It also renews the worker's lease on them."""
+
+    term: int
+    session: int
+    sent_at: int | None
+    """Echoed from the last `PermitReport`. None asks for a first one."""
+    granted: tuple[int, ...] = ()
+    recalled: tuple[int, ...] = ()
+    refused: dict[int, str] = {}
+    """Those that can never be granted, with the reasons."""
+    remember_ns: int = 0
+    """For how long after its start a permit may count towards a rate."""
+
+
 class RegisterRefused(Control, frozen=True, kw_only=True, tag="register-refused"):
     """Answer to `Register`; the connection is closed.
 
@@ -785,6 +813,7 @@ ToCoordinator: TypeAlias = (
     Register
     | Heartbeat
     | RenewLease
+    | PermitReport
     | Activity
     | TopologyAccepted
     | EpochProgress
@@ -821,7 +850,7 @@ ToParticipant: TypeAlias = (
 FromParticipant: TypeAlias = ToCoordinator | Ingested | Inspected | Consulted | CallsAnswered | AskTasks | AskRevoked
 """Every message that a participant sends."""
 FromLeader: TypeAlias = (
-    ToParticipant | StandIn | AskRule | OutputsCleared | GapsChanged | CatalogsChanged | TasksChanged
+    ToParticipant | PermitsGranted | StandIn | AskRule | OutputsCleared | GapsChanged | CatalogsChanged | TasksChanged
 )
 """What the leader's machine sends. A participant's machine gets only `ToParticipant`."""
 FromCoordinator: TypeAlias = FromLeader | Ingest | Inspect | Consult | Revoked | TaskAnswered | Coordinators

@@ -58,6 +58,7 @@ def simulate() -> None:
             "one-url",
             "rules",
             "rota",
+            "limits",
             "waiters",
             "tasks",
             "undo",

@@ -73,6 +73,7 @@ class SeedRange(click.ParamType[range]):
             "one-url",
             "rules",
             "rota",
+            "limits",
             "waiters",
             "tasks",
             "undo",

@@ -26,6 +26,7 @@ from simulations.mutants.epochs import stores as at_store
 from simulations.mutants.execution import calls as at_calls
 from simulations.mutants.execution import cancels as at_cancels
 from simulations.mutants.execution import dead_letters as at_letters
+from simulations.mutants.execution import limits as at_limits
 from simulations.mutants.execution import long_turns as at_long_turns
 from simulations.mutants.execution import one_turn
 from simulations.mutants.execution import replay as at_same_way
@@ -1750,6 +1751,42 @@ MUTANTS: Final[dict[str, Mutant]] = {
         patch=at_versions.unknown_changes_skipped,
         workload="routine",
         blind=False,
+    ),
+    "limit-skips-recovery": Mutant(
+        what="a new leader grants permits before it knows the running steps",
+        patch=at_limits.skips_recovery,
+        blind=False,
+        workload="limits",
+    ),
+    "limit-ignores-lease": Mutant(
+        what="a worker starts a permit after its lease has expired",
+        patch=at_limits.ignores_lease,
+        blind=False,
+        workload="limits",
+    ),
+    "limit-only-paces": Mutant(
+        what="grants are evenly spaced, but the starts in a period are not counted",
+        patch=at_limits.only_paces,
+        blind=False,
+        workload="limits",
+    ),
+    "limit-keeps-lost-permits": Mutant(
+        what="the permits of a dead worker are never freed",
+        patch=at_limits.keeps_lost_permits,
+        blind=False,
+        workload="limits",
+    ),
+    "limit-ignores-tenants": Mutant(
+        what="the oldest step gets the next permit, whoever its tenant is",
+        patch=at_limits.ignores_tenants,
+        blind=False,
+        workload="limits",
+    ),
+    "limit-strict-priority": Mutant(
+        what="a lower priority gets no permit while a higher one waits",
+        patch=at_limits.strict_priority,
+        blind=False,
+        workload="limits",
     ),
     "restored-outputs-leave": Mutant(
         what="restored outputs are released without waiting for the rule",

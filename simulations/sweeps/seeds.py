@@ -18,6 +18,7 @@ from simulations.faults.blocked_loops import add_blocked_loop
 from simulations.faults.database_mode import generate_database_mode
 from simulations.faults.fleet import generate_fleet
 from simulations.faults.left_out import generate_left_out
+from simulations.faults.limited import generate_limited
 from simulations.faults.mixed import generate_mixed
 from simulations.faults.operators.asking import ASKS_ONE_OF, add_asks
 from simulations.faults.partitioned_host import CUT_OFF_ONE_OF, generate_partitioned_host
@@ -52,6 +53,7 @@ _DRAWS: Final[dict[str, Callable[[int], Run]]] = {
     "one-url": generate_database_mode,
     "rules": generate_rules,
     "rota": generate_rota,
+    "limits": generate_limited,
     "waiters": generate_waiters,
     "tasks": generate_tasks,
     "undo": generate_undo,

@@ -16,6 +16,7 @@ from simulations.workloads.growth import Growth
 from simulations.workloads.guests import Guests
 from simulations.workloads.hot_spot import HotSpot
 from simulations.workloads.left_out import LeavingOut
+from simulations.workloads.limited import Limited
 from simulations.workloads.mixed.workload import Mixed
 from simulations.workloads.orders import Orders
 from simulations.workloads.pipeline import Pipeline
@@ -76,6 +77,7 @@ _KINDS: Final[dict[str, type[Workload]]] = {
     "mixed": Mixed,
     "rules": Ruled,
     "rota": Rota,
+    "limits": Limited,
     "waiters": Waiters,
     "tasks": Tasks,
     "undo": Undoing,

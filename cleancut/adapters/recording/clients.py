@@ -28,6 +28,7 @@ from cleancut.adapters.recording.exchange import Answer, Exchange, Head, Item
 from cleancut.adapters.recording.requests import Request, goes_to_a_model, looks_like_model_request, model_request
 from cleancut.adapters.turns import awaited, in_turn
 from participant import Context
+from participant.agents.steps.limit import Limit, limited_by
 from participant.agents.steps.rules import IN_STEP, INNER
 from participant.state.fields import TURN_CONTEXT
 from participant.state.warn_once import warn_once
@@ -38,7 +39,7 @@ _recording: Final = threading.Event()
 _NEVER_FULL: Final = 1 << 40
 
 
-def record_model_calls(*, paths: str | None = None) -> None:
+def record_model_calls(*, paths: str | None = None, limit: Limit | None = None) -> None:
     """Record every later model request made during a turn as a `repeatable` step, whichever framework sends it.
 
     This applies to all httpx, httpx2 and aiohttp clients in the process. A replay gets the recorded response if the
@@ -48,7 +49,11 @@ def record_model_calls(*, paths: str | None = None) -> None:
     Args:
         paths: A regular expression for additional model endpoints. Those of OpenAI, Anthropic, Google, Bedrock and
             Ollama are built in. A warning is logged for an apparent model request that is not recorded.
+        limit: Each recorded request waits for a permit of this limit, unless its kind has another in ``limits=``.
     """
+    if limit is not None:
+        limited_by(limit)  # validates it
+        Exchange.limit = limit
     if paths is not None:
         _paths[:] = [re.compile("|".join([*(known.pattern for known in _paths), f"(?:{paths})"]))]
     _recording.set()

@@ -18,17 +18,20 @@ import re
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from datetime import UTC, datetime
-from typing import Any, Final, NamedTuple, TypeAlias, cast
+from typing import Any, ClassVar, Final, NamedTuple, TypeAlias, cast
 
 import msgspec
 
 from cleancut.adapters.keys import hide_keys, without_keys
+from cleancut.adapters.limits import MODEL, limit_of_kind
 from cleancut.adapters.models import shown_request
 from cleancut.adapters.recording import answers, shown
 from cleancut.adapters.recording.requests import Request, only_today_differs
-from participant import Context, report_usage
+from participant import Context, Rejected, report_usage
 from participant.agents.persistence.history import show_results
 from participant.agents.replay.lanes import LANE
+from participant.agents.steps.limit import Limit, limited_by
+from participant.agents.steps.rules import INNER
 from participant.state.fields import TURN_CONTEXT
 from participant.state.warn_once import warn_once
 
@@ -48,6 +51,14 @@ class Head(NamedTuple):
 
 Item: TypeAlias = Head | bytes | BaseException | None
 """A client gets the head, the chunks and None. An error may come in place of any of them."""
+
+
+class _FailedResponse(Exception):
+    """An error response in the form from which a limit reads its ``Retry-After``."""
+
+    def __init__(self, body: str, headers: dict[str, str]) -> None:
+        super().__init__(body)
+        self.headers = headers
 
 
 class Answer(msgspec.Struct, frozen=True):
@@ -76,6 +87,9 @@ class Exchange:
         put: Delivers the next item to the client.
     """
 
+    limit: ClassVar[Limit | None] = None
+    """Set by `record_model_calls`."""
+
     def __init__(self, ctx: Context, request: Request, keys: set[str], put: Callable[[Item], object]) -> None:
         self._ctx = ctx
         self._request = request
@@ -103,8 +117,15 @@ class Exchange:
         self._steps += 1
         vars(function)["__cleancut_shown__"] = shown_request(without_keys(self._request.asked, self._keys))
         vars(function)["__cleancut_no_files__"] = True
-        with self._ctx.lane(_LANE):
-            yield {"name": self._name, "repeatable": True, "digest": self._request.timeless}
+        limit = limit_of_kind(MODEL) or self.limit
+        vars(function)["__cleancut_limit__"] = None if limit is None else limited_by(limit, self._request.tokens)
+        try:
+            with self._ctx.lane(_LANE):
+                yield {"name": self._name, "repeatable": True, "digest": self._request.timeless}
+        except Rejected as rejected:
+            # The request can never fit its limit. A client would take an exception for an outage, and retry.
+            self._head = Head(400, {"content-type": "application/json"})
+            self._body[:] = msgspec.json.encode({"error": {"type": "invalid_request_error", "message": str(rejected)}})
 
     # --- called while the real request runs ---
 
@@ -154,6 +175,8 @@ class Exchange:
                 "a model has answered with the status 200, but with an error or only a part of its answer. That is not "
                 "recorded, so a replay sends the request again"
             )
+        if (permit := getattr(INNER.get(), "permit", None)) is not None:
+            permit.failed(_FailedResponse(body.decode("latin-1"), self._head.headers))
         rest = slice(max(0, self._sent), None)
         self._body[rest] = without_keys(body[rest].decode("latin-1"), self._keys).encode("latin-1")
         return None

@@ -12,6 +12,7 @@ from urllib.parse import urlsplit
 
 from blake3 import blake3
 
+from cleancut.adapters.limits import estimate_tokens
 from cleancut.adapters.recording import shown
 from cleancut.adapters.recording.answers import json_of
 
@@ -69,6 +70,8 @@ class Request(NamedTuple):
     asked: str = ""
     """The text of the last message, for the history."""
     model: str = ""
+    tokens: int = 0
+    """An estimate of the prompt's tokens."""
 
 
 def goes_to_a_model(url: str, body: bytes, more: re.Pattern[str] | None) -> bool:
@@ -115,6 +118,7 @@ def model_request(url: str, body: bytes, now: datetime) -> Request:
         _last_call(document),
         shown.asked(document),
         str(document.get("model", "")) if isinstance(document, dict) else "",
+        estimate_tokens(document),
     )
 
 

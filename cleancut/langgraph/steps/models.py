@@ -20,6 +20,7 @@ from langgraph.constants import TAG_NOSTREAM
 
 from cleancut import adapters
 from cleancut.adapters.inputs import input_of, stay_awake_in_step
+from cleancut.adapters.limits import model_limit
 from cleancut.adapters.models import in_client
 from cleancut.adapters.nested import nested_runs
 from cleancut.adapters.recording.streams import Meter, metered
@@ -78,7 +79,7 @@ async def _model(
     new = itertools.takewhile(lambda message: isinstance(message, HumanMessage | ToolMessage), reversed(asked))
     words = "\n".join([message.text for message in new][::-1]) if not caller.run.may_encrypt else ""
     step = adapters.model_step_blocking if caller.blocks else adapters.model_step
-    result = await caller.wait(step(caller.function(work), about=about, asked=words, retry=None))
+    result = await caller.wait(step(caller.function(work), about=about, asked=words, retry=None, **model_limit(asked)))
     return live[-1] if live else caller.whole.load(result)
 
 

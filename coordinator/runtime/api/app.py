@@ -42,6 +42,7 @@ from coordinator.runtime.api.health import (
 from coordinator.runtime.api.history import add_history_routes
 from coordinator.runtime.api.keys import KeyRequests, add_key_routes
 from coordinator.runtime.api.ledger_reader import LedgerReader
+from coordinator.runtime.api.limits import add_limit_metrics, add_limit_routes
 from coordinator.runtime.api.metrics import RAFT_HELP, Exposition
 from coordinator.runtime.api.operations import add_write_routes
 from coordinator.runtime.api.operator_requests import add_consult_routes
@@ -288,6 +289,7 @@ class Api:
             Text. Each metric has a line that explains it.
         """
         out = self._exposition(self._status(await self._alerts.status_of_leader(request)))
+        add_limit_metrics(out, self._service)
         measure = getattr(self._service, "measure", None)  # only an embedded coordinator has one
         more = b"" if measure is None else participant_metrics(await measure())
         return web.Response(body=out.text().encode() + more, headers={"Content-Type": Exposition.CONTENT_TYPE})
@@ -462,5 +464,6 @@ def build_app(service: RunningCoordinator) -> web.Application:
     add_key_routes(app, keys)
     app.router.add_post("/v1/gaps/close", GapRequests(service).close)
     add_rule_routes(app, service, reader)
+    add_limit_routes(app, service, reader)
     add_page(app)
     return app

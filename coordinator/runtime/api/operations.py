@@ -49,6 +49,7 @@ _STATUS_OF: Final = {
     "malformed": 400,
     "corrupt": 422,
     "no-participant": 404,
+    "no-limit": 404,
     "no-rule": 404,
 }
 _HINT_OF: Final = {

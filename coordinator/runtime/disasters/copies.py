@@ -103,6 +103,7 @@ class LedgerCopies:
             state.retention_in_force,
             tuple(state.savepoints.items()),
             tuple(state.rules),
+            tuple(state.limits.values()),
             state.gaps,
         )
         return (

@@ -16,6 +16,7 @@ import msgspec
 
 from coordinator.leader.ages import Ages, epoch_started
 from coordinator.leader.events import AbortRequested, CommandRequested, EpochTriggered, PolicyChanged, TimerFired
+from coordinator.leader.limits.meter import NEVER
 from coordinator.leader.members import unfit_log
 from coordinator.ledger import Ledger, RegisterCommand, RollbackCommand, TopologyCommand, encode_command, parse_result
 from coordinator.ledger.commands import LetGoCommand
@@ -73,6 +74,8 @@ class InMemoryCoordinator(EmbeddedCoordinator):
         self._given_ages = _GivenAges()
         if fork is not None:
             self._given_ages.given = {epoch_started(fork.epoch): 0}  # timers resume with their remaining time
+        self._call_at: Callable[[int, Callable[[], None]], object] | None = None
+        self._limit_timers: set[int] = set()
         self._numbers = itertools.count(1)
         self._held: list[Propose] | None = None
         """Topology changes deferred while a rollback is being prepared; otherwise None."""
@@ -102,6 +105,18 @@ class InMemoryCoordinator(EmbeddedCoordinator):
             # none. Register without resuming, so that the test sees it as lost and can restore.
             message = msgspec.structs.replace(message, resumes=None, unfit=None)
         super().message_arrived(connection, message)
+
+    def feed(self, event: Event) -> None:
+        """Handle an event, and set the next timer of limits on the participants' clock."""
+        super().feed(event)
+        due = NEVER if self.leader.limits is None else self.leader.limits.due
+        if due != NEVER and due not in self._limit_timers and self._call_at is not None:
+            self._limit_timers.add(due)
+            self._call_at(due, lambda: self._limits_due(due))
+
+    def _limits_due(self, due: int) -> None:
+        self._limit_timers.remove(due)
+        self.feed(TimerFired())
 
     def configure(self, **settings: object) -> None:
         """Change settings of the policy."""
@@ -186,8 +201,10 @@ class InMemoryCoordinator(EmbeddedCoordinator):
             raise Refused("epoch-aborted", f"epoch {number} was aborted: {why}")
         return read_outline(self._store, number)
 
-    def follow(self, now: Callable[[], int]) -> None:
-        """Make the wall clock follow the participants' clock, so that the timers in an epoch are exact."""
+    def follow(self, now: Callable[[], int], call_at: Callable[[int, Callable[[], None]], object]) -> None:
+        """Make the wall clock and limits follow the participants' clock, so that the timers in an epoch are exact."""
+        self.leader.limits_clock = now
+        self._call_at = call_at
         offset = self.clock.wall() - now()
         self.clock.wall = lambda: offset + now()  # type: ignore[method-assign]  # the driver has this very clock
 

@@ -12,6 +12,7 @@ Rules:
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING, Any, NoReturn, TypeAlias
 
 import msgspec
@@ -58,6 +59,7 @@ class InnerContext(Context):
         "before",
         "held",
         "outer",
+        "permit",
         "pool",
         "release_thread",
         "repeats",
@@ -86,6 +88,8 @@ class InnerContext(Context):
         """See `hold_sends`."""
         self.release_thread: Callable[[], None] | None = None
         """Frees the step's thread slot, if it has one. See `release_threads`."""
+        self.permit: Any = None
+        """The `participant.runtime.execution.permits.permit.Permit` of a step that has a limit."""
         self.pool: Executor | None = None
         """Serves ``asyncio.to_thread`` for an async step that has reserved a thread."""
         self.repeats = True
@@ -219,6 +223,15 @@ def release_threads(context: Context) -> None:
     for inner in enclosing_steps(context):
         if inner.release_thread is not None:
             inner.release_thread()
+
+
+def without_permits(context: Context, wait: Callable[[], Any]) -> Callable[[], Any]:
+    """Wrap the wait for an agent or a person, so that the enclosing steps give up their permits meanwhile."""
+    # The outermost step gets its permit back first, as when they started.
+    for inner in reversed([*enclosing_steps(context)]):
+        if inner.permit is not None:
+            wait = partial(inner.permit.given_up_for, context, wait)
+    return wait
 
 
 def top_of(context: Context) -> Context:

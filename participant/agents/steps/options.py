@@ -52,6 +52,7 @@ from protocol.limits import QUESTION_BYTES_MAX, STEP_SECONDS
 if TYPE_CHECKING:
     from collections.abc import Container, Mapping
 
+    from participant.agents.steps.limit import Limited
     from participant.agents.steps.objects import Fixtures
 
 log = logging.getLogger("cleancut.participant.steps")
@@ -224,6 +225,8 @@ def step_call(
         elif intent is not EVERYTHING and is_distinctive(declared):
             equal_by = intent_digest(declared)
     by_input = repeats and getattr(holder, "__cleancut_by_input__", False) is True
+    limited = signature.limited if holder is None else getattr(holder, "__cleancut_limit__", signature.limited)
+    demand = None if limited is None else limited.demand(function, arguments, keywords)
     return StepCall(
         name=shown_name,
         ordinal=calls.place(Kind.STEP, shown_name, key_bytes),
@@ -239,6 +242,7 @@ def step_call(
         resolve=resolve,
         with_steps=with_steps,
         needs_thread=not signature.is_async or getattr(holder, "__cleancut_needs_thread__", False) is True,
+        demand=demand,
         idempotent=idempotent,
         timeout_ns=limit,
         default_seconds=default_seconds,
@@ -339,6 +343,7 @@ class _Signature(NamedTuple):
     owner: str
     takes: dict[str, AcceptedKeyword]
     """Options of a step that it could take itself."""
+    limited: Limited | None
 
 
 def _function_behind(function: Callable[..., Any], signature: _Signature) -> str:
@@ -394,4 +399,5 @@ def _signature_cached(function: Callable[..., Any]) -> _Signature:
     except TypeError as error:
         result = str(error)
     takes = accepted_options(parameters, bound)
-    return _Signature(_name_of(function), wants_token, is_async(function), result, owner_of(function), takes)
+    limited = getattr(inner, "__cleancut_limit__", None)
+    return _Signature(_name_of(function), wants_token, is_async(function), result, owner_of(function), takes, limited)

@@ -59,6 +59,7 @@ from protocol.outputs.output import FencingToken
 
 if TYPE_CHECKING:
     from participant.agents.replay.lanes import Lane
+    from participant.agents.steps.limit import Demand  # noqa: TC004 - never decoded, and few programs use limits
     from participant.effects.entries import Entry
     from protocol.epochs.journal import Position
 
@@ -284,6 +285,7 @@ class TurnSteps:
         "futures",
         "parking",
         "positions",
+        "queued",
         "result_bytes",
         "running",
         "timed_out",
@@ -303,6 +305,8 @@ class TurnSteps:
         """How many calls have begun and are not over."""
         self.waiting = 0
         """How many of these wait for an answer, or for time to pass."""
+        self.queued = 0
+        """How many of those wait for a permit of a limit."""
         self.futures: list[Cancellable] = []
         """What calls wait for. These waits are cancelled when the turn is over."""
         self.tokens: dict[str, None] = {}
@@ -417,6 +421,8 @@ class StepCall(Call, kw_only=True):
     is_async: bool
     needs_thread: bool = False
     """The function is plain, or is an adapter's wrapper around a plain one."""
+    demand: Demand | None = None
+    """What each attempt needs of its limit, if it has one."""
     codec: Codec | None
     retry: Retry
     resolve: Callable[[str], Any] | None

@@ -339,6 +339,8 @@ class Driver(Wiring):
 
     @property
     def busy(self) -> bool:
+        if self.coordinators.permits is not None and self.coordinators.permits.busy:
+            return True
         steps = self.steps is not None and self.steps.busy
         turns = self.scheduler.active or self.waker.reading > 0 or bool(self.reads.serving)
         return self._tick_due or turns or self.output_delivery.delivering or steps or self.input.busy

@@ -665,6 +665,8 @@ class Wiring(ABC):
         self.coordinators.task_message = self._task_message
         self.operator_answers.probe_tasks = lambda query: self.local_tasks().probe(query)
         scheduler.calls.wait_task = lambda context, token, ns: self.local_tasks().waits.wait(context, token, ns)
+        if steps is not None:
+            steps.gate.permits = self.coordinators.permit_client
 
     def settled(self, token: str) -> None:
         """A step was settled. If a turn is parked on it, let that turn run again."""

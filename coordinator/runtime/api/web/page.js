@@ -19,6 +19,7 @@ const VIEWS = await Promise.all([
   "epoch",
   "restore",
   "fork",
+  "limits",
   "rules",
   "processes",
   "search",

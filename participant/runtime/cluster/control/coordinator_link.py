@@ -23,6 +23,8 @@ from protocol.control.messages import (
     Left,
     LocalReport,
     OutputsCleared,
+    PermitReport,
+    PermitsGranted,
     Register,
     Registered,
     Revoked,
@@ -48,6 +50,7 @@ if TYPE_CHECKING:
     from participant.runtime.cluster.hosting.departure import Departure
     from participant.runtime.execution.history import Recorder
     from participant.runtime.execution.outputs import OutputDelivery
+    from participant.runtime.execution.permits.client import PermitClient
     from participant.runtime.execution.steps.gaps import GapWatch
     from participant.runtime.execution.turn_log.log import TurnLog
     from participant.runtime.execution.turns.held_messages import HeldMessages
@@ -118,6 +121,8 @@ class CoordinatorLink:
         self._shared_log = resources.shared_log
         self.task_message: Callable[[Registered | TasksChanged | TaskAnswered], None] = lambda _: None
         """Receives what concerns tasks."""
+        self.permits: PermitClient | None = None
+        """None until a step has a limit, or the leader asks for permits."""
         self.other_durability: Callable[[], None] | None = None
         """Called instead of stopping if the cluster uses the other durability mode."""
         self.stand_in: Callable[[StandIn], None] = lambda _: None
@@ -134,6 +139,17 @@ class CoordinatorLink:
         self._control.send(message)
         if isinstance(message, EpochFailed):
             self._events.publish(EpochPartFailed(epoch=message.epoch, phase=message.phase, cause=message.cause))
+
+    def permit_client(self) -> PermitClient:
+        """Return the client through which limited steps get their permits."""
+        if self.permits is None:
+            from participant.runtime.execution.permits.client import PermitClient
+
+            self.permits = PermitClient(self._core.clock, self._core.lifetime, self._send_permit_report)
+        return self.permits
+
+    def _send_permit_report(self, report: PermitReport) -> bool:
+        return self._control.send(msgspec.structs.replace(report, session=self._core.machine.session))
 
     def register_message(self) -> Register:
         """The message with which this participant registers.
@@ -213,6 +229,10 @@ class CoordinatorLink:
                 elif message.rule in self._rules:
                     self._rules[message.rule].ask(message)
             return
+        if isinstance(message, PermitsGranted):
+            if (message.term, message.session) == (core.machine.term, core.machine.session):
+                self.permit_client().answered(message)
+            return
         if isinstance(message, Revoked):
             self._lease.guard.on_response(message)
             return
@@ -233,6 +253,8 @@ class CoordinatorLink:
         ):
             if isinstance(message, Registered):
                 self._output_delivery.cleared(message.clearance)
+                if self.permits is not None:
+                    self.permits.connected()
             if not isinstance(message, StartEpoch):
                 self._lease.on_leader_message(message)
             if not isinstance(message, LeaseRenewed):
@@ -244,6 +266,8 @@ class CoordinatorLink:
         self._departure.disconnected_since = self._core.clock.now()
         self._lease.lease.disconnected()
         self._requests.disconnected()
+        if self.permits is not None:
+            self.permits.disconnected()
         log.info("connection to the coordinators lost: %s", reason)
         self._events.publish(Lost(reason=reason))
 

@@ -29,7 +29,7 @@ from participant.agents.replay.history import LIMIT, RecordedCall, ReplayHistory
 from participant.agents.replay.lanes import LANE, NO_LANE
 from participant.agents.steps.errors import encode_error
 from participant.agents.steps.matching import Matcher, differs_only_in_name
-from participant.agents.steps.nested import release_threads, top_of
+from participant.agents.steps.nested import release_threads, top_of, without_permits
 from participant.agents.steps.owners import module_of
 from participant.agents.steps.rules import (
     Parking,
@@ -766,6 +766,8 @@ class Run:
             sequencer.open(operation)
             if self.step is not None and not isinstance(operation.call, StepCall):
                 release_threads(self._context)
+                if operation.call is not None or operation.request is not None:  # not a sleep
+                    work = without_permits(self._context, work)
             operation.task = task
             if self._host.history is not None:
                 self.began.setdefault(

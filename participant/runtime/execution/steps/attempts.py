@@ -66,7 +66,7 @@ if TYPE_CHECKING:
     from participant.agents.steps.table import Do
     from participant.effects.entries import Entry
     from participant.runtime.execution.steps.ledger_client import LedgerClient
-    from participant.runtime.execution.steps.running import RunningStep
+    from participant.runtime.execution.steps.running import RunningStep, RunningSteps
     from participant.runtime.execution.steps.token_lookup import TokenLookup
     from participant.runtime.shared.lease import LeaseManager
     from participant.runtime.shared.user_code.hooks import Hooks
@@ -97,8 +97,8 @@ class StepCaller:
     Args:
         ledger: The effect ledger that records them.
         places: Knows the steps of turns that were rolled back.
-        gate: Provides threads, and stops retries during a drain.
-        pause: Waits between two attempts. Called with the step and nanoseconds.
+        gate: Provides permits and threads, and stops retries during a drain.
+        running: Pauses a step between two attempts.
         hooks: Wrap each call of a step's function or resolver.
         lease: Must be held to start a non-idempotent step. None disables the check.
     """
@@ -108,7 +108,7 @@ class StepCaller:
         ledger: LedgerClient,
         places: TokenLookup,
         gate: StepGate,
-        pause: Callable[[RunningStep, int], Awaitable[None]],
+        running: RunningSteps,
         hooks: Hooks | None,
         lease: LeaseManager | None,
     ) -> None:
@@ -118,7 +118,7 @@ class StepCaller:
         self._ledger = ledger
         self._places = places
         self._gate = gate
-        self._pause = pause
+        self._running = running
         self._timers = LateTimers()
         self.counts = dict.fromkeys(("steps_done", "steps_replayed", "steps_in_doubt", "steps_diverged"), 0)
         self.times = HistogramsByName()
@@ -236,9 +236,25 @@ class StepCaller:
         """Rerun the function of a finished step. Its nested steps are replayed, and the outcome is not recorded."""
         if call.needs_thread:
             release_threads(context)
-        with InnerSteps(context, call, token, self.inner) as inner, StepSource():
-            function = self._real_or_fake(call.function, call, context, token)
-            return await self._with_files(context, call, token, function, self._keywords(call, token), None, inner)
+        permit = None
+        slot = None
+        if call.demand is not None:
+            permit, slot = await self._gate.admit_limited(context, run_of(context).calls, call)
+        source = StepSource()
+        try:
+            while permit is not None and not permit.is_ready():  # it may have lapsed during the wait for a thread
+                await self._gate.wait_for_permit(context, permit)
+            with InnerSteps(context, call, token, self.inner) as inner, source:
+                function = self._real_or_fake(call.function, call, context, token)
+                if permit is not None:
+                    function = permit.use(function, source.usage, inner.context)
+                keywords = self._keywords(call, token)
+                return await self._with_files(context, call, token, function, keywords, None, inner, slot)
+        finally:
+            if permit is not None:
+                permit.release()
+            if slot is not None:
+                slot.release()
 
     def _with_files(
         self,
@@ -279,6 +295,8 @@ class StepCaller:
         lease = None if call.idempotent else self._lease
         check = partial(self._before_call, lease, step)
         while True:
+            if call.demand is not None:
+                claim_id = await self._renew_permit(step, context, claim_id)
             if lease is not None and not lease.use():
                 await lease.wait()
             began = self._ledger.now()
@@ -288,6 +306,9 @@ class StepCaller:
                     return outcome_or_claim
                 claim_id = outcome_or_claim
                 began = self._ledger.now()
+            permit = step.permit
+            if permit is not None and not permit.is_ready():
+                continue  # it was recalled, or its lease expired, during those waits
             doubtful = True
             previous_source = step.source
             call.claim = claim_id
@@ -308,6 +329,8 @@ class StepCaller:
                 nesting = InnerSteps(context, call, token, self.inner) if nests else _NO_HOOKS
                 with self._hooked(context, call, token, attempt, source.usage), nesting as inner, source:
                     function = self._real_or_fake(call.function, call, context, token)
+                    if permit is not None:
+                        function = permit.use(function, source.usage, None if inner is None else inner.context)
                     keywords = self._keywords(call, token)
                     try:
                         if context.host.files is None:
@@ -320,6 +343,8 @@ class StepCaller:
                             )
                     finally:
                         self.times[plain_name(call.name)].add(self._ledger.now() - began)
+                        if permit is not None:
+                            permit.release()  # the next step need not wait until the outcome is recorded
                 fp("effect.called")
             except _NotBegun:
                 if step.elsewhere:
@@ -345,6 +370,8 @@ class StepCaller:
                 return await self._record(step, claim_id, value, self._update_course(call, RAN, claim_id, notes))
             finally:
                 step.calling = False
+                if permit is not None:
+                    permit.release()
                 if self._lease is not None:
                     self._lease.calls -= 1
             is_last = attempt >= call.retry.attempts or step.elsewhere
@@ -358,7 +385,7 @@ class StepCaller:
             log.info("agent %s: step %s failed, attempt %d: %s", step.agent, call.name, attempt, describe(failure))
             if call.turn_id == context.turn_id:  # otherwise the turn has committed without this step
                 record_error(run_of(context), call, failure)
-            await self._pause(step, call.retry.backoff.wait_ns(attempt))
+            await self._running.pause(step, call.retry.backoff.wait_ns(attempt))
             if self._gate.stops_retries(step):
                 if not doubtful:
                     # Only this process knows that nothing has happened under the claim.
@@ -374,6 +401,37 @@ class StepCaller:
                     return outcome_or_claim
                 claim_id = outcome_or_claim
 
+    async def _renew_permit(self, step: RunningStep, context: Context, claim_id: bytes) -> bytes:
+        """Wait until a claimed step has a usable permit, as before a retry. Return the claim id to continue with.
+
+        Raises:
+            StepSuspended: A drain has ended the wait.
+        """
+        call = step.call
+        if step.permit is None or step.permit.released:
+            step.permit = self._gate.request_permit(context, call)
+        permit = step.permit
+        released = None
+        while permit is not None and not permit.is_ready():
+            is_stopped = self._gate.stops_retries(step)
+            if released is None and not call.idempotent and (is_stopped or not permit.is_granted):
+                # Nothing has happened under the claim, but a crash during a long wait would leave it in doubt.
+                notes = self._update_course(call, RAN, claim_id)
+                released = await self._record_outcome(step.token, claim_id, State.RELEASED, reason=notes)
+                continue
+            if is_stopped:
+                raise StepSuspended
+            release_threads(context)
+            if step.slot is not None:
+                step.slot.release()
+            await self._running.pause_until(step, permit.changed())
+        if released is None:
+            return claim_id
+        new_claim_id = await self._claim_again(step, context, released.entry)
+        if new_claim_id is None:
+            raise StepSuspended  # the turn reads what became of the step
+        return new_claim_id
+
     def _before_call(self, lease: LeaseManager | None, step: RunningStep) -> None:
         """Recheck the lease and count the call.
 
@@ -381,6 +439,8 @@ class StepCaller:
         """
         if lease is not None and (not lease.holds() or step.elsewhere):
             raise _NotBegun("the participant's lease has run out, or the agent has moved, so the call was not made")
+        if step.permit is not None and not step.permit.is_ready():
+            raise _NotBegun("the lease on its permit has expired, so the call was not made")
         if (course := step.call.course) is not None:
             course.how = ""
             course.runs = course.runs + 1

@@ -62,6 +62,7 @@ if TYPE_CHECKING:
 
     from participant.agents.replay.history import RecordedCall
     from participant.effects.entries import Entry
+    from participant.runtime.execution.permits.permit import Permit
     from participant.runtime.execution.steps.attempts import StepCaller
     from participant.runtime.execution.steps.ledger_client import LedgerClient
     from participant.runtime.execution.steps.questions import Questions
@@ -399,8 +400,12 @@ class Dispatcher:
             assert isinstance(call, StepCall), "there are two kinds"
             existing = self._running.by_token.get(do.token)
             slot = None
-            if existing is None and (self._gate.drains or self._gate.controls or call.needs_thread):
-                slot = await self._gate.admit(context, calls, call)
+            permit = None
+            if existing is None and (self._gate.drains or self._gate.controls or call.needs_thread or call.demand):
+                if call.demand is None:
+                    slot = await self._gate.admit(context, calls, call)
+                else:
+                    permit, slot = await self._gate.admit_limited(context, calls, call)
                 too_early = self._gate.controls is not None and run.outruns_cancellation(state.operation)
                 if (
                     too_early
@@ -410,13 +415,15 @@ class Dispatcher:
                     # During the wait, a call with the same key has started the step, or the turn was cancelled.
                     if slot is not None:
                         slot.release()
+                    if permit is not None:
+                        permit.release()
                     if too_early:
                         # A paused step leaves the gate so that its turn can be cancelled, not in order to start.
                         await run.top.stall(state.operation, lambda: context.cancelled)
                         run.cancel_if_over()
                     state.facts = state.facts or self._new_facts(state)
                     return
-            step, ended = self._begin_or_join(state, call, do, existing, slot)
+            step, ended = self._begin_or_join(state, call, do, existing, slot, permit)
             try:
                 await ended
             except asyncio.CancelledError:
@@ -440,7 +447,13 @@ class Dispatcher:
             state.facts = self._new_facts(state)  # the ledger has an earlier execution after all
 
     def _begin_or_join(
-        self, state: _CallState, call: StepCall, do: Do, existing: RunningStep | None, slot: Slot | None
+        self,
+        state: _CallState,
+        call: StepCall,
+        do: Do,
+        existing: RunningStep | None,
+        slot: Slot | None,
+        permit: Permit | None,
     ) -> tuple[RunningStep, asyncio.Future[None]]:
         running = self._running
         agent = state.host.id
@@ -463,7 +476,7 @@ class Dispatcher:
             existing.elsewhere = False
             existing.late = False
             return existing, running.join(existing, state.context, state.calls)
-        step = RunningStep(agent, do.token, call, slot)
+        step = RunningStep(agent, do.token, call, slot, permit)
         call.inside = do.token if state.facts is None else self._inside(state, do.token)
         ended = running.join(step, state.context, state.calls)
         if existing is not None and existing.unwanted:

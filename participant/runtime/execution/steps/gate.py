@@ -1,4 +1,4 @@
-"""Admission control for steps: a step waits here for a thread, and while its agent is drained for a handover.
+"""Admission control for steps: a step waits here for its permit and its thread, and while its agent is drained.
 
 A step that waits here has left nothing in the effect ledger, so no crash or handover can put it in doubt. The wait is
 part of its turn, and ends with it. `participant.agents.steps.drain` has the rules of a drain.
@@ -26,6 +26,8 @@ if TYPE_CHECKING:
     from participant.agents.hosting.host import AgentHost
     from participant.agents.hosting.task_controls import TaskControls
     from participant.agents.steps.rules import StepCall, TurnSteps
+    from participant.runtime.execution.permits.client import PermitClient
+    from participant.runtime.execution.permits.permit import Permit
     from participant.runtime.execution.steps.running import Runner, RunningStep, RunningSteps
     from participant.runtime.execution.steps.thread_slots import Slot
 
@@ -71,21 +73,27 @@ class StepGate:
         self._running = running
         self._runner = runner
         self.slots = ThreadSlots()
+        self.permits: Callable[[], PermitClient] | None = None
+        """None if there is no cluster, as in ``cleancut check``. Limits then do not apply."""
         self.drains: list[Drain] = []
         self.controls: TaskControls | None = None
         """The paused and cancelled tasks; None while there are none."""
         self._review_due = False
         self._queued: dict[asyncio.Future[None], Context] = {}
-        """Steps that wait for a thread."""
+        """Steps that wait for a permit or a thread."""
         self._suspended: dict[asyncio.Future[None], Context] = {}
         self._timer: asyncio.TimerHandle | None = None
 
     # --- for steps ----------------------------------------------------------------------------------------------------
 
-    async def admit(self, context: Context, calls: TurnSteps, call: StepCall) -> Slot | None:
+    async def admit(
+        self, context: Context, calls: TurnSteps, call: StepCall, permit: Permit | None = None
+    ) -> Slot | None:
         """Wait until a step may be claimed. If it needs a thread, returns a slot that the caller must release."""
         while True:
             if not self.is_open(context):
+                if permit is not None:
+                    return None  # `admit_limited` gives the permit back first
                 await self._suspend(context, calls, call)
                 continue
             if not call.needs_thread:
@@ -103,6 +111,50 @@ class StepGate:
             if slot.held and self.is_open(context):
                 return slot
             slot.release()
+
+    async def admit_limited(
+        self, context: Context, calls: TurnSteps, call: StepCall
+    ) -> tuple[Permit | None, Slot | None]:
+        """Like `admit`, for a step with a limit. The permit comes first, since that wait may take hours."""
+        while True:
+            if not self.is_open(context):
+                await self._suspend(context, calls, call)
+                continue
+            permit = self.request_permit(context, call)
+            if permit is None:
+                return None, await self.admit(context, calls, call)
+            try:
+                while not permit.is_ready() and self.is_open(context):
+                    await self.wait_for_permit(context, permit)
+                slot = await self.admit(context, calls, call, permit)
+            except BaseException:
+                permit.release()
+                raise
+            if self.is_open(context):
+                return permit, slot
+            permit.release()
+            if slot is not None:
+                slot.release()
+
+    def request_permit(self, context: Context, call: StepCall) -> Permit | None:
+        """Join the queue of a step's limit."""
+        from participant.runtime.execution.permits.permit import Permit
+
+        return None if self.permits is None else Permit(self.permits(), context, call, self.wait_for_permit)
+
+    async def wait_for_permit(self, context: Context, permit: Permit) -> None:
+        """Wait until a permit may be ready, or a drain has closed the gate."""
+        calls = run_of(context).calls
+        release_threads(context)
+        calls.waiting += 1
+        calls.queued += 1
+        self._runner.update_waiting(context, calls)
+        try:
+            await self._wait(self._queued, permit.changed(), context, calls)
+        finally:
+            calls.waiting -= 1
+            calls.queued -= 1
+            self._runner.update_waiting(context, calls)
 
     def is_open(self, context: Context) -> bool:
         """Whether its task and all drains allow a step to start in this context."""

@@ -142,7 +142,7 @@ class StepRunner(Part):
         self._running = RunningSteps(self._ledger, self)
         self.stay = self._running.stay
         self.gate = StepGate(self._running, self)
-        self._caller = StepCaller(self._ledger, self._tokens, self.gate, self._running.pause, hooks, lease)
+        self._caller = StepCaller(self._ledger, self._tokens, self.gate, self._running, hooks, lease)
         self.times = self._caller.times
         self.questions = Questions(self._ledger, hosts, clock, self, listener.question_asked)
         self.histories = HistoryPages(self._ledger, self._tokens, cluster, self.spawn)

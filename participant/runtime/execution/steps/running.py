@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from participant.agents.steps.rules import StepCall, TurnSteps
     from participant.agents.streaming import StepSource
     from participant.effects.ledger import Known
+    from participant.runtime.execution.permits.permit import Permit
     from participant.runtime.execution.steps.ledger_client import LedgerClient
     from participant.runtime.execution.steps.thread_slots import Slot
 
@@ -56,6 +57,7 @@ class RunningStep:
         "has_started",
         "late",
         "pausing",
+        "permit",
         "slot",
         "source",
         "task",
@@ -64,12 +66,14 @@ class RunningStep:
         "waiters",
     )
 
-    def __init__(self, agent: str, token: str, call: StepCall, slot: Slot | None) -> None:
+    def __init__(self, agent: str, token: str, call: StepCall, slot: Slot | None, permit: Permit | None) -> None:
         self.agent = agent
         self.token = token
         self.call = call
         self.slot = slot
         """The thread that is reserved for the first call of a plain function."""
+        self.permit = permit
+        """The permit for the current attempt, if the step has a limit."""
         self.task: asyncio.Task[Known]
         self.waiters: dict[asyncio.Future[None], tuple[Context, TurnSteps]] = {}
         self.source: StepSource | None = None
@@ -122,6 +126,8 @@ class RunningSteps:
     def _finished(self, step: RunningStep) -> None:
         if step.slot is not None:
             step.slot.release()
+        if step.permit is not None:
+            step.permit.release()
         if self.by_token.get(step.token) is step:
             del self.by_token[step.token]
         elif step in self.hanging:
@@ -158,6 +164,16 @@ class RunningSteps:
         step.backoff = asyncio.get_running_loop().create_future()
         try:
             await self._ledger.sleep(ns, step.backoff)
+        finally:
+            step.backoff = None
+            self._set_pausing(step, pausing=False)
+
+    async def pause_until(self, step: RunningStep, future: asyncio.Future[None]) -> None:
+        """Like `pause`, until a future resolves."""
+        self._set_pausing(step, pausing=True)
+        step.backoff = future
+        try:
+            await future
         finally:
             step.backoff = None
             self._set_pausing(step, pausing=False)

@@ -139,6 +139,9 @@ def _is_idle(context: Context, calls: CallRunner) -> bool:
         return False
     if sequencer.suspended:
         return False  # it waits for the end of a drain, which wakes no sleeping turn
+    permit = cast("InnerContext", context).permit if context.within else None
+    if steps.queued or (permit is not None and permit.is_granted):
+        return False  # permits and their queue exist only in memory
     waiting = steps.waiting + len(run.inner) + len(calls.sleep_deadlines(context))
     if waiting != sum(position[0] != CALL for position in sequencer.calls):
         return False

@@ -1,0 +1,90 @@
+"""Finds the `Limit` of a model request or a tool call, from ``limit=`` or from the ``limits=`` of the agent's kind."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+from participant.agents.steps.limit import Limit, Limited, limited_by
+from participant.state.fields import TURN_CONTEXT
+from participant.state.warn_once import warn_once
+
+if TYPE_CHECKING:
+    from participant.agents.steps.interruptions import Interruptions
+
+A = TypeVar("A")
+
+MODEL: Final = "model"
+_CHARS_PER_TOKEN: Final = 4
+_DEPTH_MAX: Final = 8
+_TEXT_FIELDS: Final = (
+    *("messages", "contents", "input", "prompt", "system", "instructions", "system_instructions"),
+    *("content", "parts", "text", "output", "arguments"),
+)
+"""Where model APIs and frameworks keep a prompt's text. Images and files are elsewhere: their size says little."""
+
+
+def with_limits(cls: type[A], limits: Mapping[str, Limit] | None) -> type[A]:
+    """Validate a kind's ``limits=``, and keep them on its class."""
+    if limits is None:
+        return cls
+    if not isinstance(limits, Mapping):
+        raise TypeError(f'limits= takes a dict such as {{"model": MODEL, "lookup": CRM}}; got {limits!a:.80}')
+    for limit in limits.values():
+        limited_by(limit)
+    kind: Any = cls
+    kind.__cleancut_limits__ = dict(limits)
+    if limits.keys() - {MODEL}:
+        _warn_of_unknown_tools(kind.kind, limits, kind.__cleancut_interruptions__())
+    return cls
+
+
+def _warn_of_unknown_tools(kind: str, limits: Mapping[str, Limit], known: Interruptions) -> None:
+    """Warn of a misspelled name. It is no error, since nested runs and tool servers bring more tools."""
+    if any(item.type == "toolset" for item in known.items):
+        return
+    tools = {item.name for item in known.items if item.type == "tool"}
+    for name in sorted(limits.keys() - {MODEL, *tools}):
+        warn_once(
+            f"kind {kind}: limits= names {name!r}, which is not among {', '.join([MODEL, *sorted(tools)])}. "
+            "It applies only if a tool of that name is called"
+        )
+
+
+def limit_of_kind(name: str) -> Limit | None:
+    """Return the limit that the running agent's kind has for `MODEL` or for a tool."""
+    turn: Any = TURN_CONTEXT.get()
+    agent = getattr(getattr(turn, "host", None), "agent", None)
+    limits: dict[str, Limit] = getattr(agent, "__cleancut_limits__", {})
+    return limits.get(name)
+
+
+def tool_limit(name: str, declared: Limited | None) -> Limited | None:
+    """Return the mark for a tool's step: the kind's limit for it, or else that of its `limited` function."""
+    limit = None if name == MODEL else limit_of_kind(name)
+    if limit is not None:
+        return limited_by(limit)
+    # The framework builds the function's arguments only inside the step, too late for an estimator.
+    return declared._replace(tokens=0) if declared and callable(declared.tokens) else declared
+
+
+def model_limit(prompt: object) -> dict[str, Any]:
+    """Return the ``limit=`` and ``tokens=`` of an adapter's `model_step`."""
+    limit = limit_of_kind(MODEL)
+    return {} if limit is None else {"limit": limit, "tokens": estimate_tokens(prompt)}
+
+
+def estimate_tokens(prompt: object) -> int:
+    """Estimate the tokens of a prompt's text. The leader adds what recent requests have needed beyond that."""
+    return _characters(prompt, _DEPTH_MAX) // _CHARS_PER_TOKEN
+
+
+def _characters(value: object, depth: int) -> int:
+    if isinstance(value, str):
+        return len(value)
+    if not depth:
+        return 0
+    if isinstance(value, list | tuple):
+        return sum(_characters(item, depth - 1) for item in value)
+    fields = value if isinstance(value, Mapping) else getattr(value, "__dict__", {})
+    return sum(_characters(fields[name], depth - 1) for name in _TEXT_FIELDS if name in fields)

@@ -1,0 +1,192 @@
+"""One quota with its permits and its queue: a whole limit, or its allowance for one value of ``per=``. No I/O."""
+
+from __future__ import annotations
+
+from collections import Counter, deque
+from typing import TYPE_CHECKING, Final, TypeVar
+
+from coordinator.leader.limits.meter import NEVER, Charge, Meter
+from coordinator.leader.limits.queue import FairQueue, Ticket
+from protocol.control.permits import Quota, parse_rate
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from protocol.control.permits import PermitState
+
+K = TypeVar("K")
+
+_SAMPLES: Final = 64
+"""How many finished steps the token reservations are learned from."""
+_FIRST_GUESS: Final = 10
+"""Before any step has finished, one without an estimate reserves the token quota divided by this."""
+
+
+class Pool:
+    """Grants permits as far as concurrency, request rate and token rate all allow."""
+
+    def __init__(self) -> None:
+        self.quota = Quota()
+        self.requests = Meter()
+        self.tokens = Meter()
+        self.queue = FairQueue()
+        self.held: dict[Ticket, None] = {}
+        self.unstarted: dict[Ticket, None] = {}
+        """The held permits whose start has not been reported."""
+        self.retry_at = 0
+        """The end of the pause that the service has asked for."""
+        self.blocked_by = ""
+        """What the next step last had to wait for."""
+        self.due = NEVER
+        """When time alone may change something."""
+        self._slots: Counter[tuple[int, int]] = Counter()
+        self._first_request: dict[tuple[int, int], Charge] = {}
+        """Slot -> the request of the permit that opened it."""
+        self._by_tenant: Counter[str] = Counter()
+        self._excess: deque[int] = deque(maxlen=_SAMPLES)
+        """By how many tokens recent steps have exceeded their estimates."""
+        self._used_fraction = 1.0
+        """The moving average of the tokens used, over the tokens reserved."""
+
+    def configure(self, quota: Quota, now: int) -> None:
+        """Set the figures. Running steps continue even if they exceed them."""
+        self.quota = quota
+        self.requests.configure(parse_rate(quota.rate) if quota.rate else None, now)
+        self.tokens.configure(parse_rate(quota.tokens) if quota.tokens else None, now)
+
+    @property
+    def window_ns(self) -> int:
+        """For how long a start counts."""
+        return max(self.requests.window_ns, self.tokens.window_ns)
+
+    def is_idle(self, now: int) -> bool:
+        """Whether the pool can be dropped without forgetting any use."""
+        return not (self.queue or self.held or self.retry_at > now or self.requests.used(now) or self.tokens.used(now))
+
+    def can_ever_fit(self, state: PermitState) -> bool:
+        """Whether the step's estimate is within the token quota of a whole period."""
+        return self.tokens.rate is None or state.tokens <= self.tokens.rate.amount
+
+    # --- granting -----------------------------------------------------------------------------------------------------
+
+    def grant_next(self, now: int, is_responsive: Callable[[int], bool]) -> Ticket | int:
+        """Grant a permit to the next step of a responsive session, or return when to try again."""
+        self.requests.used(now)  # expires old requests, so that none of them is inherited
+        heads = [ticket for ticket in self.queue.heads() if is_responsive(ticket.session)]
+        self.blocked_by = "concurrency" if heads else "worker"
+        free = self._free_slots()
+        if free <= 0:
+            heads = [ticket for ticket in heads if ticket.slot in self._slots]
+        if not heads:
+            return NEVER
+        # A step that takes over its parent's request has had its turn already.
+        heir = next(filter(self._inherited_request, heads), None)
+        ticket = heir or self.queue.choose(heads, self._by_tenant if free == 1 else {})
+        # No smaller step overtakes the chosen one while it waits for tokens, or a large one would never start.
+        ready_at, self.blocked_by = self._ready_at(ticket.state, now, requests=0 if heir else 1)
+        if ready_at > now:
+            return ready_at
+        if heir:
+            self.queue.remove(ticket)
+        else:
+            cost = max(1, self.requests.unit_ns, self._reservation(ticket.state) * self.tokens.unit_ns)
+            self.queue.serve(ticket, heads, cost)
+        self.hold(ticket, now)
+        return ticket
+
+    def can_spare(self, state: PermitState, now: int) -> bool:
+        """Whether a permit is free that no step is waiting for."""
+        if self.queue or self._free_slots() <= 0 or not self.can_ever_fit(state):
+            return False
+        return self._ready_at(state, now, requests=1)[0] <= now
+
+    def _inherited_request(self, ticket: Ticket) -> Charge | None:
+        """Return the parent's request that a first nested step can take over."""
+        charge = self._first_request.get(ticket.slot) if ticket.state.prepaid else None
+        if charge is None or not charge.amount or (self.requests.rate and not charge.in_window):
+            return None
+        return charge
+
+    def _free_slots(self) -> int:
+        return (self.quota.concurrency or NEVER) - len(self._slots)
+
+    def _ready_at(self, state: PermitState, now: int, *, requests: int) -> tuple[int, str]:
+        urgent = state.priority > 0
+        return max(
+            (self.retry_at, "retry-after"),
+            (self.requests.ready_at(requests, now, urgent=urgent), "rate"),
+            (self.tokens.ready_at(self._reservation(state), now, urgent=urgent), "tokens"),
+        )
+
+    def _reservation(self, state: PermitState) -> int:
+        """Return the step's estimate, plus the most by which a recent step has exceeded its own."""
+        if self.tokens.rate is None:
+            return state.tokens
+        quota = self.tokens.rate.amount
+        if not self._excess and not state.tokens:
+            return max(1, quota // _FIRST_GUESS)
+        return min(quota, state.tokens + max(self._excess, default=0))
+
+    # --- the life of a permit -----------------------------------------------------------------------------------------
+
+    def hold(self, ticket: Ticket, now: int, *, paced: bool = True) -> None:
+        """Count a permit. One that an earlier leader granted is not `paced` again."""
+        if inherited := self._inherited_request(ticket):
+            # The request now counts from the nested step's start, which is when it is really sent.
+            self.requests.settle(inherited, 0, now)
+        tokens = self._reservation(ticket.state)
+        ticket.charges = (
+            self.requests.reserve(1, 1 if paced else 0, now),
+            self.tokens.reserve(tokens, tokens * self._used_fraction if paced else 0, now),
+        )
+        if not paced:
+            ticket.charges[1].paced = tokens if ticket.state.used is None else ticket.state.used
+        self._first_request.setdefault(ticket.slot, ticket.charges[0])
+        self.held[ticket] = None
+        self.unstarted[ticket] = None
+        self._slots[ticket.slot] += 1
+        self._by_tenant[ticket.state.tenant] += 1
+
+    def update(self, ticket: Ticket, state: PermitState) -> None:
+        """Take a held permit's new state. A spare one gets its tenant this way."""
+        _decrement(self._by_tenant, ticket.state.tenant)
+        self._by_tenant[state.tenant] += 1
+        state.slot = ticket.state.slot
+        ticket.state = state
+
+    def start(self, ticket: Ticket, at: int) -> None:
+        """Record that a permit's function was called, at this instant or before."""
+        assert ticket.charges is not None, "it is held"
+        if not ticket.started:
+            ticket.started = True
+            del self.unstarted[ticket]
+            self.requests.start(ticket.charges[0], at)
+            self.tokens.start(ticket.charges[1], at)
+
+    def remove(self, ticket: Ticket, now: int) -> None:
+        """End a wait or free a permit. One that never started is refunded, and another is settled by its usage."""
+        if ticket.charges is None:
+            self.queue.remove(ticket)
+            return
+        del self.held[ticket]
+        _decrement(self._slots, ticket.slot)
+        if ticket.slot not in self._slots:
+            del self._first_request[ticket.slot]
+        _decrement(self._by_tenant, ticket.state.tenant)
+        requests, tokens = ticket.charges
+        used = ticket.state.used
+        if not ticket.started:
+            del self.unstarted[ticket]
+            self.requests.settle(requests, 0, now)
+            self.tokens.settle(tokens, 0, now)
+        elif used is not None:
+            self._excess.append(max(0, used - ticket.state.tokens))
+            if used and tokens.amount:
+                self._used_fraction += (min(1, used / tokens.amount) - self._used_fraction) / 4
+            self.tokens.settle(tokens, used, now)
+
+
+def _decrement(counts: Counter[K], key: K) -> None:
+    counts[key] -= 1
+    if not counts[key]:
+        del counts[key]

@@ -1,0 +1,111 @@
+"""Decides which waiting step gets the next permit. No I/O.
+
+1. The highest priority goes first, except that a priority which was passed over `PASSES_MAX` times gets one permit.
+2. The last free slot goes to the tenant with the fewest running steps, so slow steps cannot take over the concurrency.
+3. Otherwise the tenant that has had the least goes first, in requests or in tokens. A tenant saves up nothing
+   while it is idle.
+4. Otherwise the oldest step goes first.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping, Sequence
+
+    from coordinator.leader.limits.meter import Charge
+    from protocol.control.permits import PermitState
+
+PASSES_MAX: Final = 9
+
+
+class Ticket:
+    """The leader's record of one permit, from its request until its end."""
+
+    __slots__ = ("charges", "recalled", "session", "since", "started", "state")
+
+    def __init__(self, session: int, state: PermitState, now: int) -> None:
+        self.session = session
+        self.state = state
+        """As last reported."""
+        self.since = now - state.age_ns
+        self.charges: tuple[Charge, Charge] | None = None
+        """What it has taken from the request rate and the token rate. None until it is granted."""
+        self.started = False
+        self.recalled = False
+
+    @property
+    def slot(self) -> tuple[int, int]:
+        """Its slot, unique in the cluster."""
+        return self.session, self.state.slot
+
+
+class FairQueue:
+    """The waiting steps of one quota. A decision takes time in proportion to the tenants, and not to the steps."""
+
+    def __init__(self) -> None:
+        self._lines: dict[tuple[object, ...], OrderedDict[Ticket, None]] = {}
+        """Steps that only their age tells apart, oldest first."""
+        self._passes: dict[int, int] = {}
+        """Priority -> the permits that higher ones have had since its own last one."""
+        self._lead: dict[int, dict[str, float]] = {}
+        """Priority -> tenant -> how far it is ahead of an even share."""
+
+    def __bool__(self) -> bool:
+        return bool(self._lines)
+
+    def __iter__(self) -> Iterator[Ticket]:
+        return (ticket for line in self._lines.values() for ticket in line)
+
+    def add(self, ticket: Ticket) -> None:
+        """Queue a step."""
+        self._lines.setdefault(_line_of(ticket), OrderedDict())[ticket] = None
+
+    def remove(self, ticket: Ticket) -> None:
+        """Take a step out of the queue."""
+        key = _line_of(ticket)
+        del self._lines[key][ticket]
+        if not self._lines[key]:
+            del self._lines[key]
+
+    def heads(self) -> list[Ticket]:
+        """Return the steps that could be next."""
+        return [next(iter(line)) for line in self._lines.values()]
+
+    def choose(self, heads: Sequence[Ticket], running: Mapping[str, int]) -> Ticket:
+        """Return the next of these steps. `running` has the tenants' permits if slots are scarce, and else nothing."""
+        priorities = {ticket.state.priority for ticket in heads}
+        overdue = [priority for priority in priorities if self._passes.get(priority, 0) >= PASSES_MAX]
+        priority = min(overdue) if overdue else max(priorities)
+        lead = self._lead.get(priority, {})
+        return min(
+            (ticket for ticket in heads if ticket.state.priority == priority),
+            key=lambda ticket: (running.get(ticket.state.tenant, 0), lead.get(ticket.state.tenant, 0), ticket.since),
+        )
+
+    def serve(self, ticket: Ticket, heads: Sequence[Ticket], cost: float) -> None:
+        """Remove the step that was chosen among `heads`, and charge its tenant and its priority."""
+        self.remove(ticket)
+        priority = ticket.state.priority
+        self._passes[priority] = 0
+        for lower in {head.state.priority for head in heads if head.state.priority < priority}:
+            self._passes[lower] = self._passes.get(lower, 0) + 1
+
+        waiting = {head.state.tenant: 0.0 for head in heads if head.state.priority == priority}
+        lead = waiting | self._lead.get(priority, {})
+        if lead[ticket.state.tenant] > min(lead[tenant] for tenant in waiting):
+            return  # rule 2 gave this permit out of turn, which must not build up a debt
+        lead[ticket.state.tenant] += cost
+        share = cost / len(waiting)
+        self._lead[priority] = {
+            tenant: ahead - share for tenant, ahead in lead.items() if tenant in waiting or ahead > share
+        }
+
+
+def _line_of(ticket: Ticket) -> tuple[object, ...]:
+    state = ticket.state
+    # A step that shares a slot can start when no slot is free, so it must not stand behind one that cannot.
+    shared_slot = 0 if state.slot == state.id else state.slot
+    return state.priority, state.tenant, ticket.session, shared_slot

@@ -1,0 +1,155 @@
+"""Routes and metrics for limits, the cluster-wide quotas on steps."""
+
+from __future__ import annotations
+
+import re
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from coordinator.leader.events import CommandRequested
+from coordinator.leader.limits.view import LimitStatus, limit_statuses
+from coordinator.ledger.commands import ChangeLimitCommand
+from coordinator.runtime.api.operations import demand
+from coordinator.runtime.driver import REQUEST_SECONDS_MAX
+from coordinator.runtime.http.errors import ApiError, json_answer, read_object
+from protocol.control.permits import LIMIT_NAME, checked_quota
+
+if TYPE_CHECKING:
+    from aiohttp import web
+
+    from coordinator.runtime.api.ledger_reader import LedgerReader
+    from coordinator.runtime.api.metrics import Exposition
+    from coordinator.runtime.api.running import RunningCoordinator
+
+
+class LimitList(msgspec.Struct):
+    """The limits that steps have used."""
+
+    limits: list[LimitStatus]
+    """By name."""
+
+
+class LimitRequests:
+    """Handlers for ``/v1/limits``."""
+
+    def __init__(self, service: RunningCoordinator, reader: LedgerReader) -> None:
+        self._service = service
+        self._reader = reader
+
+    async def limits(self, request: web.Request) -> web.Response:
+        """List the [limits](docs/reference/flow-control.md), with their use and their queues by tenant.
+
+        Query:
+            task: Count only the steps of this task, and list only the limits for which they wait.
+
+        Returns:
+            `LimitList`.
+        """
+        if (passed := await self._reader.of_leader(request)) is not None:
+            return passed
+        await self._reader.fresh(request)
+        statuses = current_limits(self._service, request.query.get("task", ""))
+        return json_answer(msgspec.to_builtins(LimitList(statuses)))
+
+    async def change(self, request: web.Request) -> web.Response:
+        """Override figures of a limit. The change applies at once, and outlasts restarts and deploys.
+
+        Body:
+            concurrency: The most steps that run at once.
+            rate: The most steps that start in a period, such as ``600/m``.
+            tokens: The most model tokens in a period, such as ``200000/m``.
+            reset: true: first drop all earlier overrides, and return to the figures of the code.
+
+        Returns:
+            `coordinator.leader.limits.view.LimitStatus`.
+        """
+        if not self._service.leads:
+            return await self._service.forward.pass_on(request)
+        body = await read_object(request, {"concurrency": int, "rate": str, "tokens": str, "reset": bool})
+        if not body:
+            raise ApiError(400, "bad-value", "nothing to change", "give concurrency, rate, tokens or reset")
+        try:
+            override = checked_quota(body.get("concurrency"), body.get("rate"), body.get("tokens"))
+        except ValueError as error:
+            raise ApiError(400, "bad-value", str(error)) from None
+        command = ChangeLimitCommand(limit=_name(request), override=override, reset=body.get("reset", False))
+        return json_answer(await self._apply(command))
+
+    async def pause(self, request: web.Request) -> web.Response:
+        """Grant no permits of a limit until it is resumed. Running steps finish, and the others wait.
+
+        Returns:
+            `coordinator.leader.limits.view.LimitStatus`.
+        """
+        if not self._service.leads:
+            return await self._service.forward.pass_on(request)
+        return json_answer(await self._apply(ChangeLimitCommand(limit=_name(request), paused=True)))
+
+    async def resume(self, request: web.Request) -> web.Response:
+        """Resume a paused limit.
+
+        Returns:
+            `coordinator.leader.limits.view.LimitStatus`.
+        """
+        if not self._service.leads:
+            return await self._service.forward.pass_on(request)
+        return json_answer(await self._apply(ChangeLimitCommand(limit=_name(request), paused=False)))
+
+    async def _apply(self, command: ChangeLimitCommand) -> Any:  # noqa: ANN401 - JSON
+        """Commit a change, and describe the limit.
+
+        Refusals:
+            no-limit: No step has used a limit of this name.
+        """
+        ask = self._service.driver.ask
+        demand(await ask(lambda asked: CommandRequested(request=asked, command=command), REQUEST_SECONDS_MAX))
+        statuses = {status.limit: status for status in current_limits(self._service)}
+        return msgspec.to_builtins(statuses[command.limit])
+
+
+def _name(request: web.Request) -> str:
+    name = request.match_info["limit"]
+    if not re.match(LIMIT_NAME, name):
+        raise ApiError(404, "no-limit", f"there is no limit {name[:80]!a}", "see `cleancut limits list`")
+    return name
+
+
+def current_limits(service: RunningCoordinator, task: str = "") -> list[LimitStatus]:
+    """Describe the limits as this coordinator knows them. Only the leader knows their use."""
+    allocator = service.driver.leader.limits if service.leads else None
+    return limit_statuses(service.ledger.state.limits, allocator, service.clock.now(), task)
+
+
+def add_limit_metrics(out: Exposition, service: RunningCoordinator) -> None:
+    """Add the leader's metrics. They are labelled by limit only, since the number of tenants has no bound."""
+    allocator = service.driver.leader.limits if service.leads else None
+    if allocator is None:
+        return
+    statuses = current_limits(service)
+    uses = {status.limit: status.use for status in statuses if status.use is not None}
+    paused = {status.limit: int(status.paused) for status in statuses}
+    out.gauges("limit_paused", "1 if an operator has paused the limit.", "limit", paused)
+    for metric, text, field, scale in (
+        ("running", "Steps that have a permit.", "running", 1),
+        ("waiting", "Steps that wait for a permit.", "waiting", 1),
+        ("oldest_wait_seconds", "How long the oldest of them has waited.", "oldest_wait_ms", 1000),
+    ):
+        out.gauges(f"limit_{metric}", text, "limit", {name: getattr(use, field) / scale for name, use in uses.items()})
+    for metric, text, total, scale in (
+        ("steps_total", "Attempts of steps that have started.", "steps", 1),
+        ("tokens_total", "Model tokens that they have used.", "tokens", 1),
+        ("wait_seconds_total", "Time that they have waited for permits.", "waited_ns", 1_000_000_000),
+        ("retry_afters_total", "Times that the service has asked for a pause.", "retry_afters", 1),
+    ):
+        totals = {name: counts[total] / scale for name, counts in allocator.counts.items()}
+        out.counters(f"limit_{metric}", text, "limit", totals)
+
+
+def add_limit_routes(app: web.Application, service: RunningCoordinator, reader: LedgerReader) -> None:
+    """``/v1/limits``."""
+    requests = LimitRequests(service, reader)
+    app.router.add_get("/v1/limits", requests.limits)
+    app.router.add_put("/v1/limits/{limit}", requests.change)
+    app.router.add_post("/v1/limits/{limit}/pause", requests.pause)
+    app.router.add_post("/v1/limits/{limit}/resume", requests.resume)

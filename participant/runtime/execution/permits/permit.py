@@ -1,0 +1,273 @@
+"""The permit for one call of a limited step's function. Each retry needs a new one.
+
+Rules:
+    * It is held until the function has returned, even if a timeout has ended the attempt before that.
+    * A nested step of the same limit shares its parent's concurrency slot. Several take turns in it, and each after the
+      first counts as another request.
+    * While the function waits for an agent or a person, it gives the permit up, and gets one again before it continues.
+      Otherwise the agent that it calls could wait forever for the same permit.
+"""
+
+# ruff: noqa: SLF001 - the permits of nested steps are of the same class
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
+
+from participant.agents.calls.errors import Rejected
+from participant.agents.failures.retry_after import retry_after_ns
+from participant.agents.steps.limit import HAS_PERMIT
+from participant.agents.steps.nested import InnerContext, enclosing_steps
+from participant.agents.steps.rules import is_async
+from participant.effects.entries import plain_name
+from participant.state.warn_once import warn_once
+from protocol.control.permits import PermitState
+from protocol.headers import labels_in
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+    from participant.agents.context import Context
+    from participant.agents.hosting.host import AgentHost
+    from participant.agents.steps.rules import StepCall
+    from participant.runtime.execution.permits.client import PermitClient, Request
+
+T = TypeVar("T")
+
+_CONTENDED_NS: Final = 100_000_000
+"""A step that waited this long asks for no spare permit, since there will be none."""
+
+
+class Permit:
+    """Joins the queue when it is created. Wait until it `is_ready`, call the function through `use`, and `release`."""
+
+    def __init__(
+        self, client: PermitClient, context: Context, call: StepCall, wait: Callable[[Context, Permit], Awaitable[None]]
+    ) -> None:
+        assert call.demand is not None, "the step has a limit"
+        limit = self._limit = call.demand.limit
+        client.define(limit)
+        self._client = client
+        self._wait = wait
+        self._call = call
+        self._loop = asyncio.get_running_loop()
+        self.labels = tuple(filter(None, (limit.per, limit.fair_by)))
+        """The labels by which its limit tells tenants apart."""
+        labels = labels_in(tuple(context.headers.items()))
+        enclosing = [cast("Permit", inner.permit) for inner in enclosing_steps(context) if inner.permit is not None]
+        self._parent = next((permit for permit in enclosing if permit._limit.name == limit.name), None)
+        self._wanted: PermitState = PermitState(
+            id=0,
+            slot=0,
+            limit=limit.name,
+            key=labels.get(limit.per, ""),
+            tenant=labels.get(limit.fair_by, ""),
+            priority=getattr(cast("AgentHost", context.host).agent, "__cleancut_priority__", 0),
+            tokens=call.demand.tokens,
+            holding=() if self._parent else tuple(permit._limit.name for permit in enclosing),
+            task=context.origin,
+        )
+        self._since = client.clock.now()
+        self._request: Request | None = None
+        self._waiters: list[asyncio.Future[None]] = []
+        self._nested: list[Permit] = []
+        """The steps that share its slot. The first one has its turn."""
+        self._has_nested = False
+        self._refusal = ""
+        self._usage: dict[str, Any] | None = None
+        """The step's reported usage. None until `use`."""
+        self._settled_tokens = 0
+        self._error: BaseException | None = None
+        self._calling = False
+        self._waits_outside = 0
+        self.released = False
+        if self._parent is None:
+            self._ask()
+        else:
+            self._parent._share_with(self)
+
+    # --- waiting ------------------------------------------------------------------------------------------------------
+
+    @property
+    def is_granted(self) -> bool:
+        """Whether it counts against the limit now."""
+        request = self._request  # read once, since the step's thread asks too
+        return request is not None and request.state.phase != "waiting"
+
+    def is_ready(self) -> bool:
+        """Whether the step can proceed: to call its function, or to fail because it can never get a permit."""
+        return bool(self._refusal) or (self.is_granted and self._client.has_lease())
+
+    def changed(self) -> asyncio.Future[None]:
+        """Return a future that resolves when `is_ready` is worth asking again."""
+        future = self._loop.create_future()
+        self._waiters.append(future)
+        if self.is_granted:
+            self._client.renew_lease(self)
+        return future
+
+    def wake(self) -> None:
+        if self._calling and self.is_granted:
+            # The function is back from a wait. It may be running already, if it has abandoned that wait.
+            if self._client.has_lease():
+                self._started()
+            else:
+                self._client.renew_lease(self)
+        for future in self._waiters:
+            if not future.done() and not self._loop.is_closed():
+                future.set_result(None)
+        self._waiters.clear()
+
+    def recall(self) -> None:
+        if self._usage is None:
+            self._end_request()
+            self._ask()
+
+    def refuse(self, reason: str) -> None:
+        self._refusal = f"step {plain_name(self._call.name)} cannot run: {reason}"
+        self._end_request()
+        self.wake()
+
+    def _ask(self) -> None:
+        self._request = self._client.request(self._wanted, self._since, self)
+        if self.is_granted:
+            self.wake()  # it has taken a spare permit
+
+    def _share_with(self, nested: Permit) -> None:
+        nested._wanted.slot = self._wanted.slot
+        nested._wanted.prepaid = not self._has_nested
+        self._has_nested = True
+        self._nested.append(nested)
+        if len(self._nested) == 1:
+            nested._ask()
+
+    # --- running ------------------------------------------------------------------------------------------------------
+
+    def use(
+        self, function: Callable[..., Any], usage: dict[str, Any], inner: InnerContext | None
+    ) -> Callable[..., Any]:
+        """Return the function, wrapped so that its start and end are reported. `usage` is where it reports tokens.
+
+        Raises:
+            Rejected: The step can never get a permit.
+        """
+        if self._refusal:
+            raise Rejected(self._refusal, limit=self._limit.name)
+        assert self._request is not None, "it is ready"
+        self._wanted.slot = self._request.state.slot
+        if inner is not None:
+            inner.permit = self
+        self._usage = usage
+        self._settled_tokens = _tokens_in(usage)  # of earlier attempts
+
+        async def awaiting(*arguments: object, **keywords: object) -> object:
+            self._calling = True
+            self._started()
+            HAS_PERMIT.set(True)
+            try:
+                return await function(*arguments, **keywords)
+            except BaseException as error:
+                self._error = error
+                raise
+            finally:
+                self._returned()
+
+        def in_thread(*arguments: object, **keywords: object) -> object:
+            self._calling = True
+            self._on_loop(self._started)
+            HAS_PERMIT.set(True)
+            try:
+                return function(*arguments, **keywords)
+            except BaseException as error:
+                self._error = error
+                raise
+            finally:
+                self._on_loop(self._returned)
+
+        return awaiting if is_async(function) else in_thread
+
+    def _on_loop(self, callback: Callable[[], None]) -> None:
+        with suppress(RuntimeError):  # the loop is closed, and the permit has ended with the session
+            self._loop.call_soon_threadsafe(callback, context=contextvars.Context())
+
+    def _started(self) -> None:
+        if self._request is not None and self._request.state.phase == "granted":
+            uncontended = self._client.clock.now() - self._since < _CONTENDED_NS
+            is_outermost = self._parent is None and not self._wanted.holding
+            self._client.started(self._request, wants_spare=uncontended and is_outermost)
+
+    def _returned(self) -> None:
+        self._calling = False
+        if self.released:
+            self.release()
+
+    def failed(self, error: BaseException) -> None:
+        """Record a failure that the function does not raise. It may carry a ``Retry-After``."""
+        self._error = error
+
+    def release(self) -> None:
+        """Leave the queue, or free the permit as soon as its function does not run. It is safe to call this twice."""
+        self.released = True
+        if self._calling:
+            return
+        self._end_request()
+        self.wake()
+        siblings = [] if self._parent is None else self._parent._nested
+        if self in siblings:
+            had_turn = siblings[0] is self
+            siblings.remove(self)
+            if had_turn and siblings:
+                siblings[0]._ask()
+
+    def _end_request(self) -> None:
+        request = self._request
+        if request is None:
+            return
+        self._request = None
+        if request.state.phase == "running":
+            self._client.end(request, self._tokens_used(), 0 if self._error is None else retry_after_ns(self._error))
+        else:
+            self._client.end(request)
+
+    def _tokens_used(self) -> int | None:
+        used = _tokens_in(self._usage or {}) - self._settled_tokens
+        self._settled_tokens += used
+        if used or self._has_nested:
+            return used
+        if self._error is not None:
+            return None
+        if self._limit.quota.tokens and not self._wanted.tokens and self.released:
+            warn_once(
+                f"step {plain_name(self._call.name)} counts as 0 tokens of limit {self._limit.name}. "
+                "Call report_usage() in it, or give it an estimate with tokens="
+            )
+        return self._wanted.tokens
+
+    async def given_up_for(self, context: Context, work: Callable[[], Awaitable[T]]) -> T:
+        """Await a call or a question without the permit, and then wait for it again."""
+        self._waits_outside += 1
+        self._end_request()
+        self.wake()
+        abandoned = False
+        try:
+            return await work()
+        except (asyncio.CancelledError, GeneratorExit):
+            abandoned = True
+            raise
+        finally:
+            self._waits_outside -= 1
+            if not self._waits_outside and not self.released:
+                self._since = self._client.clock.now()
+                self._wanted.prepaid = False
+                self._ask()
+            while not abandoned and self._request is not None and not self.is_ready():
+                await self._wait(context, self)
+            if self._refusal and not abandoned:
+                raise Rejected(self._refusal, limit=self._limit.name)
+
+
+def _tokens_in(usage: dict[str, Any]) -> int:
+    return int(usage.get("input_tokens", 0) + usage.get("output_tokens", 0))
