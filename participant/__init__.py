@@ -84,7 +84,11 @@ if TYPE_CHECKING:
     )
     from participant.rules.cut import EpochView as EpochView
     from participant.rules.rule import Rule as Rule, Verdict as Verdict, rule as rule
-    from participant.clients.blocking_client import BlockingClient as BlockingClient, BlockingStream as BlockingStream
+    from participant.clients.blocking_client import (
+        BlockingClient as BlockingClient,
+        BlockingStream as BlockingStream,
+        BlockingTaskHandle as BlockingTaskHandle,
+    )
     from participant.clients.client import Client as Client
     from participant.runtime.participant import Participant as Participant
     from participant.runtime.execution.steps.settlement import (
@@ -166,7 +170,7 @@ else:
             "participant.hooks": ("Hook", "StepInfo", "ThreadInfo", "TurnInfo", "WaitInfo"),
             "participant.rules.cut": ("EpochView",),
             "participant.rules.rule": ("Rule", "Verdict", "rule"),
-            "participant.clients.blocking_client": ("BlockingClient", "BlockingStream"),
+            "participant.clients.blocking_client": ("BlockingClient", "BlockingStream", "BlockingTaskHandle"),
             "participant.clients.client": ("Client",),
             "participant.runtime.api.calling.stream": ("Stream",),
             "participant.runtime.api.calling.task_handle": ("TaskHandle",),

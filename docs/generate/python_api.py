@@ -78,6 +78,7 @@ ONLY: Final[dict[str, set[str]]] = {
 GIVEN_TO_USERS: Final = {
     "BlockingContext",
     "BlockingStream",
+    "BlockingTaskHandle",
     "Context",
     "Cut",
     "EpochReader",

@@ -44,6 +44,7 @@ from participant.agents.hosting.reading import reading
 from participant.agents.messaging import redefinition
 from participant.agents.messaging.message_types import shown_type
 from participant.agents.messaging.messages import MessageRegistry, is_message_type
+from participant.agents.messaging.typed import members_of, tag_handler
 from participant.agents.persistence.migrations import migrations_of
 from participant.agents.restoration import Restoration
 from participant.agents.scheduling.schedules import Every, schedules_of
@@ -379,13 +380,14 @@ def _fields(cls: type[Agent]) -> dict[str, Field[Any]]:
 def _handlers(cls: type[Agent], names: Mapping[str, Any]) -> dict[type, Handler]:
     functions: dict[str, Any] = {}
     for base in reversed(cls.__mro__):
-        for name, attribute in vars(base).items():
+        for name, attribute in members_of(base).items():
             if getattr(attribute, _MARK, False):
                 functions[name] = attribute
             elif name in functions:
                 del functions[name]
     handlers: dict[type, Handler] = {}
     for name, function in functions.items():
+        tag_handler(cls, name)
         entry = Handler(name, _rejecting_generators(function) if _yields(function) else function)
         for message_type in _message_types(cls, function, names):
             if message_type in handlers:

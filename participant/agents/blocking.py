@@ -7,15 +7,24 @@ from contextlib import AbstractContextManager
 from datetime import datetime, timedelta, tzinfo
 from random import Random  # noqa: TID251 - the turn's own
 from threading import Lock  # noqa: TID251 - it is made for threads
-from typing import Any, ParamSpec, Protocol, TypeVar, cast, overload
+from typing import Any, ParamSpec, Protocol, TypedDict, TypeVar, Unpack, cast, overload
 from uuid import UUID  # noqa: TID251 - only the type
 
+from participant.agents.messaging.typed import AsyncHandler, M, PlainHandler, Target, addressed
 from participant.agents.steps.rules import DoubtfulStep
 from protocol.control.tasks import TaskStatus
 from protocol.ids import AgentId
 
 T = TypeVar("T")
 P = ParamSpec("P")
+
+
+class SendOptions(TypedDict, total=False):
+    """The keywords of `Context.send`."""
+
+    task: bool | str
+    labels: Mapping[str, str] | None
+    headers: Mapping[str, str] | None
 
 
 class NamedSink(Protocol):
@@ -56,16 +65,7 @@ class AsyncContext(Protocol):
     def step(self) -> Callable[..., Awaitable[Any]]: ...
     def call(self, target: str, message: object) -> Awaitable[Any]: ...
     def ask(self, question: object) -> Awaitable[Any]: ...
-    def send(
-        self,
-        target: str,
-        message: object,
-        *,
-        task: bool | str = False,
-        labels: Mapping[str, str] | None = None,
-        headers: Mapping[str, str] | None = None,
-    ) -> Any: ...  # noqa: ANN401 - the token of a new task, or None
-    def wait_task(self, token: str, *, timeout: float | str | timedelta | None = None) -> Awaitable[TaskStatus]: ...
+    def send(self, target: str, message: object, **options: Unpack[SendOptions]) -> object: ...
     def after(self, seconds: float | str | timedelta, message: object, *, key: str | None = None) -> None: ...
     def at(self, when: datetime, message: object, *, key: str | None = None) -> None: ...
     def every(
@@ -114,7 +114,7 @@ class BlockingContext:
         self.planned = context.planned
         self.is_call = context.is_call
         # These only append to the turn's lists, which are not read until the turn ends.
-        self.send = self._serialized(context.send)
+        self._send = self._serialized(context.send)
         self.after = self._serialized(context.after)
         self.at = self._serialized(context.at)
         self.every = self._serialized(context.every)
@@ -182,9 +182,26 @@ class BlockingContext:
         """As `Context.step`."""
         return self._wait(lambda: self._context.step(function, *arguments, **settings))
 
-    def call(self, target: str, message: object, **settings: Any) -> Any:  # noqa: ANN401 - the other handler's own type
+    @overload
+    def send(self, target: str, message: object, **options: Unpack[SendOptions]) -> Any: ...  # noqa: ANN401
+    @overload
+    def send(
+        self, handler: PlainHandler[M, object], name: str, message: M, /, **options: Unpack[SendOptions]
+    ) -> Any: ...  # noqa: ANN401
+    def send(self, target: Target, message: object, *typed: object, **options: Unpack[SendOptions]) -> Any:
+        """As `Context.send`."""
+        return self._send(*addressed(target, message, typed), **options)
+
+    @overload
+    def call(self, target: str, message: object, **settings: Any) -> Any: ...  # noqa: ANN401
+    @overload
+    def call(self, handler: AsyncHandler[M, T], name: str, message: M, /, **settings: Any) -> T: ...  # noqa: ANN401
+    @overload
+    def call(self, handler: PlainHandler[M, T], name: str, message: M, /, **settings: Any) -> T: ...  # noqa: ANN401
+    def call(self, target: Target, message: object, *typed: object, **settings: Any) -> Any:
         """As `Context.call`."""
-        return self._wait(lambda: self._context.call(target, message, **settings))
+        agent, message = addressed(target, message, typed)
+        return self._wait(lambda: self._context.call(agent, message, **settings))
 
     def ask(self, question: object, **settings: Any) -> Any:  # noqa: ANN401 - of the type that `answer` names
         """As `Context.ask`."""

@@ -8,21 +8,22 @@ The protocols in this module are the interfaces through which a context reaches 
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping
 from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta, tzinfo
 from functools import wraps
 from random import Random  # noqa: TID251 - seeded by the turn
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, NamedTuple, Protocol, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, NamedTuple, Protocol, TypeVar, Unpack, cast, overload
 from uuid import UUID  # noqa: TID251 - made of the turn
 
 import msgspec
 from blake3 import blake3
 
-from participant.agents.blocking import BlockingContext
+from participant.agents.blocking import BlockingContext, SendOptions
 from participant.agents.failures.policies import Retry
 from participant.agents.messaging.messages import encode_envelope, encode_payload, too_long
+from participant.agents.messaging.typed import AsyncHandler, M, PlainHandler, Target, addressed
 from participant.agents.persistence.code_digest import start_digest
 from participant.agents.replay.lanes import LANE, Lane, Lanes
 from participant.agents.scheduling.schedules import (
@@ -133,11 +134,11 @@ class Caller(Protocol):
         """Driver time, in which timers are due."""
         ...
 
-    def sleep(self, context: Context, ns: int) -> Awaitable[None]: ...
+    def sleep(self, context: Context, ns: int) -> Coroutine[Any, Any, None]: ...
 
-    def wait_task(self, context: Context, token: str, timeout_ns: int | None) -> Awaitable[TaskStatus]: ...
+    def wait_task(self, context: Context, token: str, timeout_ns: int | None) -> Coroutine[Any, Any, TaskStatus]: ...
 
-    def commit(self, context: Context) -> Awaitable[None]: ...
+    def commit(self, context: Context) -> Coroutine[Any, Any, None]: ...
 
     def interrupt(self, context: Context) -> None:
         """Raise `asyncio.CancelledError` in the handler of a cancelled turn, and cancel its pending requests."""
@@ -430,23 +431,30 @@ class Context:
         """
         return self.run is not None and self.run.cancelled and not self.closed
 
+    @overload
+    def send(self, target: str, message: object, **options: Unpack[SendOptions]) -> Any: ...  # noqa: ANN401
+    @overload
+    def send(
+        self, handler: PlainHandler[M, object], name: str, message: M, /, **options: Unpack[SendOptions]
+    ) -> Any: ...  # noqa: ANN401
     def send(
         self,
-        target: str,
+        target: Target,
         message: object,
-        *,
+        *typed: object,
         task: bool | str = False,
         labels: Mapping[str, str] | None = None,
         headers: Mapping[str, str] | None = None,
-    ) -> Any:  # noqa: ANN401 - the token of a new task, or None
+    ) -> Any:
         """Send a message to an agent anywhere in the cluster.
 
         It is sent when the turn commits; messages to one agent keep their order. The message is encoded now, so later
-        changes of the object have no effect.
+        changes of the object have no effect. ``send(Account.on_deposit, "ann", message)`` lets type checkers check it.
 
         Args:
             target: ``kind/name``.
             message: A dataclass, a msgspec Struct or a pydantic model.
+            typed: The message, if a handler and the agent's name come first.
             task: True starts a new [task](docs/tasks.md) with this message, and a string also gives it that token.
                 By default the message belongs to this turn's task, and has its labels and headers.
             labels: Start a new task with these labels.
@@ -462,6 +470,8 @@ class Context:
             Unsavable: A part of the message cannot be saved.
             LimitExceeded: Too long, or too many in one turn.
         """
+        if typed or not isinstance(target, str):
+            target, message = addressed(target, message, typed)
         host = self.host
         try:
             known = host.targets.get(target)
@@ -493,7 +503,9 @@ class Context:
         return token
 
     @_from_anywhere
-    def wait_task(self, token: str, *, timeout: float | str | timedelta | None = None) -> Awaitable[TaskStatus]:
+    def wait_task(
+        self, token: str, *, timeout: float | str | timedelta | None = None
+    ) -> Coroutine[Any, Any, TaskStatus]:
         """Wait until a task has finished, as `TaskHandle.wait` does. The agent handles nothing else meanwhile.
 
         A task that `send` starts exists once the turn has committed, so call `commit` in between.
@@ -538,7 +550,7 @@ class Context:
         answer: type[T],
         timeout: float | str | timedelta | None = CALL_SECONDS,
         diverged: Literal["refuse", "replay", "anew"] = "refuse",
-    ) -> Awaitable[T]: ...
+    ) -> Coroutine[Any, Any, T]: ...
     @overload
     def call(
         self,
@@ -548,13 +560,35 @@ class Context:
         answer: object = None,
         timeout: float | str | timedelta | None = CALL_SECONDS,
         diverged: Literal["refuse", "replay", "anew"] = "refuse",
-    ) -> Awaitable[Any]: ...
+    ) -> Coroutine[Any, Any, Any]: ...
+    @overload
+    def call(
+        self,
+        handler: AsyncHandler[M, T],
+        name: str,
+        message: M,
+        /,
+        *,
+        timeout: float | str | timedelta | None = CALL_SECONDS,
+        diverged: Literal["refuse", "replay", "anew"] = "refuse",
+    ) -> Coroutine[Any, Any, T]: ...
+    @overload
+    def call(
+        self,
+        handler: PlainHandler[M, T],
+        name: str,
+        message: M,
+        /,
+        *,
+        timeout: float | str | timedelta | None = CALL_SECONDS,
+        diverged: Literal["refuse", "replay", "anew"] = "refuse",
+    ) -> Coroutine[Any, Any, T]: ...
     @_from_anywhere
     def call(
         self,
-        target: str,
+        target: Target,
         message: object,
-        *,
+        *typed: object,
         answer: object = None,
         timeout: float | str | timedelta | None = CALL_SECONDS,
         diverged: Literal["refuse", "replay", "anew"] = "refuse",
@@ -563,10 +597,12 @@ class Context:
 
         The request is sent once, during the turn: a turn that runs again gets the same answer, or keeps waiting for it.
         This agent handles nothing else meanwhile. Calls may run concurrently (``asyncio.gather``).
+        ``call(Account.on_deposit, "ann", message)`` gives type checkers the types of the message and the result.
 
         Args:
             target: ``kind/name``.
             message: As for `send`.
+            typed: As for `send`.
             answer: The type of the answer. It is needed only if this process has neither the other agent's class, nor
                 the answer's class in the module of the message or of this agent.
             timeout: Seconds, a `timedelta`, or a text such as ``"2h"``; None: no limit.
@@ -584,6 +620,7 @@ class Context:
         """
         self.check_open()
         host = self.host
+        target, message = addressed(target, message, typed)
         known = agent_id(target)
         assert host.caller is not None, "calls need a scheduler"
         refuse_in_step(host.id, "a call")
@@ -831,7 +868,7 @@ class Context:
         timeout: float | str | timedelta | None = None,
         intent: object = EVERYTHING,
         diverged: OnDiverged = "refuse",
-    ) -> Awaitable[T]: ...
+    ) -> Coroutine[Any, Any, T]: ...
     @overload
     def ask(
         self,
@@ -842,7 +879,7 @@ class Context:
         timeout: float | str | timedelta | None = None,
         intent: object = EVERYTHING,
         diverged: OnDiverged = "refuse",
-    ) -> Awaitable[Any]: ...
+    ) -> Coroutine[Any, Any, Any]: ...
     @_from_anywhere
     def ask(
         self,
@@ -913,7 +950,7 @@ class Context:
         return UUID(bytes=self._seed(f"uuid {lane.count('uuid')}", lane.name), version=4)
 
     @_from_anywhere
-    def sleep(self, duration: float | str | timedelta) -> Awaitable[None]:
+    def sleep(self, duration: float | str | timedelta) -> Coroutine[Any, Any, None]:
         """Wait for a duration. The deadline survives restarts. The agent handles nothing else meanwhile.
 
         Args:
@@ -959,7 +996,7 @@ class Context:
         return cast("Any", INNER.get() or inner).use()  # type: ignore[no-any-return]
 
     @_from_anywhere
-    def commit(self) -> Awaitable[None]:
+    def commit(self) -> Coroutine[Any, Any, None]:
         """End this turn and begin the next one for the same message, without leaving the handler. Await it.
 
         State, sends, timers and outputs take effect, and the turn's finished steps are discarded. The caller keeps

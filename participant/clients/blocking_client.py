@@ -13,19 +13,21 @@ import os
 import sys
 import threading
 import weakref
-from collections.abc import Callable, Coroutine, Generator, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Generator, Iterator, Mapping, Sequence
 from contextlib import suppress
-from typing import Any, Final, Self, TypeVar, overload
+from typing import Any, Final, Generic, Self, Unpack, overload
 
 from participant.agents.hosting.cancelling import WhenBusy
+from participant.agents.messaging.typed import AsyncHandler, M, PlainHandler, T, Target, addressed
+from participant.clients.backend import InputOptions
 from participant.clients.client import Client
-from participant.runtime.api.calling.stream import Stream
+from participant.runtime.api.calling.stream import Reply_co, Stream
+from participant.runtime.api.calling.task_handle import TaskHandle
 from participant.runtime.api.ingress.input_log import Taken
 from participant.runtime.execution.steps.settlement import AnswerResult, Question
+from protocol.control.tasks import TaskStatus
 from protocol.errors import Refused
 from protocol.undo.report import UndoReport
-
-T = TypeVar("T")
 
 _JOIN_SECONDS: Final = 5.0
 
@@ -102,10 +104,10 @@ class _LoopThread:
         self._join(_JOIN_SECONDS)
 
 
-class BlockingStream:
+class BlockingStream(Generic[Reply_co]):
     """What `BlockingClient.stream` returns: a `Stream` that is read with ``for``."""
 
-    def __init__(self, stream: Stream, thread: Callable[[], Any]) -> None:
+    def __init__(self, stream: Stream[Reply_co], thread: Callable[[], Any]) -> None:
         self._stream = stream
         self._thread = thread
         self._last_id = stream.last_id
@@ -116,7 +118,7 @@ class BlockingStream:
         return self._last_id
 
     @property
-    def reply(self) -> Any:  # noqa: ANN401 - the handler's own type
+    def reply(self) -> Reply_co:
         """See `Stream.reply`."""
         return self._stream.reply
 
@@ -143,6 +145,43 @@ class BlockingStream:
                 yield item
         if not isinstance(end, StopAsyncIteration):
             raise end
+
+
+class BlockingTaskHandle:
+    """What `BlockingClient.task` returns: a `TaskHandle` without ``await``."""
+
+    def __init__(self, handle: TaskHandle, thread: Callable[[], _LoopThread]) -> None:
+        self._handle = handle
+        self._thread = thread
+        self.token = handle.token
+        """See `TaskHandle.token`."""
+
+    def __repr__(self) -> str:
+        return f"BlockingTaskHandle({self.token!r})"
+
+    def status(self, *, timeout: float | None = 60) -> TaskStatus:
+        """See `TaskHandle.status`."""
+        return self._thread().run(self._handle.status(timeout=timeout))
+
+    def wait(self, timeout: float | None = None) -> TaskStatus:
+        """See `TaskHandle.wait`."""
+        return self._thread().run(self._handle.wait(timeout=timeout))
+
+    def pause(self, *, timeout: float | None = 60) -> TaskStatus:
+        """See `TaskHandle.pause`."""
+        return self._thread().run(self._handle.pause(timeout=timeout))
+
+    def resume(self, *, timeout: float | None = 60) -> TaskStatus:
+        """See `TaskHandle.resume`."""
+        return self._thread().run(self._handle.resume(timeout=timeout))
+
+    def cancel(self, *, timeout: float | None = 60) -> TaskStatus:
+        """See `TaskHandle.cancel`."""
+        return self._thread().run(self._handle.cancel(timeout=timeout))
+
+    def retry_failed(self, *, timeout: float | None = 60) -> int:
+        """See `TaskHandle.retry_failed`."""
+        return self._thread().run(self._handle.retry_failed(timeout=timeout))
 
 
 class BlockingClient:
@@ -193,11 +232,24 @@ class BlockingClient:
         """Close the connections until the next use. Pending calls raise `Refused`, but their turns continue."""
         _close(self._threads)
 
+    @overload
+    def ingest(self, agent: str, message: object, *, call: bool = False, **options: Unpack[InputOptions]) -> Taken: ...
+    @overload
     def ingest(
         self,
-        agent: str,
-        message: object,
+        handler: PlainHandler[M, object],
+        name: str,
+        message: M,
+        /,
         *,
+        call: bool = False,
+        **options: Unpack[InputOptions],
+    ) -> Taken: ...
+    def ingest(
+        self,
+        agent: Target,
+        message: object,
+        *typed: object,
         token: str = "",
         when_busy: WhenBusy = "wait",
         headers: Mapping[str, str] | None = None,
@@ -206,50 +258,23 @@ class BlockingClient:
         timeout: float | None = 30,
     ) -> Taken:
         """See `Client.ingest`."""
-        return self._thread().run(
-            self._client.ingest(
-                agent,
-                message,
-                token=token,
-                when_busy=when_busy,
-                headers=headers,
-                labels=labels,
-                call=call,
-                timeout=timeout,
-            )
-        )
+        agent, message = addressed(agent, message, typed)
+        options = InputOptions(token=token, timeout=timeout, when_busy=when_busy, headers=headers, labels=labels)
+        return self._thread().run(self._client.ingest(agent, message, call=call, **options))
 
     @overload
-    def call(
-        self,
-        agent: str,
-        message: object,
-        *,
-        answer: type[T],
-        token: str = "",
-        timeout: float | None = 60,
-        when_busy: WhenBusy = "wait",
-        headers: Mapping[str, str] | None = None,
-        labels: Mapping[str, str] | None = None,
-    ) -> T: ...
+    def call(self, agent: str, message: object, *, answer: type[T], **options: Unpack[InputOptions]) -> T: ...
     @overload
+    def call(self, agent: str, message: object, *, answer: object = None, **options: Unpack[InputOptions]) -> Any: ...  # noqa: ANN401
+    @overload
+    def call(self, handler: AsyncHandler[M, T], name: str, message: M, /, **options: Unpack[InputOptions]) -> T: ...
+    @overload
+    def call(self, handler: PlainHandler[M, T], name: str, message: M, /, **options: Unpack[InputOptions]) -> T: ...
     def call(
         self,
-        agent: str,
+        agent: Target,
         message: object,
-        *,
-        answer: object = None,
-        token: str = "",
-        timeout: float | None = 60,
-        when_busy: WhenBusy = "wait",
-        headers: Mapping[str, str] | None = None,
-        labels: Mapping[str, str] | None = None,
-    ) -> Any: ...  # noqa: ANN401 - the handler's own type
-    def call(
-        self,
-        agent: str,
-        message: object,
-        *,
+        *typed: object,
         answer: object = None,
         token: str = "",
         timeout: float | None = 60,
@@ -258,24 +283,61 @@ class BlockingClient:
         labels: Mapping[str, str] | None = None,
     ) -> Any:
         """See `Client.call`."""
-        return self._thread().run(
-            self._client.call(
-                agent,
-                message,
-                answer=answer,
-                token=token,
-                timeout=timeout,
-                when_busy=when_busy,
-                headers=headers,
-                labels=labels,
-            )
-        )
+        agent, message = addressed(agent, message, typed)
+        options = InputOptions(token=token, timeout=timeout, when_busy=when_busy, headers=headers, labels=labels)
+        return self._thread().run(self._client.call(agent, message, answer=answer, **options))
 
+    @overload
     def stream(
         self,
         agent: str,
         message: object,
         *,
+        answer: type[T],
+        item: object = None,
+        after: str = "",
+        **options: Unpack[InputOptions],
+    ) -> BlockingStream[T]: ...
+    @overload
+    def stream(
+        self,
+        agent: str,
+        message: object,
+        *,
+        answer: object = None,
+        item: object = None,
+        after: str = "",
+        **options: Unpack[InputOptions],
+    ) -> BlockingStream[Any]: ...
+    @overload
+    def stream(
+        self,
+        handler: AsyncHandler[M, T],
+        name: str,
+        message: M,
+        /,
+        *,
+        item: object = None,
+        after: str = "",
+        **options: Unpack[InputOptions],
+    ) -> BlockingStream[T]: ...
+    @overload
+    def stream(
+        self,
+        handler: PlainHandler[M, T],
+        name: str,
+        message: M,
+        /,
+        *,
+        item: object = None,
+        after: str = "",
+        **options: Unpack[InputOptions],
+    ) -> BlockingStream[T]: ...
+    def stream(
+        self,
+        agent: Target,
+        message: object,
+        *typed: object,
         answer: object = None,
         item: object = None,
         token: str = "",
@@ -284,20 +346,11 @@ class BlockingClient:
         when_busy: WhenBusy = "wait",
         headers: Mapping[str, str] | None = None,
         labels: Mapping[str, str] | None = None,
-    ) -> BlockingStream:
+    ) -> BlockingStream[Any]:
         """See `Client.stream`."""
-        stream = self._client.stream(
-            agent,
-            message,
-            answer=answer,
-            item=item,
-            token=token,
-            after=after,
-            timeout=timeout,
-            when_busy=when_busy,
-            headers=headers,
-            labels=labels,
-        )
+        agent, message = addressed(agent, message, typed)
+        options = InputOptions(token=token, timeout=timeout, when_busy=when_busy, headers=headers, labels=labels)
+        stream = self._client.stream(agent, message, answer=answer, item=item, after=after, **options)
         return BlockingStream(stream, self._thread)
 
     def cancel(self, agent: str, token: str | None = None, *, timeout: float | None = 30) -> bool:
@@ -311,6 +364,7 @@ class BlockingClient:
         *,
         check: bool = False,
         alone: bool = False,
+        overwrite: bool = False,
         when_busy: WhenBusy = "refuse",
         token: str = "",
         timeout: float | None = 60,
@@ -318,7 +372,14 @@ class BlockingClient:
         """See `Client.undo`."""
         return self._thread().run(
             self._client.undo(
-                agent, before, check=check, alone=alone, when_busy=when_busy, token=token, timeout=timeout
+                agent,
+                before,
+                check=check,
+                alone=alone,
+                overwrite=overwrite,
+                when_busy=when_busy,
+                token=token,
+                timeout=timeout,
             )
         )
 
@@ -328,13 +389,16 @@ class BlockingClient:
         *,
         check: bool = False,
         alone: bool = False,
+        overwrite: bool = False,
         when_busy: WhenBusy = "refuse",
         token: str = "",
         timeout: float | None = 60,
     ) -> UndoReport:
         """See `Client.redo`."""
         return self._thread().run(
-            self._client.redo(agent, check=check, alone=alone, when_busy=when_busy, token=token, timeout=timeout)
+            self._client.redo(
+                agent, check=check, alone=alone, overwrite=overwrite, when_busy=when_busy, token=token, timeout=timeout
+            )
         )
 
     def copy(
@@ -359,6 +423,32 @@ class BlockingClient:
     def answer(self, token: str, value: object, *, timeout: float | None = 30) -> AnswerResult:
         """See `Client.answer`."""
         return self._thread().run(self._client.answer(token, value, timeout=timeout))
+
+    def task(self, token: str) -> BlockingTaskHandle:
+        """See `Client.task`."""
+        return BlockingTaskHandle(self._client.task(token), self._thread)
+
+    def tasks(
+        self,
+        *,
+        labels: Mapping[str, str] | None = None,
+        state: str = "",
+        kind: str = "",
+        prefix: str = "",
+        partial: bool = False,
+        timeout: float | None = 30,
+    ) -> Iterator[BlockingTaskHandle]:
+        """See `Client.tasks`."""
+        thread = self._thread()
+        handles = self._client.tasks(
+            labels=labels, state=state, kind=kind, prefix=prefix, partial=partial, timeout=timeout
+        )
+
+        async def next_handle() -> TaskHandle | None:
+            return await anext(handles, None)
+
+        while (handle := thread.run(next_handle())) is not None:
+            yield BlockingTaskHandle(handle, self._thread)
 
     def wait_quiet(self, *, timers: bool = False, timeout: float | None = 60) -> int:
         """See `Client.wait_quiet`."""

@@ -16,6 +16,7 @@ from participant.agents.failures.policies import DeadLettered, Retrying
 from participant.agents.hosting.cancelling import WhenBusy
 from participant.agents.messaging import redefinition
 from participant.agents.steps.rules import nanoseconds
+from participant.clients.client import Client, client_with
 from participant.config import ParticipantConfig, check_interpreter
 from participant.effects.backend import EffectBackend
 from participant.effects.entries import Entry, State
@@ -79,6 +80,7 @@ if TYPE_CHECKING:
 
     from participant.runtime.execution.steps.runner import StepRunner
     from participant.runtime.lifecycle.database_mode.open_database import OpenDatabase
+    from protocol.control.messages import Consult, Consulted
 
 T = TypeVar("T")
 
@@ -301,6 +303,31 @@ class Participant(Lifecycle, UndoMethods):
             boot_id=boot_id,
             observer=observer,
         )
+        self._client: Client | None = None
+
+    @property
+    def client(self) -> Client:
+        """A `Client` for the whole cluster, whose calls need no HTTP. It works while this participant runs."""
+        if self._client is None:
+            from participant.clients.local_backend import ParticipantBackend
+
+            self._client = client_with(ParticipantBackend(self))
+        return self._client
+
+    @on_own_loop
+    async def _consult(self, request: Consult) -> Consulted:
+        """Serve a request of `client` as if a coordinator had sent it."""
+        self._lifetime.check()
+        if self._lifetime.ended.is_set():
+            raise Refused("ended", f"{self.id} has ended, and its client with it")
+        return await self._running().operator_answers.answer(request)
+
+    async def _release(self) -> None:
+        try:
+            await super()._release()
+        finally:
+            if self._client is not None:
+                await self._client.close()
 
     async def __aenter__(self) -> Self:
         """Open the ports and the store, and connect in the background. Agents run once this is a member.

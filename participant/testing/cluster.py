@@ -25,7 +25,6 @@ import logging
 import warnings
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from datetime import datetime, timedelta
-from functools import partial
 from os import PathLike
 from time import monotonic_ns
 from typing import TYPE_CHECKING, Any, Final, Literal, Self, TypeVar, cast
@@ -36,6 +35,7 @@ from participant.agents.failures.policies import DeadLettered
 from participant.agents.hosting.cancelling import WhenBusy
 from participant.agents.messaging.messages import MessageRegistry
 from participant.agents.scheduling.schedules import NS_PER_SECOND, duration_ns
+from participant.clients.client import Client, client_with
 from participant.effects.backend import MemoryEffects
 from participant.events import ParticipantEvent
 from participant.hooks import Hook
@@ -54,6 +54,7 @@ from participant.runtime.shared.program import hosted_classes
 from participant.runtime.shared.user_code.hooks import listed_hooks
 from participant.sinks.base import Sink
 from participant.sinks.memory import MemorySink
+from participant.testing.backend import ClusterBackend
 from participant.testing.clock import ManualClock
 from participant.testing.coordinator import coordinator_in_memory
 from participant.testing.moment import Moment
@@ -165,6 +166,8 @@ class Cluster(UndoMethods):
         self.coordinator = coordinator_in_memory(self._name, self.store, ClusterKeys.from_secret(SECRET), self.clock)
         self.effects = MemoryEffects()
         """The effect ledger. All participants share it, and it survives their crashes."""
+        self.client: Client = client_with(ClusterBackend(self))
+        """A `Client`, for the code under test. Its calls move the cluster's clock, as `call` does."""
         self.participants: dict[str, Participant] = {}
         self._crashed: dict[str, tuple[Agent, ...]] = {}
         self._kinds = {agent.kind: type(agent) for group in self._groups for agent in group}
@@ -373,7 +376,7 @@ class Cluster(UndoMethods):
     def stream(self, agent: str, message: object, *, timeout: float | None = 60, **settings: Any) -> Stream:  # noqa: ANN401 - as there
         """Call an agent and listen, as `Participant.stream`. The cluster's clock moves on as in `call`."""
         stream = self.participant_of(agent).stream(agent, message, **settings)
-        return stream.around(partial(self._answered, agent, timeout))
+        return stream.around(lambda start: self._answered(agent, timeout, start()))
 
     async def _answered(self, agent: str, timeout: float | None, call: Awaitable[_T]) -> _T:
         """Await a call, advancing the clock. Skips to the next timer when only time can make progress."""

@@ -79,6 +79,8 @@ def coordinator_in_memory(
     """A new coordinator with an empty ledger. Its time of day and its limits follow `clock`."""
     require_package("coordinator", "certificate_expiry")
     module = import_quickly("coordinator.runtime.embedded.in_memory")
-    made = module.InMemoryCoordinator(cluster=cluster, store=store, keys=keys, identity=identity, fork=fork)
+    made = module.InMemoryCoordinator(
+        cluster=cluster, store=store, keys=keys, identity=identity, fork=fork, history=True
+    )
     made.follow(clock.now, clock.call_at)
     return cast("Coordinator", made)

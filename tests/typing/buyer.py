@@ -84,7 +84,7 @@ def wrong(buyer: Buyer, ctx: Context) -> None:
     buyer.orders["x"] = Paid("x")  # type: ignore[assignment]
     buyer.orders[7] = Order("x", 1)  # type: ignore[index]
     buyer.names.append(7)  # type: ignore[arg-type]
-    ctx.send(7, Paid("x"))  # type: ignore[arg-type]
+    ctx.send(7, Paid("x"))  # type: ignore[call-overload]
     ctx.after([1], Paid("x"))  # type: ignore[arg-type]
     Retry(attempts="3")  # type: ignore[arg-type]
     Buyer()  # type: ignore[call-arg]

@@ -37,7 +37,7 @@ class Stepper(Agent, kind="stepper"):
         self.allowed = await ctx.ask("ship it?", answer=bool, timeout=60)
         assert_type(await ctx.ask("ship it?", answer=bool), bool)
         assert_type(await ctx.step(charge, order.id, 5), str)
-        wrong: int = await ctx.step(charge, order.id, 5)  # type: ignore[arg-type]
+        wrong: int = await ctx.step(charge, order.id, 5)  # type: ignore[misc]
         del wrong
 
 
@@ -53,18 +53,25 @@ async def right(ctx: Context, anything: Any) -> None:
     assert_type(await ctx.step(refund, "o1", key="o1", timeout=5), bool)
     assert_type(await ctx.step(find, idempotent=True), str | InDoubt | DidNotHappen)
     assert_type(await ctx.step(charge, "o1", cents=5, key="o1"), str)
-    assert_type(await ctx.step(charge, anything, 5), str)
-    assert_type(await ctx.step(count, anything), int)
+    # An argument of unknown type matches several overloads, so the result's type is unknown too.
+    await ctx.step(charge, anything, 5)
+    await ctx.step(count, anything)
+    await ctx.step(functools.partial(charge, "o1", 5), key="o1")
+    await ctx.step(print, "text", idempotent=True)
     assert_type(await ctx.step(complete, "low", [], model="small"), str)
     assert_type(await ctx.step(functools.partial(complete, "low", []), repeatable=True), str)
 
 
 async def mistakes(ctx: Context) -> None:
     """Each line is an error."""
-    await ctx.step(charge, "o1", "five")  # type: ignore[arg-type]
-    await ctx.step(charge, 5, "o1", key="o1")  # type: ignore[arg-type]
-    await ctx.step(count, 7, idempotent=True)  # type: ignore[arg-type]
-    await ctx.step(count, "one", "two")  # type: ignore[arg-type]
+    await ctx.step(charge, "o1", "five")  # type: ignore[misc]
+    await ctx.step(charge, 5, "o1", key="o1")  # type: ignore[misc]
+    await ctx.step(count, 7, idempotent=True)  # type: ignore[misc]
+    await ctx.step(count, "one", "two")  # type: ignore[misc]
     await ctx.step(count("one"))  # type: ignore[call-overload]
     await ctx.step(count, "one", retry=3)  # type: ignore[call-arg, arg-type]
     await ctx.step(count, "one", diverged="replai")  # type: ignore[call-arg, arg-type]
+    await ctx.step(charge, "o1")  # type: ignore[misc]
+    await ctx.step(charge, "o1", key="o1", idempotent=True)  # type: ignore[misc]
+    await ctx.step(refund)  # type: ignore[misc]
+    await ctx.step(count, repeatable=True)  # type: ignore[misc]

@@ -21,7 +21,7 @@ CIRCLES = {
 }
 """A module of each circle that is allowed, and the number of modules in that circle."""
 LOADED_BY_NAME = {
-    "participant/clients/client.py": {"coordinator.runtime.embedded.api_socket"},
+    "participant/clients/discovery.py": {"coordinator.runtime.embedded.api_socket"},
     "participant/runtime/lifecycle/folder_mode/open_folder.py": {"coordinator.runtime.embedded.folder"},
     "participant/runtime/lifecycle/database_mode/open_database.py": {"coordinator.runtime.database.worker"},
     "participant/runtime/api/ingress/host_api.py": {"coordinator.runtime.api.at_host"},

@@ -21,7 +21,7 @@ from coordinator.leader.members import unfit_log
 from coordinator.ledger import Ledger, RegisterCommand, RollbackCommand, TopologyCommand, encode_command, parse_result
 from coordinator.ledger.commands import LetGoCommand
 from coordinator.ledger.records import COMMITTED, DONE
-from coordinator.policy import PolicySettings
+from coordinator.policy import HISTORY_NS, PolicySettings
 from coordinator.runtime.embedded.coordinator import EmbeddedCoordinator
 from protocol.control.messages import Register
 from protocol.epochs.stored import read_outline
@@ -69,6 +69,7 @@ class InMemoryCoordinator(EmbeddedCoordinator):
         keys: ClusterKeys,
         identity: str = "",
         fork: Fork | None = None,
+        history: bool = False,
     ) -> None:
         self.identity = ClusterIdentity(identity or mint_identity())
         self._given_ages = _GivenAges()
@@ -85,7 +86,7 @@ class InMemoryCoordinator(EmbeddedCoordinator):
             Ledger(cluster),
             store,
             keys,
-            policy=_POLICY,
+            policy=msgspec.structs.replace(_POLICY, keep_history_ns=HISTORY_NS if history else 0),
             identity=self.identity,
             ages=self._given_ages,
             fences={},

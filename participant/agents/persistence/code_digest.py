@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Final
 from blake3 import blake3
 
 from participant.agents.failures.policies import DeadLetter, Retry, Stop
+from participant.agents.messaging.typed import members_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -67,7 +68,7 @@ def _module_digest(name: str) -> str:
     members = list(vars(sys.modules[name]).values())
     for member in tuple(members):
         if issubclass(type(member), type) and member.__module__ == name:
-            members += vars(member).values()
+            members += members_of(member).values()
     parts: list[object] = []
     for member in members:
         if type(member) in (FunctionType, staticmethod, classmethod) and getattr(member, "__module__", "") == name:
@@ -88,7 +89,7 @@ def _of_start(cls: type) -> dict[str, object]:
     names = ["on_start"]
     for name in names:
         for base in (base for base in cls.__mro__ if name in vars(base)):
-            member = vars(base)[name]
+            member = members_of(base)[name]
             member = members[f"{len(members)} {name}"] = (
                 inspect.unwrap(member) if type(member) is FunctionType else member
             )
@@ -144,7 +145,7 @@ def _inside(value: object) -> Iterator[object]:
 
 def _of_class(cls: type) -> Iterator[object]:
     yield from cls.__bases__
-    for name, value in tuple(vars(cls).items()):
+    for name, value in members_of(cls).items():
         if not name.startswith("__") or type(value) is FunctionType:
             yield from (name, _as_constant(name, value))
 

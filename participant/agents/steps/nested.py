@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, NoReturn, TypeAlias
 import msgspec
 
 from participant.agents.context import Context, new_task
+from participant.agents.messaging.typed import Target, addressed
 from protocol.envelope import Timer
 from protocol.errors import LocalProtocolError
 from protocol.ids import agent_id
@@ -141,9 +142,9 @@ class InnerContext(Context):
 
     def send(
         self,
-        target: str,
+        target: Target,
         message: object,
-        *,
+        *typed: object,
         task: bool | str = False,
         labels: Mapping[str, str] | None = None,
         headers: Mapping[str, str] | None = None,
@@ -151,6 +152,7 @@ class InnerContext(Context):
         """Buffer a message if `hold_sends` was called, and raise otherwise."""
         held = self._holding()
         host = self.host
+        target, message = addressed(target, message, typed)
         known = agent_id(target)
         if host.check_target is not None:
             host.check_target(host.id, known, message)

@@ -1,90 +1,257 @@
-"""`Context.step` as type checkers see it: its first three arguments must fit the step's function.
+"""`Context.step` as type checkers see it: the arguments must match the step's function.
 
-Python's types cannot express "the function's parameters, minus ``token``, plus some options". So overloads match a call
-by its number of positional arguments. They catch a wrong type and an extra argument, but not a missing argument or a
-wrong keyword; use `functools.partial` to have keywords checked. The `ParamSpec` overload accepts literals, such as
-``[]``, whose type can be inferred only from the function.
+Python's types cannot express "the function's parameters, minus ``token``, plus the step's options". So overloads cover
+the ways to write a step, and the first one that matches applies:
+
+1. Up to four positional arguments, and options. The function may also have a ``token`` parameter.
+2. Exactly the function's own arguments, including keywords.
+3. Any other call of the first form is a mistake. Its result cannot be awaited.
+4. Keywords or more arguments, together with options or ``token``. Only the first three arguments are checked.
+
+A `TypeVarTuple` would be shorter, but with it both mypy and pyright reject correct calls.
+The result is typed as a coroutine, because checkers report a missing ``await`` for no other awaitable.
 """
 
 # ruff: noqa: ANN401 - the function's own arguments
+# The ParamSpec overloads only seem to cover the later ones.
+# mypy: disable-error-code="overload-cannot-match, overload-overlap"
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Protocol, TypeVar, cast, overload
+from collections.abc import Awaitable, Callable, Coroutine
+from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Protocol, TypedDict, TypeVar, Unpack, cast, overload
 
 if TYPE_CHECKING:
     from participant.agents.failures.policies import Retry
-    from participant.agents.steps.rules import OnDiverged
+    from participant.agents.steps.rules import OnDiverged, WithSteps
 
 P = ParamSpec("P")
 T = TypeVar("T")
+T_co = TypeVar("T_co", covariant=True)
 A = TypeVar("A")
 B = TypeVar("B")
 C = TypeVar("C")
+D = TypeVar("D")
+A_contra = TypeVar("A_contra", contravariant=True)
+B_contra = TypeVar("B_contra", contravariant=True)
+C_contra = TypeVar("C_contra", contravariant=True)
+D_contra = TypeVar("D_contra", contravariant=True)
+
+
+class _Options(TypedDict, total=False):
+    """The options of a step, except ``name``, which is too often the function's own parameter."""
+
+    key: object
+    retry: Retry | None
+    resolve: Callable[[str], Any] | WithSteps | None
+    idempotent: bool
+    repeatable: object
+    codec: object
+    intent: object
+    diverged: OnDiverged
+    timeout: object
+
+
+class _WithToken0(Protocol[T_co]):
+    def __call__(self, /, *, token: str) -> T_co: ...
+
+
+class _WithToken1(Protocol[A_contra, T_co]):
+    def __call__(self, a: A_contra, /, *, token: str) -> T_co: ...
+
+
+class _WithToken2(Protocol[A_contra, B_contra, T_co]):
+    def __call__(self, a: A_contra, b: B_contra, /, *, token: str) -> T_co: ...
+
+
+class _WithToken3(Protocol[A_contra, B_contra, C_contra, T_co]):
+    def __call__(self, a: A_contra, b: B_contra, c: C_contra, /, *, token: str) -> T_co: ...
+
+
+class _WithToken4(Protocol[A_contra, B_contra, C_contra, D_contra, T_co]):
+    def __call__(self, a: A_contra, b: B_contra, c: C_contra, d: D_contra, /, *, token: str) -> T_co: ...
+
+
+class MissingOrWrongStepArgument:
+    """The result type of a mistaken step. Its name appears in the checker's error."""
 
 
 class StepMethod(Protocol):
-    """Five forms for an ``async def``, then the same five for a plain function."""
+    """Each form is declared for an ``async def`` first, and then for a plain function."""
 
-    # fmt: off
     @overload
     def __call__(
-        self, function: Callable[..., Awaitable[T]], /, *,
-        name: str | None = ..., retry: Retry | None = ..., resolve: Callable[[str], Any] | None = ...,
-        idempotent: bool = ..., diverged: OnDiverged = ..., **keywords: Any,
-    ) -> Awaitable[T]: ...
+        self, function: Callable[[], Awaitable[T]] | _WithToken0[Awaitable[T]], /, **options: Unpack[_Options]
+    ) -> Coroutine[Any, Any, T]: ...
     @overload
     def __call__(
-        self, function: Callable[Concatenate[A, ...], Awaitable[T]], a: A, /, *,
-        name: str | None = ..., retry: Retry | None = ..., resolve: Callable[[str], Any] | None = ...,
-        idempotent: bool = ..., diverged: OnDiverged = ..., **keywords: Any,
-    ) -> Awaitable[T]: ...
+        self, function: Callable[[A], Awaitable[T]], a: A, /, **options: Unpack[_Options]
+    ) -> Coroutine[Any, Any, T]: ...
     @overload
     def __call__(
-        self, function: Callable[Concatenate[A, B, ...], Awaitable[T]], a: A, b: B, /, *,
-        name: str | None = ..., retry: Retry | None = ..., resolve: Callable[[str], Any] | None = ...,
-        idempotent: bool = ..., diverged: OnDiverged = ..., **keywords: Any,
-    ) -> Awaitable[T]: ...
+        self, function: _WithToken1[A, Awaitable[T]], a: A, /, **options: Unpack[_Options]
+    ) -> Coroutine[Any, Any, T]: ...
     @overload
     def __call__(
-        self, function: Callable[Concatenate[A, B, C, ...], Awaitable[T]], a: A, b: B, c: C, /, *more: Any,
-        name: str | None = ..., retry: Retry | None = ..., resolve: Callable[[str], Any] | None = ...,
-        idempotent: bool = ..., diverged: OnDiverged = ..., **keywords: Any,
-    ) -> Awaitable[T]: ...
+        self, function: Callable[[A, B], Awaitable[T]], a: A, b: B, /, **options: Unpack[_Options]
+    ) -> Coroutine[Any, Any, T]: ...
     @overload
     def __call__(
-        self, function: Callable[P, Awaitable[T]], /, *arguments: P.args, **keywords: P.kwargs,
-    ) -> Awaitable[T]: ...
+        self, function: _WithToken2[A, B, Awaitable[T]], a: A, b: B, /, **options: Unpack[_Options]
+    ) -> Coroutine[Any, Any, T]: ...
     @overload
     def __call__(
-        self, function: Callable[..., T], /, *,
-        name: str | None = ..., retry: Retry | None = ..., resolve: Callable[[str], Any] | None = ...,
-        idempotent: bool = ..., diverged: OnDiverged = ..., **keywords: Any,
-    ) -> Awaitable[T]: ...
+        self, function: Callable[[A, B, C], Awaitable[T]], a: A, b: B, c: C, /, **options: Unpack[_Options]
+    ) -> Coroutine[Any, Any, T]: ...
     @overload
     def __call__(
-        self, function: Callable[Concatenate[A, ...], T], a: A, /, *,
-        name: str | None = ..., retry: Retry | None = ..., resolve: Callable[[str], Any] | None = ...,
-        idempotent: bool = ..., diverged: OnDiverged = ..., **keywords: Any,
-    ) -> Awaitable[T]: ...
+        self, function: _WithToken3[A, B, C, Awaitable[T]], a: A, b: B, c: C, /, **options: Unpack[_Options]
+    ) -> Coroutine[Any, Any, T]: ...
     @overload
     def __call__(
-        self, function: Callable[Concatenate[A, B, ...], T], a: A, b: B, /, *,
-        name: str | None = ..., retry: Retry | None = ..., resolve: Callable[[str], Any] | None = ...,
-        idempotent: bool = ..., diverged: OnDiverged = ..., **keywords: Any,
-    ) -> Awaitable[T]: ...
+        self, function: Callable[[A, B, C, D], Awaitable[T]], a: A, b: B, c: C, d: D, /, **options: Unpack[_Options]
+    ) -> Coroutine[Any, Any, T]: ...
     @overload
     def __call__(
-        self, function: Callable[Concatenate[A, B, C, ...], T], a: A, b: B, c: C, /, *more: Any,
-        name: str | None = ..., retry: Retry | None = ..., resolve: Callable[[str], Any] | None = ...,
-        idempotent: bool = ..., diverged: OnDiverged = ..., **keywords: Any,
-    ) -> Awaitable[T]: ...
+        self, function: _WithToken4[A, B, C, D, Awaitable[T]], a: A, b: B, c: C, d: D, /, **options: Unpack[_Options]
+    ) -> Coroutine[Any, Any, T]: ...
     @overload
     def __call__(
-        self, function: Callable[P, T], /, *arguments: P.args, **keywords: P.kwargs,
-    ) -> Awaitable[T]: ...
-    # fmt: on
+        self, function: Callable[P, Awaitable[T]], /, *arguments: P.args, **keywords: P.kwargs
+    ) -> Coroutine[Any, Any, T]: ...
+    @overload
+    def __call__(
+        self, function: Callable[[], T] | _WithToken0[T], /, **options: Unpack[_Options]
+    ) -> Coroutine[Any, Any, T]: ...
+    @overload
+    def __call__(self, function: Callable[[A], T], a: A, /, **options: Unpack[_Options]) -> Coroutine[Any, Any, T]: ...
+    @overload
+    def __call__(self, function: _WithToken1[A, T], a: A, /, **options: Unpack[_Options]) -> Coroutine[Any, Any, T]: ...
+    @overload
+    def __call__(
+        self, function: Callable[[A, B], T], a: A, b: B, /, **options: Unpack[_Options]
+    ) -> Coroutine[Any, Any, T]: ...
+    @overload
+    def __call__(
+        self, function: _WithToken2[A, B, T], a: A, b: B, /, **options: Unpack[_Options]
+    ) -> Coroutine[Any, Any, T]: ...
+    @overload
+    def __call__(
+        self, function: Callable[[A, B, C], T], a: A, b: B, c: C, /, **options: Unpack[_Options]
+    ) -> Coroutine[Any, Any, T]: ...
+    @overload
+    def __call__(
+        self, function: _WithToken3[A, B, C, T], a: A, b: B, c: C, /, **options: Unpack[_Options]
+    ) -> Coroutine[Any, Any, T]: ...
+    @overload
+    def __call__(
+        self, function: Callable[[A, B, C, D], T], a: A, b: B, c: C, d: D, /, **options: Unpack[_Options]
+    ) -> Coroutine[Any, Any, T]: ...
+    @overload
+    def __call__(
+        self, function: _WithToken4[A, B, C, D, T], a: A, b: B, c: C, d: D, /, **options: Unpack[_Options]
+    ) -> Coroutine[Any, Any, T]: ...
+    @overload
+    def __call__(
+        self, function: Callable[P, T], /, *arguments: P.args, **keywords: P.kwargs
+    ) -> Coroutine[Any, Any, T]: ...
+    @overload
+    def __call__(
+        self,
+        function: Callable[..., Any],
+        a: A = ...,
+        b: B = ...,
+        c: C = ...,
+        d: D = ...,
+        /,
+        **options: Unpack[_Options],
+    ) -> MissingOrWrongStepArgument: ...
+    @overload
+    def __call__(
+        self,
+        function: Callable[..., Awaitable[T]],
+        /,
+        *,
+        retry: Retry | None = ...,
+        diverged: OnDiverged = ...,
+        **keywords: Any,
+    ) -> Coroutine[Any, Any, T]: ...
+    @overload
+    def __call__(
+        self,
+        function: Callable[Concatenate[A, ...], Awaitable[T]],
+        a: A,
+        /,
+        *,
+        retry: Retry | None = ...,
+        diverged: OnDiverged = ...,
+        **keywords: Any,
+    ) -> Coroutine[Any, Any, T]: ...
+    @overload
+    def __call__(
+        self,
+        function: Callable[Concatenate[A, B, ...], Awaitable[T]],
+        a: A,
+        b: B,
+        /,
+        *,
+        retry: Retry | None = ...,
+        diverged: OnDiverged = ...,
+        **keywords: Any,
+    ) -> Coroutine[Any, Any, T]: ...
+    @overload
+    def __call__(
+        self,
+        function: Callable[Concatenate[A, B, C, ...], Awaitable[T]],
+        a: A,
+        b: B,
+        c: C,
+        /,
+        *more: Any,
+        retry: Retry | None = ...,
+        diverged: OnDiverged = ...,
+        **keywords: Any,
+    ) -> Coroutine[Any, Any, T]: ...
+    @overload
+    def __call__(
+        self, function: Callable[..., T], /, *, retry: Retry | None = ..., diverged: OnDiverged = ..., **keywords: Any
+    ) -> Coroutine[Any, Any, T]: ...
+    @overload
+    def __call__(
+        self,
+        function: Callable[Concatenate[A, ...], T],
+        a: A,
+        /,
+        *,
+        retry: Retry | None = ...,
+        diverged: OnDiverged = ...,
+        **keywords: Any,
+    ) -> Coroutine[Any, Any, T]: ...
+    @overload
+    def __call__(
+        self,
+        function: Callable[Concatenate[A, B, ...], T],
+        a: A,
+        b: B,
+        /,
+        *,
+        retry: Retry | None = ...,
+        diverged: OnDiverged = ...,
+        **keywords: Any,
+    ) -> Coroutine[Any, Any, T]: ...
+    @overload
+    def __call__(
+        self,
+        function: Callable[Concatenate[A, B, C, ...], T],
+        a: A,
+        b: B,
+        c: C,
+        /,
+        *more: Any,
+        retry: Retry | None = ...,
+        diverged: OnDiverged = ...,
+        **keywords: Any,
+    ) -> Coroutine[Any, Any, T]: ...
 
 
 def with_checked_arguments(step: Callable[..., Awaitable[Any]]) -> StepMethod:

@@ -68,6 +68,7 @@ if TYPE_CHECKING:
     from participant.runtime.shared.core import Core
     from protocol.control.operator_requests import ReadRecords
     from protocol.epochs.journal import FinishedStep, Position
+    from protocol.history.reader import Listing
     from protocol.history.records import Links
     from protocol.ports import ObjectStore
 
@@ -560,6 +561,12 @@ class Recorder(Part):
         return {**self._counts, "history_waiting_bytes": self._turns.bytes + self._turns.open.bytes}
 
     # --- queries ------------------------------------------------------------------------------------------------------
+
+    def source(self) -> tuple[ObjectStore, Listing, Links]:
+        """The arguments for a `protocol.offline.history.Lookup` in this process."""
+        from protocol.storage.listing import list_sizes
+
+        return self._store, list_sizes, dict(self._links)
 
     async def unstored(self, query: ReadRecords) -> dict[str, Any]:
         """Return the matching records that are not uploaded yet, in hex.

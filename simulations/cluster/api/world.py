@@ -51,7 +51,7 @@ _USERS_OF: Final = {
         "participant.effects.backend",
         "participant.runtime.execution.steps.ledger_client",
     ),
-    "secrets": ("coordinator.runtime.http.audit", "participant.clients.client"),
+    "secrets": ("coordinator.runtime.http.audit", "participant.clients.http_backend"),
     "asyncio": (
         "aiohttp.client_reqrep",
         "aiohttp.connector",

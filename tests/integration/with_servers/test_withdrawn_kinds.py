@@ -24,7 +24,7 @@ class Bystander(Refund, kind="bystander"):
 
 
 async def awaited(client):
-    return awaited_participants(await client._link.ask("GET", "effects", seconds=30))
+    return awaited_participants(await client._backend.link.ask("GET", "effects", seconds=30))
 
 
 async def test_a_withdrawn_kind_does_not_block_the_questions_of_other_kinds(log_url, monkeypatch):

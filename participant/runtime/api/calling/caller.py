@@ -75,7 +75,7 @@ class ExternalCaller(Part):
         self._token = host_api.keys.participant_token(core.id)
         # With separate keys a host takes only tickets, and those come with the coordinators' list.
         hosts = None if host_api.keys.separate else lambda plain: host_api.hosts(plain=plain)
-        self._link = ApiLink(self._endpoints, hosts=hosts)
+        self._link = ApiLink(self.endpoints, hosts=hosts)
 
     async def take(
         self, agent: str, message: object, token: str, when_busy: WhenBusy, *, call: bool = False, headers: Headers = ()
@@ -270,7 +270,13 @@ class ExternalCaller(Part):
         self._require_route(agent)
         return Remote(self._link, agent)
 
-    def _endpoints(self) -> Endpoints:
+    @property
+    def has_coordinators(self) -> bool:
+        """Whether the coordinators are reached over the network, so that there may be other participants."""
+        return isinstance(self._control, ControlClient)
+
+    def endpoints(self) -> Endpoints:
+        """The coordinators' HTTP API, with this participant's access token."""
         control = self._control
         if not isinstance(control, ControlClient) or self._core.lifetime.ended.is_set():
             raise Refused("ended", f"{self._core.id} has no connection to coordinators")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncGenerator, Awaitable, Callable
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, cast
 
 from participant.agents.calls.answer_types import as_defined_now, schema_of
 from participant.agents.calls.answers import value_of
@@ -17,6 +17,14 @@ from protocol.calls import Answer
 from protocol.errors import LocalProtocolError, UndecodableMessage
 from protocol.streams import ITEM, MISSED, RESTARTED, parse_event_id
 
+if TYPE_CHECKING:
+    import typing_extensions
+
+    # The default keeps a bare ``Stream`` valid in strict mode. Python's own TypeVar takes one only from 3.13.
+    Reply_co = typing_extensions.TypeVar("Reply_co", covariant=True, default=Any)
+else:
+    Reply_co = TypeVar("Reply_co", covariant=True)
+
 log = logging.getLogger("cleancut.participant")
 
 _WAIT_SECONDS: Final = 5.0
@@ -27,7 +35,7 @@ _LAST_READS_MAX: Final = 25
 _NONE_YET: Final = object()
 
 
-class Stream:
+class Stream(Generic[Reply_co]):
     """The result of ``stream``. ``async for`` sends the message and yields the items; afterwards `reply` is set.
 
     Items may include `Restarted` and `Missed`. After the last item, the loop raises any error that ``call`` would.
@@ -68,16 +76,16 @@ class Stream:
         return self._last_id
 
     @property
-    def reply(self) -> Any:  # noqa: ANN401 - the handler's own type
+    def reply(self) -> Reply_co:
         """The handler's return value, available once the loop has finished."""
         if self._reply is _NONE_YET:
             raise LocalProtocolError(f"the stream of {self._agent} has no reply yet: read it to its end with async for")
-        return self._reply
+        return cast("Reply_co", self._reply)
 
-    def around(self, wait: Callable[[Awaitable[Any]], Awaitable[Any]]) -> Stream:
-        """For `testing.Cluster`, not for programs: have the call awaited by this function."""
+    def around(self, run: Callable[[Callable[[], Awaitable[Any]]], Awaitable[Any]]) -> Stream[Reply_co]:
+        """Internal: have the call started and awaited by this function."""
         call = self._call
-        self._call = lambda on_accepted: wait(call(on_accepted))
+        self._call = lambda on_accepted: run(lambda: call(on_accepted))
         return self
 
     async def __aiter__(self) -> AsyncGenerator[Any, None]:

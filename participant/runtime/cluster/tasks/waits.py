@@ -11,7 +11,7 @@ import contextvars
 import re
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Final, cast
+from typing import TYPE_CHECKING, Any, Final, cast
 
 import msgspec
 
@@ -23,7 +23,7 @@ from protocol.envelope import task_of
 from protocol.errors import Refused, SnapshotError
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Iterable
+    from collections.abc import Coroutine, Iterable
 
     from participant.agents.context import Context
     from participant.agents.hosting.host import AgentHost
@@ -45,7 +45,7 @@ class TaskWaits:
         self._calls = calls
         self._waiting: dict[str, dict[asyncio.Future[TaskStatus], AgentHost]] = {}
 
-    def wait(self, context: Context, token: str, timeout_ns: int | None) -> Awaitable[TaskStatus]:
+    def wait(self, context: Context, token: str, timeout_ns: int | None) -> Coroutine[Any, Any, TaskStatus]:
         """Return an awaitable for the final status of a task."""
         run = run_of(context)
         lane = context.current_lane()

@@ -69,7 +69,7 @@ from protocol.limits import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterable, Iterator
+    from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator
 
     from participant.agents.context import CallSettings
     from participant.agents.failures.policies import DeadLettered
@@ -204,7 +204,7 @@ class CallRunner:
         self.commit: Callable[[Context], Awaitable[None]]
         self.may_send: Callable[[AgentHost], bool]
         """This and `commit` are set by the scheduler."""
-        self.wait_task: Callable[[Context, str, int | None], Awaitable[TaskStatus]]
+        self.wait_task: Callable[[Context, str, int | None], Coroutine[Any, Any, TaskStatus]]
         """Set by the driver."""
         self.task_waits: dict[asyncio.Future[TaskStatus], Context] = {}
         self.controls: TaskControls | None = None
@@ -273,7 +273,7 @@ class CallRunner:
         lane = context.current_lane()
         return run_of(context).time(("now", lane.name, lane.count("now"), b""), self.time_of_day())
 
-    def sleep(self, context: Context, ns: int) -> Awaitable[None]:
+    def sleep(self, context: Context, ns: int) -> Coroutine[Any, Any, None]:
         """Sleep durably: the deadline is recorded, so a rerun sleeps only for the remaining time."""
         run = run_of(context)
         lane = context.current_lane()
