@@ -17,6 +17,7 @@ from protocol.limits import (
     INPUT_LOG_BYTES_MAX,
     OWN_CHECKPOINT_BYTES,
     RECORDING_BYTES_MAX,
+    STEPS_MAX,
 )
 from protocol.ports import ObjectStore
 from protocol.postgres_url import names_postgres
@@ -122,6 +123,8 @@ class ParticipantConfig:
     """Bytes in mailboxes and outgoing channels. Beyond it outside input is refused."""
     input_log_bytes_max: int = INPUT_LOG_BYTES_MAX
     """Bytes of outside input that are kept in `local`. Beyond it more is refused."""
+    max_steps: int = STEPS_MAX
+    """Steps that may run here at the same time. Further work waits as messages."""
     idle_after: float | None = IDLE_AFTER_SECONDS
     """Idle time after which on-demand agents are evicted from memory: seconds, or a duration such as ``10m``. None or
     ``never`` disables eviction."""
@@ -170,7 +173,13 @@ class ParticipantConfig:
             raise ConfigError("log", "must have the form postgresql://user:password@host:port/database")
         if self.durability == "turn" and self.local is None and not self.log:
             raise ConfigError("local", "missing: durability 'turn' needs a folder on the local disk for its turn log")
-        for name in ("max_concurrent_epochs", "recording_bytes_max", "in_flight_bytes_max", "input_log_bytes_max"):
+        for name in (
+            "max_concurrent_epochs",
+            "recording_bytes_max",
+            "in_flight_bytes_max",
+            "input_log_bytes_max",
+            "max_steps",
+        ):
             if getattr(self, name) < 1:
                 raise ConfigError(name, f"{getattr(self, name)} is not positive")
 

@@ -104,6 +104,16 @@ ASKED_PAUSE_SECONDS_MAX: Final = 3_600
 """Longest ``Retry-After`` delay that is honoured. One bad header must not delay a message for days."""
 STEP_SECONDS: Final = 900
 """Time limit of a step that sets none. Clients of language models give up after ten minutes, so theirs comes first."""
+STEPS_MAX: Final = 1_000
+"""Default of ``max_steps``. A turn with a running step takes about 25 kB, and usually holds one connection."""
+QUEUEING_TENANTS_MAX: Final = 1_000
+"""Tenants that may have queueing turns for one kind and message type. The others wait as messages, round-robin."""
+BACKLOG_MESSAGES_PER_AGENT_MAX: Final = 64
+"""An agent with more waiting messages is loaded. They then take more memory than the agent itself."""
+PACING_BYTES: Final = 32 * MIB
+"""Bytes that may wait for one agent or kind before its senders are slowed: half of what refuses outside input."""
+PACING_PAUSE_NS_MAX: Final = 10_000_000_000
+"""The longest pause of a fast sender, so that a stuck receiver never stops it."""
 STEP_THREADS_MAX: Final = 256
 """Threads of one participant for steps that are plain functions. A call that hangs keeps its thread."""
 LEAVE_SECONDS: Final = 30.0

@@ -69,6 +69,7 @@ OPT_IN_WORKLOADS: Final = (
     "rules",
     "rota",
     "limits",
+    "backlog",
     "waiters",
     "tasks",
     "undo",

@@ -17,6 +17,7 @@ from cleancut.adapters.recording.streams import complete_streams
 from cleancut.adapters.turns import Work, awaited, setting
 from cleancut.adapters.values import is_user_defined
 from participant import Backoff, Codec, Context, Rejected, Restarted, Retry, current
+from participant.agents.failures.policies import DEFAULT_JITTER
 from participant.agents.failures.retry_after import errors_in, retry_after_ns
 from participant.agents.replay.lanes import ONE_LANE
 from participant.agents.steps.limit import Limit, limited_by
@@ -27,7 +28,7 @@ from protocol.limits import EFFECT_SHOWN_CHARS_MAX
 
 T = TypeVar("T")
 
-RETRY: Final = Retry(attempts=4, backoff=Backoff(first=0.25))
+RETRY: Final = Retry(attempts=4, backoff=Backoff(first=0.25, jitter=DEFAULT_JITTER))
 """Retries within the turn. A longer outage is left to the agent's failure policy."""
 _NOTE: Final = "cleancut_model_failure"
 """The error attribute that holds its classification. It is recorded with the error, unlike the HTTP response."""
@@ -112,7 +113,8 @@ class _Request(Work):
 
     def _plan(self, policy: Retry, failure: Failure, asked_ns: int) -> None:
         self._attempts += 1
-        backoff = max(policy.backoff.wait_ns(self._attempts), asked_ns) / 1e9
+        message_id = cast("Context", TURN_CONTEXT.get()).message_id
+        backoff = max(policy.backoff.wait_ns(self._attempts, message_id), asked_ns) / 1e9
         msgspec.structs.force_setattr(cast("Retry", self._retry), "backoff", Backoff(first=backoff, maximum=backoff))
         if failure.sort != "outage" or asked_ns > _WAIT_IN_TURN_NS:
             msgspec.structs.force_setattr(cast("Retry", self._retry), "attempts", 1)

@@ -474,6 +474,7 @@ def kind(
     workspace: Folder | None = None,
     undo: int = 0,
     limits: Mapping[str, Limit] | None = None,
+    priority: int = 0,
     configure: Configure | None = None,
     stream: bool = True,
     question: Callable[[Interrupt], Any] | None = None,
@@ -496,6 +497,7 @@ def kind(
             find it with `cleancut.current_workspace`. It may also be a `cleancut.workspace`.
         undo: How many of its latest messages a conversation can undo, to edit one or to regenerate its reply.
         limits: The `cleancut.Limit` of its model requests, under ``"model"``, and those of its tools, by name.
+        priority: When work has to wait, kinds with a higher number go first. Lower ones still get a share.
         configure: Takes the turn's ``ctx`` and the settings of a `SayWith`, and returns options for that message:
             ``context`` replaces the kind's, and ``config`` is merged into the kind's.
         stream: Whether to request streams from models, and send their text and tool calls to listeners.
@@ -517,7 +519,7 @@ def kind(
             options["context"] = context(ctx) if inspect.isroutine(context) else context
         return options
 
-    class Graph(GraphAgent, kind=name, history=history, undo=undo):
+    class Graph(GraphAgent, kind=name, history=history, undo=undo, priority=priority):
         if workspace is not None:
             files = as_field(workspace)
         graph = given

@@ -114,6 +114,7 @@ def kind(
     workspace: Folder | None = None,
     undo: int = 0,
     limits: Mapping[str, Limit] | None = None,
+    priority: int = 0,
     **options: Any,
 ) -> type[Agent]:
     """Return an agent class for ``Participant(hosts=[...])``. Each agent is a conversation with `Say` and `History`.
@@ -133,6 +134,7 @@ def kind(
             find it with `cleancut.current_workspace`. It may also be a `cleancut.workspace`.
         undo: How many of its latest messages a conversation can undo, to edit one or to regenerate its reply.
         limits: The `cleancut.Limit` of its model requests, under ``"model"``, and those of its tools, by name.
+        priority: When work has to wait, kinds with a higher number go first. Lower ones still get a share.
         options: ``max_turns``, ``hooks``, ``run_config`` and ``error_handlers`` of `Runner.run`.
 
     Raises:
@@ -161,7 +163,7 @@ def kind(
             f"two agents are called {duplicates[0]!r}, so the next message could go to the wrong one"
         )
 
-    class Kind(Conversation, kind=name, history=history, undo=undo):
+    class Kind(Conversation, kind=name, history=history, undo=undo, priority=priority):
         if workspace is not None:
             files = as_field(workspace)
         items = value(list[dict[str, Any]], default=[])

@@ -91,6 +91,7 @@ def kind(
     workspace: Folder | None = None,
     undo: int = 0,
     limits: Mapping[str, Limit] | None = None,
+    priority: int = 0,
     **run: Any,
 ) -> type[Agent]:
     """Return an agent class for ``Participant(hosts=[...])``. Each agent is a conversation with `Say` and `History`.
@@ -110,6 +111,7 @@ def kind(
             find it with `cleancut.current_workspace`. It may also be a `cleancut.workspace`.
         undo: How many of its latest messages a conversation can undo, to edit one or to regenerate its reply.
         limits: The `cleancut.Limit` of its model requests, under ``"model"``, and those of its tools, by name.
+        priority: When work has to wait, kinds with a higher number go first. Lower ones still get a share.
         run: Further arguments of ``agent.run``, such as ``usage_limits``.
 
     Raises:
@@ -131,7 +133,7 @@ def kind(
     watch_model_calls()
     shared = (deps, set[str]())
 
-    class Talk(Conversation, kind=name, history=history, undo=undo):
+    class Talk(Conversation, kind=name, history=history, undo=undo, priority=priority):
         if workspace is not None:
             files = as_field(workspace)
         messages = value(list[str], default=[])

@@ -167,6 +167,7 @@ class Agent:
         sleeps_while_waiting: If true, an on-demand agent is also evicted from memory while its turn waits only for a
             person, another agent or `Context.sleep`. The handler is cancelled, and is replayed when the wait ends.
         undo: How many of its most recent inputs each agent can undo (`Participant.undo`).
+        priority: When work has to wait, kinds with a higher number go first. Lower ones still get a share.
 
     Args:
         name: Second half of the id. For an agent of a kind that the class had before: the whole id, ``kind/name``.
@@ -192,6 +193,7 @@ class Agent:
     __cleancut_migrations__: ClassVar[Mapping[int, Callable[..., Any]]] = {}
     __cleancut_history__: ClassVar[bool | Callable[[str], str]] = True
     __cleancut_sleeps__: ClassVar[bool] = False
+    __cleancut_priority__: ClassVar[int] = 0
     __cleancut_retry_points__: ClassVar[bool] = False
     __cleancut_undo__: ClassVar[int] = 0
     __cleancut_kinds__: ClassVar[tuple[str, ...]] = ()
@@ -212,6 +214,7 @@ class Agent:
         history: bool | Callable[[str], str] | None = None,
         sleeps_while_waiting: bool | None = None,
         undo: int | None = None,
+        priority: int | None = None,
         **rest: Any,  # noqa: ANN401 - for other bases' class arguments
     ) -> None:
         super().__init_subclass__(**rest)
@@ -235,6 +238,10 @@ class Agent:
                 given = f"sleeps_while_waiting is {sleeps_while_waiting!r}"
                 raise TypeError(f"{cls.__qualname__}: {given}; give True, and the time as Participant(idle_after=...)")
             cls.__cleancut_sleeps__ = sleeps_while_waiting
+        if priority is not None:
+            if type(priority) is not int:
+                raise TypeError(f"kind {cls.kind}: priority must be an integer, got {priority!r}")
+            cls.__cleancut_priority__ = priority
         if undo is not None:
             if type(undo) is not int or not 0 <= undo <= UNDO_TURNS_MAX:
                 raise TypeError(f"kind {cls.kind}: undo is {undo!r}; give a number of inputs up to {UNDO_TURNS_MAX}")

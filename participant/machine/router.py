@@ -142,6 +142,11 @@ class Router:
         route = self.routes.get(agent, _NOWHERE)
         return self._by_shard[agent] if route is _NOWHERE else route
 
+    def peer_of(self, agent: str) -> Peer | None:
+        """Return the peer that hosts an agent, or None if the agent is local or has no route."""
+        route = self._find(agent)
+        return route if isinstance(route, Peer) else None
+
     def reaches(self, agent: str) -> bool:
         """Whether this agent currently has a route."""
         return self._find(agent) is not _NOWHERE

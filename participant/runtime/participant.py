@@ -71,6 +71,7 @@ from protocol.limits import (
     LEAVE_SECONDS,
     OWN_CHECKPOINT_BYTES,
     RECORDING_BYTES_MAX,
+    STEPS_MAX,
 )
 from protocol.ports import ObjectStore, Transport
 from protocol.settings import bare
@@ -152,6 +153,7 @@ class Participant(Lifecycle, UndoMethods):
         recording_bytes_max: Bytes in flight that one epoch may record here.
         in_flight_bytes_max: Bytes in mailboxes and outgoing channels.
         input_log_bytes_max: Bytes of outside input that are kept in `local`.
+        max_steps: Steps that may run here at the same time. Further work waits as messages.
         idle_after: Idle time after which on-demand agents are evicted from memory: seconds, or a duration such as
             ``10m``. None or ``never`` disables eviction.
         own_checkpoints: With durability ``turn``: request an epoch when the turn log has grown by this size, such as
@@ -195,6 +197,7 @@ class Participant(Lifecycle, UndoMethods):
         recording_bytes_max: int = RECORDING_BYTES_MAX,
         in_flight_bytes_max: int = IN_FLIGHT_BYTES_MAX,
         input_log_bytes_max: int = INPUT_LOG_BYTES_MAX,
+        max_steps: int = STEPS_MAX,
         idle_after: float | str | timedelta | None = IDLE_AFTER_SECONDS,
         own_checkpoints: int | str | bool | None = OWN_CHECKPOINT_BYTES,
         allow_lost_input: bool = False,
@@ -245,6 +248,7 @@ class Participant(Lifecycle, UndoMethods):
             "recording_bytes_max": recording_bytes_max,
             "in_flight_bytes_max": in_flight_bytes_max,
             "input_log_bytes_max": input_log_bytes_max,
+            "max_steps": max_steps,
             "idle_after": idle_after,
             "own_checkpoints": own_checkpoints,
             "allow_lost_input": allow_lost_input,

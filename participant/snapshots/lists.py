@@ -56,14 +56,14 @@ def lasting_chunks(
 
 
 def shifting_chunks(
-    parts: Iterable[bytes], count: int, before: Chunks, writer: ChunkWriter
+    parts: Iterable[bytes], count: int, before: Chunks, writer: ChunkWriter, mean_bytes: int = SHIFTING_BYTES
 ) -> Generator[None, None, Chunks]:
     """Like `array_chunks`, for a list with insertions and removals anywhere, such as timers.
 
     Chunk boundaries are content-defined, so a change does not affect later chunks.
     """
     header = writer.put(container_header(count, is_map=False), {chunk.digest: chunk for chunk in before[:1]})
-    chunks = yield from joined_chunks(b"", parts, before, writer, lambda part: crc32(part) % SHIFTING_BYTES < len(part))
+    chunks = yield from joined_chunks(b"", parts, before, writer, lambda part: crc32(part) % mean_bytes < len(part))
     return (header, *chunks)
 
 

@@ -64,7 +64,7 @@ from protocol.epochs.stored import read_outline
 from protocol.errors import ConfigError, LimitExceeded, Refused, UnknownAgent
 from protocol.ids import cluster_name
 from protocol.keys import ClusterKeys
-from protocol.limits import IDLE_AFTER_SECONDS
+from protocol.limits import IDLE_AFTER_SECONDS, STEPS_MAX
 from protocol.offline.work import work_in
 from protocol.ports import ObjectStore
 from protocol.storage import mint_identity
@@ -118,6 +118,7 @@ class Cluster(UndoMethods):
         hosts: As for `Participant`. All participants share these kinds; an empty list among `agents` is one more of
             them.
         idle_after: As for `Participant`, on the cluster's clock.
+        max_steps: As for `Participant`.
         messages: As for `Participant`; not needed.
         sinks: Where agents emit to; `cleancut.sinks.MemorySink` is one for tests. Shared by all participants.
         hooks: As for `Participant`. Shared by all participants.
@@ -137,6 +138,7 @@ class Cluster(UndoMethods):
         *agents: Agent | Sequence[Agent],
         hosts: Iterable[type[Agent]] | Mapping[type[Agent], Callable[[str], Agent]] = (),
         idle_after: float | str | None = IDLE_AFTER_SECONDS,
+        max_steps: int = STEPS_MAX,
         messages: Iterable[type] = (),
         sinks: Iterable[Sink] = (),
         hooks: Iterable[Hook] = (),
@@ -158,6 +160,7 @@ class Cluster(UndoMethods):
         self._stand_ins: StandIns | None = None
         self._local = local
         self._idle_after = idle_after
+        self._max_steps = max_steps
         self._durability = durability
         self._name = cluster_name("test")
         self.clock = ManualClock(now)
@@ -252,6 +255,7 @@ class Cluster(UndoMethods):
             takes=self._kinds,
             hosts=self._hosted,
             idle_after=self._idle_after,
+            max_steps=self._max_steps,
             sinks=self._sinks,
             hooks=self._hooks,
             rules=self._rules,

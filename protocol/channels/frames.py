@@ -53,6 +53,8 @@ KIND_DATA: Final = 1
 KIND_ACK: Final = 2
 KIND_STREAMED: Final = 3
 """Streamed turn output. It is outside the channel and has no items; its `first` only identifies the frame."""
+KIND_LOAD: Final = 4
+"""A report of overloaded agents, as a msgpack map from agent or kind to waiting bytes. Sent like `KIND_STREAMED`."""
 MAC_BYTES: Final = 16
 _NO_MAC: Final = bytes(MAC_BYTES)
 CLUSTER_TAG_BYTES: Final = 8
@@ -71,7 +73,7 @@ class FrameHeader(msgspec.Struct, frozen=True, gc=False):
     """What a frame says about its body. A Struct, not a dataclass: one is built for every frame that arrives."""
 
     kind: int
-    """`KIND_DATA`, `KIND_ACK` or `KIND_STREAMED`."""
+    """`KIND_DATA`, `KIND_ACK`, `KIND_STREAMED` or `KIND_LOAD`."""
     incarnation: Incarnation
     source_session: Session
     target_session: Session
@@ -171,7 +173,8 @@ class FrameCodec:
         assert (
             (count > 0 and first > 0)
             if kind == KIND_DATA
-            else (kind == KIND_ACK and not (count or first or body)) or (kind == KIND_STREAMED and length and not count)
+            else (kind == KIND_ACK and not (count or first or body))
+            or (kind in {KIND_STREAMED, KIND_LOAD} and length and not count)
         ), "a data frame holds items, an acknowledgement none"
         # BLAKE3 is fastest on one piece: that saves more than the copy costs.
         signed = head + body
@@ -223,7 +226,7 @@ class FrameCodec:
         if kind == KIND_DATA:
             if not (count and first) or count > FRAME_ITEMS_MAX or length < count * _ITEM_BYTES_MIN:
                 raise MalformedFrame(f"data frame says {count} items from number {first} in {length} bytes")
-        elif kind == KIND_STREAMED:
+        elif kind in {KIND_STREAMED, KIND_LOAD}:
             if count or ack or not length:
                 raise MalformedFrame(f"streamed frame with {count} items and acknowledgement {ack} in {length} bytes")
         elif kind != KIND_ACK:

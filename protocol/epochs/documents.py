@@ -121,6 +121,7 @@ def chunk_refs(snapshot: LocalSnapshot) -> Iterator[ChunkRef]:
     for agent in snapshot.agents:
         yield from agent_refs(agent)
     yield from snapshot.unrouted
+    yield from snapshot.backlog or ()
     yield from snapshot.input_tokens or ()
     for file in snapshot.sleepers.files if snapshot.sleepers else ():
         yield from file.chunks

@@ -327,6 +327,10 @@ class LocalSnapshot(msgspec.Struct, frozen=True, kw_only=True):
     """The shards that the participant had. Their agents are among `agents`, or in `sleepers`."""
     sleepers: FiledSleepers | msgspec.UnsetType = msgspec.UNSET
     """Further agents, which sleep. A reader that wants all of them in `agents` uses `sleeper_files.with_sleepers`."""
+    backlog: tuple[ChunkRef, ...] | msgspec.UnsetType = msgspec.UNSET
+    """msgpack array of encoded Envelopes that were delivered to agents of `shards` which were asleep or not yet
+    created. They follow their agent's mailbox, and precede the messages in flight to it."""
+    backlog_count: Count | msgspec.UnsetType = msgspec.UNSET
     shard_notes: dict[LedgerName, Shards] | msgspec.UnsetType = msgspec.UNSET
     """Metadata inherited by new agents in these shards (`participant.agents.persistence.shard_notes`)."""
     build: Text = ""

@@ -211,10 +211,11 @@ class FollowedEpoch(EpochReader):
         return () if target in self._suspended else self._follower.parts[target].head.incoming
 
     def unrouted(self, participant: str) -> list[Envelope]:
-        held = self._follower.parts[participant].head.unrouted
-        if held and participant in self._suspended:
+        head = self._follower.parts[participant].head
+        if (head.unrouted or head.backlog) and participant in self._suspended:
             return super().unrouted(participant)
-        return decode_mailbox(self._join(held), f"unrouted messages of {participant}")
+        unrouted = decode_mailbox(self._join(head.unrouted), f"unrouted messages of {participant}")
+        return unrouted + decode_mailbox(self._join(head.backlog or ()), f"backlog of {participant}")
 
     def timers_age(self, agent: str) -> int:
         part = self._follower.parts[self.host_of(agent)]

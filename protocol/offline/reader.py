@@ -306,9 +306,19 @@ class EpochReader:
         return decode_letters(self._join(self.agent_snapshot(agent).letters), f"dead letters of {agent}")
 
     def unrouted(self, participant: str) -> list[Envelope]:
-        """Messages that a participant held for agents that nobody hosted yet."""
+        """Messages that a participant held outside of mailboxes: for agents without a host, then its `backlog`."""
         held = decode_mailbox(self._join(self.snapshot(participant).unrouted), f"unrouted messages of {participant}")
-        return list(filter(self._waits[participant], held)) if participant in self._waits else held
+        if participant in self._waits:
+            held = list(filter(self._waits[participant], held))
+        return held + self.backlog(participant)
+
+    def backlog(self, participant: str) -> list[Envelope]:
+        """Messages that waited at a busy participant for agents which it had not loaded yet."""
+        held = decode_mailbox(self._join(self.snapshot(participant).backlog or ()), f"backlog of {participant}")
+        if participant not in self._suspended:
+            return held
+        shards = self._suspended[participant].shards or NO_SHARDS
+        return [message for message in held if message.target in shards]
 
     def input_tokens(self, participant: str) -> list[tuple[bytes, bytes]]:
         """Return (message id, digest of target and body) for delivered inputs that had idempotency keys."""

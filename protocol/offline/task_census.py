@@ -90,7 +90,8 @@ class _Scan:
         for name, row in self._epoch.rows.items():
             self._count_agents(list(self._epoch.unfiled(name)))
             self._count_sleepers(name)
-            if self._epoch.without_sleepers(name).unrouted:
+            snapshot = self._epoch.without_sleepers(name)
+            if snapshot.unrouted or snapshot.backlog:
                 self._count_messages(self._reader.unrouted(name))
             # The snapshot of a participant that has left is from an earlier epoch, and its channels are gone.
             if not row.left:

@@ -73,6 +73,8 @@ class ContentVerifier:
             for agent in snapshot.agents:
                 check.agent(agent)
             check.messages(f"unrouted messages of {participant}", snapshot.unrouted, snapshot.unrouted_count)
+            if snapshot.backlog or snapshot.backlog_count:
+                check.messages(f"backlog of {participant}", snapshot.backlog or (), snapshot.backlog_count or 0)
             check.tokens(f"input tokens of {participant}", snapshot.input_tokens or ())
             for incoming in snapshot.incoming:
                 check.recording(incoming)

@@ -54,5 +54,7 @@ def _pending_work(stored: StoredEpoch, reader: EpochReader, *, timers: bool) -> 
             for channel in part.incoming
             if channel.messages
         )
+        if part.backlog_count and (not row.left or reader.backlog(name)):
+            yield f"{name} has a backlog of messages"
         if part.unrouted_count and (not row.left or reader.unrouted(name)):
             yield f"{name} holds messages for agents without a host"

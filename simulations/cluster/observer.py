@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, cast
 
+from participant.agents.admission.backlog import Backlog
 from participant.agents.persistence.shard_notes import ShardNotes
 from participant.effects.parked import Parked
 from participant.logs.segment import CorruptLog
@@ -40,6 +41,7 @@ from participant.runtime.persistence.disk.turn_base import read_base
 from participant.runtime.persistence.epochs.loader import Loaded
 from participant.snapshots.filed import SleeperIndex
 from simulations.cluster.loop import Killed
+from simulations.oracles.recovery.sleep import with_backlog
 from simulations.world.violations import Violation
 
 if TYPE_CHECKING:
@@ -174,7 +176,9 @@ class ParticipantObserver:
             assert driver is not None, "it has loaded agents"
             sleep.asleep.clear()
             sleep.adopted(map(driver.sleepers.record, driver.sleepers.asleep))
-            loaded = Loaded(sleep.hosts(), event.state, event.unrouted, None, (), ShardNotes(), {}, SleeperIndex())
+            loaded = Loaded(
+                sleep.hosts(), event.state, event.unrouted, None, (), ShardNotes(), {}, SleeperIndex(), Backlog()
+            )
             self._report(self._life.ghost.restored, command, loaded)
 
     # --- effects ------------------------------------------------------------------------------------------------------
@@ -242,7 +246,7 @@ class ParticipantObserver:
         hosts = [host for host in arrival.loaded if not host.forgotten] + life.ghost.sleep.adopted(
             (*arrival.asleep.values(), *arrival.filed.records())
         )
-        self._report(life.cluster.handovers.resumed, life, effect, hosts)
+        self._report(life.cluster.handovers.resumed, life, effect, with_backlog(hosts, arrival.backlog))
 
     def _restore_begins(self, effect: RestoreLocal) -> None:
         self._restoring = effect.order
@@ -284,8 +288,10 @@ class ParticipantObserver:
             self._life.ghost.sleep.adopted(
                 (*recovered.shards.asleep.values(), *recovered.shards.filed.records(), *waking)
             )
+            self._life.ghost.sleep.recovered_backlog = recovered.shards.backlog
             details = recovered.base, number, recovered.streams, recovered.unrouted, hosts
         self._report(self._life.ghost.recovered, self._base_on_disk, *details)
+        self._life.ghost.sleep.recovered_backlog = None
 
     def log_claimed(self, number: int) -> None:
         self._history.claimed(self._life)

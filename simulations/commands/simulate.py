@@ -59,6 +59,7 @@ def simulate() -> None:
             "rules",
             "rota",
             "limits",
+            "backlog",
             "waiters",
             "tasks",
             "undo",

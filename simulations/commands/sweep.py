@@ -74,6 +74,7 @@ class SeedRange(click.ParamType[range]):
             "rules",
             "rota",
             "limits",
+            "backlog",
             "waiters",
             "tasks",
             "undo",

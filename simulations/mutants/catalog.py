@@ -23,6 +23,7 @@ from simulations.mutants.epochs import retention as at_retention
 from simulations.mutants.epochs import rules as at_rules
 from simulations.mutants.epochs import snapshots as at_snapshots
 from simulations.mutants.epochs import stores as at_store
+from simulations.mutants.execution import admission as at_admission
 from simulations.mutants.execution import calls as at_calls
 from simulations.mutants.execution import cancels as at_cancels
 from simulations.mutants.execution import dead_letters as at_letters
@@ -147,6 +148,7 @@ _SHARDS: Final[dict[str, Any]] = {**_CALLS, "deploys": True, "workload": "custom
 _SLEEP: Final[dict[str, Any]] = {**_SHARDS, "workload": "guests"}
 _WAITERS: Final[dict[str, Any]] = {"blind": False, "workload": "waiters"}
 _ROTA: Final[dict[str, Any]] = {**_SHARDS, "workload": "rota"}
+_BACKLOG: Final[dict[str, Any]] = {"blind": False, "workload": "backlog"}
 _FAILING: Final[dict[str, Any]] = {"blind": False, "recovery": True, "workload": "failing"}
 _OUTSIDE: Final[dict[str, Any]] = {"blind": False, "recovery": True, "workload": "orders"}
 _OFFLINE: Final[dict[str, Any]] = {
@@ -1276,6 +1278,21 @@ MUTANTS: Final[dict[str, Mutant]] = {
         what="questions are listed from an outdated record of a sleeping agent",
         patch=at_waiting.old_question_listed,
         **_WAITERS,
+    ),
+    "unbounded-steps": Mutant(
+        what="a step gets a slot although none is free", patch=at_admission.unbounded_steps, **_BACKLOG
+    ),
+    "admits-all-turns": Mutant(
+        what="turns start although steps like theirs are queueing", patch=at_admission.admits_all_turns, **_BACKLOG
+    ),
+    "flow-stays-closed": Mutant(
+        what="queued turns stay queued when steps have stopped queueing",
+        patch=at_admission.flow_stays_closed,
+        **_BACKLOG,
+    ),
+    "backlog-not-saved": Mutant(what="a cut leaves the backlog out", patch=at_admission.backlog_not_saved, **_BACKLOG),
+    "backlog-not-resumed": Mutant(
+        what="a restored backlog is never admitted", patch=at_admission.backlog_not_resumed, **_BACKLOG
     ),
     "schedule-stays": Mutant(
         what="a restored agent keeps the schedules of older code", patch=at_schedules.schedule_stays, **_ROTA

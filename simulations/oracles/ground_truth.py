@@ -112,6 +112,7 @@ class RecordedCut:
         "states",
         "timers",
         "topology",
+        "uncreated",
         "unrouted",
     )
 
@@ -128,6 +129,7 @@ class RecordedCut:
         self.states: dict[str, bytes] = states
         self.mailboxes: dict[str, list[bytes]] = mailboxes
         self.failed: dict[str, FailureState] = {}
+        self.uncreated = process.sleep.uncreated()
         self.timers: dict[str, dict[bytes, int]] = {}
         """Agent -> its timers (`timers_of`)."""
         self.unrouted = [data for _, data in process.unrouted]

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
+from simulations.faults.backlog import generate_backlog
 from simulations.faults.blocked_loops import add_blocked_loop
 from simulations.faults.database_mode import generate_database_mode
 from simulations.faults.fleet import generate_fleet
@@ -54,6 +55,7 @@ _DRAWS: Final[dict[str, Callable[[int], Run]]] = {
     "rules": generate_rules,
     "rota": generate_rota,
     "limits": generate_limited,
+    "backlog": generate_backlog,
     "waiters": generate_waiters,
     "tasks": generate_tasks,
     "undo": generate_undo,

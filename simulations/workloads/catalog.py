@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from simulations.workloads.any_order import AnyOrder
+from simulations.workloads.backlog import Bursts
 from simulations.workloads.bank import Bank
 from simulations.workloads.base import Workload
 from simulations.workloads.calls import Calls
@@ -78,6 +79,7 @@ _KINDS: Final[dict[str, type[Workload]]] = {
     "rules": Ruled,
     "rota": Rota,
     "limits": Limited,
+    "backlog": Bursts,
     "waiters": Waiters,
     "tasks": Tasks,
     "undo": Undoing,

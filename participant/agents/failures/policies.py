@@ -1,7 +1,7 @@
 """Failure policies: what happens to a message whose handler raised.
 
-The message is tried again, becomes a dead letter, or stops its agent. `decide` depends only on the policy, the error
-and the attempt number, not on a clock or on randomness. The number of attempts is part of the message
+The message is tried again, becomes a dead letter, or stops its agent. `decide` depends only on the policy, the error,
+the message and the attempt number, not on a clock or on randomness. The number of attempts is part of the message
 (`Envelope.attempts`), so it survives restarts and restores.
 """
 
@@ -10,6 +10,7 @@ from __future__ import annotations
 from typing import Final, Literal, TypeAlias, assert_never
 
 import msgspec
+from blake3 import blake3
 
 from participant.agents.failures.retry_after import retry_after_ns
 from protocol.envelope import Envelope
@@ -19,6 +20,7 @@ from protocol.plain import Plain
 
 NS_PER_SECOND: Final = 1_000_000_000
 ATTEMPTS_MAX: Final = 1_000_000
+DEFAULT_JITTER: Final = 0.5
 
 
 class Backoff(Plain, frozen=True, kw_only=True):
@@ -29,14 +31,22 @@ class Backoff(Plain, frozen=True, kw_only=True):
     factor: float = 2.0
     maximum: float = 30.0
     """Seconds."""
+    jitter: float = 0.0
+    """Each wait is shortened by up to this fraction before `maximum` is applied, so that messages which failed together
+    are not retried together. The amount is derived from the message's id. All default policies use 0.5."""
 
     def __post_init__(self) -> None:
         if not (0 <= self.first <= self.maximum and self.factor >= 1 and self.maximum < 1e9):
             raise ValueError("Backoff: 0 <= first <= maximum and factor >= 1 are needed")
+        if not 0 <= self.jitter <= 1:
+            raise ValueError(f"Backoff: jitter must be between 0 and 1, got {self.jitter}")
 
-    def wait_ns(self, attempt: int) -> int:
-        """Nanoseconds to wait after this attempt (from 1) has failed."""
+    def wait_ns(self, attempt: int, seed: bytes = b"") -> int:
+        """Nanoseconds to wait after this attempt (from 1) has failed. `seed` selects the jitter; empty means none."""
         seconds = self.first
+        if self.jitter and seed:
+            fraction = int.from_bytes(blake3(b"%b %d" % (seed, attempt)).digest(length=4)) / 2**32
+            seconds *= 1 - self.jitter * fraction
         for _ in range(attempt - 1):
             seconds *= self.factor
             if seconds >= self.maximum:
@@ -57,7 +67,7 @@ class Retry(Plain, frozen=True, kw_only=True):
 
     attempts: int = 3
     """How often a message is handled at most, the first time included."""
-    backoff: Backoff = msgspec.field(default_factory=Backoff)
+    backoff: Backoff = Backoff(jitter=DEFAULT_JITTER)
     then: DeadLetter | Stop = msgspec.field(default_factory=DeadLetter)
     """What happens when all attempts have failed."""
     order: Literal["agent", "sender"] = "agent"
@@ -71,14 +81,14 @@ class Retry(Plain, frozen=True, kw_only=True):
             raise ValueError(f"Retry: order is {self.order!r}; it must be agent or sender")
 
 
-DEFAULT_RETRY: Final = Retry(attempts=20, backoff=Backoff(maximum=60.0), order="sender")
-"""The default policy. It retries for about eleven minutes: enough to restart a service or fix a bad deploy."""
+DEFAULT_RETRY: Final = Retry(attempts=20, backoff=Backoff(maximum=60.0, jitter=DEFAULT_JITTER), order="sender")
+"""The default policy. It retries for about ten minutes: enough to restart a service or fix a bad deploy."""
 
 
 FailurePolicy: TypeAlias = Retry | DeadLetter | Stop
 
 
-RESOLVER_BACKOFF: Final = Backoff(maximum=60.0)
+RESOLVER_BACKOFF: Final = Backoff(maximum=60.0, jitter=DEFAULT_JITTER)
 """Backoff before rerunning a turn in which a step's resolver raised."""
 
 
@@ -174,10 +184,10 @@ def decide(
     reason = _reason(error)
     if isinstance(error, NoHost) and attempt < DEFAULT_RETRY.attempts:
         # Participants start in any order. That must not dead-letter a message, whatever the policy says.
-        return RetryAfter(at=now + DEFAULT_RETRY.backoff.wait_ns(attempt), attempt=attempt, reason=reason)
+        return RetryAfter(at=now + DEFAULT_RETRY.backoff.wait_ns(attempt, message.id), attempt=attempt, reason=reason)
     if isinstance(policy, Retry):
         if attempt < policy.attempts:
-            pause = max(policy.backoff.wait_ns(attempt), retry_after_ns(error))
+            pause = max(policy.backoff.wait_ns(attempt, message.id), retry_after_ns(error))
             return RetryAfter(at=now + pause, attempt=attempt, reason=reason)
         policy = policy.then
     match policy:

@@ -76,6 +76,7 @@ from protocol.ids import MESSAGE_ID_BYTES, AgentId
 if TYPE_CHECKING:
     from collections.abc import Callable, Container, Coroutine, Iterable, Iterator, Mapping, Sequence
 
+    from participant.agents.admission.fair_queue import Flow
     from participant.agents.context import Caller, Steps
     from participant.agents.hosting.files import AgentFiles
     from participant.agents.messaging.message_types import MessageType
@@ -154,8 +155,10 @@ class AgentHost:
         "_dispatch",
         "_timer_ordinal",
         "_wants_restored",
+        "admitted",
         "agent",
         "asked",
+        "awaited_until",
         "away",
         "caller",
         "carried",
@@ -204,6 +207,7 @@ class AgentHost:
         "unreachable_ledgers",
         "wait_until",
         "whole",
+        "woken_in",
     )
 
     def __init__(self, agent: Agent, registry: MessageRegistry, clock: CutClock) -> None:
@@ -239,6 +243,12 @@ class AgentHost:
         """Sorted: the next to fire comes first."""
         self.timer_keys: timing.Keys | None = None
         self.turn: Turn | None = None
+        self.admitted = False
+        """It has waited for admission, and may start one turn (`participant.agents.admission.turn_queue`)."""
+        self.woken_in: Flow | None = None
+        """The flow in which it was admitted for a timer while asleep. That turn's steps count towards it."""
+        self.awaited_until: int | None = None
+        """The value of `turns` at which its mailbox will have no call left. None: that has to be worked out."""
         self.dead = False
         """Stopped by its failure policy."""
         self.stop_cause: StopCause | None = None

@@ -373,7 +373,7 @@ class Turn(msgspec.Struct, eq=False):
             call=parking.call,
             at=now,
             asked=resolver_failures,
-            again_at=now + RESOLVER_BACKOFF.wait_ns(resolver_failures) if parking.passing else 0,
+            again_at=now + RESOLVER_BACKOFF.wait_ns(resolver_failures, self.envelope.id) if parking.passing else 0,
         )
         return host.parked
 

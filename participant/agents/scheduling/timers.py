@@ -8,12 +8,14 @@ Rules:
       for an earlier timer with that key, whether it is pending, in the mailbox, or waiting for a retry.
     * A schedule is a timer with an internal handler (`tick`), which sets two timers: the agent's message, and the next
       tick. So the schedule continues whatever happens to the message.
+    * A schedule has one open message. Occurrences are skipped while an earlier one is queued or waits for a retry.
     * Changing a class's declared schedule cancels only ticks. A message that already fired may be in mid-step.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_left, insort
+from itertools import chain
 from typing import TYPE_CHECKING, Protocol, TypeAlias, cast
 
 from participant.agents.failures.retries import Fired
@@ -162,6 +164,17 @@ def tick(_agent: object, context: Context, _message: None) -> None:
     context.carried = without_trace(due.headers)  # see `Envelope.origin`
     context.set_timer(0, content, Timer(timer.key, at, of_tick=True))
     context.set_timer(0, content, Timer(timer.key, following, timer.schedule, of_tick=True, set_by=timer.set_by))
+    if _has_open_message(cast("TimerHost", context.host), timer.key):
+        # The message is created and then dropped, so that the ids of later ticks do not depend on this decision.
+        context.timers = list(context.timers)[1:]
+
+
+def _has_open_message(host: TimerHost, key: str) -> bool:
+    """Whether an earlier message of the schedule with this key has not been handled yet."""
+    pending = (timer[2] for timer in _keys(host).pending.get(key, ()))
+    messages = chain(pending, (message for message, _ in host.unhandled()))
+    timers = (message.timer for message in messages if message.timer is not None)
+    return any(timer.key == key and timer.of_tick and timer.schedule is None for timer in timers)
 
 
 def _keys(host: TimerHost) -> Keys:

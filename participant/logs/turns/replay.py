@@ -62,6 +62,7 @@ from participant.snapshots.sleepers import waking
 from protocol.calls import READ_TYPE
 from protocol.channels.items import KIND_MESSAGE, item_kind, message_payload
 from protocol.errors import RecoveryError
+from protocol.limits import STEPS_MAX
 from protocol.shards import Shards
 from protocol.system.uptime import Clocks
 
@@ -398,12 +399,26 @@ class Replay:
             self._waiting[envelope.id] += 1
         elif envelope.type == READ_TYPE:
             return  # the caller retries read-only queries
+        elif self._shards is not None and self._stays_in_backlog(envelope, self._shards):
+            self._shards.backlog.add(envelope.target, data)
+            if came_with_token(envelope.source, envelope.id):
+                self._inputs[envelope.id] = message_digest(envelope, self._shards.digests)
         elif (agent := self._find(envelope.target, begin=envelope.begins_agent)) is not None:
             agent.mailbox.append((envelope, data))
             if came_with_token(envelope.source, envelope.id):
                 self._inputs[envelope.id] = message_digest(envelope, digests_with(agent.host.registry))
         else:
             self._early.setdefault(envelope.target, []).append((envelope, data))
+
+    def _stays_in_backlog(self, message: Envelope, shards: ReplayedShards) -> bool:
+        """Whether to leave a message's target unloaded. If the logging process loaded it, a later record does so."""
+        name = message.target
+        if not message.version or (name in self._hosts and not self._hosts[name].host.forgotten):
+            return False
+        if name in shards.backlog or len(self._hosts) >= STEPS_MAX:
+            return True
+        # A new agent always waits for its `BegunRecord`, which has the id of its first turn.
+        return name not in shards.asleep and name not in shards.filed
 
     def _is_here(self, name: str) -> bool:
         """As `Router.is_here`."""
@@ -421,12 +436,13 @@ class Replay:
             return agent
         if (stored := shards.lift(name)) is not None:
             host = waking(shards.make(name), stored)
-        elif begin and name in shards.held:
+        elif (begin or name in shards.backlog) and name in shards.held:
             host = shards.begin(name)
             if agent is not None:
                 host.outputs = agent.host.outputs
         else:
             return None
+        host.mailbox.extend(message for message in shards.backlog.take(name) if message[0].type != READ_TYPE)
         agent = self._hosts[name] = _Host(host, self._allowed)
         return agent
 
@@ -434,6 +450,7 @@ class Replay:
         name = record.agent
         shards.notes.add(RENEWED, Shards.around((name,)))
         if shards.lift(name) is not None:
+            shards.backlog.take(name)
             return
         old = self._agent(name, loaded=False)
         for identity in old.timers:
@@ -461,6 +478,7 @@ class Replay:
         if gone:
             shards.notes.drop(gone)
             shards.filed.drop(gone)
+            shards.backlog.drop(gone)
             shards.asleep = {name: snapshot for name, snapshot in shards.asleep.items() if name not in gone}
             self._hosts = {name: agent for name, agent in self._hosts.items() if name not in gone}
             self._timers = {key: timer for key, timer in self._timers.items() if timer[0] not in gone}

@@ -6,9 +6,10 @@ from collections.abc import Callable
 
 import msgspec
 
+from participant.agents.admission.backlog import Backlog
 from participant.agents.hosting.host import AgentHost
 from participant.agents.persistence.shard_notes import ShardNotes
-from participant.logs.inputs import TokenPair
+from participant.logs.inputs import InputDigests, TokenPair
 from participant.snapshots.filed import SleeperIndex
 from protocol.epochs.manifest import AgentSnapshot
 from protocol.ids import ClusterIdentity
@@ -23,6 +24,9 @@ class ReplayedShards(msgspec.Struct, kw_only=True):
     load: Callable[[AgentHost], None]
     """Loads a sleeping agent's state from the store into its host. Blocks."""
     cluster: ClusterIdentity
+    digests: InputDigests
+    backlog: Backlog = msgspec.field(default_factory=Backlog)
+    """Messages for agents that no record has needed yet."""
     asleep: dict[str, AgentSnapshot] = msgspec.field(default_factory=dict)
     """Snapshot records of sleeping (unloaded) agents that the replay has not needed yet."""
     filed: SleeperIndex = msgspec.field(default_factory=SleeperIndex)

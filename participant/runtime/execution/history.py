@@ -20,7 +20,7 @@ import asyncio
 import logging
 import os
 from contextlib import suppress
-from itertools import islice
+from itertools import chain, islice
 from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.structs import replace
@@ -648,7 +648,10 @@ class Recorder(Part):
     async def _running_blocks(self) -> tuple[list[Block], bool]:
         """Return blocks of notes for the running messages, and whether the list is complete."""
         hosts = [*self._core.roster.hosts] if self._running else []
-        unrouted = (message for message, _ in self._core.machine.router.unrouted if message.version and message.origin)
+        held = chain(
+            (message for message, _ in self._core.machine.router.unrouted), self._core.roster.backlog.envelopes()
+        )
+        unrouted = (message for message in held if message.version and message.origin)
         running = [(message, "", "", 0) for message in islice(unrouted, RUNNING_LISTED_MAX + 1)]
         for at in range(0, len(hosts), _LISTED_AT_ONCE):
             if at:

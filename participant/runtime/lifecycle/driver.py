@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import logging
+from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
 from participant.events import EpochAborted, EpochCommitted
@@ -49,7 +50,7 @@ from participant.runtime.shared.event_stream import EventStream
 from participant.runtime.shared.lifetime import Lifetime
 from participant.runtime.shared.observer import observed
 from protocol.errors import FencedError, Refused
-from protocol.limits import FULL_DISK_RETRY_SECONDS
+from protocol.limits import FULL_DISK_RETRY_SECONDS, PACING_BYTES
 from protocol.system.disk_space import retry_startup
 
 if TYPE_CHECKING:
@@ -58,9 +59,11 @@ if TYPE_CHECKING:
     from participant.config import ParticipantConfig
     from participant.machine.events import Delivery, Effect, Event
     from participant.runtime.base.clock import Cancellable
+    from participant.runtime.execution.turns.pacer import Pacer
     from participant.runtime.shared.observer import Observer
     from participant.runtime.shared.program import Program
     from participant.runtime.shared.resources import Resources
+    from protocol.channels.frames import FrameHeader
     from protocol.errors import SnapshotError
 
 log = logging.getLogger("cleancut.participant")
@@ -106,6 +109,16 @@ class Driver(Wiring):
             config, program, resources, boot_id=boot_id, lifetime=lifetime, events=events, observer=observer
         )
         self._carry = self._table()
+        self.peers.load_reported = self._load_reported
+
+    @cached_property
+    def _pacer(self) -> Pacer:
+        from participant.runtime.execution.turns.pacer import Pacer
+
+        return Pacer(self.core, self.scheduler, self.peers, self.guarded)
+
+    def _load_reported(self, header: FrameHeader, body: bytes) -> None:
+        self._pacer.report_received(header, body)
 
     def _table(self) -> dict[type[Any], Callable[[Any], None]]:
         """For each kind of effect, the function that carries it out."""
@@ -310,6 +323,9 @@ class Driver(Wiring):
             held = self._loop_watch.resting() or (self.input.log is not None and self.input.log.cancellations_pending)
             more = not held and not self._waits_for_disk_space() and self.scheduler.run()
             machine = self.machine
+            outbound = machine.outgoing_bytes + machine.router.unrouted_bytes
+            if self.scheduler.mailbox_bytes + self.roster.backlog.size + outbound > PACING_BYTES:
+                self._pacer.check()
             if self.turn_log is not None:
                 self.turn_log.tick(machine, self.output_delivery)
             if machine.flush_wanted:
@@ -419,6 +435,7 @@ class Driver(Wiring):
             input_position=self.input.position,
             shards=self.machine.router.shards,
             shard_notes=self.roster.notes.all,
+            backlog=self.roster.backlog.freeze(),
         )
         self.record_ns_max = max(self.record_ns_max, self.clock.now() - began)
 

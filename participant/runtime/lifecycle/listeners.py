@@ -109,7 +109,9 @@ class TurnOutcomes(_Listener):
             return  # it was reported before
         if (host := self._core.roster.get(outcome.agent)) is not None and host.history is not None:
             host.history.waits(host)
-        log.warning("agent %s is parked: %s", outcome.agent, outcome.reason.removeprefix(f"agent {outcome.agent}: "))
+        reason = outcome.reason.removeprefix(f"agent {outcome.agent}: ")
+        if self._core.errors.is_new(log, logging.WARNING, outcome.agent, "parked turns", reason):
+            log.warning("agent %s is parked: %s", outcome.agent, reason)
         event = StepInDoubt if outcome.cause == "in-doubt" else TurnDiverged
         self._events.publish(event(agent=outcome.agent, step=outcome.step, token=outcome.token, reason=outcome.reason))
 

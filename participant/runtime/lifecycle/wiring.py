@@ -24,6 +24,7 @@ from participant.runtime.api.ingress.reads import Reads
 from participant.runtime.api.ingress.replies import Replies
 from participant.runtime.api.ingress.streams import Streams
 from participant.runtime.base.clock import LoopClock
+from participant.runtime.base.repeated_errors import RepeatedErrors
 from participant.runtime.base.scratch import ScratchFile
 from participant.runtime.base.tasks import TaskSet
 from participant.runtime.cluster.control.activity import ActivityReporter
@@ -142,6 +143,7 @@ class Wiring(ABC):
             tasks=self.tasks,
             roster=self.roster,
             lifetime=lifetime,
+            errors=RepeatedErrors(self.clock),
             feed=self.feed,
             wake=self.wake,
             end=self.end,
@@ -313,6 +315,7 @@ class Wiring(ABC):
                 lease=self.lease,
                 input_durable=self.log.inputs.wait_durable if self.log is not None and waits else None,
                 before_open=self._check_folder,
+                max_steps=self.config.max_steps,
             )
             self.steps.extras.follow(lambda: self.machine.topology is not None)
             self.gaps = GapWatch(
@@ -378,13 +381,23 @@ class Wiring(ABC):
             steps=self.steps,
             turn_log=self.turn_log,
             failed=lambda outcome: self.failures.turn_failed(outcome),
-            say_who_waits=lambda: self.heartbeats.report_waiting(),
+            say_who_waits=lambda: self.heartbeats.report_parked(),
             events=self.events,
             observer=self.observer,
         )
         self.scheduler: TurnScheduler = TurnScheduler(
-            clock=self.clock, listener=outcomes, tasks=self.tasks, steps=self.steps, hooks=self.program.hooks
+            clock=self.clock,
+            listener=outcomes,
+            tasks=self.tasks,
+            steps=self.steps,
+            hooks=self.program.hooks,
+            backlog=self.roster.backlog,
+            errors=core.errors,
         )
+        for cls in self.program.classes:
+            self.scheduler.admission.flows.priorities.update(
+                dict.fromkeys(cls.__cleancut_kinds__, cls.__cleancut_priority__)
+            )
         if self.turn_log is not None:
             self.scheduler.log_turns = lambda turns: turn_log.turns(turns, self.machine)
         self.history = Recorder(core, resources.store, self.turn_log, self.scheduler.needing_attention)
@@ -561,6 +574,8 @@ class Wiring(ABC):
                 gate=gate,
             )
         scheduler.begin_agent = self.on_demand.begin
+        scheduler.load_agent = sleepers.load_admitted
+        scheduler.loading = self.waker.queued
         scheduler.forget_agent = self.forgetting.after_turn
         self.reads = gate.reads = Reads(
             core, program, scheduler, sleepers, store, allow_cloudpickle=config.allow_cloudpickle

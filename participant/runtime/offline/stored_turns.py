@@ -179,7 +179,7 @@ class _OpenTurns:
         filed = (record_in(part, agent_id, ChunkReader(self._store)) for agent_id in sorted(asleep))
         for agent in {snapshot.id: snapshot for snapshot in (*stored.unfiled(name), *filter(None, filed))}.values():
             self._agent(reader, agent)
-        if part.unrouted:
+        if part.unrouted or part.backlog:
             self._add(reader.unrouted(name))
         for channel in () if stored.rows[name].left else part.incoming:
             self._add(reader.channel(channel.source, name) if channel.messages else ())

@@ -13,6 +13,7 @@ if TYPE_CHECKING:
     from participant.machine.events import Event
     from participant.machine.machine import ParticipantMachine
     from participant.runtime.base.clock import Clock
+    from participant.runtime.base.repeated_errors import RepeatedErrors
     from participant.runtime.base.tasks import TaskSet
     from participant.runtime.shared.lifetime import Lifetime
     from participant.runtime.shared.roster import Roster
@@ -32,6 +33,7 @@ class Core:
     tasks: TaskSet
     roster: Roster
     lifetime: Lifetime
+    errors: RepeatedErrors
     feed: Callable[[Event], None]
     """Passes an event to the state machine and executes the resulting effects."""
     wake: Callable[[], None]

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from participant.agents.admission.backlog import Backlog
 from participant.agents.persistence.shard_notes import ShardNotes
 
 if TYPE_CHECKING:
@@ -29,6 +30,8 @@ class Roster:
         """The hosts in snapshot order. The list is updated in place, and only by the roster."""
         self.by_id: dict[str, AgentHost] = {host.id: host for host in self.hosts}
         """The same hosts by id, including those that only hold a deleted agent's pending outputs."""
+        self.backlog = Backlog()
+        """Messages for local agents that are not resident."""
         self.notes = ShardNotes()
         """Metadata that the local shards keep about their agents."""
         self._declared_order = {host: index for index, host in enumerate(self.declared)}

@@ -82,6 +82,12 @@ def check_channel_states(ghost: GroundTruth, reader: EpochReader, forms: StateFo
         in_flight += len(recorded)
     for participant, cut in cuts.items():
         unrouted = _bytes(reader.unrouted(participant))
+        backlog: dict[str, tuple[bytes, ...]] = {}
+        for message in reader.backlog(participant) if unrouted else ():
+            backlog[message.target] = (*backlog.get(message.target, ()), _encode(message))
+            unrouted.pop()  # the reader lists the backlog last
+        if {agent: held for agent, held in backlog.items() if agent not in cut.states} != cut.uncreated:
+            raise Violation("I26", f"epoch {epoch}, {participant}: the stored backlog is not the one of the cut")
         if unrouted != cut.unrouted:
             raise Violation(
                 "I1", f"epoch {epoch}, {participant}: {len(unrouted)} unrouted, {len(cut.unrouted)} at the cut"
@@ -97,7 +103,7 @@ def check_channel_states(ghost: GroundTruth, reader: EpochReader, forms: StateFo
             cut.failed[agent].check(
                 f"epoch {epoch}, {agent}", FailureState(tuple(reader.dead_letters(agent)), state.dead)
             )
-            if _bytes(reader.mailbox(agent)) != cut.mailboxes[agent]:
+            if [*_bytes(reader.mailbox(agent)), *backlog.get(agent, ())] != cut.mailboxes[agent]:
                 raise Violation("I26", f"epoch {epoch}, {agent}: the stored mailbox is not the one of the cut")
             if len(reader.timers(agent)) != len(cut.timers[agent]):
                 raise Violation("I26", f"epoch {epoch}, {agent}: the stored timers are not those of the cut")

@@ -203,7 +203,9 @@ class Placements:
             if cut.shards
             for stream, received in cut.received.items()
             for data in stream.sent[received : sent.get(stream, 0)]
-            if (target := _decode(data).target) in cut.shards and target not in cut.states
+            if (target := _decode(data).target) in cut.shards
+            and target not in cut.states
+            and target not in cut.uncreated
         ]
 
     def check_unrouted(self, topology: Topology, incarnation: int) -> None:

@@ -191,6 +191,10 @@ class Rollbacks:
         old_names = {new: old for old, new in renames.items()}
         forms = cluster.workload.forms
         seen_inputs = process.ghost.seen_inputs
+        for held in process.ghost.sleep.uncreated().values():
+            seen_inputs.update(
+                message.id for message in map(_decode, held) if came_with_token(message.source, message.id)
+            )
         for host in loaded.hosts:
             # A new agent that reuses a renamed agent's old name has no state in the epoch.
             old_name = old_names.get(host.id, "" if host.id in renames else host.id)

@@ -104,4 +104,5 @@ def _unsettled(cluster: SimulatedCluster) -> str:
         if host.unhandled() or not all(is_tick(timer[2]) for timer in host.timers)
     ]
     waiting += [target for process in processes for target, _ in process.ghost.unrouted]
+    waiting += [agent for process in processes for agent in process.ghost.sleep.uncreated()]
     return f"messages still wait for {waiting}" if waiting else ""

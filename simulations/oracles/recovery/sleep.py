@@ -13,7 +13,8 @@ from copy import copy
 from functools import partial
 from typing import TYPE_CHECKING
 
-from participant.agents.hosting.host import AgentHost
+from participant.agents.admission.backlog import Backlog
+from participant.agents.hosting.host import AgentHost, decode_envelope
 from participant.agents.messaging.messages import MessageRegistry
 from participant.snapshots.loading import load_agent
 from participant.snapshots.sleepers import first_timer
@@ -38,6 +39,17 @@ class SleepOracle:
     def __init__(self, process: ParticipantProcess) -> None:
         self._process = process
         self.asleep: dict[str, AgentHost] = {}
+        self.recovered_backlog: Backlog | None = None
+        """Set while a replayed log is checked, before the process has adopted its backlog."""
+
+    def _backlog(self) -> Backlog:
+        if self.recovered_backlog is not None:
+            return self.recovered_backlog
+        return Backlog() if self._process.driver is None else self._process.driver.roster.backlog
+
+    def uncreated(self) -> dict[str, tuple[bytes, ...]]:
+        """The backlog's messages for agents that do not exist yet. `hosts` has those for sleeping agents."""
+        return {agent: messages for agent, messages in self._backlog().by_agent.items() if agent not in self.asleep}
 
     def hosts(self, in_memory: Iterable[AgentHost] | None = None) -> list[AgentHost]:
         """All agents of the process, asleep or not."""
@@ -54,7 +66,7 @@ class SleepOracle:
                 raise Violation("I51", f"{self._process.name} has another {host.id} beside the one that sleeps")
             elif not host.forgotten:
                 hosts[host.id] = host
-        return list(hosts.values())
+        return with_backlog(hosts.values(), self._backlog())
 
     def fell_asleep(self, host: AgentHost) -> None:
         """Keep an agent that was evicted from memory."""
@@ -81,7 +93,8 @@ class SleepOracle:
         if listed != expected or len(asleep) != len(expected):
             raise Violation("I51", f"{name} counts {len(asleep)} sleepers and lists {listed}; there are {expected}")
         filed = [agent for agent in expected if agent in asleep.filed]
-        dues = [due for agent in filed if (due := first_timer(driver.sleepers.record(agent))) is not None]
+        not_queued = (agent for agent in filed if agent not in driver.scheduler.admission.due)
+        dues = [due for agent in not_queued if (due := first_timer(driver.sleepers.record(agent))) is not None]
         alarm = asleep.filed.next_due()
         if dues and (alarm is None or alarm > min(dues)):
             raise Violation("I51", f"{name} looks at its sleeper files at {alarm}; a timer there is due at {min(dues)}")
@@ -121,6 +134,17 @@ class SleepOracle:
             hosts.append(host)
             cluster.probes.hit("waiting.adopted" if record.waits else "sleep.adopted")
         return hosts
+
+
+def with_backlog(hosts: Iterable[AgentHost], backlog: Backlog) -> list[AgentHost]:
+    """Return the agents as if their messages in the backlog were in their mailboxes."""
+    merged = list(hosts)
+    for index, host in enumerate(merged if backlog else ()):
+        if host.id in backlog:
+            waiting = ((decode_envelope(data), data) for data in backlog.by_agent[host.id])
+            merged[index] = copy(host)
+            merged[index].mailbox = deque((*host.mailbox, *waiting))
+    return merged
 
 
 def _turn_of(host: AgentHost, messages: int) -> object:

@@ -70,6 +70,7 @@ class RecoveryPoint:
         "resumed",
         "sent",
         "shards",
+        "uncreated",
         "unrouted",
     )
 
@@ -77,6 +78,7 @@ class RecoveryPoint:
         self.number = number
         """Number of the last record before it."""
         self.agents = process.agents_now()
+        self.uncreated = process.sleep.uncreated()
         self.sent = {stream: len(stream.sent) for stream in process.outgoing_ever}
         self.delivered = {stream: stream.delivered for stream in process.incoming_ever}
         self.passed = {stream: dict(stream.passed_over) for stream in process.incoming_ever if stream.passed_over}
@@ -281,6 +283,8 @@ class Turns:
         point = self._point_at(name, lineage, number)
         where = f"{name}, lineage {base.line}, recovers from record {number} (recovery point {point.number})"
         self._compare(where, process.agents_now(hosts), point, unrouted)
+        if process.sleep.uncreated() != point.uncreated:
+            raise Violation("I17", f"{where}: the backlog has {[*process.sleep.uncreated()]}, not {[*point.uncreated]}")
         self._check_seen(where, lineage, point)
         self._check_acknowledged(where, name, base, streams)
         self._check_in_flight(where, lineage, point, streams)

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 NAMES: Final = (
     *("call-http", "call-folder", "call-postgres", "solo-start", "load", "syncs", "bucket", "sleepers", "workspace"),
-    *("one-url", "turn-path", "path-overhead", "latency-in-epoch"),
+    *("backlog", "one-url", "turn-path", "path-overhead", "latency-in-epoch"),
     *("capture-stall", "capture-memory", "incremental", "idle-epoch", "epoch-bulk"),
     *("kill-to-work", "recover-all", "recover-one"),
 )

@@ -52,6 +52,8 @@ class Backpressure:
             raise Overloaded(f"nobody hosts {agent}, and {waiting} are already waiting for it")
         in_flight = core.machine.outgoing_bytes + router.unrouted_bytes + self._scheduler.mailbox_bytes
         limit = self._bytes_max
+        if core.roster.backlog.size >= UNROUTED_BYTES_MAX + 3 * limit:
+            self._check_backlog(agent)
         if in_flight <= limit:
             return
         self._count()
@@ -71,6 +73,16 @@ class Backpressure:
         if cause:
             reason += f". {self._held[cause]} of them wait for {cause}, {self._why(cause)}; see `cleancut doctor`"
         raise Overloaded(reason)
+
+    def _check_backlog(self, agent: str) -> None:
+        """Refuse input for the kinds that have filled the backlog. Others, such as a chat, still get through."""
+        kind = agent.partition("/")[0]
+        size = self._core.roster.backlog.bytes_by_kind[kind]
+        if size * _SHARES > self._bytes_max:
+            raise Overloaded(
+                f"{size} bytes of messages wait for agents of kind {kind} at {self._core.id}; "
+                "retry when the backlog has shrunk, or raise in_flight_bytes_max"
+            )
 
     def _why(self, agent: str) -> str:
         if agent in self._core.machine.router.backlogs:

@@ -14,7 +14,7 @@ import asyncio
 import logging
 from collections import OrderedDict
 from contextlib import suppress
-from itertools import islice
+from itertools import chain, islice
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
@@ -320,7 +320,9 @@ class Replies(Part):
         for host in core.roster.hosts:
             if (host.replies and host.replies.get(request)) or host.letters.get(request) or _waits_at(host, request):
                 return {"state": PENDING, "agent": host.id, "message": request.hex()}
-        for message, _ in core.machine.router.unrouted:
+        for message in chain(
+            (message for message, _ in core.machine.router.unrouted), core.roster.backlog.find(request)
+        ):
             if message.id == request:
                 return {"state": PENDING, "agent": message.target, "message": request.hex()}
         for sleeper in self._sleeping.find(name=request.hex()):

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+import asyncio
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
@@ -24,6 +25,9 @@ if TYPE_CHECKING:
     from protocol.control.alerts import Restart
     from protocol.control.messages import Heartbeat
 
+_SCANNED_AT_ONCE: Final = 32
+_DELAY_SECONDS_PER_AGENT: Final = 0.001
+
 
 class Heartbeats:
     def __init__(
@@ -43,6 +47,8 @@ class Heartbeats:
         self._core = core
         self._folder_check = folder_check
         self._ending = False
+        self._scanned = 0
+        self._delayed = False
         self._control = control
         self._scheduler = scheduler
         self._sleeping = sleeping
@@ -60,7 +66,9 @@ class Heartbeats:
             self._control.send(progress)
         self._scrubber.poll()
         beat = self._core.machine.heartbeat()
-        listed, count, questions = OperatorAnswers.waiting(self._scheduler.needing_attention(), WAITING_LISTED_MAX)
+        hosts = self._scheduler.needing_attention()
+        self._scanned = len(hosts)
+        listed, count, questions = OperatorAnswers.waiting(hosts, WAITING_LISTED_MAX)
         if beat is None:
             return None
         questions += self._sleeping.count()
@@ -88,3 +96,15 @@ class Heartbeats:
         beat = self.message()
         if beat is not None:
             self._control.send(beat)
+
+    def report_parked(self) -> None:
+        """Report a parked turn. A heartbeat scans all busy and parked agents, so with many, reports are combined."""
+        if self._scanned <= _SCANNED_AT_ONCE:
+            self.report_waiting()
+        elif not self._delayed:
+            self._delayed = True
+            asyncio.get_running_loop().call_later(self._scanned * _DELAY_SECONDS_PER_AGENT, self._report_delayed)
+
+    def _report_delayed(self) -> None:
+        self._delayed = False
+        self.report_waiting()

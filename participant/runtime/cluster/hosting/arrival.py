@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
+from participant.agents.admission.backlog import Backlog
 from participant.machine.events import SuspendedLoaded
 from participant.runtime.base.part import Part
 from participant.runtime.cluster.hosting.admission import Declined
@@ -81,6 +82,7 @@ class Arrival(Part):
         self._notes: dict[str, Shards] = {}
         self.asleep: dict[str, AgentSnapshot] = {}
         self.filed = SleeperIndex()
+        self.backlog = Backlog()
         self.loaded: list[AgentHost] = []
         """Agents that wait for the topology that places them here."""
 
@@ -160,6 +162,7 @@ class Arrival(Part):
         self._notes = loaded.notes.all
         self.asleep = loaded.asleep
         self.filed = loaded.filed
+        self.backlog = loaded.backlog
         return SuspendedLoaded(ticket=command.ticket, unrouted=loaded.unrouted, inputs=loaded.input_tokens)
 
     def _log_failure(self, command: Resume, error: Exception) -> str:
@@ -191,7 +194,7 @@ class Arrival(Part):
         core.roster.add(hosts)
         self._output_delivery.release(hosts, epoch=command.part.epoch)
         count = len(hosts) + len(self.asleep) + len(self.filed)
-        self._sleepers.adopt(self.asleep.values(), self.filed)
+        self._sleepers.adopt(self.asleep.values(), self.filed, self.backlog)
         self.asleep = {}
         self.filed = SleeperIndex()
         if not command.part.snapshot:

@@ -64,12 +64,14 @@ class Forgetting(Part):
             log.warning("agent %s is forgotten with %d dead letters", host.id, len(host.letters))
         self._replies.forgotten(host, ())
         self._end(host.id, host, dropped=None)
-        self._scheduler.deliver(waiting)
+        self._scheduler.deliver(waiting, may_defer=False)
         if (new := self._core.roster.get(host.id)) is not None:
             pass_journals(host, new)
 
     def forget_now(self, agent: str) -> bool:
         """Forget an agent with all its messages, whatever it is doing. Returns False if there is none."""
+        if agent in self._core.roster.backlog:
+            self._sleepers.wake(agent)
         turn = self._sleepers.turn_of(agent)
         host = self._core.roster.get(agent) or (None if turn is None else self._sleepers.wake(agent))
         if host is None and agent not in self._sleepers.asleep:

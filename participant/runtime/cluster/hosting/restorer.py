@@ -11,6 +11,7 @@ import logging
 from functools import partial
 from typing import TYPE_CHECKING
 
+from participant.agents.admission.backlog import Backlog
 from participant.agents.hosting.host import AgentHost
 from participant.agents.persistence.shard_notes import ShardNotes
 from participant.effects.coverage import unnamed
@@ -180,7 +181,11 @@ class Restorer(Part):
         else:
             self._output_delivery.check(recovered.hosts)
             self._install(
-                recovered.hosts, recovered.shards.notes, recovered.shards.asleep.values(), recovered.shards.filed
+                recovered.hosts,
+                recovered.shards.notes,
+                recovered.shards.asleep.values(),
+                recovered.shards.filed,
+                recovered.shards.backlog,
             )
             self.input_position = recovered.input_position
             self.input_tokens = recovered.input_tokens
@@ -303,7 +308,7 @@ class Restorer(Part):
             log.exception("incarnation %d: could not load the local snapshot", command.incarnation)
             self._failed(command, failure_kind(error), f"{type(error).__name__}: {error}")
         else:
-            self._install(loaded.hosts, loaded.notes, loaded.asleep.values(), loaded.filed)
+            self._install(loaded.hosts, loaded.notes, loaded.asleep.values(), loaded.filed, loaded.backlog)
             self.input_position = loaded.input_position
             self.input_tokens = loaded.input_tokens
             self.input_from = None
@@ -332,11 +337,13 @@ class Restorer(Part):
         notes: ShardNotes,
         asleep: Iterable[AgentSnapshot] = (),
         filed: SleeperIndex | None = None,
+        backlog: Backlog | None = None,
     ) -> None:
         self._core.roster.replace(hosts, notes)
+        self._core.roster.backlog.clear()
         self._epoch_writer.renew()
         self._sleepers.halt()
-        self._sleepers.adopt(asleep, SleeperIndex() if filed is None else filed)
+        self._sleepers.adopt(asleep, SleeperIndex() if filed is None else filed, backlog or Backlog())
 
     def _host_of(self, agent: str) -> AgentHost:
         """The host of an agent that is placed here. It is made if there is none."""

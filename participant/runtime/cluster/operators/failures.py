@@ -175,13 +175,15 @@ class Failures(Part):
         self._scheduler.flag(host)
         self.count += 1
         event = dead_lettered(host, letter)
-        log.warning(
-            "agent %s: dead letter of type %a: %s. `cleancut dead-letters show %s` shows details and how to retry it",
-            host.id,
-            letter.message.type,
-            letter.reason,
-            event.id,
-        )
+        if self._core.errors.is_new(log, logging.WARNING, host.id, "dead letters", letter.reason):
+            log.warning(
+                "agent %s: dead letter of type %a: %s. "
+                "`cleancut dead-letters show %s` shows details and how to retry it",
+                host.id,
+                letter.message.type,
+                letter.reason,
+                event.id,
+            )
         self._events.publish(event)
         if len(host.letters) == 1:
             self._report_soon()
@@ -192,7 +194,8 @@ class Failures(Part):
             )
 
     def _report_stopped(self, host: AgentHost, event: Stopped) -> None:
-        log.error("agent %s has stopped: %s", host.id, _stop_advice(host))
+        if self._core.errors.is_new(log, logging.ERROR, host.id, "stopped agents", event.reason):
+            log.error("agent %s has stopped: %s", host.id, _stop_advice(host))
         self._events.publish(event)
         self._report_soon()
 

@@ -118,6 +118,8 @@ class LocalTasks:
         hosts = [
             host for host in self._core.roster.hosts if host.mailbox or host.timers or host.retries or host.letters
         ]
+        # The backlog is frozen together with that list, so an agent that is admitted meanwhile is counted once.
+        backlog = self._core.roster.backlog.envelopes()
         for number, host in enumerate(hosts, 1):
             if not (tally.wanted or cancelled):
                 break
@@ -126,6 +128,9 @@ class LocalTasks:
                 self._sweep(host)
             if number % _AGENTS_PER_SLICE == 0:
                 await asyncio.sleep(0)
+        while tally.wanted and (messages := list(islice(backlog, _AGENTS_PER_SLICE))):
+            tally.add_messages(messages)
+            await asyncio.sleep(0)
         for token in list(tally.wanted):
             await self._count_sleeping(tally, token)
             if query.details and self._gate.has_received(token):
@@ -154,7 +159,8 @@ class LocalTasks:
     def _may_change(self, host: AgentHost) -> bool:
         """Whether an agent is loaded, and is not being handed over. Its last cut may already have been taken then."""
         is_here = self._scheduler.running and self._core.roster.get(host.id) is host
-        return is_here and host.stored is None and not host.lacks_code and not self._scheduler.holds_back(host)
+        is_leaving = self._scheduler.paused or host.id in self._scheduler.held
+        return is_here and host.stored is None and not host.lacks_code and not is_leaving
 
     def _sweep(self, host: AgentHost) -> None:
         controls = self._controls

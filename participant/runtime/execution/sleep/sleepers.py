@@ -26,6 +26,7 @@ from protocol.limits import WAKE_READERS_MAX
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
+    from participant.agents.admission.backlog import Backlog
     from participant.agents.hosting.host import AgentHost
     from participant.machine.events import EnterTopology
     from participant.runtime.base.clock import Cancellable
@@ -56,6 +57,8 @@ _TURNS_AT_ONCE: Final = 128
 _PAUSE_NS_PER_TURN: Final = 200_000
 """Scans slow down with the number of open turns, so that they do not starve the epoch that they are waiting for."""
 _WOKEN_AT_ONCE: Final = 128
+_BATCH_IDLE_NS: Final = 1_000_000_000
+"""Replaces `idle_after` for the agents of a large backlog, which would otherwise fill the memory as they finish."""
 _DAMAGED_SHOWN: Final = 10
 _LAST_EPOCHS: Final = 2
 """How many epochs `file_all` waits for. The first may have been cut before the call."""
@@ -92,6 +95,8 @@ class Sleepers(Part):
         self._guarded = guarded
         """Wraps a timer callback so that an unexpected error ends the participant."""
         self._idle_ns = round((idle_after or 0) * 1e9)
+        self._from_backlog: set[AgentHost] = set()
+        """Resident agents that had to wait for admission before they were loaded."""
         self.new_scratch = new_scratch
         """Creates the temporary files that hold local copies of the record files."""
         self.asleep = SleepingAgents()
@@ -125,7 +130,7 @@ class Sleepers(Part):
             changed=self._files_changed,
         )
 
-    def adopt(self, records: Iterable[AgentSnapshot], filed: SleeperIndex) -> None:
+    def adopt(self, records: Iterable[AgentSnapshot], filed: SleeperIndex, backlog: Backlog) -> None:
         """Take over the sleeping agents of an epoch. Call this after the awake agents have joined the roster."""
         capturer = self._epoch_writer.capturer
         capturer.filed = self.asleep.filed
@@ -141,6 +146,10 @@ class Sleepers(Part):
         for agent in filed.lifted:
             if agent not in self._core.roster.by_id and agent not in self.asleep.recent:
                 capturer.remove(agent)
+        if backlog:
+            self._core.roster.backlog.extend(backlog)
+            backlog.clear()
+            self._scheduler.regroup()
 
     def record(self, agent: str) -> AgentSnapshot:
         """The record of a sleeping agent."""
@@ -161,19 +170,43 @@ class Sleepers(Part):
     def messages_of(self, agent: str) -> tuple[Envelope, ...]:
         """Return a sleeping agent's unhandled messages, starting with that of its suspended turn."""
         turn = self.turn_of(agent)
-        return () if turn is None else turn.messages
+        return (() if turn is None else turn.messages) + self._core.roster.backlog.of(agent)
 
     def wake(self, agent: str) -> AgentHost | None:
-        """Start waking an agent and return its host, or None if it is not asleep."""
+        """Start waking an agent and return its host, or None if it is neither asleep nor in the backlog."""
+        roster = self._core.roster
+        if agent in roster.backlog:
+            # Delivering the messages wakes or creates the agent.
+            self._scheduler.deliver(roster.backlog.take(agent), may_defer=False)
+            return roster.get(agent)
         record = self.record(agent) if agent in self.asleep.recent else self.asleep.filed.lift(agent)
         if record is None:
             return None
         host = waking(self._program.make(agent, new=True), record)
+        self._scheduler.admission.due.pop(agent, None)
         self.asleep.recent.pop(agent, None)
         self.asleep.turns.pop(agent, None)
         self._core.roster.add((host,))
         self._waker.add(host)
         return host
+
+    def load_admitted(self, agent: str) -> AgentHost | None:
+        """Like `wake`, for an agent that has waited for admission."""
+        host = self.wake(agent)
+        if host is not None:
+            before = self._batch_idle_ns
+            self._from_backlog.add(host)
+            if self._batch_idle_ns < before and self._scan_timer is not None:
+                self._scan_timer.cancel()
+                self._scan_timer = None
+                self.watch()
+        return host
+
+    @property
+    def _batch_idle_ns(self) -> int:
+        """The idle time after which agents from the backlog sleep."""
+        many = len(self._from_backlog) > 2 * self._scheduler.admission.flows.max_steps
+        return min(self._idle_ns, _BATCH_IDLE_NS) if many else self._idle_ns
 
     def remove(self, agent: str) -> None:
         """Leave an agent out of all later epochs, whether it sleeps or not."""
@@ -184,11 +217,13 @@ class Sleepers(Part):
 
     def drop(self, gone: Shards) -> None:
         """Leave the sleeping agents of these shards out of all later epochs."""
+        self._core.roster.backlog.drop(gone)
         for agent in (*self.asleep.filed.drop(gone), *filter(gone.__contains__, self.asleep.recent)):
             self.remove(agent)
 
     def removed(self, hosts: Sequence[AgentHost]) -> None:
         """Add tombstones for deleted agents. Until now, the host holding their outputs hid their filed record."""
+        self._from_backlog.difference_update(hosts)
         for host in hosts:
             if host.forgotten and host.id in self.asleep.filed.lifted:
                 self.remove(host.id)
@@ -217,7 +252,7 @@ class Sleepers(Part):
         """Schedule the next idle scan, unless one is pending."""
         if self._scan_timer is None and self._idle_ns and self._program.hosted:
             at = self._core.clock.now() + max(
-                _SCAN_NS_MIN, self._idle_ns // _SCANS_PER_PERIOD, self._open * _PAUSE_NS_PER_TURN
+                _SCAN_NS_MIN, self._batch_idle_ns // _SCANS_PER_PERIOD, self._open * _PAUSE_NS_PER_TURN
             )
             self._scan_timer = self._core.clock.call_at(at, self._guarded(self._scan))
 
@@ -240,6 +275,7 @@ class Sleepers(Part):
         self.stop()
         self.asleep = SleepingAgents()
         self._due = []
+        self._scheduler.admission.due.clear()
         self._seen = {}
         self._outdated.searches.clear()
         self._filing = self._new_filing()
@@ -313,7 +349,9 @@ class Sleepers(Part):
                 if earlier != progress:
                     since = now
                 self._seen[host] = progress, since
-                if now - since >= self._idle_ns and host.id not in self._scheduler.held:
+                in_batch = host in self._from_backlog and not host.mailbox
+                idle_ns = self._batch_idle_ns if in_batch else self._idle_ns
+                if now - since >= idle_ns and host.id not in self._scheduler.held:
                     idle.append(host)
         del hosts[-count:]
         if hosts:
@@ -332,7 +370,7 @@ class Sleepers(Part):
             idle = [host for host in idle if host.turn is None]
         self._epoch_writer.hurries |= self._open > _TURNS_AT_ONCE and any(host.away for host in idle)
         if self._evict(idle) < len(idle) and now >= self._ask_at and not self._core.machine.open_epochs:
-            self._ask_at = now + max(_ASK_NS, self._idle_ns)
+            self._ask_at = now + max(_ASK_NS, self._batch_idle_ns)
             self._core.feed(EpochWanted(reason="idle agents are to leave memory"))
 
     def _evict(self, idle: list[AgentHost]) -> int:
@@ -396,10 +434,19 @@ class Sleepers(Part):
                 break
             due, agent = heappop(self._due)
             if self.asleep.recent.get(agent) == due:
-                self.wake(agent)
+                self._wake_for_timer(agent)
         for agent in self.asleep.filed.take_due(now):
-            self.wake(agent)
+            self._wake_for_timer(agent)
         self._set_alarm()
+
+    def _wake_for_timer(self, agent: str) -> None:
+        admission = self._scheduler.admission
+        # Once many are resident, timers always go through admission, which counts their steps towards their flow.
+        if len(self._core.roster.hosts) >= admission.flows.max_steps:
+            admission.add_due(agent)
+            self._core.wake()
+        else:
+            self.wake(agent)
 
     def _plan_catch_up(self) -> None:
         if self._outdated.searches and self._catch_up is None:

@@ -97,6 +97,10 @@ class Waker(Part):
             self._waits[host] = _Wait(self._core.clock.now())
             self._enqueue(host)
 
+    def queued(self) -> int:
+        """Return the number of agents that wait for a loader task."""
+        return len(self._queue)
+
     def removed(self, hosts: Sequence[AgentHost]) -> None:
         for host in hosts:
             self._waits.pop(host, None)

@@ -243,8 +243,9 @@ class StepCaller:
         source = StepSource()
         try:
             while permit is not None and not permit.is_ready():  # it may have lapsed during the wait for a thread
+                self._gate.step_slots.release(call)
                 await self._gate.wait_for_permit(context, permit)
-            with InnerSteps(context, call, token, self.inner) as inner, source:
+            with InnerSteps(context, call, token, self.inner, self._gate.step_slots) as inner, source:
                 function = self._real_or_fake(call.function, call, context, token)
                 if permit is not None:
                     function = permit.use(function, source.usage, inner.context)
@@ -253,8 +254,7 @@ class StepCaller:
         finally:
             if permit is not None:
                 permit.release()
-            if slot is not None:
-                slot.release()
+            self._gate.release(call, slot)
 
     def _with_files(
         self,
@@ -326,7 +326,7 @@ class StepCaller:
                 self._lease.calls += 1
             try:
                 nests = call.idempotent or call.with_steps is not None
-                nesting = InnerSteps(context, call, token, self.inner) if nests else _NO_HOOKS
+                nesting = InnerSteps(context, call, token, self.inner, self._gate.step_slots) if nests else _NO_HOOKS
                 with self._hooked(context, call, token, attempt, source.usage), nesting as inner, source:
                     function = self._real_or_fake(call.function, call, context, token)
                     if permit is not None:
@@ -385,7 +385,10 @@ class StepCaller:
             log.info("agent %s: step %s failed, attempt %d: %s", step.agent, call.name, attempt, describe(failure))
             if call.turn_id == context.turn_id:  # otherwise the turn has committed without this step
                 record_error(run_of(context), call, failure)
-            await self._running.pause(step, call.retry.backoff.wait_ns(attempt))
+            self._gate.step_slots.release(call)
+            jitter_seed = context.message_id + b"%d" % call.ordinal
+            await self._running.pause(step, call.retry.backoff.wait_ns(attempt, jitter_seed))
+            await self._gate.readmit(step, context)
             if self._gate.stops_retries(step):
                 if not doubtful:
                     # Only this process knows that nothing has happened under the claim.
@@ -412,7 +415,7 @@ class StepCaller:
             step.permit = self._gate.request_permit(context, call)
         permit = step.permit
         released = None
-        while permit is not None and not permit.is_ready():
+        while permit is not None and not (permit.is_ready() and self._gate.step_slots.holds(call)):
             is_stopped = self._gate.stops_retries(step)
             if released is None and not call.idempotent and (is_stopped or not permit.is_granted):
                 # Nothing has happened under the claim, but a crash during a long wait would leave it in doubt.
@@ -424,7 +427,12 @@ class StepCaller:
             release_threads(context)
             if step.slot is not None:
                 step.slot.release()
-            await self._running.pause_until(step, permit.changed())
+            if permit.is_ready():
+                await self._gate.readmit(step, context)
+                continue
+            self._gate.step_slots.release(call)
+            with self._gate.queueing(context, permit.labels):
+                await self._running.pause_until(step, permit.changed())
         if released is None:
             return claim_id
         new_claim_id = await self._claim_again(step, context, released.entry)

@@ -257,9 +257,12 @@ class Dispatcher:
         run = state.run
         call = state.call
         if isinstance(source, str):
-            facts.entries[source] = await self._entry(source)
+            # A slow ledger holds back further turns, or the whole backlog would pile up here.
+            with self._gate.queueing(context):
+                facts.entries[source] = await self._entry(source)
         elif source is Source.TOKEN:
-            state.token, facts.unclear = await self._places.token(host, context, call)
+            with self._gate.queueing(context):
+                state.token, facts.unclear = await self._places.token(host, context, call)
             state.calls.record_token(call.place, state.token)
             facts.token = state.token
             facts.alike = run.keyed_otherwise(call)
@@ -401,7 +404,8 @@ class Dispatcher:
             existing = self._running.by_token.get(do.token)
             slot = None
             permit = None
-            if existing is None and (self._gate.drains or self._gate.controls or call.needs_thread or call.demand):
+            needs_gate = self._gate.drains or self._gate.controls or call.needs_thread or call.demand
+            if existing is None and (needs_gate or not self._gate.step_slots.take_if_plenty(call)):
                 if call.demand is None:
                     slot = await self._gate.admit(context, calls, call)
                 else:
@@ -413,8 +417,7 @@ class Dispatcher:
                     or (run.top.cancellation and run.holds(state.operation))
                 ):
                     # During the wait, a call with the same key has started the step, or the turn was cancelled.
-                    if slot is not None:
-                        slot.release()
+                    self._gate.release(call, slot)
                     if permit is not None:
                         permit.release()
                     if too_early:

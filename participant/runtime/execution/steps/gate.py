@@ -1,4 +1,4 @@
-"""Admission control for steps: a step waits here for its permit and its thread, and while its agent is drained.
+"""Admission control for steps: a step waits here for a permit, a slot and a thread, and while its agent is drained.
 
 A step that waits here has left nothing in the effect ledger, so no crash or handover can put it in doubt. The wait is
 part of its turn, and ends with it. `participant.agents.steps.drain` has the rules of a drain.
@@ -9,10 +9,11 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import logging
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from functools import partial
 from typing import TYPE_CHECKING, Final, cast
 
+from participant.agents.admission.flows import Flows
 from participant.agents.hosting.host import files_of
 from participant.agents.steps.drain import Deadlines, may_start
 from participant.agents.steps.nested import enclosing_steps, release_threads
@@ -21,7 +22,9 @@ from participant.runtime.execution.steps.thread_slots import ThreadSlots
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Container, Iterable, Iterator
+    from contextlib import AbstractContextManager
 
+    from participant.agents.admission.fair_queue import Flow
     from participant.agents.context import Context
     from participant.agents.hosting.host import AgentHost
     from participant.agents.hosting.task_controls import TaskControls
@@ -69,18 +72,20 @@ class Drain:
 class StepGate:
     """Decides when the steps of one participant are claimed."""
 
-    def __init__(self, running: RunningSteps, runner: Runner) -> None:
+    def __init__(self, running: RunningSteps, runner: Runner, max_steps: int) -> None:
         self._running = running
         self._runner = runner
         self.slots = ThreadSlots()
         self.permits: Callable[[], PermitClient] | None = None
         """None if there is no cluster, as in ``cleancut check``. Limits then do not apply."""
+        self.step_slots = running.slots
+        self.flows = Flows(max_steps)
         self.drains: list[Drain] = []
         self.controls: TaskControls | None = None
         """The paused and cancelled tasks; None while there are none."""
         self._review_due = False
         self._queued: dict[asyncio.Future[None], Context] = {}
-        """Steps that wait for a permit or a thread."""
+        """Steps that wait for a permit, a slot or a thread."""
         self._suspended: dict[asyncio.Future[None], Context] = {}
         self._timer: asyncio.TimerHandle | None = None
 
@@ -96,20 +101,29 @@ class StepGate:
                     return None  # `admit_limited` gives the permit back first
                 await self._suspend(context, calls, call)
                 continue
-            if not call.needs_thread:
-                return None
-            # The enclosing steps wait for it, so it could never start if they kept all slots.
-            slot = self.slots.request(call.name, urgent=bool(context.within))
-            release_threads(context)
-            if slot.granted is None:
-                return slot
+            slot = None
+            admitted = False
             try:
-                await self._wait(self._queued, slot.granted, context, calls)
-            except BaseException:
-                slot.release()
-                raise
-            if slot.held and self.is_open(context):
+                await self._wait_for_step_slot(context, calls, call)
+                if call.needs_thread and self.step_slots.holds(call) and self.is_open(context):
+                    # The enclosing steps wait for it, so it could never start if they kept all threads.
+                    slot = self.slots.request(call.name, self._flow_of(context), urgent=bool(context.within))
+                    release_threads(context)
+                    if slot.granted is not None:
+                        with self.queueing(context):
+                            await self._wait(self._queued, slot.granted, context, calls)
+                has_thread = not call.needs_thread or (slot is not None and slot.held)
+                admitted = has_thread and self.step_slots.holds(call) and self.is_open(context)
+            finally:
+                if not admitted:
+                    self.release(call, slot)
+            if admitted:
                 return slot
+
+    def release(self, call: StepCall, slot: Slot | None) -> None:
+        """Give back what `admit` has reserved for a step that does not start."""
+        self.step_slots.release(call)
+        if slot is not None:
             slot.release()
 
     async def admit_limited(
@@ -133,8 +147,7 @@ class StepGate:
             if self.is_open(context):
                 return permit, slot
             permit.release()
-            if slot is not None:
-                slot.release()
+            self.release(call, slot)
 
     def request_permit(self, context: Context, call: StepCall) -> Permit | None:
         """Join the queue of a step's limit."""
@@ -150,11 +163,42 @@ class StepGate:
         calls.queued += 1
         self._runner.update_waiting(context, calls)
         try:
-            await self._wait(self._queued, permit.changed(), context, calls)
+            with self.queueing(context, permit.labels):
+                await self._wait(self._queued, permit.changed(), context, calls)
         finally:
             calls.waiting -= 1
             calls.queued -= 1
             self._runner.update_waiting(context, calls)
+
+    async def _wait_for_step_slot(self, context: Context, calls: TurnSteps, call: StepCall) -> None:
+        if self.step_slots.take_if_plenty(call):
+            return
+        granted = self.step_slots.request(call, self._flow_of(context), urgent=bool(context.within))
+        if not granted.done():
+            release_threads(context)  # the steps that have the slots may be waiting for threads
+            with self.queueing(context):
+                await self._wait(self._queued, granted, context, calls)
+
+    async def readmit(self, step: RunningStep, context: Context) -> None:
+        """Wait for a slot for a step's next attempt, or until `stops_retries`."""
+        slots = self.step_slots
+        while not (slots.holds(step.call) or self.stops_retries(step) or slots.take_if_plenty(step.call)):
+            step.backoff = slots.request(step.call, self._flow_of(context), urgent=True)
+            release_threads(context)
+            if step.slot is not None:
+                step.slot.release()
+            try:
+                with self.queueing(context):
+                    await step.backoff
+            finally:
+                step.backoff = None
+
+    def queueing(self, context: Context, labels: Iterable[str] = ()) -> AbstractContextManager[None]:
+        """Count a step as queueing, which holds back further turns like its own. `labels` tell tenants apart."""
+        return self.flows.queueing_step(cast("AgentHost", context.host), labels)
+
+    def _flow_of(self, context: Context) -> Flow:
+        return self.flows.of_turn(cast("AgentHost", context.host))
 
     def is_open(self, context: Context) -> bool:
         """Whether its task and all drains allow a step to start in this context."""
@@ -219,7 +263,10 @@ class StepGate:
         calls.waiting += 1
         self._runner.update_waiting(context, calls)
         try:
-            await self._wait(self._suspended, asyncio.get_running_loop().create_future(), context, calls)
+            # During a shutdown, the whole backlog would otherwise start its turns only to be suspended here.
+            shutting_down = any(drain.agents is None for drain in self.drains)
+            with self.queueing(context) if shutting_down else nullcontext():
+                await self._wait(self._suspended, asyncio.get_running_loop().create_future(), context, calls)
         finally:
             calls.waiting -= 1
             self._runner.update_waiting(context, calls)

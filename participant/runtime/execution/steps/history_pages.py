@@ -20,6 +20,7 @@ from participant.effects.ledger import Claimed
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
 
+    from participant.agents.admission.flows import Flows
     from participant.agents.context import Context
     from participant.agents.hosting.host import AgentHost
     from participant.agents.replay.history import ReplayHistory
@@ -49,6 +50,7 @@ class HistoryPages:
         places: Knows what a crash or rollback has undone.
         cluster: Returns the cluster's identity.
         spawn: Runs a coroutine in the background.
+        flows: Counts the turns that wait for the ledger to be read.
     """
 
     def __init__(
@@ -57,6 +59,7 @@ class HistoryPages:
         places: TokenLookup,
         cluster: Callable[[], ClusterIdentity],
         spawn: Callable[[Coroutine[Any, Any, None]], object],
+        flows: Flows,
     ) -> None:
         self._ledger = ledger
         self._cluster = cluster
@@ -64,7 +67,13 @@ class HistoryPages:
         self._writing: dict[Context, _Writing] = {}
         self.remote = ledger.backend.shared
         self.earlier = places.earlier
-        self.wait_earlier = places.wait_earlier
+        self._places = places
+        self._flows = flows
+
+    async def wait_earlier(self, host: AgentHost, message: bytes) -> None:
+        # After a restart every turn waits here, so a whole backlog would start if that did not count as queueing.
+        with self._flows.queueing_step(host):
+            await self._places.wait_earlier(host, message)
 
     def incarnation(self) -> int:
         return self._ledger.fence().incarnation

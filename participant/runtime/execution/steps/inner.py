@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from participant.agents.context import Context
     from participant.agents.hosting.host import AgentHost
     from participant.agents.steps.rules import StepCall
+    from participant.runtime.execution.steps.step_slots import StepSlots
     from protocol.epochs.journal import FinishedStep
 
 
@@ -32,11 +33,14 @@ class InnerSteps:
         call: The step.
         token: The step's id.
         running: The registry that holds this object, from the function's first nested call until it returns.
+        slots: The step gives up its slot at its first nested call, which may need one itself.
     """
 
-    __slots__ = ("_call", "_interrupted", "_running", "_task", "_token", "context", "used")
+    __slots__ = ("_call", "_interrupted", "_running", "_slots", "_task", "_token", "context", "used")
 
-    def __init__(self, outer: Context, call: StepCall, token: str, running: dict[str, InnerSteps]) -> None:
+    def __init__(
+        self, outer: Context, call: StepCall, token: str, running: dict[str, InnerSteps], slots: StepSlots
+    ) -> None:
         self.context = InnerContext(outer, call.name, call.inside, self._begin)
         self.context.repeats = call.idempotent
         top = run_of(self.context.top)
@@ -50,6 +54,7 @@ class InnerSteps:
         self._call = call
         self._token = token
         self._running = running
+        self._slots = slots
         self._task = asyncio.current_task()
         self._interrupted = self.used = False
 
@@ -105,6 +110,7 @@ class InnerSteps:
             self._interrupted = self.context.closed = True
             raise asyncio.CancelledError
         self.used = self._call.has_steps = True
+        self._slots.release(self._call)
         run = run_of(self.context)
         run.handler = self._task
         run.step = self._call

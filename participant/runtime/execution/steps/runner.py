@@ -35,10 +35,11 @@ from participant.runtime.execution.steps.inner import only_waits
 from participant.runtime.execution.steps.ledger_client import LedgerClient, LedgerListener
 from participant.runtime.execution.steps.questions import Questions
 from participant.runtime.execution.steps.running import RunningSteps
+from participant.runtime.execution.steps.step_slots import StepSlots
 from participant.runtime.execution.steps.token_lookup import TokenLookup
 from protocol.epochs.course import SETTLED, Course
 from protocol.errors import ConfigError, FencedError, Refused, StoreError
-from protocol.limits import ROLLBACK_NOTIFY_SECONDS
+from protocol.limits import ROLLBACK_NOTIFY_SECONDS, STEPS_MAX
 from protocol.shards import NO_SHARDS, Shards
 
 if TYPE_CHECKING:
@@ -124,6 +125,7 @@ class StepRunner(Part):
         lease: LeaseManager | None = None,
         input_durable: Callable[[], Awaitable[None]] | None = None,
         before_open: Callable[[], Awaitable[None]] | None = None,
+        max_steps: int = STEPS_MAX,
     ) -> None:
         self.backend = backend
         self._hosts = hosts
@@ -139,13 +141,13 @@ class StepRunner(Part):
         """The backend's optional capabilities."""
         self.search = self._ledger.search
         self._tokens = TokenLookup(self._ledger, hosts)
-        self._running = RunningSteps(self._ledger, self)
+        self._running = RunningSteps(self._ledger, self, StepSlots(max_steps))
         self.stay = self._running.stay
-        self.gate = StepGate(self._running, self)
+        self.gate = StepGate(self._running, self, max_steps)
         self._caller = StepCaller(self._ledger, self._tokens, self.gate, self._running, hooks, lease)
         self.times = self._caller.times
         self.questions = Questions(self._ledger, hosts, clock, self, listener.question_asked)
-        self.histories = HistoryPages(self._ledger, self._tokens, cluster, self.spawn)
+        self.histories = HistoryPages(self._ledger, self._tokens, cluster, self.spawn, self.gate.flows)
         self.dispatcher = Dispatcher(
             self, self._ledger, self._tokens, self._running, self.gate, self._caller, self.questions, cluster
         )

@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from participant.effects.ledger import Known
     from participant.runtime.execution.permits.permit import Permit
     from participant.runtime.execution.steps.ledger_client import LedgerClient
+    from participant.runtime.execution.steps.step_slots import StepSlots
     from participant.runtime.execution.steps.thread_slots import Slot
 
     Work = Callable[["RunningStep"], Coroutine[Any, Any, Known]]
@@ -97,7 +98,8 @@ class RunningStep:
 class RunningSteps:
     """The running steps of one participant, by step id (token)."""
 
-    def __init__(self, ledger: LedgerClient, runner: Runner) -> None:
+    def __init__(self, ledger: LedgerClient, runner: Runner, slots: StepSlots) -> None:
+        self.slots = slots
         self._ledger = ledger
         self._runner = runner
         self.by_token: dict[str, RunningStep] = {}
@@ -124,6 +126,7 @@ class RunningSteps:
             self._finished(step)
 
     def _finished(self, step: RunningStep) -> None:
+        self.slots.release(step.call)
         if step.slot is not None:
             step.slot.release()
         if step.permit is not None:

@@ -12,15 +12,17 @@ import asyncio
 import contextvars
 import logging
 import os
-from collections import OrderedDict
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final, TypeVar
 
+from participant.agents.admission.fair_queue import FairQueue
 from participant.runtime.base.threads import DaemonThreads
 from protocol.limits import STEP_THREADS_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Callable
+
+    from participant.agents.admission.fair_queue import Flow
 
 T = TypeVar("T")
 
@@ -85,14 +87,17 @@ class Slot:
 
 
 class ThreadSlots:
-    """The slots of one participant, granted in the order of the requests."""
+    """The slots of one participant, shared fairly between kinds and tenants."""
 
     def __init__(self) -> None:
         self._held = 0
-        self._queue: OrderedDict[Slot, asyncio.Future[None]] = OrderedDict()
+        self._queue: dict[Slot, asyncio.Future[None]] = {}
+        self._urgent: list[Slot] = []
+        self._others: FairQueue[Slot] = FairQueue()
+        """These two decide the order of `_queue`. Entries that have left it are skipped."""
         self._warning: asyncio.TimerHandle | None = None
 
-    def request(self, step: str, *, urgent: bool = False) -> Slot:
+    def request(self, step: str, flow: Flow | None = None, *, urgent: bool = False) -> Slot:
         """Take a slot, or join the queue. An `urgent` request goes first: a claimed step depends on it."""
         slot = Slot(self, step)
         if self._held < STEP_THREADS_MAX:
@@ -101,7 +106,10 @@ class ThreadSlots:
             return slot
         loop = asyncio.get_running_loop()
         slot.granted = self._queue[slot] = loop.create_future()
-        self._queue.move_to_end(slot, last=not urgent)
+        if urgent or flow is None:
+            self._urgent.append(slot)
+        else:
+            self._others.push(flow, slot)
         if self._warning is None:
             self._warning = loop.call_later(_WARN_SECONDS, self._warn, context=contextvars.Context())
         return slot
@@ -112,15 +120,21 @@ class ThreadSlots:
         if slot.held:
             slot.held = False
             self._held -= 1
-        while self._queue and self._held < STEP_THREADS_MAX:
-            waiting, granted = self._queue.popitem(last=False)
-            if not granted.done():
+        while self._held < STEP_THREADS_MAX and (waiting := self._next()) is not None:
+            granted = self._queue.pop(waiting, None)
+            if granted is not None and not granted.done():
                 self._held += 1
                 waiting.held = True
                 granted.set_result(None)
         if self._warning is not None and not self._queue:
             self._warning.cancel()
             self._warning = None
+
+    def _next(self) -> Slot | None:
+        if self._urgent:
+            return self._urgent.pop()
+        flow = self._others.next_flow()
+        return None if flow is None else self._others.pop(flow)
 
     def _warn(self) -> None:
         self._warning = None

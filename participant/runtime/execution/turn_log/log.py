@@ -251,7 +251,9 @@ class TurnLog(Part):
 
             hosts = {agent: host_of(agent) for agent in base.agents}
             cluster = ClusterIdentity(base.identity or base.cluster)
-            shards = ReplayedShards(make=make, load=loader.waker(), cluster=cluster, closed=base.closed)
+            shards = ReplayedShards(
+                make=make, load=loader.waker(), cluster=cluster, closed=base.closed, digests=loader.digests
+            )
             recovered = await self._replay(base, hosts, shards, loader, load, start_fresh, allowed, now)
             hosts = {host.id: host for host in recovered.hosts}
             for name in base.ledgers:
@@ -331,6 +333,7 @@ class TurnLog(Part):
             shards.notes = own.notes
             shards.asleep = own.asleep
             shards.filed = own.filed
+            shards.backlog = own.backlog
         elif base.order is not None:
             restore = msgspec.structs.replace(base.order, elapsed_ns=base.order.elapsed_ns + elapsed_ns)
             loaded = await load(restore)
@@ -340,6 +343,7 @@ class TurnLog(Part):
             shards.notes = loaded.notes
             shards.asleep = loaded.asleep
             shards.filed = loaded.filed
+            shards.backlog = loaded.backlog
         else:
             for host in hosts.values():
                 host.set_lineage(base.was.get(host.id, host.id))
@@ -357,6 +361,7 @@ class TurnLog(Part):
             shards.notes.extend(arrived.notes.all)
             shards.asleep |= arrived.asleep
             shards.filed.extend(arrived.filed)
+            shards.backlog.extend(arrived.backlog)
             tokens.extend(arrived.input_tokens)
             self._resumed = resume.ticket
             return arrived.hosts, [data for _, data in arrived.unrouted], tokens

@@ -2,6 +2,7 @@
 
 Rules:
     * Each agent runs one turn at a time. A participant's agents are scheduled fairly.
+    * Under load, agents wait for admission (`participant.agents.admission.turn_queue`) before they become ready.
     * A handler that never awaits runs inline, without a task, queue or wake-up. A handler that awaits runs in its own
       task, so ``asyncio.timeout`` and the like work, and other agents run meanwhile.
     * Each turn gets a copy of the context variables that the program had when the participant started.
@@ -31,6 +32,9 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from msgspec.structs import replace
 
+from participant.agents.admission.backlog import Backlog
+from participant.agents.admission.flows import Flows
+from participant.agents.admission.turn_queue import TurnQueue
 from participant.agents.failures.deaths import verdict
 from participant.agents.failures.policies import DeadLettered, RetryAfter, Stopped
 from participant.agents.failures.retries import Retries
@@ -39,6 +43,7 @@ from participant.agents.hosting.turn import Turn, begin_next
 from participant.effects.parked import Parked
 from participant.logs.turns.writer import Committed
 from participant.runtime.base.part import Part
+from participant.runtime.base.repeated_errors import RepeatedErrors
 from participant.runtime.execution.replay.run import run_of
 from participant.runtime.execution.steps.inner import only_waits
 from participant.runtime.execution.turns.blocking import BlockingTurns
@@ -60,6 +65,7 @@ from protocol.shards import NO_SHARDS, Shards
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Iterable, Sequence
 
+    from participant.agents.admission.fair_queue import Flow
     from participant.agents.hosting.host import AgentHost
     from participant.agents.hosting.task_controls import TaskControls
     from participant.agents.hosting.turn import TurnResult
@@ -80,6 +86,8 @@ log = logging.getLogger("cleancut.participant.turns")
 _set_turn: Final = TURN_CONTEXT.set
 _BURST: Final = range(32)
 """Consecutive turns of one agent before the next agent runs. This keeps CPU caches warm and is still fair."""
+_ADMITTED_AT_ONCE: Final = 32
+"""Turns that start before their steps can show, one loop iteration later, whether there is capacity for more."""
 _SUSPECT_PAUSE_NS: Final = 100_000_000
 """Retry interval for a suspect that waits for another one."""
 
@@ -143,6 +151,8 @@ class TurnScheduler(Part):
         tasks: TaskSet,
         steps: StepRunner | None = None,
         hooks: Hooks | None = None,
+        backlog: Backlog | None = None,
+        errors: RepeatedErrors | None = None,
     ) -> None:
         self._steps = steps
         self._hooks = hooks if hooks is not None and hooks.turn_hooks else None
@@ -180,6 +190,19 @@ class TurnScheduler(Part):
         self._listener = listener
         self._tasks = tasks
         self._ready: deque[_Runner] = deque()
+        self._errors = errors or RepeatedErrors(clock)
+        self._flows = Flows() if steps is None else steps.gate.flows
+        self.admission = TurnQueue(self._flows, Backlog() if backlog is None else backlog)
+        self._flows.on_open = self._flow_opened
+        self._flows.on_labels = self.regroup
+        self._admitted_behind = 0
+        """Positive until the ready queue has served the agents that were admitted last."""
+        self.load_agent: Callable[[str], AgentHost | None] = lambda _: None
+        """Creates or wakes an admitted agent."""
+        self.loading: Callable[[], int] = lambda: 0
+        """Returns the number of agents that wait for their state to be read."""
+        self.pace: Callable[[Envelope, Iterable[Delivery]], None] | None = None
+        """Gets each committed turn's message and sends. It is set only while some receiver is overloaded."""
         self._sends: list[Delivery] = []
         """Messages of committed turns, not yet passed to the machine. Always empty between event loop callbacks."""
         self.log_turns: Callable[[list[Committed]], None] | None = None
@@ -209,14 +232,15 @@ class TurnScheduler(Part):
     @property
     def busy(self) -> bool:
         """Whether a turn is running or can begin."""
-        return bool(self._ready or self._busy or self._threads.abandoned)
+        return bool(self._ready or self.admission.queue.flows or self._busy or self._threads.abandoned)
 
     @property
     def active(self) -> bool:
         """Like `busy`, but ignoring turns that only wait for a reply, an answer or a timer."""
         waiting = self.calls.turns_waiting + (0 if self._steps is None else self._steps.turns_waiting)
         waiting += len({*self._commits.blocked.values()})
-        return bool((self._ready and not self.paused) or self._threads.abandoned) or len(self._busy) > waiting
+        can_start = self._ready or self.admission.is_ready
+        return bool((can_start and not self.paused) or self._threads.abandoned) or len(self._busy) > waiting
 
     @property
     def waiting(self) -> int:
@@ -262,6 +286,8 @@ class TurnScheduler(Part):
             "turns_cancelled": self._cancelling.count,
             "turns_rejected": self._cancelling.rejected,
             "mailbox_bytes": self.mailbox_bytes,
+            "backlog_messages": len(self.admission.backlog),
+            "backlog_bytes": self.admission.backlog.size,
             "timers_noted": self.timers_noted,
             "turn_slice_ns_max": self.slice_ns_max,
         }
@@ -270,6 +296,7 @@ class TurnScheduler(Part):
         """Let turns begin. Messages that were delivered before are handled now."""
         self._running = not self._closing
         self.calls.threads.bind()
+        self.admission.regroup()
         # Hosts may already have messages: those for `on_start`, or a restored mailbox.
         self.mailbox_bytes = sum(len(data) for runner in self._runners.values() for _, data in runner.host.unhandled())
         self._flagged = {runner.host: None for runner in self._runners.values() if _needs_attention(runner.host)}
@@ -279,8 +306,8 @@ class TurnScheduler(Part):
             self._enqueue(runner)
         self._listener.wake()
 
-    def deliver(self, deliveries: Iterable[Delivery]) -> None:
-        """Append messages to their agents' mailboxes. Each agent, or its shard, must be hosted here."""
+    def deliver(self, deliveries: Iterable[Delivery], *, may_defer: bool = True) -> None:
+        """Append messages to their agents' mailboxes, or to the backlog. Each agent, or its shard, must be here."""
         runners = self._runners
         ready = self._ready
         size = 0
@@ -297,11 +324,15 @@ class TurnScheduler(Part):
                 continue
             runner = runners.get(envelope.target)
             if runner is None:
+                if may_defer and self._defers(envelope, data):
+                    continue
                 assert self.begin_agent is not None, f"{envelope.target} is not here"
                 if self.begin_agent(envelope) is None:
                     continue
                 runner = runners[envelope.target]
             last = host = runner.host
+            if envelope.version <= 0:
+                host.awaited_until = None
             if not envelope.version:
                 signals[host] = signals.get(host, 0) + 1
             host.mailbox.append(delivery)
@@ -377,15 +408,21 @@ class TurnScheduler(Part):
         stopwatch = self._stopwatch
         began = lap = stopwatch()
         end = began + TURN_SLICE_NS
+        awaiting = len(self._busy)
         try:
             if self._cancelling.marked:
                 self._sweep()
+            if self.admission.queue.groups or len(ready) > self._flows.max_steps:
+                self._admit()
             while True:
                 if not ready:
                     self._flush_committed()
+                    if self.admission.queue.groups and len(self._busy) == awaiting:
+                        self._admit()
                     if not ready:
                         break
                 runner = ready.popleft()
+                self._admitted_behind -= 1
                 runner.queued = False
                 self._inline_agent = runner.host.id
                 self._burst(runner, self._clock.now(), lap, end)
@@ -399,7 +436,7 @@ class TurnScheduler(Part):
                 self.suspects.clear_current()
             self._flush_committed()
         self.slice_ns_max = max(self.slice_ns_max, stopwatch() - began)
-        return bool(ready)
+        return bool(ready or (self.admission.queue.groups and self._may_admit()))
 
     def _sweep(self) -> None:
         marked = self._cancelling.marked
@@ -434,6 +471,8 @@ class TurnScheduler(Part):
         self._running = False
         self._closing = self.calls.closed = True
         self._ready.clear()
+        self.admission.halt()
+        self._errors.flush()
         # Close the turns before their tasks are cancelled. A handler would take that for a failure, and undo its steps.
         for worker, host in self._busy.items():
             worker.discard()
@@ -457,6 +496,7 @@ class TurnScheduler(Part):
         """
         self._running = False
         self._ready.clear()
+        self.admission.halt()
         self._sends.clear()
         self._unlogged.clear()
         self._wakes.clear()
@@ -492,11 +532,13 @@ class TurnScheduler(Part):
             self.mailbox_bytes = 0  # a restore has refilled the mailboxes since they were counted
         self._unschedule(runners)
         for runner in runners:
+            self.admission.resident.pop(runner.host.id, None)
             self._flagged.pop(runner.host, None)
 
     def drop(self, host: AgentHost) -> None:
         """Remove an agent with its messages, its timers and its running turn."""
         runner = self._runners.pop(host.id)
+        self.admission.resident.pop(host.id, None)
         self._flagged.pop(host, None)
         self.mailbox_bytes -= sum(len(data) for _, data in host.unhandled())
         if host.turn is not None:
@@ -520,6 +562,7 @@ class TurnScheduler(Part):
     def woken(self, host: AgentHost, mailbox_bytes: int) -> None:
         """Resume an agent whose state has been loaded. `mailbox_bytes` is its mailbox size before loading."""
         self.mailbox_bytes += sum(len(data) for _, data in host.mailbox) - mailbox_bytes
+        host.awaited_until = None
         self.flag(host)
         if host.beginning:
             host.away = None  # `on_restored` or a migration comes first, and may change what the turn does
@@ -532,6 +575,8 @@ class TurnScheduler(Part):
         stopped = shards - self.held
         freed = self.held - shards
         self.held = shards
+        if freed:
+            self.regroup()
         if stopped:
             self._unschedule([runner for agent, runner in self._runners.items() if agent in stopped])
         for agent, runner in self._runners.items() if freed else ():
@@ -621,6 +666,8 @@ class TurnScheduler(Part):
     def _runner_for(self, host: AgentHost) -> _Runner:
         host.steps = self._steps
         host.caller = self.calls
+        host.awaited_until = None
+        self._flows.priorities.setdefault(host.id.partition("/")[0], host.agent.__cleancut_priority__)
         host.in_thread = self._threads.run
         runner = _Runner(host, self.times[host.id.partition("/")[0]])
         # Flagging an agent as queued keeps it out of the queue, so none of its turns starts.
@@ -657,6 +704,8 @@ class TurnScheduler(Part):
     def apply_controls(self, controls: TaskControls) -> None:
         """Check all paused messages and steps again, because a task was paused, resumed or cancelled."""
         self.controls = self.calls.controls = controls if controls.table else None
+        self.admission.controls = self.controls
+        self.regroup()
         blocked = controls.blocked
         controls.blocked = {}
         for agent in blocked:
@@ -710,6 +759,8 @@ class TurnScheduler(Part):
         more = False
         counts = runner.times.counts
         lap = began
+        under_load = self._flows.queueing or self._flows.paced or self.pace or self.admission.queue.flows
+        needs_admission = bool(under_load or host.admitted or host.woken_in)
         for _ in _BURST:
             if host.retries.held and host.turn is None:
                 host.retries.keep_order(mailbox, now)
@@ -738,6 +789,9 @@ class TurnScheduler(Part):
                     break
                 self._not_handled(host, host.refuse(mismatch.reason, 0, now))
                 continue
+            if needs_admission and not self.admission.allows(host):
+                host.wait_until = 0  # as above
+                break
             suspect = None if suspects is None else suspects.begins(mailbox[0][0], now)
             if not (self._turn(runner, now) if suspect is None else self._turn_of_suspect(runner, now, suspect)):
                 break
@@ -826,7 +880,7 @@ class TurnScheduler(Part):
         else:
             self.mailbox_bytes -= len(turn.data)
             self.turns += 1
-            if result.only_sends and host.history is None:
+            if result.only_sends and host.history is None and self.pace is None:
                 self._sends += result.sends
             else:
                 self._committed(runner, turn, result)
@@ -848,6 +902,8 @@ class TurnScheduler(Part):
 
     def holds_back(self, host: AgentHost) -> bool:
         """Whether an agent is currently barred from starting a turn."""
+        if self._flows.paced and host.mailbox and self._flows.of(host.mailbox[0][0]) in self._flows.paced:
+            return True
         return self.paused or host.id in self.held
 
     def commit_so_far(self, host: AgentHost, *, progress: bool) -> None:
@@ -888,6 +944,8 @@ class TurnScheduler(Part):
             self._unlogged.append(Committed(turn.envelope, turn.context.attempt, result, so_far))
         if result.sends:
             self._sends += result.sends
+            if self.pace is not None:
+                self.pace(turn.envelope, result.sends)
         if result.freed:
             self.mailbox_bytes -= result.freed
         if result.outputs:
@@ -920,24 +978,26 @@ class TurnScheduler(Part):
             wait = (outcome.at - now) / 1e9
             # Only the first failure is a warning. Later ones mostly say the same.
             level = logging.WARNING if outcome.attempt == 1 else logging.INFO
-            log.log(
-                level,
-                "agent %s: %s failed at attempt %d, and is tried again at %s, in %.3g s: %s",
-                runner.host.id,
-                turn.handler_name,
-                outcome.attempt,
-                time.strftime("%H:%M:%SZ", time.gmtime(self.calls.time_of_day() / 1e9 + wait)),
-                wait,
-                outcome.reason,
-                # Participants start in any order, so a missing host is not a bug in the handler.
-                exc_info=None if isinstance(error, NoHost) else error,
-            )
+            if self._errors.is_new(log, level, runner.host.id, "failed attempts", outcome.reason):
+                log.log(
+                    level,
+                    "agent %s: %s failed at attempt %d, and is tried again at %s, in %.3g s: %s",
+                    runner.host.id,
+                    turn.handler_name,
+                    outcome.attempt,
+                    time.strftime("%H:%M:%SZ", time.gmtime(self.calls.time_of_day() / 1e9 + wait)),
+                    wait,
+                    outcome.reason,
+                    # Participants start in any order, so a missing host is not a bug in the handler.
+                    exc_info=None if isinstance(error, NoHost) else error,
+                )
             self._flush_committed()
             self._listener.turn_to_retry(turn.envelope, outcome)
             self.calls.to_retry(turn.envelope, outcome.reason)
             self._schedule_wake(runner)
             return
-        log.info("agent %s: a turn failed: %s", runner.host.id, outcome.reason, exc_info=error)
+        if self._errors.is_new(log, logging.INFO, runner.host.id, "failed turns", outcome.reason):
+            log.info("agent %s: a turn failed: %s", runner.host.id, outcome.reason, exc_info=error)
         if isinstance(outcome, Parked):
             self._listener.turn_parked(outcome)
             self._schedule_wake(runner)
@@ -978,6 +1038,71 @@ class TurnScheduler(Part):
         self._listener.turn_failed(outcome)
         if isinstance(outcome, DeadLettered) and outcome.message.is_call:
             self.calls.dead_lettered(host, outcome)
+
+    # --- admission ----------------------------------------------------------------------------------------------------
+
+    @property
+    def crowded(self) -> bool:
+        """Whether so many agents are ready or loading that further ones should stay out of memory."""
+        return len(self._ready) + self.loading() >= self._flows.max_steps
+
+    def _defers(self, envelope: Envelope, data: bytes) -> bool:
+        if len(self._runners) < self._flows.max_steps and envelope.target not in self.admission.backlog.by_agent:
+            return False
+        return self.admission.defers(envelope, data, crowded=self.crowded)
+
+    def regroup(self) -> None:
+        """See `TurnQueue.regroup`."""
+        if self._running:
+            self.admission.regroup()
+            if self.admission.queue.flows:
+                self._listener.wake()
+
+    def _flow_opened(self, flow: Flow) -> None:
+        if self.admission.queue.flows:
+            self.admission.queue.unblock(flow)
+            self._listener.wake()
+
+    def _may_admit(self) -> bool:
+        return self.admission.is_ready and self.loading() < self._flows.max_steps
+
+    def _admit(self) -> None:
+        """Move a few agents from the admission queue to the ready queue."""
+        ready = self._ready
+        if not ready:
+            self._admitted_behind = 0
+        elif len(ready) - max(0, self._admitted_behind) > self._flows.max_steps:
+            self._requeue_ready()
+        if self._admitted_behind > 0 or not self._may_admit():
+            return
+        for _ in range(min(_ADMITTED_AT_ONCE, self._flows.max_steps)):
+            admitted = self.admission.pop(self.held)
+            if admitted is None:
+                break
+            agent, flow = admitted
+            host = self._runners[agent].host if agent in self._runners else self.load_agent(agent)
+            if host is not None:
+                self.admission.admit(host, flow)
+                self._enqueue(self._runners[agent])
+        self._admitted_behind = len(ready)
+
+    def _requeue_ready(self) -> None:
+        """Move a burst from the ready queue, which is first come, first served, to where kinds take turns."""
+        ready = self._ready
+        runners = list(ready)
+        kept = max(0, self._admitted_behind)
+        ready.clear()
+        for position, runner in enumerate(runners):
+            host = runner.host
+            # A retry that is due must pass through `_burst`, or its wake-up would fire in a loop.
+            if position < kept or host.admitted or host.wait_until or host.retries or not host.mailbox:
+                ready.append(runner)
+            else:
+                runner.queued = False
+                host.touch()
+                self.admission.add(host)
+                self._schedule_wake(runner)
+        self._admitted_behind = len(ready)
 
     # --- time ---------------------------------------------------------------------------------------------------------
 

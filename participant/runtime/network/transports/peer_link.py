@@ -6,7 +6,7 @@ import logging
 from typing import TYPE_CHECKING
 
 from participant.machine.events import FrameArrived, PeerConnected, PeerDisconnected
-from protocol.channels.frames import KIND_STREAMED
+from protocol.channels.frames import KIND_LOAD, KIND_STREAMED
 from protocol.errors import WireError
 from protocol.ids import ParticipantId
 from protocol.limits import STRANGERS_REMEMBERED_MAX
@@ -42,6 +42,8 @@ class PeerLink:
         self._strangers: dict[str, None] = {}
         self._counts = dict.fromkeys(("frames_malformed", "frames_forged"), 0)
         self._streamed_frames = 0
+        self.load_reported: Callable[[FrameHeader, bytes], None] | None = None
+        """Receives peers' reports of overloaded agents."""
         self.streamed: Callable[[FrameHeader, bytes], None] | None = None
         """Receives frames with streamed turn output, which bypass the state machine."""
         self.ahead: Callable[[], None] | None = None
@@ -66,11 +68,13 @@ class PeerLink:
         )
         self._wire.send(effect.target, frame)
 
-    def send_streamed(self, incarnation: int, session: int, target: Member, body: bytes) -> None:
-        """Send what turns have streamed, once. It may be lost."""
+    def send_streamed(
+        self, incarnation: int, session: int, target: Member, body: bytes, kind: int = KIND_STREAMED
+    ) -> None:
+        """Send what turns have streamed, or a load report, once. It may be lost."""
         self._streamed_frames += 1
         frame = self._codec.encode(
-            kind=KIND_STREAMED,
+            kind=kind,
             incarnation=incarnation,
             source_session=session,
             target_session=target.session,
@@ -91,7 +95,10 @@ class PeerLink:
         except WireError as error:
             self._refuse(frame, error)
             return
-        if header.kind != KIND_STREAMED:
+        if header.kind == KIND_LOAD:
+            if self.load_reported is not None and header.target == self._participant:
+                self.load_reported(header, body)
+        elif header.kind != KIND_STREAMED:
             self._feed(FrameArrived(header, body))
         elif self.streamed is not None and header.target == self._participant:
             self.streamed(header, body)

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, TypeVar, ca
 
 import msgspec
 
+from participant.agents.admission.backlog import Backlog
 from participant.agents.hosting.placeholder import NO_STATE
 from participant.agents.persistence.forgetting import forgotten_host
 from participant.agents.persistence.shard_notes import RENEWED, ShardNotes
@@ -29,7 +30,7 @@ from participant.runtime.base.backoff import Backoff
 from participant.runtime.base.python_gc import collector_off
 from participant.runtime.base.scratch import ScratchFile
 from participant.runtime.base.threads import in_thread
-from participant.runtime.persistence.epochs.sources import SourceReader, Sources, joined, read_tokens
+from participant.runtime.persistence.epochs.sources import SourceReader, Sources, joined, read_backlog, read_tokens
 from participant.snapshots.file_writer import NewScratch
 from participant.snapshots.filed import SleeperIndex
 from participant.snapshots.loading import read_agent, split_envelopes
@@ -97,6 +98,8 @@ class Loaded(NamedTuple):
     """On-demand agents that stay in the store. Their timers are converted to this driver's clock."""
     filed: SleeperIndex
     """Sleeping agents whose records are in files instead of `asleep`."""
+    backlog: Backlog
+    """Messages for agents that are not among `hosts`."""
     carried_samples: Sequence[AgentHost] = ()
     """Throwaway copies of sampled sleeping agents whose class is missing or too old to run in this process."""
 
@@ -111,6 +114,7 @@ class OwnSnapshot(NamedTuple):
     notes: ShardNotes
     asleep: dict[str, AgentSnapshot]
     filed: SleeperIndex
+    backlog: Backlog
 
 
 class EpochLoader:
@@ -168,6 +172,7 @@ class EpochLoader:
             digests=digests,
         )
         self._cluster = cluster
+        self.digests = digests
         self._participant = participant
         self._allow_cloudpickle = allow_cloudpickle
         self._clock = clock
@@ -225,7 +230,18 @@ class EpochLoader:
                     hosts[snapshot.id].add_unreachable_ledgers((ledger,))
         notes = self._notes(sources)
         self._note(notes, ledger or NONE, order.shards)
-        return Loaded(list(hosts.values()), "", tuple(sources.unrouted), None, sources.tokens, notes, asleep, filed)
+        sources.backlog.give_to(hosts.values())
+        return Loaded(
+            list(hosts.values()),
+            "",
+            tuple(sources.unrouted),
+            None,
+            sources.tokens,
+            notes,
+            asleep,
+            filed,
+            sources.backlog,
+        )
 
     async def _load(self, order: Restore, sources: Sources) -> Loaded:
         state = StateHash()
@@ -270,6 +286,7 @@ class EpochLoader:
             self._fresh(host, self._clock.now())
             state.fresh(host.id)
         ordered = sorted((*hosts.values(), *fresh), key=lambda host: host.id)
+        sources.backlog.give_to(ordered)
         mine = sources.snapshots.get(self._participant)
         position = None if mine is None else mine.input_position or 0
         return Loaded(
@@ -281,6 +298,7 @@ class EpochLoader:
             self._notes(sources),
             asleep,
             filed,
+            sources.backlog,
             carried_samples,
         )
 
@@ -399,7 +417,7 @@ class EpochLoader:
             host.unreachable_ledgers = {}
             host.mailbox.clear()
             host.start_fresh(identity_of(order.ancestry, self._cluster))
-        return Loaded(hosts, "", (), None, (), ShardNotes(), {}, SleeperIndex())
+        return Loaded(hosts, "", (), None, (), ShardNotes(), {}, SleeperIndex(), Backlog())
 
     def _on_demand(self, snapshot: AgentSnapshot) -> AgentHost:
         assert self._make is not None, "shards are placed on those who host their kind"
@@ -487,6 +505,7 @@ class EpochLoader:
                     migrate=self.migrates,
                 )
             await self._sleep(0)
+        own.backlog.give_to(own.hosts)
         return own
 
     def _read_own(self, snapshot: LocalSnapshot) -> OwnSnapshot:
@@ -497,7 +516,14 @@ class EpochLoader:
         held = split_envelopes(joined(reader, snapshot.unrouted), name)
         tokens = read_tokens(snapshot, reader)
         return OwnSnapshot(
-            snapshot, tuple((decode_envelope(data, name), data) for data in held), tokens, [], ShardNotes(), {}, filed
+            snapshot,
+            tuple((decode_envelope(data, name), data) for data in held),
+            tokens,
+            [],
+            ShardNotes(),
+            {},
+            filed,
+            read_backlog(snapshot, reader, snapshot.shards or NO_SHARDS),
         )
 
     def _load_one(

@@ -12,12 +12,21 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 
+from participant.agents.admission.backlog import Backlog
 from participant.logs.inputs import NO_DIGEST, ReceivedInputs, came_with_token, message_digest
 from participant.snapshots.file_writer import NewScratch
 from participant.snapshots.filed import SleeperIndex
 from participant.snapshots.loading import split_envelopes
 from participant.snapshots.sleepers import is_forgotten
-from participant.snapshots.takeover import Placed, Plan, in_flight, messages_to_forward, plan, renamed_delivery
+from participant.snapshots.takeover import (
+    Placed,
+    Plan,
+    in_flight,
+    messages_to_forward,
+    plan,
+    renamed_bytes,
+    renamed_delivery,
+)
 from participant.state.encoding.serializers import allow_pickle, refuse_foreign_pickles
 from protocol.control.messages import Restore
 from protocol.epochs.contents import decode_envelope, decode_tokens
@@ -64,6 +73,7 @@ class Sources(NamedTuple):
     renames: Mapping[str, str]
     older: Mapping[str, int]
     """Snapshots of suspended agents -> ns by which they are older than the epoch."""
+    backlog: Backlog
     session: int = 0
     """See `Restoration.session`."""
     need_ledger: tuple[str, ...] | None = None
@@ -124,6 +134,20 @@ def read_tokens(snapshot: LocalSnapshot, reader: ChunkReader) -> list[TokenPair]
     for ref in snapshot.input_tokens or ():
         tokens += decode_tokens(joined(reader, (ref,)), f"input tokens of {snapshot.participant}")
     return tokens
+
+
+def read_backlog(
+    snapshot: LocalSnapshot, reader: ChunkReader, shards: Shards, renames: Mapping[str, str] | None = None
+) -> Backlog:
+    """Read the part of a snapshot's backlog that belongs to these shards."""
+    backlog = Backlog()
+    if snapshot.backlog and shards:
+        name = f"backlog of {snapshot.participant}"
+        for data in split_envelopes(joined(reader.expect(snapshot.backlog), snapshot.backlog), name):
+            target = decode_envelope(data, name).target
+            if target in shards:
+                backlog.add(target, renamed_bytes(data, renames or {}, name))
+    return backlog
 
 
 def joined(reader: ChunkReader, refs: Iterable[ChunkRef]) -> bytes:
@@ -194,6 +218,7 @@ class SourceReader:
         to_new_agents: list[Delivery] = []
         flying: dict[str, list[Delivery]] = {}
         unrouted: list[Delivery] = []
+        backlog = Backlog()
         tokens: list[TokenPair] = []
         reader = ChunkReader(self._store).expect(_shared_refs(snapshots.values()))
         filed: dict[str, SleeperIndex] = {}
@@ -215,8 +240,9 @@ class SourceReader:
             theirs = Placed(frozenset(agent.id for agent in snapshot.agents), snapshot.shards or NO_SHARDS)
             self._refuse_foreign_pickles(source, snapshot, filed[source], here)
             forgotten = {agent.id for agent in snapshot.agents if is_forgotten(agent)}
+            backlog.extend(read_backlog(snapshot, reader, here.shards, renames))
             for agent in own.named:
-                if agent in here.shards and agent in theirs.agents:
+                if agent in here.shards and (agent in theirs.agents or agent in backlog):
                     raise RecoveryError(f"epoch {order.epoch} holds {agent} as an agent on demand: do not declare it")
             released = _released(snapshot, reader, rows[source], suspended.get(rows[source].snapshot))
             senders: dict[str, str] = {
@@ -232,7 +258,8 @@ class SourceReader:
                 mine, others = in_flight(channel, items, name, here=here, theirs=theirs)
                 for delivery in mine:
                     message = delivery[0]
-                    if message.target not in theirs.agents or message.target in forgotten:
+                    is_new = message.target not in theirs.agents or message.target in forgotten
+                    if is_new and message.target not in backlog:
                         to_new_agents.append(delivery)  # The router will create the target agent.
                         continue
                     if came_with_token(message.source, message.id):
@@ -240,7 +267,10 @@ class SourceReader:
                         if not seen_inputs.add(message):
                             continue
                         tokens.append((message.id, message_digest(message, self._digests)))
-                    flying.setdefault(message.target, []).append(delivery)
+                    if message.target in backlog:
+                        backlog.add(message.target, renamed_delivery(delivery, renames)[1])
+                    else:
+                        flying.setdefault(message.target, []).append(delivery)
                 if heir:
                     unrouted += others
         unrouted[:0] = to_new_agents
@@ -254,7 +284,7 @@ class SourceReader:
             for visit in order.stays
         )
         return Sources(
-            wanted, manifest, snapshots, filed, flying, unrouted, allowed, tokens, renames, older, stays=stays
+            wanted, manifest, snapshots, filed, flying, unrouted, allowed, tokens, renames, older, backlog, stays=stays
         )
 
     def of_suspended(self, order: Resume) -> Sources:
@@ -287,6 +317,7 @@ class SourceReader:
             tokens=read_tokens(snapshot, reader),
             renames={},
             older={},
+            backlog=read_backlog(snapshot, reader, order.shards),
             need_ledger=part.need_ledger,
             session=order.session,
         )

@@ -161,6 +161,7 @@ class EpochWriter(Part):
         input_position: int = 0,
         shards: Shards = NO_SHARDS,
         shard_notes: Mapping[str, Shards] | None = None,
+        backlog: tuple[tuple[bytes, ...], ...] = (),
     ) -> None:
         """Take the cut now. Everything else follows in the background.
 
@@ -170,6 +171,7 @@ class EpochWriter(Part):
             input_position: Log position of the newest delivered external input.
             shards: As in `LocalSnapshot`.
             shard_notes: As in `LocalSnapshot`.
+            backlog: See `Backlog.freeze`.
         """
         frozen = self.capturer.freeze(
             record.epoch,
@@ -180,6 +182,7 @@ class EpochWriter(Part):
             input_tokens=record.inputs,
             tracked=True,
         )
+        frozen.backlog = backlog
         part = self._parts[record.epoch] = _Part(record, frozen, began)
         part.shards = shards
         part.shard_notes = dict(shard_notes or {})

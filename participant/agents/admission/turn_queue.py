@@ -1,0 +1,178 @@
+"""Decides which agent may start a turn when a participant has more work than it can run. No I/O.
+
+An agent waits here if its next message's flow is closed (`participant.agents.admission.flows`), or if others of that
+flow are already waiting. It is in memory, or has messages in the `Backlog`, or sleeps with a timer that is due.
+
+Work that something else may depend on is *exempt*, and never waits for a closed flow. That rules out deadlocks:
+    * an agent that another agent has called, or that has any call behind its next message;
+    * a turn that has run before, because it may have been answered or cancelled since;
+    * a message of a cancelled task, which no handler will see;
+    * ``on_start``, ``on_restored``, migrations, and the internal ticks of schedules.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from participant.agents.admission.fair_queue import FairQueue
+from participant.agents.scheduling.timers import is_tick
+from protocol.control.tasks import CANCELLED, PAUSED
+from protocol.envelope import OUTSIDE
+from protocol.limits import BACKLOG_MESSAGES_PER_AGENT_MAX
+
+if TYPE_CHECKING:
+    from collections.abc import Container
+
+    from participant.agents.admission.backlog import Backlog
+    from participant.agents.admission.fair_queue import Flow
+    from participant.agents.admission.flows import Flows
+    from participant.agents.hosting.host import AgentHost
+    from participant.agents.hosting.task_controls import TaskControls
+    from protocol.envelope import Envelope
+
+_EXEMPT: Final = "exempt"
+"""No step counts towards this flow, so it is always open."""
+_TIMERS: Final = "timers"
+"""The flow of sleeping agents whose timers are due. Their messages are unknown until they are awake."""
+
+
+class TurnQueue:
+    """The agents of one participant that wait for admission."""
+
+    def __init__(self, flows: Flows, backlog: Backlog) -> None:
+        self.flows = flows
+        self.backlog = backlog
+        self.queue: FairQueue[str] = FairQueue()
+        """Agent ids. An entry is skipped if its agent has stopped waiting."""
+        self.due: dict[str, None] = {}
+        """Sleeping agents whose timers are due."""
+        self.resident: dict[str, tuple[AgentHost, Flow]] = {}
+        """Waiting agents that are in memory."""
+        self.controls: TaskControls | None = None
+        """Messages of paused tasks stay in the backlog. Call `regroup` after a change."""
+
+    # --- agents in memory ---------------------------------------------------------------------------------------------
+
+    def allows(self, host: AgentHost) -> bool:
+        """Whether an agent may start its next turn now. If not, it is queued."""
+        message = host.mailbox[0][0]
+        if host.beginning or is_tick(message):
+            return True
+        if host.admitted:
+            host.admitted = False
+            return True
+        host.woken_in = None
+        if self._must_wait(self.flows.of(message)) and not self._is_exempt(host):
+            self.add(host)
+            return False
+        self.resident.pop(host.id, None)
+        return True
+
+    def add(self, host: AgentHost) -> None:
+        """Queue an agent that is in memory. It keeps its position if it already waits in the same flow."""
+        if not host.mailbox or host.beginning or self._is_exempt(host):
+            flow = self.flows.special(host.id, _EXEMPT)
+        else:
+            flow = self.flows.of(host.mailbox[0][0])
+        if self.resident.get(host.id) != (host, flow):
+            self.resident[host.id] = host, flow
+            self.queue.push(flow, host.id)
+
+    def _must_wait(self, flow: Flow) -> bool:
+        return flow in self.queue.flows or not (self.flows.is_open(flow) and self.flows.has_capacity(flow.group))
+
+    def _is_exempt(self, host: AgentHost) -> bool:
+        message = host.mailbox[0][0]
+        # A retry has run before too, but after an outage all of a batch's retries must not start at once.
+        resumes = message.commits or host.questions or (message.turn_id in host.journals and not message.attempts)
+        if resumes or (self.controls is not None and self.controls.mode_of(message) == CANCELLED):
+            return True
+        # The search is cached, because repeating it for each message of a long mailbox would be quadratic.
+        if host.awaited_until is None:
+            awaited = (index + 1 for index, (queued, _) in enumerate(host.mailbox) if _is_awaited(queued, index))
+            host.awaited_until = host.turns + max(awaited, default=0)
+        return host.turns < host.awaited_until
+
+    # --- agents that are not in memory --------------------------------------------------------------------------------
+
+    def defers(self, message: Envelope, data: bytes, *, crowded: bool) -> bool:
+        """Put a message into the backlog if its turn cannot start soon. Return whether that was done.
+
+        `crowded` means that many agents are already waiting for the processor.
+        """
+        agent = message.target
+        ahead = len(self.backlog.by_agent.get(agent, ()))
+        if _is_awaited(message, ahead) or ahead >= BACKLOG_MESSAGES_PER_AGENT_MAX:
+            return False
+        if not (ahead or crowded or self._must_wait(self.flows.of(message))):
+            return False
+        self.backlog.add(agent, data)
+        if not ahead or self.controls is not None:
+            self._push_backlog(agent)
+        return True
+
+    def add_due(self, agent: str) -> None:
+        """Queue a sleeping agent whose timer is due."""
+        if agent not in self.due:
+            self.due[agent] = None
+            self.queue.push(self.flows.special(agent, _TIMERS), agent)
+
+    def _push_backlog(self, agent: str) -> None:
+        messages = self.backlog.of(agent)
+        modes = set() if self.controls is None else set(map(self.controls.mode_of, messages))
+        if CANCELLED in modes or any(_is_awaited(message, index) for index, message in enumerate(messages)):
+            self.queue.push(self.flows.special(agent, _EXEMPT), agent)
+        elif modes != {PAUSED}:
+            self.queue.push(self.flows.of(messages[0]), agent)
+
+    # --- admitting ----------------------------------------------------------------------------------------------------
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether `pop` may have an agent."""
+        return any(map(self.flows.has_capacity, self.queue.groups))
+
+    def pop(self, held: Container[str]) -> tuple[str, Flow] | None:
+        """Return the next agent to admit, and its flow. `held` agents are skipped until `regroup`."""
+        while (flow := self.queue.next_flow(self.flows.has_capacity)) is not None:
+            if not self.flows.is_open(flow):
+                self.queue.block(flow)
+                continue
+            agent = self.queue.pop(flow)
+            if agent in held:
+                continue
+            if agent in self.resident and self.resident[agent][1] == flow:
+                del self.resident[agent]
+                return agent, flow
+            if agent in self.backlog or agent in self.due:
+                self.due.pop(agent, None)
+                return agent, flow
+        return None
+
+    def admit(self, host: AgentHost, flow: Flow) -> None:
+        """Let an agent that `pop` has returned start one turn, even if it first has to be loaded."""
+        # An exempt agent needs no permission, and must not use one for a later message that is not exempt.
+        host.admitted = flow != self.flows.special(host.id, _EXEMPT)
+        host.woken_in = flow if flow == self.flows.special(host.id, _TIMERS) else None
+
+    def regroup(self) -> None:
+        """Rebuild the queue, after the backlog or the way messages are classified has changed."""
+        resident = self.resident
+        self.resident = {}
+        self.queue = FairQueue()
+        for host, _ in resident.values():
+            self.add(host)
+        for agent in self.backlog.by_agent:
+            self._push_backlog(agent)
+        for agent in self.due:
+            self.queue.push(self.flows.special(agent, _TIMERS), agent)
+
+    def halt(self) -> None:
+        """Stop admitting until `regroup`. The backlog stays, because the last cut of a shutdown comes after this."""
+        self.resident = {}
+        self.queue = FairQueue()
+
+
+def _is_awaited(message: Envelope, position: int) -> bool:
+    """Whether a message at this position of a mailbox makes its agent exempt. Version 0 is a reply or cancellation."""
+    return message.version == 0 or (message.is_call and (message.source != OUTSIDE or position > 0))

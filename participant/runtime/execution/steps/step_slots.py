@@ -1,0 +1,69 @@
+"""Bounds the number of steps that one participant runs at once (``max_steps``).
+
+A step takes a *slot* before it is claimed in the effect ledger, so a crash leaves no waiting step in doubt. It gives
+the slot up between two attempts, and as soon as its function starts a nested step, call, question or sleep. So nothing
+that holds a slot waits for another one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from typing import TYPE_CHECKING
+
+from participant.agents.admission.fair_queue import FairQueue
+from participant.agents.admission.flows import may_take_slot
+
+if TYPE_CHECKING:
+    from participant.agents.admission.fair_queue import Flow, Group
+    from participant.agents.steps.rules import StepCall
+
+
+class StepSlots:
+    """The slots of one participant. Steps are identified by the `id` of their `StepCall`."""
+
+    def __init__(self, max_steps: int) -> None:
+        self._max_steps = max_steps
+        self.held: dict[int, Group | None] = {}
+        self._by_group: Counter[Group] = Counter()
+        self._queue: FairQueue[tuple[StepCall, asyncio.Future[None]]] = FairQueue()
+
+    def take_if_plenty(self, call: StepCall) -> bool:
+        """Take a slot if at least half are free. This fast path does not work out the step's flow."""
+        if 2 * len(self.held) >= self._max_steps or self._queue.flows:
+            return False
+        self.held[id(call)] = None
+        return True
+
+    def request(self, call: StepCall, flow: Flow, *, urgent: bool) -> asyncio.Future[None]:
+        """Return a future that resolves when the step has a slot. Resolving or cancelling it leaves the queue.
+
+        An `urgent` step goes first in its flow, because a claimed step depends on it.
+        """
+        granted = asyncio.get_running_loop().create_future()
+        self._queue.push(flow, (call, granted), first=urgent)
+        self._grant()
+        return granted
+
+    def holds(self, call: StepCall) -> bool:
+        """Whether a step has a slot."""
+        return id(call) in self.held
+
+    def release(self, call: StepCall) -> None:
+        """Free a step's slot, if it has one."""
+        group = self.held.pop(id(call), None)
+        if group is not None:
+            self._by_group[group] -= 1
+        if self._queue.flows:
+            self._grant()
+
+    def _grant(self) -> None:
+        while (flow := self._queue.next_flow(self._has_capacity)) is not None:
+            call, granted = self._queue.pop(flow)
+            if not granted.done() and not granted.get_loop().is_closed():
+                self.held[id(call)] = flow.group
+                self._by_group[flow.group] += 1
+                granted.set_result(None)
+
+    def _has_capacity(self, group: Group) -> bool:
+        return may_take_slot(self._by_group[group], self._max_steps - len(self.held))

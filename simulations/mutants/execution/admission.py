@@ -1,0 +1,39 @@
+"""Mutants of admission control. The `backlog` workload catches them."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from participant.agents.admission.backlog import Backlog
+from participant.agents.admission.fair_queue import FairQueue
+from participant.agents.admission.flows import Flows
+from participant.agents.admission.turn_queue import TurnQueue
+from participant.runtime.execution.steps.step_slots import StepSlots
+
+if TYPE_CHECKING:
+    from simulations.world.patcher import Patcher
+
+
+def unbounded_steps(patcher: Patcher) -> None:
+    """A step gets a slot although none is free."""
+    patcher.method(StepSlots, "_has_capacity", lambda _: lambda self, group: True)
+
+
+def admits_all_turns(patcher: Patcher) -> None:
+    """Turns start although steps like theirs are queueing."""
+    patcher.method(Flows, "is_open", lambda _: lambda self, flow: True)
+
+
+def flow_stays_closed(patcher: Patcher) -> None:
+    """A flow is not served again when its steps have stopped queueing."""
+    patcher.method(FairQueue, "unblock", lambda unblock: lambda self, flow: self.flows.get(flow) or unblock(self, flow))
+
+
+def backlog_not_saved(patcher: Patcher) -> None:
+    """A cut leaves the backlog out."""
+    patcher.method(Backlog, "freeze", lambda _: lambda self: ())
+
+
+def backlog_not_resumed(patcher: Patcher) -> None:
+    """A backlog that was restored or handed over is never admitted."""
+    patcher.method(TurnQueue, "regroup", lambda _: lambda self: None)
