@@ -51,6 +51,7 @@ COMMANDS: Final[dict[str, tuple[str, str]]] = {
         "coordinator.cli.commands.agents.dead_letters:dead_letters",
         "Messages that could not be handled; retry or drop them.",
     ),
+    "dev": ("coordinator.cli.commands.development.dev:dev", "Run agents with the web UI, and reload on edits."),
     "doctor": (
         "coordinator.cli.commands.operations.doctor:doctor",
         "Diagnose common problems and suggest fixes.",
@@ -100,7 +101,7 @@ ALIASES: Final = {"effects": "steps"}
 """Alias -> command. An alias runs its command, but is not shown in the help or the reference."""
 
 GROUPS: Final = {
-    "Get started": ("quickstart", "new", "demo"),
+    "Get started": ("quickstart", "new", "dev", "demo"),
     "See what agents do": ("ui", "status", "doctor", "task", "agent", "files", "timers", "events"),
     "Resolve blocked work": ("questions", "steps", "dead-letters", "limits"),
     "Test your code": ("check", "rules", "simulate", "bench"),

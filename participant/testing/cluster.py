@@ -24,6 +24,7 @@ import asyncio
 import logging
 import warnings
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from datetime import datetime, timedelta
 from os import PathLike
 from time import monotonic_ns
@@ -61,7 +62,7 @@ from participant.testing.moment import Moment
 from participant.testing.stand_ins import StandIns
 from protocol.control.tasks import TaskAction, TaskStatus
 from protocol.epochs.stored import read_outline
-from protocol.errors import ConfigError, LimitExceeded, Refused, UnknownAgent
+from protocol.errors import ConfigError, LimitExceeded, NoHost, Refused, UnknownAgent
 from protocol.ids import cluster_name
 from protocol.keys import ClusterKeys
 from protocol.limits import IDLE_AFTER_SECONDS, STEPS_MAX
@@ -131,6 +132,8 @@ class Cluster(UndoMethods):
             back, and the others notice nothing.
         now: The time of day at which the clock begins, for ``ctx.now``, ``ctx.at`` and ``ctx.every``. Default: the real
             one.
+        raise_errors: Raise a handler's error from the `call`, `idle` or `advance` that is waiting, or else at the end
+            of the cluster. Its failure policy still applies. Without this, the error is only logged.
     """
 
     def __init__(
@@ -148,6 +151,7 @@ class Cluster(UndoMethods):
         local: str | None = None,
         durability: Literal["epoch", "turn"] = "epoch",
         now: datetime | None = None,
+        raise_errors: bool = False,
     ) -> None:
         self._hosted = hosted_classes(hosts)
         if not agents and not self._hosted:
@@ -158,6 +162,10 @@ class Cluster(UndoMethods):
         self._hooks: Sequence[Hook] = listed_hooks(hooks)
         self._rules = listed_rules(rules)
         self._stand_ins: StandIns | None = None
+        self._raise_errors = raise_errors
+        self._handler_error: BaseException | None = None
+        """The first error since the last one was raised. Later ones are often its consequences, and are only logged."""
+        self._has_started = False
         self._local = local
         self._idle_after = idle_after
         self._max_steps = max_steps
@@ -233,6 +241,7 @@ class Cluster(UndoMethods):
             await self.coordinator.wait_members(*self.participants)
             if self._hosted:
                 await self._while_time_passes(self.coordinator.wait_balanced())
+            self._has_started = True
             await self.idle()
         except BaseException:
             for participant in started:
@@ -267,7 +276,27 @@ class Cluster(UndoMethods):
         )
         # An epoch's view decodes types that are only sent, too.
         participant._program.registry.sent = self._registry.sent  # noqa: SLF001 - internal API
+        if self._raise_errors:
+            participant._program.on_error = self._record_error  # noqa: SLF001 - internal API
         return participant
+
+    def _record_error(self, agent: str, error: BaseException) -> None:
+        if self._handler_error is not None or (isinstance(error, NoHost) and not self._has_started):
+            return  # participants start one after another, so a target may still be missing
+        if not isinstance(error, Exception):
+            # Raising a `CancelledError` would look like a cancellation of the test itself.
+            cause = error
+            error = RuntimeError(f"the handler raised {cause!r}")
+            error.__cause__ = cause
+        with suppress(AttributeError):  # a frozen exception takes no note
+            error.add_note(f"raised in a turn of {agent}")
+        self._handler_error = error
+
+    def _raise_handler_error(self) -> None:
+        error = self._handler_error
+        self._handler_error = None
+        if error is not None:
+            raise error
 
     def _add(self, participant: Participant, group: Sequence[Agent]) -> None:
         self.participants[participant.id] = participant
@@ -296,6 +325,8 @@ class Cluster(UndoMethods):
         await self.coordinator.close()
         if failed is not None and error is None:
             raise failed
+        if error is None:
+            self._raise_handler_error()
         if self._stand_ins is not None and not isinstance(error, ConfigError):
             self._stand_ins.raise_if_incomplete()
 
@@ -390,6 +421,7 @@ class Cluster(UndoMethods):
         patient_until = monotonic_ns() + _PATIENCE_NS
         try:
             while not (await asyncio.wait({outcome}, timeout=_STEP_SECONDS))[0]:
+                self._raise_handler_error()
                 if timeout is not None and self.clock.now() - began >= timeout * NS_PER_SECOND:
                     failing = (retry for participant in self.participants.values() for retry in participant.retrying)
                     why = "".join(f"; {retry.agent} has failed with {retry.reason}" for retry in failing)
@@ -403,7 +435,10 @@ class Cluster(UndoMethods):
                     quiet = 0
                     to = max(to, min((at for at in (self.clock.next_at, end) if at is not None), default=0))
                 self.clock.move_to(to)
-            return outcome.result()
+            try:
+                return outcome.result()
+            finally:
+                self._raise_handler_error()
         finally:
             outcome.cancel()
 
@@ -442,6 +477,7 @@ class Cluster(UndoMethods):
     async def _idle(self) -> None:
         for _ in range(_TRAVEL_STEPS_MAX):
             await self._settle()
+            self._raise_handler_error()
             if not any(participant.outgoing_bytes for participant in self.participants.values()):
                 if await self._end_task_waits():
                     continue

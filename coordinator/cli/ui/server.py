@@ -40,7 +40,7 @@ from protocol.errors import SnapshotError
 from protocol.values import exact_json
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
+    from collections.abc import AsyncIterator, Awaitable, Callable
 
     from coordinator.cli.arguments.settings import Session
 
@@ -208,7 +208,17 @@ def _listen(ports: tuple[int, ...]) -> socket.socket:
 
 
 async def serve(session: Session, ports: tuple[int, ...], *, opens: bool, read_only: bool) -> None:
-    """Serve on the first free one of `ports`, until SIGINT or SIGTERM.
+    """Serve on the first free one of `ports`, until SIGINT or SIGTERM."""
+    ended = asyncio.Event()
+    for signum in (signal.SIGINT, signal.SIGTERM):
+        asyncio.get_running_loop().add_signal_handler(signum, ended.set)
+    async with serving(session, ports, opens=opens, read_only=read_only):
+        await ended.wait()
+
+
+@contextlib.asynccontextmanager
+async def serving(session: Session, ports: tuple[int, ...], *, opens: bool, read_only: bool) -> AsyncIterator[None]:
+    """Serve on the first free one of `ports` during the block.
 
     Raises:
         Failure: There is no token, or no port.
@@ -225,13 +235,12 @@ async def serve(session: Session, ports: tuple[int, ...], *, opens: bool, read_o
         runner = web.AppRunner(server.app(), access_log=None, shutdown_timeout=0.1)
         await runner.setup()
         await web.SockSite(runner, listening).start()
-        ended = asyncio.Event()
-        for signum in (signal.SIGINT, signal.SIGTERM):
-            asyncio.get_running_loop().add_signal_handler(signum, ended.set)
         note("Each link logs one browser in. Ctrl-C stops the server.")
         link = server.next_link()
         # Without a desktop, Python would start a text browser in this terminal.
         if opens and (sys.platform == "darwin" or any(map(os.environ.get, ("BROWSER", "DISPLAY", "WAYLAND_DISPLAY")))):
             threading.Thread(target=webbrowser.open, args=(link,), daemon=True).start()
-        await ended.wait()
-        await runner.cleanup()
+        try:
+            yield
+        finally:
+            await runner.cleanup()

@@ -275,6 +275,20 @@ class Cancellable(Protocol):
         ...
 
 
+class TruthTest(msgspec.Struct, eq=False):
+    """A step, question or call that was used as a condition (`participant.runtime.execution.replay.pending`)."""
+
+    coroutine: Any
+    proxy: Callable[[], object]
+    """A weak reference to the object that the handler tested."""
+    description: str
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the coroutine has been neither awaited nor closed."""
+        return inspect.getcoroutinestate(self.coroutine) == inspect.CORO_CREATED
+
+
 class TurnSteps:
     """The steps and questions of one running turn; most turns have none."""
 
@@ -291,6 +305,7 @@ class TurnSteps:
         "timed_out",
         "tokens",
         "total",
+        "truth_tests",
         "waiting",
     )
 
@@ -318,7 +333,8 @@ class TurnSteps:
         self.parking: Parking | None = None
         """Why the turn is to be parked, even if its handler catches the error; None: it is not."""
         self.broken: BaseException | None = None
-        """An error from one of the turn's tasks. It fails the attempt even if the handler ignores the cancellation."""
+        """An error from one of the turn's tasks, or a missing ``await``. It fails the attempt even if it is caught."""
+        self.truth_tests: tuple[TruthTest, ...] = ()
 
     def place(self, kind: Kind, name: str, key: bytes = b"") -> int:
         """Give a call its ordinal. A call with a key needs none and gets 0.
@@ -341,10 +357,22 @@ class TurnSteps:
             self.tokens.pop(place, None)
         self.tokens[token] = None
 
+    def fail_if_not_awaited(self, agent: str) -> None:
+        """Set `broken` if a step, question or call was used as a condition, and has not been awaited."""
+        for test in self.truth_tests:
+            if test.is_open:
+                test.coroutine.close()
+                self.broken = self.broken or LocalProtocolError(
+                    f"agent {agent}: {test.description} was used as a condition without `await`, so it has not run "
+                    "and always counts as true. Await it before the turn does anything else"
+                )
+
     def check_over(self, agent: str, given_up: int = 0) -> None:
         """Raise if the turn cannot commit: it is to be parked, or calls other than the abandoned ones still run."""
         if self.parking is not None:
             raise self.parking
+        if self.truth_tests:
+            self.fail_if_not_awaited(agent)
         if self.broken is not None:
             raise self.broken
         if self.running > given_up:

@@ -62,6 +62,9 @@ def coroutine_frames(task: asyncio.Task[Any]) -> Iterator[FrameType]:
         if type(awaitable).__name__ == "async_generator_asend":
             # No attribute leads from an ``async for`` to its generator.
             awaitable = next(filter(inspect.isasyncgen, gc.get_referents(awaitable)), None)
+        elif type(awaitable).__name__ == "coroutine_wrapper":
+            # The same holds for the iterator that a coroutine proxy's ``__await__`` returns.
+            awaitable = next(filter(inspect.iscoroutine, gc.get_referents(awaitable)), None)
         # The attribute check is for coroutine proxies, including the runtime's own.
         if inspect.iscoroutine(awaitable) or hasattr(awaitable, "cr_frame"):
             frame = awaitable.cr_frame

@@ -103,6 +103,10 @@ class Program:
         """In a recovery worker, the id of the participant that runs it. Otherwise empty."""
         self.alone = False
         """Whether this is the only participant of a folder, so that no other process could run its agents."""
+        self.has_all_kinds = False
+        """If set, a turn that sends to an unknown kind fails normally instead of waiting for it (``cleancut dev``)."""
+        self.on_error: Callable[[str, BaseException], None] | None = None
+        """Called with the agent and the error of each failed attempt, for tests and ``cleancut dev``."""
         self._carries_on_demand = False
         self._carries_named = False
 

@@ -19,6 +19,7 @@ from participant.agents.context import Context
 from participant.agents.failures.failed_steps import next_round, round_of
 from participant.agents.hosting.host import AgentHost
 from participant.agents.steps.arguments import with_legacy_message_id, without_empty_parts
+from participant.agents.steps.binding import binding_error
 from participant.agents.steps.courses import at_end
 from participant.agents.steps.errors import decode_error
 from participant.agents.steps.nested import top_of
@@ -401,6 +402,10 @@ class Dispatcher:
             known = Known(await self._questions.outcome_of(state.host, context, calls, call, do.token))
         else:
             assert isinstance(call, StepCall), "there are two kinds"
+            # Checked only here, so that a recorded result is still replayed after the function's parameters change.
+            keywords = (*call.keywords, "token") if call.wants_token else call.keywords
+            if mismatch := binding_error(call.function, len(call.arguments), keywords):
+                raise TypeError(f"step {name_of(call)} cannot be called with these arguments: {mismatch}")
             existing = self._running.by_token.get(do.token)
             slot = None
             permit = None

@@ -26,6 +26,7 @@ from participant.agents.steps.rules import DoubtfulStep, encode_given, finished_
 from participant.effects.entries import Kind, State, declined, effect_token, round_token, step_around
 from participant.effects.undone import RecoveryHistory
 from participant.runtime.base.part import Part
+from participant.runtime.execution.replay.pending import PendingResult
 from participant.runtime.execution.replay.run import Run, is_busy, run_of
 from participant.runtime.execution.steps.attempts import StepCaller
 from participant.runtime.execution.steps.dispatch import Dispatcher
@@ -174,7 +175,8 @@ class StepRunner(Part):
         if files is not None:
             files.manager.steps.respell(call)
         operation = run.begin(call)
-        return run.execute(operation, functools.partial(self.dispatcher.dispatch, context, calls, run, operation, call))
+        work = functools.partial(self.dispatcher.dispatch, context, calls, run, operation, call)
+        return PendingResult(context, run.execute(operation, work), call)
 
     def token_of(self, lineage: str, turn_id: bytes, position: Position, number: int) -> str:
         kind, name, ordinal, key = position

@@ -37,6 +37,7 @@ from participant.agents.steps.errors import decode_error
 from participant.agents.steps.nested import top_of
 from participant.effects.entries import intent_digest
 from participant.runtime.base.clock import Cancellable
+from participant.runtime.execution.replay.pending import PendingResult
 from participant.runtime.execution.replay.run import is_busy, run_of
 from participant.runtime.execution.turns.other_threads import ThreadBridge
 from protocol.calls import (
@@ -264,9 +265,8 @@ class CallRunner:
         operation.request = envelope
         operation.sent = send_request is None
         operation.limited = settings.timeout_ns is not None and settings.timeout_ns < _CALL_NS
-        return run.execute(
-            operation, partial(self._await_reply, caller, context, operation, send_request, type(message), settings)
-        )
+        work = partial(self._await_reply, caller, context, operation, send_request, type(message), settings)
+        return PendingResult(context, run.execute(operation, work), "ctx.call(...)")
 
     def now(self, context: Context) -> int:
         """Return the wall-clock time, or the recorded time during replay."""

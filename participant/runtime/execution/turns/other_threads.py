@@ -19,6 +19,7 @@ from participant.runtime.base.asyncio_internals import running_loop_or_none
 from participant.runtime.base.pool_internals import exempt_from_limit
 from participant.runtime.base.threads import DaemonThreads
 from participant.runtime.execution.replay.children import this_thread
+from participant.runtime.execution.replay.pending import PendingResult
 from participant.runtime.execution.replay.run import run_of
 from participant.runtime.shared.user_code.default_pool import pool_of_turns
 from participant.state.fields import TURN_CONTEXT
@@ -79,7 +80,7 @@ class ThreadBridge:
                 return await call()
             return await asyncio.wrap_future(self._submit(context, call))
 
-        return deferred()
+        return PendingResult(context, deferred(), "a step, question or call in a thread")
 
     def _submit(self, context: Context, call: Callable[[], Awaitable[Any]]) -> Future[Any]:
         context.check_open()

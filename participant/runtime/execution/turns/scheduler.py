@@ -35,6 +35,7 @@ from msgspec.structs import replace
 from participant.agents.admission.backlog import Backlog
 from participant.agents.admission.flows import Flows
 from participant.agents.admission.turn_queue import TurnQueue
+from participant.agents.calls.answers import rejection_in
 from participant.agents.failures.deaths import verdict
 from participant.agents.failures.policies import DeadLettered, RetryAfter, Stopped
 from participant.agents.failures.retries import Retries
@@ -57,7 +58,7 @@ from participant.runtime.shared.user_code.tracebacks import traceback_of
 from participant.runtime.shared.user_code.watch import WATCH
 from participant.snapshots.sleepers import without_bodies
 from participant.state.fields import TURN_CONTEXT
-from protocol.errors import NoHost, SnapshotError
+from protocol.errors import LocalProtocolError, NoHost, SnapshotError
 from protocol.limits import SLEEPING_MESSAGES_MAX, TRACEBACKS_MAX, TURN_SLICE_NS
 from protocol.measures import DurationHistogram, HistogramsByName
 from protocol.shards import NO_SHARDS, Shards
@@ -173,6 +174,8 @@ class TurnScheduler(Part):
         """Creates or wakes the target of a message. Returns None if the message should be dropped."""
         self.forget_agent: Callable[[AgentHost], None] | None = None
         """Deletes an agent whose turn has called `Context.forget`."""
+        self.on_error: Callable[[str, BaseException], None] | None = None
+        """See `Program.on_error`."""
         self.suspects: Suspects | None = None
         """Detects messages that crash the process, if enabled."""
         self._inline_agent = ""
@@ -887,6 +890,8 @@ class TurnScheduler(Part):
         return True
 
     def _not_handled(self, host: AgentHost, outcome: DeadLettered | Stopped) -> None:
+        if self.on_error is not None:
+            self.on_error(host.id, LocalProtocolError(outcome.reason))
         if isinstance(outcome, DeadLettered):
             self.mailbox_bytes -= len(outcome.data)
         self.turns_failed += 1
@@ -964,6 +969,10 @@ class TurnScheduler(Part):
             return
         if turn.context.run is not None and self._cancelling.end_if_cancelled(turn, error):
             return
+        calls = turn.context.calls
+        if calls is not None and calls.truth_tests and rejection_in(error) is not None:
+            calls.fail_if_not_awaited(runner.host.id)  # a rejection is final, like a commit
+            error = calls.broken or error
         if self._cancelling.end_if_rejected(turn, error):
             return
         self.turns_failed += 1
@@ -971,6 +980,8 @@ class TurnScheduler(Part):
         now = self._clock.now()
         self.calls.attempt_failed(runner.host, error)
         outcome = turn.rollback(error, now)
+        if self.on_error is not None and not isinstance(outcome, Parked):
+            self.on_error(runner.host.id, error)
         self.flag(runner.host)
         # The message's size has changed, because it includes the attempt count.
         self.mailbox_bytes += len(turn.data) - size

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from participant.agents.messaging.message_types import RESERVED_PREFIX, class_of
 from participant.runtime.base.part import Part
-from protocol.errors import NoHost, Overloaded
+from protocol.errors import NoHost, Overloaded, Refused
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -71,7 +71,8 @@ class TargetCheck(Part):
             self._refused[sender] = target
             kinds = sorted(router.kinds.union(self._program.factories))
             known = ", ".join(kinds[:KINDS_NAMED_MAX]) + (", ..." if len(kinds) > KINDS_NAMED_MAX else "")
-            raise NoHost(
+            error_class = Refused if self._program.has_all_kinds else NoHost
+            raise error_class(
                 "unknown-kind",
                 f"{sender} cannot send to {target}: no participant hosts or takes the kind "
                 f"{target.partition('/')[0]}; correct the name, or start its participant. Known kinds: {known}",

@@ -12,10 +12,12 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-from time import monotonic
+import threading
+from time import monotonic, process_time
 from typing import TYPE_CHECKING, Final
 
-from participant.runtime.network.connection.monitor import MONITOR
+from participant.runtime.network.connection.blocked_time import Sample, blocked_between, seconds_queued
+from participant.runtime.network.connection.monitor import MONITOR, POLL_SECONDS
 from participant.runtime.network.connection.watchdog import ALERT_SECONDS, BUSY_SECONDS_MAX, SILENT_SECONDS, Report
 from protocol.control.alerts import one_line
 
@@ -33,6 +35,8 @@ COOLDOWN_SECONDS_MIN: Final = 0.01
 COOLDOWN_SECONDS_MAX: Final = 1.0
 CATCH_UP_SECONDS: Final = 1.0
 """How long the watchdog keeps reporting after the loop unblocks, while the participant processes its backlog."""
+_EVIDENCE_SECONDS: Final = ALERT_SECONDS - PULSE_SECONDS - LATE_SECONDS - POLL_SECONDS
+"""The blocking that samples must show before an alert. They miss its start, when the loop is not late yet."""
 REPEAT_SECONDS: Final = 60.0
 """The log names the same handler at most this often."""
 
@@ -86,7 +90,10 @@ class LoopWatch:
         self._busy_until = 0.0
         self._blocker: dict[str, str] = {}
         """The `agent` and `sentence` to report while the loop is busy."""
-        self._checked_at = 0.0
+        self._thread = threading.get_native_id()
+        self._sample: Sample | None = None
+        self._blocked_seconds: dict[str, float] = {}
+        """How long each function was seen blocking the loop, since the loop was last on time."""
         self._logged_at: dict[str, float] = {}
 
     def start(self) -> None:
@@ -130,25 +137,38 @@ class LoopWatch:
         now = monotonic()
         blocked_for = now - self._ran_at
         behind = now - self._punctual_at
-        was_late = self._checked_at > self._late_at
-        self._checked_at = now
+        if now > self._late_at:
+            self._find_blocker(now, behind)
+        else:
+            self._sample = Sample(None, now, process_time(), 0.0)
         if behind > SILENT_SECONDS and blocked_for < BUSY_SECONDS_MAX and not self._loop.is_closed():
             self._busy_until = now + CATCH_UP_SECONDS
         if now >= self._busy_until:
             self._blocker = {}
             return self._free
-        if behind > ALERT_SECONDS and now > self._late_at:
-            task = asyncio.current_task(self._loop)
-            agent, handler = self._running(task)
-            if agent:
-                self._name_blocker(agent, handler, behind, now)
-            elif blocked_for > ALERT_SECONDS and was_late:
-                # An overloaded machine causes short delays too, and a paused process is late for a single check.
-                self._name_blocker("", _describe(task), behind, now)
         report = self._free.copy()
         report["busy"] = True
         report["message"] = report["message"] | self._blocker
         return report
+
+    def _find_blocker(self, now: float, behind: float) -> None:
+        """Sample the late loop, and report the running code if it has blocked the loop for long enough."""
+        task = asyncio.current_task(self._loop)
+        agent, handler = self._running(task)
+        function = handler or _describe(task)
+        previous = self._sample
+        if previous is not None and previous.wall < self._punctual_at:
+            self._blocked_seconds.clear()
+        holder = (self._ran_at, id(task), agent, function)
+        self._sample = Sample(holder, now, process_time(), seconds_queued(self._thread))
+        blocked = blocked_between(previous, self._sample)
+        if not blocked:
+            return
+        total = self._blocked_seconds[function] = self._blocked_seconds.get(function, 0.0) + blocked
+        # The runtime's own callbacks cannot be told apart, so code outside handlers must block without a break.
+        duration = behind if agent else now - self._ran_at
+        if duration > ALERT_SECONDS and total > _EVIDENCE_SECONDS:
+            self._name_blocker(agent, function, behind, now)
 
     def _name_blocker(self, agent: str, function: str, seconds: float, now: float) -> None:
         sentence = one_line(f"{function} holds the event loop")

@@ -61,6 +61,21 @@ def is_stopped(pid: int) -> bool:
     return state.strip()[:1] in {b"", b"T", b"t", b"Z", b"X"}
 
 
+def processor_use(pid: int) -> tuple[float, bool]:
+    """Return a process's CPU seconds, and whether any of its threads wants a processor. Only Linux reports them."""
+    ticks = 0
+    runnable = False
+    try:
+        for thread in os.listdir(f"/proc/{pid}/task"):
+            with open(f"/proc/{pid}/task/{thread}/stat", "rb") as file:
+                fields = file.read().rpartition(b")")[2].split()
+            runnable |= fields[0] == b"R"
+            ticks += int(fields[11]) + int(fields[12])  # user and system time
+    except (OSError, IndexError):
+        return 0.0, False
+    return ticks / os.sysconf("SC_CLK_TCK"), runnable
+
+
 def notify(url: str, report: Report) -> None:
     """Send a busy notification to one coordinator, which forwards it to the leader."""
     import http.client
@@ -94,6 +109,8 @@ class Watchdog:
 
     def __init__(self, parent: int) -> None:
         self._parent = parent
+        self._cpu_at_silence: float | None = None
+        """The parent's CPU seconds when its current silence was noticed."""
         self._notifiers: dict[str, threading.Thread] = {}
         """One thread for each coordinator, so that one that hangs does not delay the others."""
 
@@ -111,6 +128,7 @@ class Watchdog:
                 if lines:
                     reports = json.loads(lines[-1])
                     heard_at = time.monotonic()
+                    self._cpu_at_silence = None
             now = time.monotonic()
             if now >= due:
                 due = now + NOTIFY_SECONDS
@@ -120,9 +138,10 @@ class Watchdog:
         busy = [report for report in reports if report["busy"] or silent > SILENT_SECONDS]
         if not busy or silent > BUSY_SECONDS_MAX or is_stopped(self._parent):
             return
+        holds_gil = self._holds_gil(silent)
         by_url: dict[str, list[Report]] = {}
         for report in busy:
-            if silent > ALERT_SECONDS and not report["message"]["sentence"]:
+            if holds_gil and not report["message"]["sentence"]:
                 report["message"]["sentence"] = GIL_HELD
             for url in report["coordinators"]:
                 by_url.setdefault(url, []).append(report)
@@ -130,6 +149,16 @@ class Watchdog:
             if url not in self._notifiers or not self._notifiers[url].is_alive():
                 self._notifiers[url] = threading.Thread(target=self._notify_all, args=(url, url_reports), daemon=True)
                 self._notifiers[url].start()
+
+    def _holds_gil(self, silent: float) -> bool:
+        """Whether the parent's silence is long, and is not explained by waiting for a processor."""
+        if silent <= SILENT_SECONDS:
+            return False
+        cpu, runnable = processor_use(self._parent)
+        if self._cpu_at_silence is None:
+            self._cpu_at_silence = cpu
+        is_starved = runnable and cpu - self._cpu_at_silence < SILENT_SECONDS
+        return silent > ALERT_SECONDS and not is_starved
 
     def _notify_all(self, url: str, reports: list[Report]) -> None:
         for report in reports:
