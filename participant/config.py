@@ -113,6 +113,9 @@ class ParticipantConfig:
     expire_keys: bool = False
     """Forget the key of a step when its last use is older than the oldest kept epoch. If the key is used again, the
     step runs again. By default, keys are kept forever."""
+    keep_tokens: float | None = None
+    """How long an input's token (its idempotency key) and its reply are kept: seconds, or a duration such as ``30d``.
+    By default they are kept for 7 days, and after that for as long as they are among the newest."""
     allow_cloudpickle: bool = False
     """Let agents keep state that only cloudpickle can save. It is loaded only from epochs with a valid signature."""
     max_concurrent_epochs: int = CONCURRENT_EPOCHS_MAX
@@ -207,6 +210,8 @@ def _read(name: str, value: object, default: object) -> object:
     """Normalize a setting. Programs often pass strings straight from environment variables."""
     if name == "idle_after":
         return read_idle_after(value)
+    if name == "keep_tokens":
+        return _keep_tokens(value)
     if name == "own_checkpoints":
         return _own_checkpoints(value)
     if name == "log" and value is None:
@@ -237,6 +242,17 @@ def read_idle_after(value: object) -> float | None:
     if milliseconds := read_duration_ms("idle_after", value, unit="s"):
         return milliseconds / 1000
     raise ConfigError("idle_after", "is 0: give a time such as '1s', or None for agents that stay in memory")
+
+
+def _keep_tokens(value: object) -> float | None:
+    if value is None or value == "":
+        return None
+    milliseconds = read_duration_ms("keep_tokens", value, unit="s")
+    if milliseconds < 1000:
+        raise ConfigError(
+            "keep_tokens", "must be at least 1s: give the longest time for which senders retry, such as '3d'"
+        )
+    return milliseconds / 1000
 
 
 def _own_checkpoints(value: object) -> int:

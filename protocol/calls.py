@@ -47,7 +47,7 @@ ELSEWHERE: Final = "elsewhere"
 """The participant that was asked does not have it."""
 NO_REPLY_REASON: Final = (
     "the input was already accepted, and no reply is kept: it was not sent as a call, "
-    "its reply was evicted by newer ones, its dead letter was dropped, or its agent was renamed or forgotten"
+    "its reply has expired, its dead letter was dropped, or its agent was renamed or forgotten"
 )
 
 

@@ -487,8 +487,17 @@ READS_MAX: Final = 10_000
 FORGOTTEN_REPLY_NS: Final = 60_000_000_000
 """How long a deleted agent's last replies stay in memory, for callers that lost their connection."""
 REPLIES_MAX: Final = 10_000
-"""Replies to calls from outside that one agent keeps, for callers that ask again."""
+"""Without ``keep_tokens``: an agent's newest replies that outlast `KEYS_KEPT_SECONDS`."""
 REPLIES_BYTES_MAX: Final = 16 * MIB
+KEYS_KEPT_SECONDS: Final = 7 * 86_400
+"""Default lifetime of an idempotency key and its reply. Senders of webhooks retry for several days."""
+OLD_KEYS_KEPT: Final = 300_000
+"""Without ``keep_tokens``: a participant's newest rows that outlast `KEYS_KEPT_SECONDS`. Version 0.3 remembered up to
+133,000 keys, and a key may have two rows."""
+KEY_RUN_ROWS_MAX: Final = 2_000_000
+"""Largest run that merging idempotency keys creates. One epoch has to upload its 128 MB."""
+REPLY_CACHE_BYTES: Final = 2 * MIB
+"""Blocks of old replies that stay in memory after they were read. Clients tend to repeat neighbouring calls."""
 REPLY_WAIT_SECONDS_MAX: Final = 300
 """Longest wait of one HTTP request for a reply. Proxies rarely allow more."""
 REPLY_WAITING_MAX: Final = 768

@@ -11,10 +11,11 @@ Theory of operation:
       from the token, so repeated work gets the same step ids. Reusing a token with another target or payload is an
       error.
     * A *mark* records that a committed epoch covers the log up to a position, so that those inputs can be deleted.
-      Their newest tokens are appended to the log again, so that late duplicates are still detected.
-    * One input can be in two participants' logs: its agent moved, the client retried at the new host, and the old host
-      replays it after a rollback. The agent's host drops the later copy, using an index of received message ids
-      (`ReceivedInputs`) that each cut records.
+    * The agent's host decides what is a duplicate, by its key table (`participant.snapshots.keys.table`). That also
+      covers an input in two logs: its agent moved, the client retried at the new host, and the old host replays it.
+    * The log's index has a *receipt* for each input that the local key table lacks, because it is still being written
+      or was forwarded. Receipts let this participant report a duplicate without asking the host. The newest ones are
+      appended to the log again before their inputs are deleted.
 
 See invariant I14 and threat T14 in the design documents.
 """
@@ -24,7 +25,7 @@ from __future__ import annotations
 import hmac
 from bisect import bisect_left
 from functools import lru_cache, partial
-from itertools import chain, count, islice, zip_longest
+from itertools import chain, count, islice, repeat
 from struct import unpack
 from typing import TYPE_CHECKING, Final, Protocol, TypeAlias
 
@@ -32,6 +33,7 @@ import msgspec
 from blake3 import blake3
 
 from protocol.envelope import OUTSIDE
+from protocol.epochs.key_runs import KEY_BIT, NO_DIGEST
 from protocol.errors import LimitExceeded, ObjectCorrupt, RecoveryError, Refused
 from protocol.ids import MESSAGE_ID_BYTES, MessageId
 from protocol.limits import TOKEN_CHARS_MAX
@@ -47,7 +49,7 @@ if TYPE_CHECKING:
     from protocol.restore.ancestry import Ancestry
 
 TOKENS_KEPT: Final = 100_000
-"""Tokens retained after their inputs are deleted from the log. They use 4 MB on disk and about 20 MB in memory."""
+"""Receipts retained after their inputs are deleted from the log. They use 4 MB on disk and about 20 MB in memory."""
 JOINS_KEPT: Final = 256
 CUTS_KEPT: Final = 1_024
 MARKS_KEPT: Final = 64
@@ -57,19 +59,9 @@ MARKS_KEPT_TIGHT: Final = 3
 OLD_MARKS_APART: Final = 1_024
 """Minimum distance, in records, between the marks kept for older epochs. Enough to delete whole segments."""
 HASH_BYTES: Final = 16
-NO_DIGEST: Final = bytes(HASH_BYTES)
-"""Placeholder for an unknown digest."""
-TOKENS_PER_BLOCK: Final = 512
-TOKEN_BLOCKS_MAX: Final = 64
-"""Maximum blocks of tokens in an epoch: 32,768 tokens, or one megabyte."""
 KEY_CONFLICT: Final = "this token was already used with another target or message; use a new one"
 _IDS_AT_ONCE: Final = 64
-_TOKEN_BIT: Final = 0x80
-"""This bit in the first byte of an outside message's id says that it came with a token."""
-_WITHOUT_TOKEN_BIT: Final = bytes(byte & ~_TOKEN_BIT for byte in range(256))
-
-TokenPair: TypeAlias = tuple[bytes, bytes]
-"""Id of an input's message (in data of older versions: hash of its token), and digest of its target and payload."""
+_WITHOUT_TOKEN_BIT: Final = bytes(byte & ~KEY_BIT for byte in range(256))
 
 
 class InputRecord(msgspec.Struct, array_like=True, frozen=True, tag="in"):
@@ -80,6 +72,8 @@ class InputRecord(msgspec.Struct, array_like=True, frozen=True, tag="in"):
     digest: bytes
     """Digest of target, type, version and payload. Empty for a cancellation request."""
     envelope: bytes
+    at: int = 0
+    """When an input with a token was accepted, in seconds since 1970; 0: unknown."""
 
 
 class MarkRecord(msgspec.Struct, array_like=True, frozen=True, tag="mark"):
@@ -124,6 +118,8 @@ class TokensRecord(msgspec.Struct, array_like=True, frozen=True, tag="tokens"):
     """
     passed: RelayProgress | None = None
     """Set in a record without tokens, for the same reason."""
+    times: tuple[int, ...] = ()
+    """`InputRecord.at` for each of `tokens`. Empty below data format 5."""
 
 
 LogRecord: TypeAlias = InputRecord | MarkRecord | JoinRecord | TokensRecord
@@ -217,7 +213,7 @@ def token_message_id(hashed: bytes) -> MessageId:
     Args:
         hashed: See `token_hash`.
     """
-    return MessageId(bytes((hashed[0] | _TOKEN_BIT,)) + hashed[1:MESSAGE_ID_BYTES])
+    return MessageId(bytes((hashed[0] | KEY_BIT,)) + hashed[1:MESSAGE_ID_BYTES])
 
 
 def process_message_ids(boot_id: str) -> Iterator[MessageId]:
@@ -247,12 +243,17 @@ def came_with_token(source: str, message: bytes) -> bool:
         source: The sender.
         message: Its id.
     """
-    return source == OUTSIDE and message[0] & _TOKEN_BIT != 0
+    return source == OUTSIDE and message[0] & KEY_BIT != 0
 
 
 def message_digest(message: Envelope, digests: InputDigests = digests_as_sent) -> bytes:
     """The digest that is remembered for an input's message."""
     return digests(message.target, message.type, message.version, message.body, old=False)[0]
+
+
+def is_same(known: bytes, *digests: bytes) -> bool:
+    """Whether a repeated token has the content with which it is `known`. True if either digest is unknown."""
+    return NO_DIGEST in (known, *digests) or any(hmac.compare_digest(known, digest) for digest in digests)
 
 
 def check_same(known: bytes, *digests: bytes) -> None:
@@ -261,15 +262,16 @@ def check_same(known: bytes, *digests: bytes) -> None:
     Raises:
         Refused: The token was already used with different content (``token-conflict``).
     """
-    if NO_DIGEST not in (known, *digests) and not any(hmac.compare_digest(known, digest) for digest in digests):
+    if not is_same(known, *digests):
         raise Refused("token-conflict", KEY_CONFLICT)
 
 
 class TokenEntry(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """The index entry of a token. Not tracked by the garbage collector, because there are many."""
+    """The receipt for a token. Not tracked by the garbage collector, because there are many."""
 
     digest: bytes
     position: int
+    at: int = 0
 
 
 class IndexState(msgspec.Struct, array_like=True, frozen=True):
@@ -325,7 +327,7 @@ class InputIndex:
         match record:
             case InputRecord():
                 if record.token:
-                    self._tokens[record.token] = TokenEntry(record.digest, position)
+                    self._tokens[record.token] = TokenEntry(record.digest, position, record.at)
                 elif not record.digest:
                     self.last_order = position
             case MarkRecord():
@@ -338,8 +340,8 @@ class InputIndex:
                 self._begun.append((position, record.incarnation))
                 del self._joins[:-JOINS_KEPT], self._begun[:-JOINS_KEPT]
             case TokensRecord():
-                for token, digest, known in record.tokens:
-                    self._tokens.setdefault(token, TokenEntry(digest, known))
+                for (token, digest, known), at in zip(record.tokens, record.times or repeat(0), strict=False):
+                    self._tokens.setdefault(token, TokenEntry(digest, known, at))
                 self.passed = record.passed or self.passed
                 if record.cut is not None:
                     epoch, at = record.cut
@@ -504,8 +506,9 @@ class InputIndex:
         These are only the newest ones. Older ones are forgotten.
         """
         self.forget_old_tokens(before)
-        old = ((token, known.digest, known.position) for token, known in self._tokens.items())
-        return TokensRecord(tuple(entry for entry in old if entry[2] < before))
+        old = {token: known for token, known in self._tokens.items() if known.position < before}
+        tokens = tuple((token, known.digest, known.position) for token, known in old.items())
+        return TokensRecord(tokens, times=tuple(known.at for known in old.values()))
 
     def forget_old_tokens(self, before: int) -> None:
         """Of the tokens of records below `before`, keep only the newest."""
@@ -513,9 +516,17 @@ class InputIndex:
         if len(old) > self._tokens_kept:
             self.forget(0, old[-self._tokens_kept])
 
-    def has(self, token: bytes) -> bool:
-        """Whether a token is known."""
-        return token in self._tokens
+    def receipt(self, token: bytes) -> TokenEntry | None:
+        """Return the receipt for a token, if there is one."""
+        return self._tokens.get(token)
+
+    def discard(self, token: bytes) -> None:
+        """Drop a receipt that has expired, or that the key table has made redundant."""
+        self._tokens.pop(token, None)
+
+    def hashes(self) -> list[bytes]:
+        """Return the tokens of all receipts."""
+        return list(self._tokens)
 
     @property
     def tokens(self) -> int:
@@ -531,90 +542,6 @@ class InputIndex:
     def newest_mark(self) -> MarkRecord | None:
         """The mark of the newest committed epoch."""
         return self._marks[-1] if self._marks else None
-
-
-class ReceivedInputs:
-    """A bounded deduplication index of the newest inputs with tokens that local agents have received.
-
-    Entries are grouped into blocks. Full blocks are immutable, so an epoch only rewrites the last one.
-
-    Args:
-        pairs: Inputs as an epoch holds them, oldest first.
-        digests: Computes the digests of an input.
-    """
-
-    def __init__(self, pairs: Iterable[TokenPair] = (), digests: InputDigests = digests_as_sent) -> None:
-        self._digests_of = digests
-        self._digests: dict[bytes, bytes] = {}
-        """Digests of the inputs by the ids of their messages, oldest first."""
-        self._full: list[bytes] = []
-        self._last: list[TokenPair] = []
-        self.extend(pairs)
-
-    def extend(self, pairs: Iterable[TokenPair]) -> None:
-        """Add inputs as an epoch holds them, oldest first."""
-        for hashed, digest in list(pairs)[-TOKENS_PER_BLOCK * (TOKEN_BLOCKS_MAX + 1) :]:
-            self._put(token_message_id(hashed), digest)
-
-    def __len__(self) -> int:
-        return len(self._digests)
-
-    def digest(self, message: bytes) -> bytes | None:
-        """Return a received input's digest, `NO_DIGEST` if that is unknown, or None if it was not received.
-
-        Args:
-            message: Id of the input's message.
-        """
-        return self._digests.get(message)
-
-    def merge(self, pairs: Iterable[TokenPair]) -> None:
-        """Merge the entries of agents that moved here. Over capacity, keep the newest from both sides."""
-        entries = list(pairs)
-        if len(self._digests) + len(entries) > TOKENS_PER_BLOCK * TOKEN_BLOCKS_MAX:
-            by_age = zip_longest(reversed(self._digests.items()), reversed(entries))
-            entries = [*dict(pair for both in by_age for pair in both if pair is not None).items()][::-1]
-            self._digests = {}
-            self._full = []
-            self._last = []
-        self.extend(entries)
-
-    def with_entries(self, pairs: Iterable[TokenPair] = ()) -> ReceivedInputs:
-        """Return a new index with these entries and the same digest function."""
-        return ReceivedInputs(pairs, self._digests_of)
-
-    def is_same(self, message: Envelope) -> bool:
-        """Whether a duplicate has the same content as the original. True if either digest is unknown."""
-        known = self._digests.get(message.id)
-        digests = self._digests_of(message.target, message.type, message.version, message.body, old=True)
-        return known in digests or NO_DIGEST in (known, *digests)
-
-    def add(self, message: Envelope) -> bool:
-        """Record that a local agent is receiving an input.
-
-        Returns:
-            False if an agent here has received it before.
-        """
-        if message.id in self._digests:
-            return False
-        self._put(message.id, message_digest(message, self._digests_of))
-        return True
-
-    def _put(self, message: bytes, digest: bytes) -> None:
-        if message in self._digests:
-            return
-        self._digests[message] = digest
-        self._last.append((message, digest))
-        if len(self._last) == TOKENS_PER_BLOCK:
-            self._full.append(encode_record(self._last))
-            self._last = []
-            if len(self._full) > TOKEN_BLOCKS_MAX:
-                del self._full[0]
-                for old in list(islice(self._digests, TOKENS_PER_BLOCK)):
-                    del self._digests[old]
-
-    def blocks(self) -> tuple[bytes, ...]:
-        """All blocks. Each is an encoded array of pairs."""
-        return (*self._full, encode_record(self._last)) if self._last else tuple(self._full)
 
 
 def numbered(batches: Iterable[Batch], where: str) -> Iterator[tuple[int, LogRecord]]:

@@ -71,5 +71,6 @@ class Arrivals:
         self._loaded = None
         self._done = ticket
         self._router.wait_first(loaded.unrouted)
-        self._router.inputs.merge(loaded.inputs)
+        if loaded.inputs is not None:
+            self._router.inputs.adopt(loaded.inputs)
         out.append(ResumeAgents(order=order, unrouted=loaded.unrouted))

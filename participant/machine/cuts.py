@@ -353,7 +353,7 @@ class Cuts:
             topology=topology.version,
             outgoing=outgoing,
             unrouted=tuple(data for _, data in self._router.unrouted),
-            inputs=self._router.inputs.blocks(),
+            inputs=self._router.inputs.cut(),
             deadline=deadline,
         )
 

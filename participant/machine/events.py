@@ -15,6 +15,7 @@ from protocol.shards import NO_SHARDS, Shards
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
+    from participant.snapshots.keys.table import KeyCut, KeyTable
     from protocol.channels.frames import FrameHeader
     from protocol.control.messages import Restore, Resume, ToCoordinator, ToParticipant
     from protocol.envelope import Envelope
@@ -152,8 +153,8 @@ class SuspendedLoaded(Plain, frozen=True, kw_only=True):
     ticket: str
     unrouted: tuple[Delivery, ...] = ()
     """Messages that the former host held for others, and that are sent on from here."""
-    inputs: Sequence[tuple[bytes, bytes]] = ()
-    """Deduplication entries for external input that the agents have received."""
+    inputs: KeyTable | None = None
+    """The idempotency keys that the agents have received, and their replies."""
     failure: str = ""
     """Why the agents cannot be loaded; "": they are loaded."""
     declined: bool = False
@@ -178,8 +179,8 @@ class LocalRestored(Plain, frozen=True, kw_only=True):
     """Digest of everything that was loaded."""
     unrouted: tuple[Delivery, ...] = ()
     """Messages to agents that nobody hosted. They are sent as soon as there is a topology."""
-    inputs: Sequence[tuple[bytes, bytes]] = ()
-    """Deduplication entries (`participant.logs.inputs.TokenPair`) for external input already received."""
+    inputs: KeyTable | None = None
+    """The idempotency keys that the agents have received, and their replies."""
     took_ns: int = 0
 
 
@@ -261,8 +262,8 @@ class RecordLocal(Plain, frozen=True, kw_only=True):
     """Sorted by target. The markers come directly after these positions."""
     unrouted: tuple[bytes, ...]
     """Encoded envelopes to agents that nobody hosts."""
-    inputs: tuple[bytes, ...]
-    """Encoded blocks of deduplication entries for external input that local agents have received."""
+    inputs: KeyCut
+    """The idempotency keys that the agents have received, and their replies."""
     deadline: int
     """When this participant abandons its part of the epoch."""
     may_repeat: bool = True

@@ -10,9 +10,10 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from participant.logs.inputs import KEY_CONFLICT, ReceivedInputs, came_with_token, digests_as_sent
+from participant.logs.inputs import KEY_CONFLICT, came_with_token, digests_as_sent, is_same, message_digest
 from participant.machine.events import AnnounceEarly, AnnounceRepeated, DeadLetter, DeliverToAgents, LogSent
 from participant.machine.peers import Peer
+from participant.snapshots.keys.table import KeyTable
 from protocol.channels.items import ITEM_HEADER_BYTES, message_header
 from protocol.errors import Overloaded, Refused
 from protocol.ids import AgentId, ParticipantId
@@ -74,7 +75,7 @@ class Router:
         suspended: Agents whose host has shut down gracefully or is doing so. Sends to them are exempt from limits.
         kinds: Kinds of agents that are hosted, or that the coordinators know of.
         state_versions: See `TopologyChanged.state_versions`.
-        inputs: The deduplication index of external input that local agents have received.
+        inputs: The idempotency keys that local agents have received, and their replies.
     """
 
     def __init__(self, streams: Streams, counts: dict[str, int], digests: InputDigests = digests_as_sent) -> None:
@@ -89,7 +90,8 @@ class Router:
         self.state_versions: dict[str, int] = {}
         self.shards = self.closed = self.moving = NO_SHARDS
         self._by_shard = _ByShard({})
-        self.inputs = ReceivedInputs(digests=digests)
+        self.inputs = KeyTable()
+        self._digests = digests
         self.before_sending: Callable[[Peer, list[Effect]], None] | None = None
         """Puts a deferred marker onto the stream to a peer. None: no marker is deferred."""
 
@@ -133,6 +135,7 @@ class Router:
         self.moving = Shards.union(moving)
         if gone := before - self.shards:
             self._drop_sent_by(gone)
+            self.inputs.release(gone)
 
     def _drop_sent_by(self, gone: Shards) -> None:
         """Drop unrouted messages sent by departed shards. Their next host sends these ahead of any newer ones."""
@@ -202,7 +205,7 @@ class Router:
         self.unrouted.clear()
         self.backlogs = {}
         self.unrouted_bytes = 0
-        self.inputs = self.inputs.with_entries()
+        self.inputs = KeyTable()
         self.shards = self.closed = self.moving = NO_SHARDS
         self.close()
 
@@ -352,10 +355,14 @@ class Router:
     def is_new(self, delivery: Delivery, out: list[Effect], *, source: str = "") -> bool:
         """Deduplicate one input with an idempotency key. A key reused with other content yields a dead letter."""
         message = delivery[0]
-        if not self.is_here(message.target) or self.inputs.add(message):
+        if not self.is_here(message.target):
+            return True
+        known = self.inputs.digest(message.id)
+        if known is None:
+            self.inputs.add(message.id, message.target, message_digest(message, self._digests))
             return True
         self._counts["inputs_repeated"] += 1
         out.append(AnnounceRepeated(source=source, message=delivery))
-        if not self.inputs.is_same(message):
+        if not is_same(known, *self._digests(message.target, message.type, message.version, message.body, old=True)):
             self._dead_letter(delivery, KEY_CONFLICT, out)
         return False

@@ -148,6 +148,7 @@ class Participant(Lifecycle, UndoMethods):
         advertise: ``host:port`` at which others reach `listen`, if that differs.
         targets: Participants that agents here send to.
         expire_keys: Forget the key of a step when its last use is older than the oldest kept epoch.
+        keep_tokens: How long an input's token and its reply are kept, such as ``30d``. By default at least 7 days.
         allow_cloudpickle: Let agents keep state that only cloudpickle can save.
         max_concurrent_epochs: Epochs that may be open here at the same time.
         recording_bytes_max: Bytes in flight that one epoch may record here.
@@ -192,6 +193,7 @@ class Participant(Lifecycle, UndoMethods):
         advertise: str = "",
         targets: Sequence[str] | None = None,
         expire_keys: bool = False,
+        keep_tokens: float | str | None = None,
         allow_cloudpickle: bool = False,
         max_concurrent_epochs: int = CONCURRENT_EPOCHS_MAX,
         recording_bytes_max: int = RECORDING_BYTES_MAX,
@@ -243,6 +245,7 @@ class Participant(Lifecycle, UndoMethods):
             "advertise": advertise,
             "targets": targets,
             "expire_keys": expire_keys,
+            "keep_tokens": keep_tokens,
             "allow_cloudpickle": allow_cloudpickle,
             "max_concurrent_epochs": max_concurrent_epochs,
             "recording_bytes_max": recording_bytes_max,

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
-from participant.snapshots.lists import SHIFTING_BYTES, array_chunks, block_chunks, lasting_chunks, shifting_chunks
+from participant.snapshots.lists import SHIFTING_BYTES, array_chunks, lasting_chunks, shifting_chunks
 from participant.snapshots.packing import PIECE_BYTES
 from participant.snapshots.segments import encode_carried, encode_cell
 from participant.snapshots.sleepers import turn_at_cut
@@ -25,7 +25,6 @@ from protocol.epochs.manifest import AgentSnapshot, FieldRef, Files
 if TYPE_CHECKING:
     from collections.abc import Generator, Iterator, Sequence
 
-    from participant.agents.calls.replies import Block
     from participant.agents.hosting.files import FilesAtCut
     from participant.agents.hosting.host import AgentHost
     from participant.agents.persistence.carried import CarriedState
@@ -56,7 +55,6 @@ class FrozenAgent(NamedTuple):
     questions: tuple[OpenQuestion, ...] = ()
     letters: tuple[Letter, ...] = ()
     stop_cause: StopCause | None = None
-    replies: tuple[Block, ...] = ()
     ledgers: tuple[str, ...] = ()
     origin: int | None = None
     """Driver time to which timers and questions are relative, or None if there are none."""
@@ -90,9 +88,7 @@ IDLE: Final = FrozenAgent()
 def freeze_agent(host: AgentHost, origin: int) -> FrozenAgent:
     """Capture an agent at the cut. Messages are immutable and not copied; a running turn's is still in the mailbox."""
     waiting = host.mailbox or host.retries or host.timers or host.outputs or host.journals or host.carried
-    if not (
-        waiting or host.dead or host.letters or host.replies or host.unreachable_ledgers or host.stored or host.files
-    ):
+    if not (waiting or host.dead or host.letters or host.unreachable_ledgers or host.stored or host.files):
         return FrozenAgent(past=host.past, unknown=host.state.unknown) if host.past or host.state.unknown else IDLE
     return FrozenAgent(
         tuple(host.unhandled()),
@@ -103,7 +99,6 @@ def freeze_agent(host: AgentHost, origin: int) -> FrozenAgent:
         *host.frozen_journal(origin),
         host.letters.all(),
         host.stop_cause,
-        () if host.replies is None else host.replies.freeze(),
         tuple(sorted(host.unreachable_ledgers)),
         origin if host.timers or host.questions or host.away else None,
         host.stored,
@@ -123,7 +118,6 @@ class WrittenAgent(NamedTuple):
     frozen: FrozenAgent
     cells: dict[str, SavedCell]
     lists: dict[str, tuple[Chunk, ...]]
-    replies: dict[Block, tuple[Chunk, ...]]
 
 
 def write_agent(
@@ -131,7 +125,7 @@ def write_agent(
 ) -> Generator[None, None, WrittenAgent]:
     """Write what has changed between two cuts. Returns `before` if nothing has. Yields after each small step."""
     since, generation = cuts
-    old = before or WrittenAgent(host, IDLE, {}, {}, {})
+    old = before or WrittenAgent(host, IDLE, {}, {})
     cells: dict[str, SavedCell] = {}
     if agent.carried is not None:
         for name, field in agent.carried.fields.items():
@@ -151,8 +145,7 @@ def write_agent(
     for name in _LISTS:
         if getattr(agent, name):
             lists[name] = yield from _list(name, agent, old, writer)
-    replies = yield from block_chunks(agent.replies, lambda block: block.encoded(), old.replies, writer)
-    return WrittenAgent(host, agent, cells, lists, replies)
+    return WrittenAgent(host, agent, cells, lists)
 
 
 def _list(
@@ -245,7 +238,6 @@ def describe(written: WrittenAgent) -> Generator[None, None, AgentSnapshot]:
         running=agent.running,
         dead=agent.dead,
         stop_cause=agent.stop_cause,
-        replies=tuple(chunk.ref() for chunks in written.replies.values() for chunk in chunks),
         was=host.lineage if host.lineage != host.id else "",
         ledgers=agent.ledgers,
         past=agent.past,

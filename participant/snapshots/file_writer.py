@@ -76,8 +76,6 @@ class LocalFile(SleeperFile):
         self.next_due = min(self.dues, default=NEVER)
         """The earliest of the pages' timer deadlines (`dues`), which advance as timers fire."""
         self.timed = self.next_due < NEVER or self.has_turns
-        self.unread_replies = False
-        """See `Sleepers.unread_replies`."""
 
 
 def copy_file(store: ObjectStore, ref: SleeperFileRef, new_scratch: NewScratch) -> LocalFile:
@@ -102,7 +100,6 @@ def copy_file(store: ObjectStore, ref: SleeperFileRef, new_scratch: NewScratch) 
             scratch.append(chunk)
     file = LocalFile(scratch, ref.directory)
     file.chunks = ref.chunks
-    file.unread_replies = file.summary().replies
     return file
 
 

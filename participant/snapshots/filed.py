@@ -347,7 +347,6 @@ class SleeperIndex:
         start = next((number for number, view in enumerate(self.views) if view.file is files[0]), 0)
         if self.views[start : start + len(views)] != views:
             return
-        file.unread_replies = any(local(view).unread_replies for view in views)
         merged = View(file, SleeperFileRef(directory=file.directory, shards=Shards.all_of(kind for kind, _ in growth)))
         self._records += view_counts(merged)[1] - sum(view_counts(view)[1] for view in views)
         self.views = (*self.views[:start], *([merged] if file.firsts else []), *self.views[start + len(views) :])

@@ -1,4 +1,4 @@
-"""Encodes lists of messages, timers and replies as content-addressed chunks for a snapshot.
+"""Encodes lists of messages and timers as content-addressed chunks for a snapshot.
 
 `before` holds the same list's chunks in the last committed epoch, which are reused where possible. All functions are
 generators that yield after each small step, so that the event loop can run.
@@ -6,10 +6,8 @@ generators that yield after each small step, so that the event loop can run.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 from zlib import crc32
-
-import msgspec
 
 from participant.snapshots.packing import PIECE_BYTES
 from participant.state.forms import container_header
@@ -17,23 +15,18 @@ from protocol.errors import LimitExceeded
 from protocol.limits import CONTENT_BYTES_MAX
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Generator, Iterable, Mapping
+    from collections.abc import Callable, Generator, Iterable
     from typing import TypeAlias
 
     from participant.snapshots.packing import Chunk, ChunkWriter
 
     Chunks: TypeAlias = tuple[Chunk, ...]
 
-_Block = TypeVar("_Block")
 
 PARTS_PER_STEP: Final = 512
 """Messages or timers encoded between two yields, which takes about 0.3 ms."""
 SHIFTING_BYTES: Final = 16 * 1024
 """Mean chunk size of `shifting_chunks`. A change rewrites one chunk, plus the record that lists them all."""
-BLOCK_CHUNKS_MAX: Final = 32
-"""A block that has grown by this many incremental chunks is rewritten as one."""
-
-_items_of: Final = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 
 
 def array_chunks(
@@ -100,25 +93,3 @@ def joined_chunks(
         chunks.append(writer.put(b"".join(waiting), known))
         yield
     return tuple(chunks)
-
-
-def block_chunks(
-    blocks: tuple[_Block, ...], encode: Callable[[_Block], bytes], before: Mapping[_Block, Chunks], writer: ChunkWriter
-) -> Generator[None, None, dict[_Block, Chunks]]:
-    """Chunks for blocks of which only the last one grows. Each block and each chunk is a msgpack array."""
-    chunks: dict[_Block, Chunks] = {}
-    for block in blocks:
-        if block in before:
-            chunks[block] = before[block]
-            continue
-        data = encode(block)
-        kept: Chunks = ()
-        if before and block is blocks[-1] and len(before[last := list(before)[-1]]) < BLOCK_CHUNKS_MAX:
-            old = _items_of(encode(last))
-            new = _items_of(data)
-            if len(old) < len(new) and new[: len(old)] == old:
-                data = msgspec.msgpack.encode(new[len(old) :])
-                kept = before[last]
-        chunks[block] = (*kept, writer.put(data, {}))
-        yield
-    return chunks

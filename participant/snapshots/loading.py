@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import msgspec
 
 from participant.agents.persistence.migrations import SavedField
-from protocol.epochs.contents import decode_journal, decode_letters, decode_outputs, decode_questions, decode_replies
+from protocol.epochs.contents import decode_journal, decode_letters, decode_outputs, decode_questions
 from protocol.epochs.json_form import from_json
 from protocol.errors import ObjectCorrupt
 
@@ -16,7 +16,6 @@ if TYPE_CHECKING:
 
     from participant.agents.hosting.host import AgentHost
     from participant.state.encoding.serializers import PickleAllowed
-    from protocol.calls import Answer
     from protocol.epochs.dead_letters import Letter
     from protocol.epochs.journal import FinishedStep, OpenQuestion
     from protocol.epochs.manifest import AgentSnapshot, ChunkRef, FieldRef
@@ -36,7 +35,6 @@ class SavedAgent(NamedTuple):
     journal: list[FinishedStep]
     questions: list[OpenQuestion]
     letters: list[Letter]
-    replies: list[Answer]
 
 
 def read_fields(snapshot: AgentSnapshot, read: Callable[[Iterable[ChunkRef]], bytes]) -> dict[str, SavedField]:
@@ -83,7 +81,6 @@ def read_agent(snapshot: AgentSnapshot, read: Callable[[Iterable[ChunkRef]], byt
         decode_journal(read(snapshot.journal), f"finished steps of {snapshot.id}"),
         decode_questions(read(snapshot.questions), f"questions of {snapshot.id}"),
         decode_letters(read(snapshot.letters), f"dead letters of {snapshot.id}"),
-        [reply for ref in snapshot.replies for reply in decode_replies(read((ref,)), f"replies of {snapshot.id}")],
     )
 
 
@@ -120,7 +117,6 @@ def load_agent(
         dead=snapshot.dead,
         stop_cause=snapshot.stop_cause,
         letters=saved.letters,
-        replies=saved.replies,
         files=snapshot.files,
         past=snapshot.past,
         now=now,

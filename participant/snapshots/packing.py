@@ -46,6 +46,8 @@ class EncodingLimits(msgspec.Struct, frozen=True, kw_only=True):
     filed_at: int = SLEEPERS_FILED_AT
     page_bytes: int = 32 * KIB
     """Target page size of a sleeper file. Waking an agent decompresses its page."""
+    reply_block_bytes: int = 256 * KIB
+    """Target size of a block of replies. Repeating an old call reads its block from the store."""
     salt: bytes = b""
     """Added to each pack of an encrypted store. Otherwise its name, a digest, could confirm a guess of its content."""
 

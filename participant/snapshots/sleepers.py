@@ -125,7 +125,6 @@ def load_stored(host: AgentHost, saved: SavedAgent, allowed: PickleAllowed | Non
         dead=host.dead,
         stop_cause=host.stop_cause,
         letters=host.letters.all(),
-        replies=saved.replies,
         files=record.files,
         past=record.past,
         now=record.timers_at or 0,

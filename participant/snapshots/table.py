@@ -13,7 +13,7 @@ from __future__ import annotations
 from itertools import takewhile
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from protocol.epochs.layers import LAYERS_MAX, make_patch, step_bytes
+from protocol.epochs.layers import LAYERS_MAX, holds_keys, make_patch, step_bytes
 from protocol.limits import KIB
 
 if TYPE_CHECKING:
@@ -124,7 +124,7 @@ class Table(NamedTuple):
             size += len(new.data) - len(old.data)
             state_bytes += new.state_bytes - old.state_bytes
             timed += new.timed - old.timed
-            if not new.data and not purge_at:
+            if not new.data and not purge_at and not holds_keys(agent):
                 purge_at = epoch + self.agents // PURGED_PER_EPOCH
             if number % _ENTRIES_PER_STEP == 0:
                 yield

@@ -77,7 +77,7 @@ def redacted(moment: Moment, classes: Iterable[type[Agent]]) -> tuple[Moment, in
     reader = moment.reader()
     values: list[tuple[object, object]] = [(step.name, step.result) for step in moment.steps.values() if step]
     values += [("", [step.reason, step.shown, ""]) for step in moment.steps.values() if step]
-    values += [("", reader.read([ref])) for agent in reader.agents() for ref in reader.agent_snapshot(agent).replies]
+    values += [("", msgspec.msgpack.encode(reply)) for name in reader.members for _, reply in reader.replies(name)]
     messages = [message for row in reader.manifest.channels for message in reader.channel(row.source, row.target)]
     messages += [message for name in reader.members for message in reader.unrouted(name)]
     for agent in reader.agents():

@@ -132,6 +132,7 @@ def chunk_refs(snapshot: LocalSnapshot) -> Iterator[ChunkRef]:
 def agent_refs(agent: AgentSnapshot) -> Iterator[ChunkRef]:
     """Every chunk of one agent."""
     yield from loaded_refs(agent)
+    yield from agent.replies
     for shelf in agent.files.shelves if agent.files is not None else ():
         yield from shelf.refs
 
@@ -148,7 +149,6 @@ def loaded_refs(agent: AgentSnapshot) -> Iterator[ChunkRef]:
     yield from agent.journal
     yield from agent.questions
     yield from agent.letters
-    yield from agent.replies
 
 
 # --- the manifest ---------------------------------------------------------------------------------------------------

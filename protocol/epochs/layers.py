@@ -12,7 +12,8 @@ msgpack `AgentSnapshot`:
 * bytes are the whole record. No bytes: the agent is gone;
 * an array is a *patch*. Its parts joined are the record: new bytes, or ``[start, end]`` of the record so far.
 
-The record under `TOKENS` holds `LocalSnapshot.input_tokens`, and that under `SLEEPERS` holds `LocalSnapshot.sleepers`.
+The record under `SLEEPERS` holds `LocalSnapshot.sleepers`. Those under `TOKENS` and each `key_run_name`, joined in the
+order of their names, are `LocalSnapshot.input_tokens`.
 """
 
 from __future__ import annotations
@@ -54,7 +55,7 @@ _T = TypeVar("_T")
 MAGIC: Final = b"CLSN"
 TOKENS: Final = ""
 SLEEPERS: Final = "/"
-NO_AGENTS: Final = frozenset((TOKENS, SLEEPERS))
+_KEY_RUNS: Final = "/keys/"
 LAYERS_MAX: Final = 96
 """Maximum number of objects in a local snapshot. Writers compact well before this."""
 
@@ -89,6 +90,21 @@ _tokens: Final = msgspec.msgpack.Decoder(tuple[ChunkRef, ...])
 _sleepers: Final = msgspec.msgpack.Decoder(FiledSleepers)
 
 
+def key_run_name(number: int) -> str:
+    """Name the record of one run of the key table. With a record for each, an epoch writes only the new runs."""
+    return f"{_KEY_RUNS}{number:06}"
+
+
+def holds_keys(name: str) -> bool:
+    """Whether a record is a part of `LocalSnapshot.input_tokens`."""
+    return name == TOKENS or name.startswith(_KEY_RUNS)
+
+
+def is_agent(name: str) -> bool:
+    """Whether a record belongs to an agent."""
+    return name[:1] not in {TOKENS, SLEEPERS}
+
+
 def names_digest(agents: Iterable[str]) -> str:
     """Return an order-independent digest of agent ids."""
     return digest(msgspec.msgpack.encode(sorted(agents)))
@@ -97,7 +113,7 @@ def names_digest(agents: Iterable[str]) -> str:
 def placed_by_name(snapshot: LocalSnapshot, agents: Iterable[str]) -> tuple[str, ...]:
     """Return the agents placed by name rather than by shard. The ledger and manifest list only these."""
     shards = snapshot.shards or ()
-    return tuple(agent for agent in agents if agent not in NO_AGENTS and agent not in shards)
+    return tuple(agent for agent in agents if is_agent(agent) and agent not in shards)
 
 
 # --- writing ----------------------------------------------------------------------------------------------------------
@@ -216,7 +232,7 @@ def decode_record(agent: str, record: bytes, name: str) -> AgentSnapshot:
 
 
 def decode_token_refs(record: bytes, name: str) -> tuple[ChunkRef, ...]:
-    """The record under `TOKENS`."""
+    """Decode a record that `holds_keys`."""
     return _decoded(_tokens.decode, record, name)
 
 

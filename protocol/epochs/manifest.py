@@ -200,7 +200,7 @@ class AgentSnapshot(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_de
     """msgpack array of its dead letters (`protocol.epochs.dead_letters`), oldest first."""
     letters_count: Count = 0
     replies: tuple[ChunkRef, ...] = ()
-    """Its answers to calls from outside (`protocol.calls.Answer`), oldest first. Each chunk is a msgpack array."""
+    """Below data format 5: its replies (`protocol.calls.Answer`), oldest first. Each chunk is a msgpack array."""
     outputs: tuple[ChunkRef, ...] = ()
     """Chunks that joined are one msgpack array of encoded `Output`s (`protocol.outputs.output`), in order of emission:
     emitted before the cut, and not known by then to have reached their sink."""
@@ -313,11 +313,7 @@ class LocalSnapshot(msgspec.Struct, frozen=True, kw_only=True):
     input_position: Number | msgspec.UnsetType = msgspec.UNSET
     """Input log position of the last input delivered to agents before the cut. Unset if none was delivered."""
     input_tokens: tuple[ChunkRef, ...] | msgspec.UnsetType = msgspec.UNSET
-    """Deduplication entries for inputs with idempotency keys that these agents had received at the cut, via any
-    participant. Each chunk is a msgpack array of ``[message id, digest of target and body]``: the most recent inputs,
-    oldest first. The agents' next host does not redeliver them. Older builds stored hashes of all keys accepted here.
-    Unset if there are none.
-    """
+    """The idempotency keys that these agents had received, and their replies (`protocol.epochs.key_runs`)."""
     ledger: LedgerName | msgspec.UnsetType = msgspec.UNSET
     """The effect ledger of this participant (`participant.effects.coverage`).
 

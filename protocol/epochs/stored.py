@@ -135,12 +135,13 @@ def snapshot_of(objects: Sequence[SnapshotObject]) -> LocalSnapshot:
     records = records_of(objects)
     if layers.names_digest(layers.placed_by_name(head.snapshot, records)) != head.placed:
         raise ObjectCorrupt("get", key, "its layers do not contain the agents that its head describes")
-    tokens = records.pop(layers.TOKENS, b"")
+    key_records = [records.pop(name) for name in sorted(filter(layers.holds_keys, records))]
+    tokens = tuple(ref for record in key_records for ref in layers.decode_token_refs(record, key))
     sleepers = records.pop(layers.SLEEPERS, b"")
     snapshot = replace(
         head.snapshot,
         agents=tuple(layers.decode_record(agent, records[agent], key) for agent in sorted(records)),
-        input_tokens=layers.decode_token_refs(tokens, key) if tokens else msgspec.UNSET,
+        input_tokens=tokens or msgspec.UNSET,
         sleepers=layers.decode_sleepers(sleepers, key) if sleepers else msgspec.UNSET,
     )
     return documents.checked_snapshot(snapshot, key)

@@ -18,11 +18,11 @@ from protocol.epochs.documents import agent_refs, chunk_refs
 from protocol.epochs.layers import (
     MAGIC,
     SLEEPERS,
-    TOKENS,
     apply_layer,
     decode_record,
     decode_sleepers,
     decode_token_refs,
+    holds_keys,
 )
 from protocol.epochs.packs import ChunkReader
 from protocol.epochs.sleeper_files import entries, find, stored_view
@@ -168,9 +168,10 @@ def walk_snapshot(
     unfolded = seen.last.pop(head.snapshot.participant, None) or _MergedLayers()
     changed = unfolded.move_to(objects)
     for agent, record in changed.items():
-        if record and agent != SLEEPERS:
-            refs = decode_token_refs(record, key) if agent == TOKENS else agent_refs(decode_record(agent, record, key))
-            yield from chunks(agent, refs)
+        if record and holds_keys(agent):
+            yield from chunks("", decode_token_refs(record, key))
+        elif record and agent != SLEEPERS:
+            yield from chunks(agent, agent_refs(decode_record(agent, record, key)))
     yield from chunks("", chunk_refs(msgspec.structs.replace(head.snapshot, agents=())))
     files = unfolded.files(key)
     for file in files if SLEEPERS in changed else ():

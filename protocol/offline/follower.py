@@ -56,7 +56,7 @@ class _Part:
 
     def record(self, agent: str) -> bytes:
         """The newest record of an agent, which may be a tombstone; empty: there is none."""
-        if agent in layers.NO_AGENTS or (self.row.left and not self.row.holds(agent)):
+        if not layers.is_agent(agent) or (self.row.left and not self.row.holds(agent)):
             return b""
         if agent in self._layered:
             return self._layered[agent]

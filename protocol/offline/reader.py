@@ -18,8 +18,9 @@ from typing import Any, Final
 
 import msgspec
 
-from protocol.calls import CALL, UNDO_FIELD, decode_note
+from protocol.calls import CALL, UNDO_FIELD, Answer, decode_note
 from protocol.envelope import Envelope, Timer, format_schedule
+from protocol.epochs import key_runs
 from protocol.epochs.contents import (
     decode_channel,
     decode_journal,
@@ -28,9 +29,9 @@ from protocol.epochs.contents import (
     decode_mailbox,
     decode_outputs,
     decode_questions,
+    decode_replies,
     decode_segment,
     decode_timers,
-    decode_tokens,
     decode_value,
     messages_of,
     msgpack_of,
@@ -322,11 +323,21 @@ class EpochReader:
 
     def input_tokens(self, participant: str) -> list[tuple[bytes, bytes]]:
         """Return (message id, digest of target and body) for delivered inputs that had idempotency keys."""
-        name = f"input tokens of {participant}"
-        tokens: list[tuple[bytes, bytes]] = []
-        for ref in self.snapshot(participant).input_tokens or ():
-            tokens += decode_tokens(self._join((ref,)), name)
-        return tokens
+        rows = key_runs.stored_rows(self.snapshot(participant).input_tokens or (), self._chunk)
+        return list({row.message: row.digest for row in rows if row.message[0] & key_runs.KEY_BIT}.items())
+
+    def replies(self, participant: str) -> Iterator[tuple[str, Answer]]:
+        """Yield every stored (agent, reply to an external call), including deleted ones that await compaction."""
+        snapshot = self.snapshot(participant)
+        name = f"replies of {participant}"
+        for agent in snapshot.agents:
+            for ref in agent.replies:
+                yield from ((agent.id, answer) for answer in decode_replies(self._chunk(ref), name))
+        for ref in key_runs.reply_blocks(snapshot.input_tokens or (), self._chunk):
+            yield from key_runs.decode_block(self._chunk(ref), name)
+
+    def _chunk(self, ref: ChunkRef) -> bytes:
+        return self._join((ref,))
 
     def incoming(self, target: str) -> tuple[IncomingCut, ...]:
         """The channels to a member. Its sleeping agents are not read for that."""

@@ -13,11 +13,11 @@ from typing import TYPE_CHECKING, Final, TypeVar
 from blake3 import blake3
 
 from protocol.channels.items import message_count
-from protocol.epochs import contents
+from protocol.epochs import contents, key_runs
 from protocol.epochs.digests import DIGEST_PREFIX, digest, pack_key
 from protocol.epochs.documents import chunk_refs
 from protocol.epochs.packs import ChunkReader, is_pack, is_repacked
-from protocol.errors import ObjectCorrupt
+from protocol.errors import ObjectCorrupt, StoreError
 from protocol.limits import CONTENT_BYTES_MAX, MIB, PACK_OBJECT_BYTES_MAX
 
 if TYPE_CHECKING:
@@ -204,8 +204,20 @@ class _SnapshotCheck:
             self._compare(place, count, len(envelopes))
 
     def tokens(self, place: str, refs: tuple[ChunkRef, ...]) -> None:
+        decoders: dict[ChunkRef, Callable[[bytes, str], object]] = {}
+        unreadable = None
+        try:
+            if key_runs.is_legacy(refs, self._verifier.read):
+                decoders = dict.fromkeys(refs, contents.decode_tokens)
+            else:
+                decoders = dict.fromkeys(key_runs.reply_blocks(refs, self._verifier.read), key_runs.decode_block)
+        except StoreError as error:
+            unreadable = error
         for ref in refs:
-            self._unit((ref,), contents.decode_tokens, place)
+            self._unit((ref,), decoders.get(ref), place)
+        # A damaged chunk is already reported above. Intact chunks may still not form a table.
+        if unreadable is not None and all(self._verifier.is_good((ref,)) for ref in refs):
+            self._into.add("content", f"{place}: {unreadable}", participant=self._participant)
 
     def recording(self, incoming: IncomingCut) -> None:
         channel = f"{incoming.source}->{self._participant}"

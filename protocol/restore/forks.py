@@ -28,7 +28,7 @@ from protocol.epochs.documents import (
     sign_manifest,
     verify_signature,
 )
-from protocol.epochs.layers import encode_alone, whole_records
+from protocol.epochs.layers import encode_alone, holds_keys, whole_records
 from protocol.epochs.manifest import LAYERED, Count, DigestText, LocalSnapshot, Name, Number, Text
 from protocol.epochs.outlines import member_table, sign_outline
 from protocol.epochs.packs import ChunkReader
@@ -219,7 +219,11 @@ def _read_losslessly(store: ObjectStore, named: str) -> LocalSnapshot:
     objects = list(read_objects(store, named))
     snapshot, (key, data, _) = snapshot_of(objects), objects[0]
     if snapshot.format == LAYERED:
-        is_lossy = whole_records(snapshot) != records_of(objects)
+        rewritten = whole_records(snapshot)
+        # The records of the key table are plain lists of chunks, which the rewrite joins into one.
+        is_lossy = any(
+            rewritten.get(name) != record for name, record in records_of(objects).items() if not holds_keys(name)
+        )
     else:
         is_lossy = encode_local_snapshot(snapshot) != data
     if is_lossy:

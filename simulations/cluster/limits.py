@@ -189,6 +189,7 @@ class Limits:
             pack_bytes_min=min(PACK_BYTES_MIN, options.pack_bytes),
             filed_at=self.filed_at,
             page_bytes=self.page_bytes,
+            reply_block_bytes=stream(options.seed, "reply blocks").pick((1, 600, 262_144)),
         )
         # Encoding reads the stopwatch after each step, and each read advances time by one turn.
         slice_ns = options.slice_steps * options.turn_ns

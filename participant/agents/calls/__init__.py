@@ -1,1 +1,1 @@
-"""Request/response calls to agents: the caller's journal, answers, deadlock detection and cached replies. No I/O."""
+"""Request/response calls to agents: the caller's journal, answers and deadlock detection. No I/O."""

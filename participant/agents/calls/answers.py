@@ -1,7 +1,7 @@
 """Turns the return value of a called handler into an answer message, and decodes it for the caller. No I/O.
 
 The answer is the turn's last message, so it is sent exactly when the turn commits. For an external call, the agent
-sends the answer to itself and caches it (`participant.agents.calls.replies`).
+sends the answer to itself, and the key table keeps it (`participant.snapshots.keys.table`).
 """
 
 from __future__ import annotations

@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, NamedTuple
 import msgspec
 from blake3 import blake3
 
-from participant.agents.calls.replies import ReplyCache
 from participant.agents.hosting.cancelling import apply_cancellation
 from protocol.calls import ANSWER_TYPE, CALL, CANCEL_TYPE, SIGNAL, decode_answer, decode_note
 from protocol.epochs.journal import with_call_note
@@ -114,6 +113,7 @@ def apply_signal(host: AgentHost, message: Envelope) -> Answer | None:
     """Apply a signal, and return it if it is an answer.
 
     An answer is stored with its call, or dropped if the calling turn has ended. A deadlock probe changes nothing.
+    The reply to an external call is only returned, for the key table.
     """
     if message.type == CANCEL_TYPE:
         apply_cancellation(host, message)
@@ -121,8 +121,6 @@ def apply_signal(host: AgentHost, message: Envelope) -> Answer | None:
         return None
     answer = decode_answer(message.body)
     if not answer.to:
-        host.replies = host.replies or ReplyCache()
-        host.replies.add(answer.request, message.body)
         return answer
     position = CALL, answer.to, 0, answer.request
     for journal in host.journals.values():

@@ -22,7 +22,6 @@ from protocol.limits import DEAD_LETTERS_BYTES_MAX, DEAD_LETTERS_MAX
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from participant.agents.calls.replies import ReplyCache
     from participant.agents.scheduling.timers import TimerHost
     from protocol.envelope import Envelope
     from protocol.epochs.dead_letters import Letter
@@ -32,7 +31,6 @@ if TYPE_CHECKING:
         """The members of `AgentHost` that dead letters use."""
 
         letters: DeadLetterQueue
-        replies: ReplyCache | None
         dead: bool
         stop_cause: StopCause | None
 
@@ -147,9 +145,7 @@ def retry(host: DeadLetterHost, identity: bytes) -> tuple[Envelope, bytes] | Non
 
 
 def retry_rejected(host: DeadLetterHost, letter: Letter) -> tuple[Envelope, bytes]:
-    """Withdraw the rejection of a call, and make it a message again. The caller delivers it."""
-    if host.replies is not None:
-        host.replies.remove(letter.message.id)
+    """Turn a rejected call back into a message. The caller removes its reply and delivers it."""
     host.touch()
     return _as_message(host, letter)
 

@@ -34,7 +34,6 @@ from blake3 import blake3
 
 from participant.agents.agent import Agent, Handler
 from participant.agents.calls.answers import answering
-from participant.agents.calls.replies import ReplyCache
 from participant.agents.context import Context
 from participant.agents.failures.dead_letters import DeadLetterQueue
 from participant.agents.failures.policies import (
@@ -89,7 +88,6 @@ if TYPE_CHECKING:
     from participant.state.encoding.schema import Schema
     from participant.state.encoding.serializers import PickleAllowed
     from participant.state.fields import CutClock
-    from protocol.calls import Answer
     from protocol.epochs.dead_letters import Letter
     from protocol.epochs.journal import Position
     from protocol.epochs.manifest import AgentSnapshot, Files, StopCause
@@ -187,7 +185,6 @@ class AgentHost:
         "past",
         "questions",
         "registry",
-        "replies",
         "retries",
         "sinks",
         "slept_in",
@@ -287,7 +284,6 @@ class AgentHost:
         """Makes the calls of turns; the participant sets it."""
         self.history: TurnRecorder | None = None
         """Keeps a record of each turn; the participant sets it. None: there is no history."""
-        self.replies: ReplyCache | None = None
         """Its answers to calls from outside; None: it has had none."""
         self.parked: Parked | None = None
         """Set while the message at the head waits for a decision from outside."""
@@ -583,7 +579,6 @@ class AgentHost:
         dead: bool = False,
         stop_cause: StopCause | None = None,
         letters: Iterable[Letter] = (),
-        replies: Sequence[Answer] = (),
         files: Files | None = None,
         past: int = 0,
         now: int = 0,
@@ -606,7 +601,6 @@ class AgentHost:
             dead: The agent had been stopped by its failure policy.
             stop_cause: Why it was stopped.
             letters: Its dead letters, oldest first.
-            replies: Its answers to calls from outside, oldest first.
             files: Its workspaces.
             past: See `past`.
             now: Driver time from which timers run on.
@@ -641,7 +635,6 @@ class AgentHost:
         self.dead = dead
         self.stop_cause = stop_cause
         self.letters = DeadLetterQueue(letters)
-        self.replies = ReplyCache(replies) if replies else None
         self.wait_until = 0
         self.retries = Retries()
 

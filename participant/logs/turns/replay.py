@@ -30,7 +30,7 @@ from participant.agents.messaging.messages import RESERVED_PREFIX, encode_envelo
 from participant.agents.persistence.forgetting import forgotten_host, inherited_messages, pass_journals
 from participant.agents.persistence.shard_notes import RENEWED
 from participant.agents.scheduling import timers as timing
-from participant.logs.inputs import NO_DIGEST, came_with_token, digests_with, message_digest
+from participant.logs.inputs import came_with_token, digests_with, message_digest
 from participant.logs.turns.records import (
     AcknowledgedRecord,
     ArrivedRecord,
@@ -58,9 +58,11 @@ from participant.logs.turns.records import (
     decode_records,
 )
 from participant.logs.turns.states import ReplayedState, finish_all
+from participant.snapshots.keys.table import KeyTable
 from participant.snapshots.sleepers import waking
 from protocol.calls import READ_TYPE
 from protocol.channels.items import KIND_MESSAGE, item_kind, message_payload
+from protocol.epochs.key_runs import NO_DIGEST
 from protocol.errors import RecoveryError
 from protocol.limits import STEPS_MAX
 from protocol.shards import Shards
@@ -70,7 +72,6 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
 
     from participant.agents.hosting.host import AgentHost
-    from participant.logs.inputs import TokenPair
     from participant.logs.turns.records import EmittedOutput, Send
     from participant.logs.turns.shards import ReplayedShards
     from participant.state.encoding.serializers import PickleAllowed
@@ -84,11 +85,10 @@ The data is an encoded envelope if a turn sent it, and otherwise an encoded item
 """
 
 
-LoadResumed: TypeAlias = "Callable[[ArrivedRecord, Clocks], tuple[list[AgentHost], list[bytes], list[TokenPair]]]"
+LoadResumed: TypeAlias = "Callable[[ArrivedRecord, Clocks], tuple[list[AgentHost], list[bytes], KeyTable]]"
 """Loads the agents of a logged handover.
 
-Returns their hosts, the previous participant's unrouted messages, and the input deduplication entries of both the base
-epoch and these agents.
+Returns their hosts, the previous participant's unrouted messages, and their idempotency keys.
 """
 
 
@@ -113,8 +113,6 @@ class Replayed(NamedTuple):
     """The session lineage of each peer, to which the channel positions belong."""
     last: LifeRecord | None
     """The record of the process that wrote last; None: there is none."""
-    inputs: list[TokenPair]
-    """Deduplication entries for external input that the agents have received."""
     has_history: bool
     """Whether the log contained history records."""
     stepped: frozenset[tuple[int, bytes]]
@@ -170,6 +168,7 @@ class Replay:
         load_resumed: Loads agents that came after the epoch.
         shards: The shards at the epoch's cut; None: the log has none.
         versions: `LifeRecord.versions` of the process that wrote the first records.
+        keys: The key table at the epoch's cut. It is updated in place.
     """
 
     def __init__(
@@ -185,6 +184,7 @@ class Replay:
         load_resumed: LoadResumed | None = None,
         shards: ReplayedShards | None = None,
         versions: Mapping[str, int] | None = None,
+        keys: KeyTable | None = None,
     ) -> None:
         self._load_resumed = load_resumed
         self._shards = shards
@@ -214,12 +214,12 @@ class Replay:
         self._timers: dict[bytes, tuple[str, Clocks, int, bytes]] = {}
         """Timers that logged turns set, by message id: agent, clocks when it was set, delay, encoded envelope."""
         self._input_position = 0
-        self._inputs: dict[bytes, bytes] = {}
+        self._keys = keys or KeyTable()
         self._has_history = False
         self._stepped: set[tuple[int, bytes]] = set()
         self._last: LifeRecord | None = None
         # A restore may have placed an agent where messages waited for it. The router delivers those without logging.
-        self._resumed([], [], [] if shards is None else shards.tokens)
+        self._resumed([], [])
 
     def batch(self, body: memoryview | bytes, first: int, *, after: int = 0) -> None:
         """Apply the records of one batch.
@@ -286,7 +286,6 @@ class Replay:
             input_position=self._input_position,
             lines=self._lines,
             last=self._last,
-            inputs=list(self._inputs.items()),
             stepped=frozenset(self._stepped),
             has_history=self._has_history,
             hosts={name: agent.host for name, agent in self._hosts.items()},
@@ -311,7 +310,7 @@ class Replay:
         elif not source or mailbox or host.timers or self._timers:
             self._take_message(agent, record)
         if came_with_token(record.sender, record.message):
-            self._inputs.setdefault(record.message, NO_DIGEST)
+            self._handled_input(record)
         # Agents run independently, so a later message of a channel may have been handled first.
         if source and record.number > self._received.get(source, 0):
             self._received[source] = record.number
@@ -335,6 +334,11 @@ class Replay:
         if host.journals or host.questions:
             host.forget_journal(turn)
         self._turns += 1
+
+    def _handled_input(self, record: TurnRecord | EndedRecord) -> None:
+        """Add the key of a forwarded input that was handled too quickly to get a record of its own."""
+        if self._keys.digest(record.message) is None:
+            self._keys.add(record.message, record.agent, NO_DIGEST)
 
     def _change_timers(self, agent: _Host, record: TurnRecord) -> None:
         encoded = [(delay, bytes(envelope)) for delay, envelope in record.timers]
@@ -402,11 +406,13 @@ class Replay:
         elif self._shards is not None and self._stays_in_backlog(envelope, self._shards):
             self._shards.backlog.add(envelope.target, data)
             if came_with_token(envelope.source, envelope.id):
-                self._inputs[envelope.id] = message_digest(envelope, self._shards.digests)
+                self._keys.add(envelope.id, envelope.target, message_digest(envelope, self._shards.digests))
         elif (agent := self._find(envelope.target, begin=envelope.begins_agent)) is not None:
             agent.mailbox.append((envelope, data))
             if came_with_token(envelope.source, envelope.id):
-                self._inputs[envelope.id] = message_digest(envelope, digests_with(agent.host.registry))
+                self._keys.add(
+                    envelope.id, envelope.target, message_digest(envelope, digests_with(agent.host.registry))
+                )
         else:
             self._early.setdefault(envelope.target, []).append((envelope, data))
 
@@ -448,6 +454,7 @@ class Replay:
 
     def _forgotten(self, record: ForgottenRecord, shards: ReplayedShards) -> None:
         name = record.agent
+        self._keys.forget(name)
         shards.notes.add(RENEWED, Shards.around((name,)))
         if shards.lift(name) is not None:
             shards.backlog.take(name)
@@ -476,6 +483,7 @@ class Replay:
         waited = self._still_waiting()
         self._unrouted = []
         if gone:
+            self._keys.release(gone)
             shards.notes.drop(gone)
             shards.filed.drop(gone)
             shards.backlog.drop(gone)
@@ -484,7 +492,7 @@ class Replay:
             self._timers = {key: timer for key, timer in self._timers.items() if timer[0] not in gone}
             self._outputs = {key: output for key, output in self._outputs.items() if output[0] not in gone}
             waited = [data for data in waited if decode_envelope(data).source not in gone]
-        self._resumed([], waited, shards.tokens)
+        self._resumed([], waited)
 
     def _other(self, record: Any) -> None:  # noqa: ANN401 - one of the other records
         match record:
@@ -524,7 +532,9 @@ class Replay:
                     for positions in (self._received, self._sent, self._in_flight, self._acknowledged):
                         positions.pop(record.peer, None)
             case ArrivedRecord() if self._load_resumed is not None:
-                self._resumed(*self._load_resumed(record, Clocks(record.at, record.uptime, self._boot)))
+                hosts, unrouted, keys = self._load_resumed(record, Clocks(record.at, record.uptime, self._boot))
+                self._keys.adopt(keys)
+                self._resumed(hosts, unrouted)
                 self._versions.update(record.versions)
             case ShardsRecord() if self._shards is not None:
                 self._shards_changed(record, self._shards)
@@ -539,15 +549,15 @@ class Replay:
             case _:
                 raise BrokenLog(f"the log contains an unexpected {type(record).__name__}")
 
-    def _resumed(self, hosts: list[AgentHost], unrouted: list[bytes], tokens: list[TokenPair]) -> None:
+    def _resumed(self, hosts: list[AgentHost], unrouted: list[bytes]) -> None:
         """Add agents, and give them the messages that waited here, as the router did."""
         self._hosts.update((host.id, _Host(host, self._allowed)) for host in hosts)
-        received_inputs = dict(tokens)
         waited = [*unrouted, *self._still_waiting()]
         self._unrouted = []
         for data in waited:
             message = decode_envelope(data)
-            if not (self._is_here(message.target) and (message.id in received_inputs or message.id in self._inputs)):
+            is_known = came_with_token(message.source, message.id) and self._keys.digest(message.id) is not None
+            if not (is_known and self._is_here(message.target)):
                 self._deliver(data)
 
     def _called(self, record: CallRecord) -> None:
@@ -593,7 +603,9 @@ class Replay:
         if len(signals) < record.count:
             raise BrokenLog(f"agent {record.agent} consumed an answer to a call, but neither epoch nor log has it")
         for message, _ in signals:
-            call_journal.apply_signal(host, message)
+            answer = call_journal.apply_signal(host, message)
+            if answer is not None and not answer.to:
+                self._keys.set_reply(answer.request, host.id, message.body)
 
     def _remove_unrouted(self, identity: bytes) -> None:
         """Record that a previously unrouted message is no longer waiting."""
@@ -638,7 +650,7 @@ class Replay:
         if record.source:
             self._received[record.source] = max(record.number, self._received.get(record.source, 0))
         if came_with_token(record.sender, record.message):
-            self._inputs.setdefault(record.message, NO_DIGEST)
+            self._handled_input(record)
         agent.host.forget_journal(turn)
         if record.letter is not None:
             dead_letters.store_dead_letter(agent.host, record.letter)
@@ -651,6 +663,7 @@ class Replay:
             self._remove_unrouted(record.letter.message.id)
             dead_letters.store_dead_letter(host, record.letter)
         elif record.rejected is not None:
+            self._keys.remove_reply(record.message, record.agent)
             self._deliver(dead_letters.retry_rejected(self._agent(record.agent).host, record.rejected)[1])
         elif not record.retried:
             dead_letters.drop(host, record.message)

@@ -9,7 +9,7 @@ import msgspec
 from participant.agents.admission.backlog import Backlog
 from participant.agents.hosting.host import AgentHost
 from participant.agents.persistence.shard_notes import ShardNotes
-from participant.logs.inputs import InputDigests, TokenPair
+from participant.logs.inputs import InputDigests
 from participant.snapshots.filed import SleeperIndex
 from protocol.epochs.manifest import AgentSnapshot
 from protocol.ids import ClusterIdentity
@@ -35,8 +35,6 @@ class ReplayedShards(msgspec.Struct, kw_only=True):
     closed: Shards = NO_SHARDS
     """Shards that are being handed over. Messages to them wait for a route."""
     notes: ShardNotes = msgspec.field(default_factory=ShardNotes)
-    tokens: list[TokenPair] = msgspec.field(default_factory=list)
-    """Input deduplication entries of the base epoch, and of agents that moved here later."""
 
     def lift(self, agent: str) -> AgentSnapshot | None:
         """Remove and return a sleeping agent's record, or None if the agent is not asleep."""

@@ -51,7 +51,7 @@ class ScratchFile:
             self._write()
         except OSError as error:
             if self._write_at == _BUFFER_BYTES:
-                log.warning("records of sleeping agents stay in memory; cannot write to %s: %s", self._where(), error)
+                log.warning("temporary data stays in memory; cannot write to %s: %s", self._where(), error)
             self._write_at *= 2
         else:
             self._write_at = _BUFFER_BYTES

@@ -35,6 +35,7 @@ if TYPE_CHECKING:
     from participant.runtime.shared.core import Core
     from participant.runtime.shared.event_stream import EventStream
     from participant.runtime.shared.observer import Observer
+    from protocol.calls import Answer
     from protocol.envelope import Envelope
     from protocol.epochs.journal import FinishedStep
     from protocol.ids import AgentId
@@ -151,6 +152,9 @@ class CallSurroundings(_Listener, CallEnvironment):
         host = self._core.roster.by_id.get(agent)
         if host is not None and host.turn is not None and host.history is not None:
             host.history.answers(host, signals)
+
+    def replied(self, agent: str, answer: Answer, encoded: bytes) -> None:
+        self._replies.replied(agent, answer, encoded)
 
     def ended(self, request: bytes) -> None:
         self._replies.ended(request)

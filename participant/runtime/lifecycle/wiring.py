@@ -70,6 +70,7 @@ from participant.runtime.network.connection.loop_watch import LoopWatch
 from participant.runtime.network.transports.peer_link import PeerLink
 from participant.runtime.network.transports.peer_watch import PeerWatch, Watched
 from participant.runtime.persistence.disk.original import CopyDetector
+from participant.runtime.persistence.epochs.key_upkeep import KeyUpkeep
 from participant.runtime.persistence.epochs.writer import EpochWriter
 from participant.runtime.shared.alerts import AlertCollector, disk_alerts
 from participant.runtime.shared.core import Core
@@ -209,6 +210,7 @@ class Wiring(ABC):
             self.scheduler,
             ProcessEnd(self.scheduler, self.clock, path) if observer is None else None,  # not in a simulated world
             self.epoch_writer,
+            self.key_upkeep,  # after the writer, which records what a committed epoch has stored
             self.scrubber,
             self.output_delivery,
             self.turn_log,
@@ -417,6 +419,7 @@ class Wiring(ABC):
             folder=resources.folder,
             log=resources.log,
             boot_id=boot_id,
+            wall_seconds=self._wall_seconds,
             vouched=None if resources.shared_log is None else self.lease.wait_vouched,
         )
         self.epoch_writer = EpochWriter(
@@ -431,7 +434,23 @@ class Wiring(ABC):
             ledger=self._ledger,
             before_report=None if self.steps is None else self.steps.wait_rollbacks_known,
             history=self.history.wait_stored,
+            new_scratch=partial(
+                ScratchFile,
+                getattr(resources.folder, "path", None),
+                encrypted=getattr(resources.store, "encrypted", False),
+            ),
+            wall_seconds=self._wall_seconds,
         )
+        self.key_upkeep = KeyUpkeep(
+            lambda: self.machine.inputs,
+            store=resources.store,
+            tasks=self.tasks,
+            epoch_writer=self.epoch_writer,
+            keep_seconds=config.keep_tokens,
+        )
+
+    def _wall_seconds(self) -> int:
+        return max(0, self.scheduler.calls.time_of_day() // 1_000_000_000)
 
     def _make_hosting(self, resources: Resources) -> None:
         """Create the parts that start, move, restore and delete agents."""
@@ -467,9 +486,7 @@ class Wiring(ABC):
             busy=lambda: self.busy,
             guarded=self.guarded,
             idle_after=config.idle_after,
-            new_scratch=partial(
-                ScratchFile, getattr(resources.folder, "path", None), encrypted=getattr(store, "encrypted", False)
-            ),
+            new_scratch=epoch_writer.new_scratch,
         )
         self.sleeping = SleepingTurns(core, scheduler, sleepers, self.waker, steps)
         gate.asleep = sleepers.messages_of
@@ -483,7 +500,7 @@ class Wiring(ABC):
             sleeping=self.sleeping,
             gate=gate,
             turn_log=turn_log,
-            store=store,
+            key_upkeep=self.key_upkeep,
         )
         self.forgetting = Forgetting(
             core,

@@ -12,6 +12,8 @@ from participant.runtime.execution.turn_log.log import TurnLog
 from participant.runtime.execution.turns.calls import CallRunner
 from participant.runtime.execution.turns.scheduler import TurnScheduler
 from participant.runtime.persistence.epochs import loader
+from participant.snapshots.keys.loading import KeyLoader
+from participant.snapshots.keys.runs import EMPTY_BLOCK, Block
 
 if TYPE_CHECKING:
     from simulations.world.patcher import Patcher
@@ -70,4 +72,4 @@ def reply_early(patcher: Patcher) -> None:
 
 def replies_not_restored(patcher: Patcher) -> None:
     """A rollback does not restore replies."""
-    patcher.method(loader, "read_agent", lambda read: lambda *args: read(*args)._replace(replies=[]))
+    patcher.method(KeyLoader, "_block", lambda _: lambda _self, ref: Block(ref.bytes, EMPTY_BLOCK, ref))

@@ -116,23 +116,19 @@ def policy_ignored(patcher: Patcher) -> None:
 
 def input_of_two_hosts(patcher: Patcher) -> None:
     """Input that an agent received through another host is delivered again."""
-    from participant.logs.inputs import ReceivedInputs
+    from participant.machine.router import Router
 
-    def make(add: Any) -> Any:  # noqa: ANN401 - the patched method
-        def mutated(self: Any, message: Any) -> bool:  # noqa: ANN401 - mirrors the patched method
-            add(self, message)
-            return True
+    def make(is_new: Any) -> Any:  # noqa: ANN401 - the patched method
+        return lambda self, delivery, _out, source="": is_new(self, delivery, [], source=source) or True
 
-        return mutated
-
-    patcher.method(ReceivedInputs, "add", make)
+    patcher.method(Router, "is_new", make)
 
 
 def input_had_forgotten(patcher: Patcher) -> None:
     """A cut does not record which inputs its agents have received."""
-    from participant.logs.inputs import ReceivedInputs
+    from participant.snapshots.keys.table import KeyCut
 
-    patcher.method(ReceivedInputs, "blocks", lambda _: lambda _self: ())
+    patcher.method(KeyCut, "freeze", lambda freeze: lambda self, now: freeze(self, now)[:0])
 
 
 def input_stays_away(patcher: Patcher) -> None:

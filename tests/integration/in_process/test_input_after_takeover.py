@@ -14,7 +14,8 @@ import pytest
 
 from participant import Agent, handler, value
 from participant.agents.messaging.messages import encode_envelope
-from participant.logs.inputs import KEY_CONFLICT, OUTSIDE, ReceivedInputs, token_hash, token_message_id
+from participant.logs.inputs import KEY_CONFLICT, OUTSIDE, token_hash, token_message_id
+from participant.snapshots.keys.table import KeyTable
 from participant.testing import Cluster
 from protocol.envelope import Envelope
 from protocol.errors import Refused
@@ -153,7 +154,7 @@ async def test_input_both_forwarded_and_replayed_is_logged_as_one_turn(tmp_path)
         await cluster.idle()
         two = cluster.participants["p2"]
         # In its own log, too: who takes it does not know, and the host does.
-        two._driver.machine.router.inputs = ReceivedInputs()
+        two._driver.machine.router.inputs = KeyTable()
         assert not (await two.ingest("till/b", Pay(5), token="t")).duplicate
         await cluster.idle()
         assert cluster["till/b"].seen == [5, 5], "it was made to forget"

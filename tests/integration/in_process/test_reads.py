@@ -11,6 +11,7 @@ from participant.runtime.api.ingress import reads
 from participant.runtime.cluster.hosting.restorer import Restorer
 from participant.testing import Cluster
 from protocol.control.messages import Ingest
+from protocol.epochs.key_runs import owner_of
 from protocol.errors import UnknownAgent
 from tests.waiting import until
 
@@ -402,7 +403,8 @@ async def test_reads_write_nothing(tmp_path):
 async def test_only_replies_with_a_token_are_kept(cluster):
     for token in ("", "kept", ""):
         await cluster.call("talk/ann", Say("a"), token=token)
-    assert len(cluster.participant_of("talk/ann")._running().roster.get("talk/ann").replies.newest()) == 1
+    table = cluster.participant_of("talk/ann")._running().machine.inputs
+    assert sum(table.reply(call, owner_of("talk/ann")) is not None for call in {*table.recent_calls("talk/ann")}) == 1
     cluster.saved = await cluster.epoch()
     await come_back(cluster, "p1")
     assert await cluster.call("talk/ann", Say("a"), token="kept") == "a"

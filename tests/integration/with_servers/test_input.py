@@ -236,14 +236,14 @@ async def test_epochs_write_only_the_tokens_that_are_new(tmp_path) -> None:
     async with Cluster(Till("a"), sinks=[MemorySink("receipts")], local=str(tmp_path)) as made:
         participant = made.participant_of("till/a")
         for number in range(600):
-            participant._driver.machine.inputs._put(token_message_id(number.to_bytes(16, "big")), bytes(16))
+            participant._driver.machine.inputs.add(token_message_id(number.to_bytes(16, "big")), "till/a", bytes(16))
         first = await made.epoch()
         await made.send("till/a", Pay(1), token="t")
         await made.idle()
         second = await made.epoch()
         one, two = (set(epoch._reader.snapshot("p1").input_tokens) for epoch in (first, second))
         assert one < two, "the earlier blocks are named again"
-        assert sum(chunk.bytes for chunk in two - one) < 50
+        assert sum(chunk.bytes for chunk in two - one) < 100, "one row of 64 bytes, and its header"
         assert len(second._reader.input_tokens("p1")) == 601
 
 

@@ -6,6 +6,7 @@ import pytest
 
 from participant import CallFailed, CallTimeout
 from participant.runtime.api.ingress import reads
+from protocol.epochs.key_runs import owner_of
 from tests.integration.in_process.test_reads import EMPTY, History, Say, Talk, TooLong
 from tests.operator_world import shop
 from tests.waiting import until
@@ -43,7 +44,9 @@ async def test_reads_and_rejections_reach_callers_anywhere(tmp_path, monkeypatch
         with pytest.raises(CallTimeout, match="400 too long"):
             await web.call("talk/bob", Say("bad", "fail"), timeout=2)
         assert await web.call("talk/bob", Say("good")) == "good"
-        assert [each.replies for each in host._running().roster.hosts] == [None, None]
+        table = host._running().machine.inputs
+        for agent in ("talk/ann", "talk/bob"):
+            assert not any(table.reply(call, owner_of(agent)) for call in table.recent_calls(agent))
 
 
 async def test_a_caller_without_the_class_reads_an_agent_that_is_between_two_hosts(tmp_path, monkeypatch):

@@ -5,8 +5,8 @@ With local storage, input goes through the `InputLog` and is durable before it i
 input *enters* when it is fed to the state machine, and a negative message version marks a call.
 
 A participant without agents only relays input. Its crash causes no rollback, so its next process resends whatever may
-not have arrived (`InputLog.restore`), and hosts deduplicate by message id. Hosts remember only recent ids, so `Relay`
-records delivery progress, which limits the resend to the last moments before the crash.
+not have arrived (`InputLog.restore`), and hosts deduplicate by message id. `Relay` records delivery progress,
+which limits the resend to the last moments before the crash.
 """
 
 from __future__ import annotations
@@ -73,6 +73,7 @@ class InputGate:
         folder: The participant's storage, or None if input is volatile.
         log: The log in that storage.
         boot_id: Hex digits that identify this process.
+        wall_seconds: Returns the seconds since 1970.
         vouched: Waits until the leader confirms that this session is still live. None unless the log is shared.
     """
 
@@ -92,6 +93,7 @@ class InputGate:
         folder: LocalFolder | None,
         log: Log | None,
         boot_id: str,
+        wall_seconds: Callable[[], int],
         vouched: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
         self._core = core
@@ -136,6 +138,8 @@ class InputGate:
                 allow_lost=config.allow_lost_input,
                 relays=program.agentless,
                 turns_logged=turn_log is not None,
+                wall_seconds=wall_seconds,
+                keep_seconds=config.keep_tokens,
             )
             if program.agentless:
                 self._relay = Relay(core, self.log)

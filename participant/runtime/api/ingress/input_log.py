@@ -61,6 +61,7 @@ from protocol.errors import (
     WireError,
 )
 from protocol.headers import BY_NEWER_INPUT
+from protocol.ids import MessageId
 from protocol.limits import INPUT_LOG_BYTES_MAX, MESSAGE_BYTES_MAX, MIB
 from protocol.system.failpoints import fp
 
@@ -76,7 +77,7 @@ if TYPE_CHECKING:
     from participant.runtime.persistence.disk.log import Log
     from protocol.errors import FencedError, SnapshotError, StoreError
     from protocol.headers import Headers
-    from protocol.ids import AgentId, ClusterIdentity, MessageId
+    from protocol.ids import AgentId, ClusterIdentity
     from protocol.restore.ancestry import Ancestry, LeftOut
     from protocol.restore.plan import LaterInputs
 
@@ -90,6 +91,8 @@ _TIDY_BYTES: Final = 16 * MIB
 """The most new input between two compactions."""
 REPLAYED_AT_ONCE: Final = 256
 """Replay yields to the event loop after this many inputs."""
+RECENT_RECEIPTS: Final = 1_024
+"""Receipts that stay although the key table has them, so that a prompt retry learns the original's position."""
 
 
 class Taken(NamedTuple):
@@ -129,13 +132,15 @@ class InputLog(Part):
         enters: Gives a message to the machine. Called on the event loop with the message, and the incarnation in which
             it was taken (0: not known). Meanwhile `position` is the position of this message.
         mint: Makes the id of the message for an input without a token.
-        had: Digest of an input that an agent here has received, by the id of its message (`ReceivedInputs.digest`).
+        had: Digest of an input that an agent here has received, by the id of its message (`KeyTable.digest`).
         digests: Computes the digests by which a repeated input is recognised.
         failed: Called once when nothing can be written any more.
         bytes_max: Limit for the size of the log.
         allow_lost: Let a restore proceed even if input that it should replay is missing.
         relays: The participant declares no agents (`participant.runtime.api.ingress.input_gate`).
         turns_logged: Input enters before it is durable.
+        wall_seconds: Returns the seconds since 1970.
+        keep_seconds: The setting ``keep_tokens``.
     """
 
     def __init__(
@@ -155,7 +160,16 @@ class InputLog(Part):
         allow_lost: bool = False,
         relays: bool = False,
         turns_logged: bool = False,
+        wall_seconds: Callable[[], int] = lambda: 0,
+        keep_seconds: float | None = None,
     ) -> None:
+        self._wall_seconds = wall_seconds
+        self._keep_seconds = keep_seconds
+        self._first_input_at = 0
+        self._redundant: deque[tuple[int, bytes]] = deque()
+        """Position and token of the receipts whose inputs are in the key table, oldest first."""
+        self._recovered: list[bytes] = []
+        """Tokens of the receipts that were read from the log, and may be redundant too."""
         self._folder = folder
         self._cluster = identity
         self._participant = participant
@@ -266,6 +280,7 @@ class InputLog(Part):
     async def _catch_up(self) -> None:
         if not self.begun and not self._closed and (extent := self._log.extent) != self._read:
             self._index = await asyncio.to_thread(self._recover)
+            self._recovered = self._index.hashes()[:-RECENT_RECEIPTS]
             self._read = extent
 
     def _recover(self) -> InputIndex:
@@ -594,7 +609,8 @@ class InputLog(Part):
             await self._wait_open()
         hashed = token_hash(self._cluster(), token) if token else b""
         identity = token_message_id(hashed) if hashed else None
-        seen_before = identity is not None and (self._index.has(hashed) or self._had(identity) is not None)
+        now = self._wall_seconds() if token else 0
+        seen_before = identity is not None and (self._has_receipt(hashed, now) or self._had(identity) is not None)
         digests = (self._digests if token else digests_as_sent)(target, type_name, version, body, old=seen_before)
         if identity is not None and seen_before:
             known = self._index.look_up(hashed, *digests) or self._known_here(identity, digests)
@@ -612,7 +628,7 @@ class InputLog(Part):
         self._check_capacity(len(data))
         if cancels is not None and (named := cancels()):
             self._append_cancellation(target, named, BY_NEWER_INPUT)
-        number = self._append(InputRecord(hashed, digests[0], data), envelope)
+        number = self._append(InputRecord(hashed, digests[0], data, now), envelope)
         self._let_enter()
         await self._log.wait_durable(number)
         self._counts["taken"] += 1
@@ -654,6 +670,36 @@ class InputLog(Part):
         self._waiting_bytes += len(record.envelope)
         return number
 
+    def _has_receipt(self, token: bytes, now: int) -> bool:
+        """Whether a token has a receipt that has not expired. After that, only its agent's key table can tell."""
+        self._first_input_at = self._first_input_at or now
+        receipt = self._index.receipt(token)
+        if receipt is None:
+            return False
+        age = now - (receipt.at or self._first_input_at)  # older data formats have no time
+        if self._keep_seconds is not None and age >= self._keep_seconds and receipt.position <= self._log.durable:
+            self._index.discard(token)
+            return False
+        return True
+
+    def _drop_redundant_receipts(self) -> None:
+        # Keep a receipt until its record is durable: a duplicate must wait for that before it is acknowledged.
+        redundant = self._redundant
+        while len(redundant) > RECENT_RECEIPTS and redundant[0][0] <= self._log.durable:
+            position, token = redundant.popleft()
+            receipt = self._index.receipt(token)
+            if receipt is not None and receipt.position == position:
+                self._index.discard(token)
+
+    async def _drop_recovered_receipts(self) -> None:
+        while self._recovered:
+            token = self._recovered.pop()
+            receipt = self._index.receipt(token)
+            if receipt and receipt.position <= self._log.durable and self._had(token_message_id(token)) is not None:
+                self._index.discard(token)
+            if len(self._recovered) % REPLAYED_AT_ONCE == 0:
+                await asyncio.sleep(0)
+
     def _known_here(self, identity: MessageId, digests: tuple[bytes, ...]) -> TokenEntry | None:
         had = self._had(identity)
         if had is None:
@@ -693,6 +739,9 @@ class InputLog(Part):
         if self._sieve is not None:
             delivery = self._sieve.marked(position, delivery)
         self._enters(delivery, self._index.taken_in(position))
+        if record.token and self._had(MessageId(delivery[0].id)) is not None:
+            self._redundant.append((position, record.token))
+            self._drop_redundant_receipts()
 
     # --- epochs -------------------------------------------------------------------------------------------------------
 
@@ -759,6 +808,7 @@ class InputLog(Part):
 
     async def _compact(self, *, full: bool) -> None:
         grown = self._log.appended_bytes >= self._truncate_at
+        await self._drop_recovered_receipts()
         await self._delete(full=full)
         if grown and self.size > LONG_BYTES:
             # Input retained for old epochs must not cost memory or startup time.
@@ -792,7 +842,7 @@ class InputLog(Part):
             return
         if before > self._index.deletable(keep=keep, first=first):
             log.warning("%s is filling up: input after savepoints is not kept any more", self._log.where)
-        # Make the idempotency keys durable again before deleting their records, or a crash would allow duplicates.
+        # Make the receipts durable again before deleting their records, or a crash would lose them.
         carried = self._index.carried(before)
         if carried.tokens:
             await self._log.wait_durable(self._log.append(encode_record(carried)))

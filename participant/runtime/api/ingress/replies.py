@@ -4,8 +4,7 @@ Like an output, a reply is released only once no crash can undo its turn. Otherw
 result, and one idempotency key (`token`) would get two replies. A takeover by another participant loses the turn log,
 so answered calls that are in no epoch yet are tracked (`protocol.control.answered`).
 
-`StoredReplies` finds the sleeping agent that holds a reply, for a caller that knows only the key. That is rare, so
-replies are read from the store on demand, once per sleep of an agent.
+Replies are kept in the key table (`participant.snapshots.keys.table`). Old ones are read from the store on demand.
 """
 
 from __future__ import annotations
@@ -14,7 +13,7 @@ import asyncio
 import logging
 from collections import OrderedDict
 from contextlib import suppress
-from itertools import chain, islice
+from itertools import chain
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
@@ -24,14 +23,11 @@ from participant.logs.inputs import came_with_token, token_hash, token_message_i
 from participant.machine.events import EpochWanted
 from participant.runtime.api.ingress.reply_json import document_of
 from participant.runtime.base.part import Part
-from participant.runtime.base.threads import in_thread
-from participant.snapshots.filed import local
 from protocol.calls import ANSWERED, CANCELLED, ELSEWHERE, FAILED, NO_REPLY, NO_REPLY_REASON, PENDING, REJECTED
 from protocol.control.answered import AnsweredCall, AnsweredCalls, undone_lines
 from protocol.control.messages import CALLER_WAITS, Consulted
 from protocol.envelope import OUTSIDE
-from protocol.epochs.contents import decode_replies
-from protocol.epochs.packs import ChunkReader
+from protocol.epochs.key_runs import owner_of
 from protocol.errors import SnapshotError
 from protocol.headers import LEFT_OUT
 from protocol.limits import ANSWERED_CALLS_MAX, FORGOTTEN_REPLY_NS, REPLIES_BYTES_MAX, REPLIES_MAX
@@ -47,25 +43,22 @@ if TYPE_CHECKING:
     from participant.runtime.execution.sleep.sleeping_turns import SleepingTurns
     from participant.runtime.execution.turn_log.log import TurnLog
     from participant.runtime.execution.turns.scheduler import TurnScheduler
+    from participant.runtime.persistence.epochs.key_upkeep import KeyUpkeep
     from participant.runtime.shared.core import Core
+    from participant.snapshots.keys.runs import ReplyLocation
     from protocol.calls import Answer
     from protocol.control.alerts import Alert
     from protocol.control.messages import Consult
     from protocol.control.operator_requests import ReadReply
-    from protocol.epochs.manifest import AgentSnapshot
-    from protocol.epochs.sleeper_files import View
-    from protocol.ports import ObjectStore
 
 log = logging.getLogger("cleancut.participant")
 
 _ASK_AGAIN_SECONDS: Final = 1.0
 """How often to repeat an epoch request, which is lost with a connection or a leader."""
 _STORE_SECONDS: Final = 1.0
-"""The minimum wait for loading a sleeping agent's replies, even if the caller's timeout is shorter."""
+"""The minimum wait for waking an agent or reading an old reply, even if the caller's timeout is shorter."""
 _LOG_SECONDS: Final = 2.0
 """How long to wait for a finished reply to become durable, even if the caller's timeout is shorter."""
-
-_BATCH: Final = 256
 
 
 class Outcome(NamedTuple):
@@ -75,6 +68,12 @@ class Outcome(NamedTuple):
     """See `protocol.calls`."""
     answer: Answer | None = None
     reason: str = ""
+
+
+_IN_STORE: Final = Outcome(PENDING, reason="its reply is being read from the store")
+_LOST: Final = Outcome(
+    NO_REPLY, reason="the call was answered, but the stored reply is damaged: see `cleancut store check`"
+)
 
 
 class _CachedOutcome(NamedTuple):
@@ -98,7 +97,7 @@ class Replies(Part):
         sleeping: SleepingTurns,
         gate: InputGate,
         turn_log: TurnLog | None,
-        store: ObjectStore,
+        key_upkeep: KeyUpkeep,
     ) -> None:
         self._core = core
         self._scheduler = scheduler
@@ -124,7 +123,9 @@ class Replies(Part):
         self._maybe_answered: dict[bytes, AnsweredCall] = {}
         self._named = 0
         """How many calls in `_maybe_answered` have been reported."""
-        self._stored = StoredReplies(core, sleepers, store)
+        self._key_upkeep = key_upkeep
+        self._pinned: dict[str, dict[bytes, Outcome]] = {}
+        """Agent -> the replies that callers are waiting for. The table may move them to the store meanwhile."""
         self._cached: OrderedDict[bytes, _CachedOutcome] = OrderedDict()
         self._cached_bytes = 0
         self._failing: dict[bytes, str] = {}
@@ -143,7 +144,7 @@ class Replies(Part):
         host = self._core.roster.get(agent)
         if host is None or not host.agent.__cleancut_retry_points__:
             return
-        if agent in self._waking:
+        if agent in self._waking or outcome is _IN_STORE:
             await self.wait(agent, request, 0)
             outcome = self._current_outcome(agent, request, new=True)
             host = self._core.roster.get(agent)
@@ -180,9 +181,15 @@ class Replies(Part):
                 changed.clear()
                 outcome = self._current_outcome(agent, request, new=new)
                 until = deadline
+                if outcome is _IN_STORE:
+                    remaining = max(deadline, began + _STORE_SECONDS) - loop.time()
+                    if await self._pin_stored(agent, request, remaining):
+                        continue
+                    until = min(deadline, loop.time() + _ASK_AGAIN_SECONDS)
                 if outcome.state in {ELSEWHERE, NO_REPLY}:
                     return outcome
                 if outcome.state != PENDING:
+                    self._pin(agent, request, outcome)
                     if await self._is_safe(request):
                         self._note_answered(agent, request, token)
                         return outcome
@@ -190,7 +197,9 @@ class Replies(Part):
                 elif agent in self._waking:
                     until = max(deadline, began + _STORE_SECONDS)
                 if loop.time() >= max(deadline, until) or self._core.lifetime.ended.is_set():
-                    return Outcome(PENDING, reason=self.last_error(agent, request))
+                    return Outcome(
+                        PENDING, reason=outcome.reason if outcome is _IN_STORE else self.last_error(agent, request)
+                    )
                 with suppress(TimeoutError):
                     async with asyncio.timeout_at(until):
                         await changed.wait()
@@ -198,6 +207,38 @@ class Replies(Part):
             self._waiting[request].remove(changed)
             if not self._waiting[request]:
                 del self._waiting[request]
+            self._unpin(agent, request)
+
+    def _pin(self, agent: str, request: bytes, outcome: Outcome) -> None:
+        self._pinned.setdefault(agent, {})[request] = outcome
+
+    def _unpin(self, agent: str, request: bytes) -> None:
+        pinned = self._pinned.get(agent)
+        if pinned is not None and pinned.pop(request, None) is not None and not pinned:
+            del self._pinned[agent]
+
+    def _location(self, agent: str, request: bytes) -> ReplyLocation | None:
+        return self._core.machine.inputs.reply(request, owner_of(agent))
+
+    def _kept_outcome(self, agent: str, request: bytes) -> Outcome | None:
+        """Return the reply in the key table, `_IN_STORE` if it must be read first, or None if there is none."""
+        location = self._location(agent, request)
+        if location is None:
+            return None
+        if (pinned := self._pinned.get(agent, {}).get(request)) is not None:
+            return pinned
+        data = self._key_upkeep.at_hand(location.block)
+        return _IN_STORE if data is None else _stored_outcome(agent, location, data)
+
+    async def _pin_stored(self, agent: str, request: bytes, seconds: float) -> bool:
+        """Read a reply that is `_IN_STORE`. Return False if the store does not deliver it in time."""
+        location = self._location(agent, request)
+        assert location is not None
+        data = await self._key_upkeep.fetch(location.block, seconds)
+        # A rollback or a retry may have replaced the reply during the wait.
+        if data is not None and location == self._location(agent, request):
+            self._pin(agent, request, _stored_outcome(agent, location, data))
+        return data is not None
 
     def last_error(self, agent: str, request: bytes) -> str:
         """The error that keeps an agent here from answering a call; "": there is none."""
@@ -218,11 +259,9 @@ class Replies(Part):
     def arrived(self, agent: str, answer: Answer, *, surely: bool) -> None:
         """Drop the sent reply of a call without a key. Unless it has `surely` arrived, cache it briefly for retries."""
         host = self._core.roster.get(agent)
-        if host is None or host.replies is None or host.replies.get(answer.request) is None:
+        if host is None or self._location(agent, answer.request) is None:
             return
-        host.replies.remove(answer.request)
-        host.replies = host.replies or None
-        host.touch()
+        self._core.machine.inputs.remove_reply(answer.request, agent)
         if not surely:
             until = self._core.clock.now() + FORGOTTEN_REPLY_NS
             size = len(answer.value) + len(answer.error)
@@ -249,9 +288,8 @@ class Replies(Part):
         if host.stored is not None:
             self._waking.setdefault(agent, {})[request] = None
             return Outcome(PENDING)
-        answer = None if host.replies is None else host.replies.get(request)
-        if answer is not None:
-            return _outcome(agent, answer)
+        if (kept := self._kept_outcome(agent, request)) is not None:
+            return kept
         if letter := host.letters.get(request):
             return Outcome(FAILED, reason=failure_message(agent, request, letter.reason))
         if new or core.machine.inputs.digest(request) is None or _waits_at(host, request):
@@ -311,14 +349,18 @@ class Replies(Part):
             document["unsaved"] = self.answered.unsaved[query.message]
         return document
 
-    async def _find(self, token: str, *, may_read: bool = True) -> dict[str, Any]:
+    async def _find(self, token: str) -> dict[str, Any]:
         """Which agent here has the call with this token."""
         core = self._core
         if not self._running or self._gate.busy:
             return {"state": PENDING}
         request = token_message_id(token_hash(core.cluster_identity(), token))
+        owner = core.machine.inputs.owner(request)
+        location = None if owner is None else core.machine.inputs.reply(request, owner)
         for host in core.roster.hosts:
-            if (host.replies and host.replies.get(request)) or host.letters.get(request) or _waits_at(host, request):
+            # A stored reply has its agent's name at that time, which a restore may since have changed.
+            has_replied = location is not None and not host.on_demand and owner_of(host.id) == owner
+            if has_replied or host.letters.get(request) or _waits_at(host, request):
                 return {"state": PENDING, "agent": host.id, "message": request.hex()}
         for message in chain(
             (message for message, _ in core.machine.router.unrouted), core.roster.backlog.find(request)
@@ -328,17 +370,17 @@ class Replies(Part):
         for sleeper in self._sleeping.find(name=request.hex()):
             if any(message.id == request for message in sleeper.turn.messages):
                 return {"state": PENDING, "agent": sleeper.agent, "message": request.hex()}
-        if core.machine.inputs.digest(request) is None:
+        if owner is None:
             return {"state": ELSEWHERE}
-        agent = (
-            cached.agent if (cached := self._cached_outcome(request)) is not None else self._stored.agent_of(request)
-        )
-        if agent is None and may_read:
-            await self._stored.read(_STORE_SECONDS)
-            return await self._find(token, may_read=False)
-        if agent:
-            return {"state": PENDING, "agent": agent, "message": request.hex()}
-        return {"state": PENDING if agent is None else NO_REPLY}
+        if (cached := self._cached_outcome(request)) is not None:
+            return {"state": PENDING, "agent": cached.agent, "message": request.hex()}
+        if location is None:
+            return {"state": NO_REPLY}
+        data = await self._key_upkeep.fetch(location.block, _STORE_SECONDS)
+        if data is None:
+            return {"state": PENDING}
+        entry = location.decode(data)
+        return {"state": NO_REPLY} if entry is None else {"state": PENDING, "agent": entry[0], "message": request.hex()}
 
     async def _read(self, query: ReadReply) -> dict[str, Any]:
         state, answer, reason = await self.wait(query.agent, query.message, query.wait_ms / 1000, token=query.called)
@@ -356,6 +398,17 @@ class Replies(Part):
         return document_of(cls, answer, raw=query.raw)
 
     # --- what happens -------------------------------------------------------------------------------------------------
+
+    def replied(self, agent: str, answer: Answer, encoded: bytes) -> None:
+        """Keep an agent's reply, and notify its callers."""
+        self._core.machine.inputs.set_reply(answer.request, agent, encoded)
+        self._unpin(agent, answer.request)
+        self.ended(answer.request)
+
+    def delete_all(self, agent: str) -> None:
+        """Delete a forgotten agent's replies from the key table."""
+        self._core.machine.inputs.forget(agent)
+        self._key_upkeep.compact_if_due()
 
     def ended(self, request: bytes) -> None:
         """A call has its reply, or is a dead letter."""
@@ -379,12 +432,12 @@ class Replies(Part):
 
     def forgotten(self, host: AgentHost, dropped: Iterable[bytes], *, awaited_only: bool = False) -> None:
         """Fail the `dropped` calls of a deleted agent, and cache its last replies so that callers can fetch them."""
-        answers = () if host.replies is None else host.replies.newest()
-        outcomes = {
-            answer.request: _outcome(host.id, answer)
-            for answer in answers
-            if not awaited_only or answer.request in self._waiting
-        }
+        outcomes = {}
+        for request in (*self._core.machine.inputs.recent_calls(host.id), *self._pinned.get(host.id, ())):
+            is_wanted = not awaited_only or request in self._waiting
+            kept = self._kept_outcome(host.id, request) if is_wanted else None
+            if kept is not None and kept is not _IN_STORE:
+                outcomes[request] = kept
         outcomes |= {
             request: Outcome(FAILED, reason=failure_message(host.id, request, FORGOTTEN)) for request in dropped
         }
@@ -471,6 +524,7 @@ class Replies(Part):
         self._halts += 1
         self._unsaved.clear()
         self._retried.clear()
+        self._pinned.clear()
         self._cached.clear()
         self._cached_bytes = 0
         self._cuts.clear()
@@ -494,69 +548,10 @@ def _outcome(agent: str, answer: Answer) -> Outcome:
     return Outcome(ANSWERED, answer)
 
 
+def _stored_outcome(agent: str, location: ReplyLocation, block_data: bytes) -> Outcome:
+    entry = location.decode(block_data)
+    return _LOST if entry is None else _outcome(agent, entry[1])
+
+
 def _waits_at(host: AgentHost, request: bytes) -> bool:
     return any(message.id == request and message.is_call for message, _ in host.unhandled())
-
-
-class StoredReplies:
-    def __init__(self, core: Core, sleepers: Sleepers, store: ObjectStore) -> None:
-        self._core = core
-        self._sleepers = sleepers
-        self._store = store
-        self._unread = sleepers.unread_replies
-        self._agents: dict[bytes, str] = {}
-        """Request id -> agent, for as long as the request's idempotency key is remembered."""
-        self._task: asyncio.Task[None] | None = None
-
-    def agent_of(self, request: bytes) -> str | None:
-        """Return the agent with this reply, "" if no sleeping agent has it, or None if some are still unread."""
-        return self._agents.get(request) or (None if self._unread or self._task or self._unread_files() else "")
-
-    async def read(self, seconds: float) -> None:
-        """Load the unread replies. After the timeout, loading continues in the background."""
-        if self._task is None:
-            self._task = self._core.tasks.spawn(self._read(), name="read the replies of sleeping agents")
-        await asyncio.wait({self._task}, timeout=seconds)
-
-    async def _read(self) -> None:
-        reader = ChunkReader(self._store)
-        failed: list[str] = []
-        while self._unread:
-            agents = [self._unread.popitem()[0] for _ in range(min(_BATCH, len(self._unread)))]
-            records = [self._sleepers.record(agent) for agent in agents if agent in self._sleepers.asleep]
-            try:
-                self._agents |= self._remembered(await in_thread(_requests, records, reader))
-            except SnapshotError as error:
-                log.warning("the replies of sleeping agents cannot be read: %s", error)
-                failed += agents
-        self._unread.update(dict.fromkeys(failed))
-        for view in self._unread_files():
-            try:
-                await self._read_file(view, reader)
-            except SnapshotError as error:
-                log.warning("the replies of sleeping agents cannot be read: %s", error)
-        self._agents = self._remembered(self._agents)
-        self._task = None
-
-    def _unread_files(self) -> list[View]:
-        return [view for view in self._sleepers.asleep.filed.views if local(view).unread_replies]
-
-    async def _read_file(self, view: View, reader: ChunkReader) -> None:
-        found = self._sleepers.asleep.filed.records_in(view)
-        while batch := list(islice(found, _BATCH)):
-            records = [record for record in batch if record is not None and record.replies]
-            self._agents |= self._remembered(await in_thread(_requests, records, reader))
-        local(view).unread_replies = False
-
-    def _remembered(self, agents: dict[bytes, str]) -> dict[bytes, str]:
-        inputs = self._core.machine.inputs
-        return {request: agent for request, agent in agents.items() if inputs.digest(request) is not None}
-
-
-def _requests(records: list[AgentSnapshot], reader: ChunkReader) -> dict[bytes, str]:
-    return {
-        answer.request: record.id
-        for record in records
-        for ref in record.replies
-        for answer in decode_replies(reader.read(ref), f"replies of {record.id}")
-    }

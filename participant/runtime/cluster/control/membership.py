@@ -106,7 +106,7 @@ class Membership(Part):
             incarnation=base.incarnation,
             streams=recovered.streams,
             unrouted=recovered.unrouted,
-            inputs=recovered.input_tokens,
+            inputs=recovered.keys,
             agents=None if recovered.agents == self._program.declared else recovered.agents,
             resumed=recovered.resumed,
             shards=recovered.shards.held,

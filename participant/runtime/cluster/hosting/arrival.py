@@ -163,7 +163,7 @@ class Arrival(Part):
         self.asleep = loaded.asleep
         self.filed = loaded.filed
         self.backlog = loaded.backlog
-        return SuspendedLoaded(ticket=command.ticket, unrouted=loaded.unrouted, inputs=loaded.input_tokens)
+        return SuspendedLoaded(ticket=command.ticket, unrouted=loaded.unrouted, inputs=loaded.keys)
 
     def _log_failure(self, command: Resume, error: Exception) -> str:
         """Log and return why the agents cannot be loaded."""

@@ -95,6 +95,7 @@ class Forgetting(Part):
             self._observer.forgotten(agent)
         if self._turn_log is not None:
             self._turn_log.forgotten(agent, dropped)
+        self._replies.delete_all(agent)
         self._history.forgotten(agent)
         self.files_forgotten(agent)
         if not core.roster.notes.renewed(agent):

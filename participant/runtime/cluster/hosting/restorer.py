@@ -32,7 +32,6 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
     from participant.config import ParticipantConfig
-    from participant.logs.inputs import TokenPair
     from participant.machine.events import EnterTopology
     from participant.runtime.api.ingress.input_log import InputLog
     from participant.runtime.cluster.hosting.admission import Admission
@@ -128,6 +127,8 @@ class Restorer(Part):
             new_scratch=sleepers.new_scratch,
             fresh=self._start_fresh,
             covers=covers,
+            limits=epoch_writer.capturer.limits,
+            wall_seconds=epoch_writer.wall_seconds,
             digests=digests_with(program.registry),
         )
         self._loading: asyncio.Task[None] | None = None
@@ -135,8 +136,6 @@ class Restorer(Part):
         """The seeds for the ids of fresh agents' first messages."""
         self.input_position: int | None = None
         """Position in this participant's input log, as the epoch that was loaded last says."""
-        self.input_tokens: Sequence[TokenPair] = ()
-        """The idempotency keys of the input that the local agents have received."""
         self.input_from: int | None = None
         """The input log position at which this membership started, or None if no turn log was replayed."""
 
@@ -188,7 +187,6 @@ class Restorer(Part):
                 recovered.shards.backlog,
             )
             self.input_position = recovered.input_position
-            self.input_tokens = recovered.input_tokens
             if self._input_log is not None:
                 self.input_from = recovered.base.input_from
                 # The previous owner was fenced only just now, and may have acknowledged more input until then.
@@ -199,7 +197,6 @@ class Restorer(Part):
         """Return to the agents that the program declares, all of them fresh."""
         self._install(self._core.roster.declared, ShardNotes())
         self.input_position = None
-        self.input_tokens = ()
         self.input_from = None
         for host in self._known.values():
             self._reset_state(host, self._core.clock.now())
@@ -310,7 +307,6 @@ class Restorer(Part):
         else:
             self._install(loaded.hosts, loaded.notes, loaded.asleep.values(), loaded.filed, loaded.backlog)
             self.input_position = loaded.input_position
-            self.input_tokens = loaded.input_tokens
             self.input_from = None
             self._output_delivery.enter(command.incarnation, command.session)
             self._output_delivery.restored(loaded.hosts, epoch=command.epoch)
@@ -322,7 +318,7 @@ class Restorer(Part):
                     incarnation=command.incarnation,
                     state=loaded.state,
                     unrouted=loaded.unrouted,
-                    inputs=loaded.input_tokens,
+                    inputs=loaded.keys,
                     took_ns=took_ns,
                 )
             )

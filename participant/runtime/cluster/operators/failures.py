@@ -304,6 +304,7 @@ class Failures(Part):
         self._log(DecidedRecord(host.id, request, retried=True, rejected=letter))
         if host.history is not None:
             host.history.decided(host, point.message, RETRIED, "", "its caller has repeated the token")
+        machine.inputs.remove_reply(request, host.id)
         self._scheduler.deliver((dead_letters.retry_rejected(host, letter),))
         if self._turn_log is None:
             self._want_epoch()

@@ -56,7 +56,6 @@ class Filing:
         core: See `Core`.
         asleep: The sleeping agents.
         epoch_writer: Its capturer has the records that are in memory.
-        unread_replies: Sleeping agents whose stored replies have not been read yet.
         new_scratch: Creates a temporary file.
         running: Returns whether the agents are running.
         changed: Called when the set of files has changed.
@@ -68,7 +67,6 @@ class Filing:
         asleep: SleepingAgents,
         *,
         epoch_writer: EpochWriter,
-        unread_replies: dict[str, None],
         new_scratch: NewScratch,
         running: Callable[[], bool],
         changed: Callable[[], None],
@@ -76,7 +74,6 @@ class Filing:
         self._core = core
         self._asleep = asleep
         self._epoch_writer = epoch_writer
-        self._unread_replies = unread_replies
         self._new_scratch = new_scratch
         self._agents_run = running
         self._stopped = False
@@ -137,12 +134,10 @@ class Filing:
             records += map(tombstone, deleted)
             asleep.filed.tombstones = 0
         if records:
-            file = capturer.file(records, self._new_scratch)
-            file.unread_replies = not self._unread_replies.keys().isdisjoint(agents)
+            capturer.file(records, self._new_scratch)
             for agent in agents:
                 del asleep.recent[agent]
                 asleep.turns.pop(agent, None)
-                self._unread_replies.pop(agent, None)
             if len(asleep.recent) < len(agents):
                 # Copy to free memory, since a dict never shrinks.
                 asleep.recent = dict(asleep.recent)

@@ -100,8 +100,6 @@ class Sleepers(Part):
         self.new_scratch = new_scratch
         """Creates the temporary files that hold local copies of the record files."""
         self.asleep = SleepingAgents()
-        self.unread_replies: dict[str, None] = {}
-        """Agents that fell asleep with replies that `StoredReplies` has not read yet. Files have a flag instead."""
         self._filing = self._new_filing()
         self._outdated = OutdatedSchedules(program)
         self._catch_up: Cancellable | None = None
@@ -124,7 +122,6 @@ class Sleepers(Part):
             self._core,
             self.asleep,
             epoch_writer=self._epoch_writer,
-            unread_replies=self.unread_replies,
             new_scratch=self.new_scratch,
             running=lambda: self._scheduler.running,
             changed=self._files_changed,
@@ -141,7 +138,7 @@ class Sleepers(Part):
                 # Copy the id, which outlives the decoded record and would otherwise pin its memory arena.
                 agent = record.id.encode().decode()
                 capturer.adopt(replace(record, id=agent))
-                self._add(agent, first_timer(record), turn_of(record), replies=bool(record.replies))
+                self._add(agent, first_timer(record), turn_of(record))
                 self._outdated.check(record)
         for agent in filed.lifted:
             if agent not in self._core.roster.by_id and agent not in self.asleep.recent:
@@ -212,7 +209,6 @@ class Sleepers(Part):
         """Leave an agent out of all later epochs, whether it sleeps or not."""
         self.asleep.recent.pop(agent, None)
         self.asleep.turns.pop(agent, None)
-        self.unread_replies.pop(agent, None)
         self._epoch_writer.capturer.remove(agent)
 
     def drop(self, gone: Shards) -> None:
@@ -382,7 +378,7 @@ class Sleepers(Part):
             if self._observer is not None:
                 self._observer.fell_asleep(host)
             self._seen.pop(host, None)
-            self._add(host.id, host.next_wake(), turn_at_cut(host, 0), replies=host.replies is not None)
+            self._add(host.id, host.next_wake(), turn_at_cut(host, 0))
             if host.away is not None and self._steps is not None:
                 self._steps.fell_asleep(host, host.away)
             # Break the reference cycle with its fields. An idle process rarely runs the garbage collector.
@@ -405,12 +401,10 @@ class Sleepers(Part):
 
     # --- timers -------------------------------------------------------------------------------------------------------
 
-    def _add(self, agent: str, due: int | None, turn: SleepingTurn | None, *, replies: bool) -> None:
+    def _add(self, agent: str, due: int | None, turn: SleepingTurn | None) -> None:
         self.asleep.recent[agent] = due
         if turn is not None:
             self.asleep.turns[agent] = turn
-        if replies:
-            self.unread_replies[agent] = None
         if due is not None:
             heappush(self._due, (due, agent))
 

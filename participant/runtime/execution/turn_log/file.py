@@ -36,6 +36,7 @@ if TYPE_CHECKING:
     from participant.logs.turns.replay import LoadResumed, Replayed
     from participant.logs.turns.shards import ReplayedShards
     from participant.runtime.persistence.disk.log import LogPart
+    from participant.snapshots.keys.table import KeyTable
     from participant.state.encoding.serializers import PickleAllowed
 
 
@@ -67,6 +68,7 @@ class TurnLogFile:
         load_resumed: LoadResumed | None = None,
         shards: ReplayedShards | None = None,
         versions: Mapping[str, int] | None = None,
+        keys: KeyTable | None = None,
         now: int,
     ) -> Replayed:
         """Apply the records after an epoch to its agents. Blocks.
@@ -83,6 +85,7 @@ class TurnLogFile:
             load_resumed: Loads agents that came after the epoch.
             shards: The shards at the epoch's cut.
             versions: See `Replay`.
+            keys: See `Replay`.
             now: Driver time.
 
         Raises:
@@ -101,6 +104,7 @@ class TurnLogFile:
             load_resumed=load_resumed,
             shards=shards,
             versions=versions,
+            keys=keys,
         )
         self.logged_bytes = 0
         for batch in self.log.read(after):

@@ -56,6 +56,7 @@ from participant.runtime.persistence.disk.turn_base import (
     read_base,
     write_base,
 )
+from participant.snapshots.keys.table import KeyTable
 from participant.snapshots.sleepers import with_ledgers
 from protocol.calls import READ_TYPE
 from protocol.channels.items import encode_message_item
@@ -75,7 +76,6 @@ if TYPE_CHECKING:
 
     from participant.agents.failures.policies import RetryAfter, Stopped
     from participant.agents.hosting.host import AgentHost
-    from participant.logs.inputs import TokenPair
     from participant.logs.turns.records import DecidedRecord, UndeliveredRecord
     from participant.logs.turns.replay import Replayed
     from participant.logs.turns.writer import Committed
@@ -314,14 +314,14 @@ class TurnLog(Part):
         received: dict[str, int] = {}
         unrouted: Iterable[Delivery] = ()
         input_position = base.input_from
-        tokens = []
+        keys = KeyTable()
         if base.snapshot:
             clock = None if base.repeated is None else base.repeated.clock
             own = await loader.load_own(base.snapshot, clock=clock, elapsed_ns=elapsed_ns)
             self.loaded_bytes = own.snapshot.state_bytes
             snapshot = own.snapshot
             unrouted = own.unrouted
-            tokens = own.input_tokens
+            keys = own.keys
             sent = {channel.target: channel.sent for channel in snapshot.outgoing}
             received = {channel.source: channel.received for channel in snapshot.incoming}
             if base.repeated is not None:
@@ -338,7 +338,7 @@ class TurnLog(Part):
             restore = msgspec.structs.replace(base.order, elapsed_ns=base.order.elapsed_ns + elapsed_ns)
             loaded = await load(restore)
             unrouted = loaded.unrouted
-            tokens = list(loaded.input_tokens)
+            keys = loaded.keys
             hosts.update((host.id, host) for host in loaded.hosts)
             shards.notes = loaded.notes
             shards.asleep = loaded.asleep
@@ -350,11 +350,8 @@ class TurnLog(Part):
                 cluster = ClusterIdentity(base.identity or base.cluster)
                 start_fresh(host, cluster, base.fresh_of.get(host.id, base.fresh))
         self._resumed = base.resumed
-        shards.tokens = tokens
 
-        def load_resumed(
-            record: ArrivedRecord, arrived_at: Clocks
-        ) -> tuple[list[AgentHost], list[bytes], list[TokenPair]]:
+        def load_resumed(record: ArrivedRecord, arrived_at: Clocks) -> tuple[list[AgentHost], list[bytes], KeyTable]:
             resume = record.order
             aged = msgspec.structs.replace(resume, elapsed_ns=resume.elapsed_ns + read_clocks().since(arrived_at))
             arrived = loader.load_suspended_now(aged, record.ledger)
@@ -362,9 +359,8 @@ class TurnLog(Part):
             shards.asleep |= arrived.asleep
             shards.filed.extend(arrived.filed)
             shards.backlog.extend(arrived.backlog)
-            tokens.extend(arrived.input_tokens)
             self._resumed = resume.ticket
-            return arrived.hosts, [data for _, data in arrived.unrouted], tokens
+            return arrived.hosts, [data for _, data in arrived.unrouted], arrived.keys
 
         if base.format > TURNS_FORMAT:
             raise RecoveryError(f"its turns have format {base.format}, and this Cleancut reads up to {TURNS_FORMAT}")
@@ -385,6 +381,7 @@ class TurnLog(Part):
             load_resumed=load_resumed,
             shards=shards,
             versions=versions,
+            keys=keys,
             now=now(),
         )
         if replayed.has_history:
@@ -405,7 +402,7 @@ class TurnLog(Part):
             unrouted=tuple((decode_envelope(data), data) for data in replayed.unrouted),
             turns=replayed.turns,
             input_position=max(input_position, replayed.input_position),
-            input_tokens=[*tokens, *replayed.inputs],
+            keys=keys,
             stepped=replayed.stepped,
             hosts=[hosts[agent] for agent in sorted(hosts)],
             shards=shards,

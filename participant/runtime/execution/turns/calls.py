@@ -120,8 +120,11 @@ class CallEnvironment:
     def log_signals(self, agent: str, signals: list[Delivery]) -> None:
         """Log that signals were consumed from a mailbox."""
 
+    def replied(self, agent: str, answer: Answer, encoded: bytes) -> None:
+        """Keep the reply to an external call."""
+
     def ended(self, request: bytes) -> None:
-        """Report that an external call has been answered or dead-lettered."""
+        """Report that an external call has ended without a reply."""
 
     def failing(self, request: bytes, reason: str) -> None:
         """Report a failed attempt at handling an external call."""
@@ -585,7 +588,7 @@ class CallRunner:
         if message.type == CANCEL_TYPE:
             self._cancelling.requested(host)
         elif answer is not None and not answer.to:
-            self.environment.ended(answer.request)
+            self.environment.replied(host.id, answer, message.body)
         elif caller is not None and answer is not None:
             caller.wake(answer.request)
         elif caller is not None and message.type == FAILING_TYPE:

@@ -19,14 +19,12 @@ from protocol.shards import NO_SHARDS, Shards
 from protocol.system.uptime import Clocks
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
-
     from participant.agents.hosting.host import AgentHost
-    from participant.logs.inputs import TokenPair
     from participant.logs.turns.shards import ReplayedShards
     from participant.machine.events import Delivery
     from participant.machine.peers import ResumedStreams
     from participant.runtime.persistence.disk.folder import LocalFolder
+    from participant.snapshots.keys.table import KeyTable
 
 BASE_NAME: Final = "turns.json"
 TURNS_FORMAT: Final = 2
@@ -110,7 +108,7 @@ class Recovered(NamedTuple):
     turns: int
     input_position: int
     """Position in the input log up to which everything has entered."""
-    input_tokens: Sequence[TokenPair]
+    keys: KeyTable
     """The external inputs with idempotency keys that the agents have received."""
     stepped: frozenset[tuple[int, bytes]]
     """See `Replayed.stepped`."""

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import time
 from functools import cache, partial
 from itertools import chain
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, TypeVar, cast
@@ -30,10 +31,13 @@ from participant.runtime.base.backoff import Backoff
 from participant.runtime.base.python_gc import collector_off
 from participant.runtime.base.scratch import ScratchFile
 from participant.runtime.base.threads import in_thread
-from participant.runtime.persistence.epochs.sources import SourceReader, Sources, joined, read_backlog, read_tokens
+from participant.runtime.persistence.epochs.sources import SourceReader, Sources, joined, read_backlog
 from participant.snapshots.file_writer import NewScratch
 from participant.snapshots.filed import SleeperIndex
+from participant.snapshots.keys.loading import Share
+from participant.snapshots.keys.table import KeyTable
 from participant.snapshots.loading import read_agent, split_envelopes
+from participant.snapshots.packing import PRODUCTION, EncodingLimits
 from participant.snapshots.sleepers import is_forgotten, load_stored, samples, waking, was_quiet, with_ledgers
 from participant.snapshots.takeover import StateHash, renamed_bytes
 from participant.state.encoding.serializers import allow_own_pickle
@@ -54,7 +58,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 
     from participant.agents.hosting.host import AgentHost
-    from participant.logs.inputs import InputDigests, TokenPair
+    from participant.logs.inputs import InputDigests
     from participant.machine.events import Delivery
     from participant.runtime.base.clock import Clock
     from participant.snapshots.loading import SavedAgent
@@ -91,8 +95,8 @@ class Loaded(NamedTuple):
     input_position: int | None
     """Position in this participant's input log up to which the epoch holds the input; None: the epoch does not have
     this participant."""
-    input_tokens: Sequence[TokenPair]
-    """External inputs with idempotency keys received by these agents, or by others on their former hosts."""
+    keys: KeyTable
+    """The idempotency keys that these agents have received, and their replies."""
     notes: ShardNotes
     asleep: dict[str, AgentSnapshot]
     """On-demand agents that stay in the store. Their timers are converted to this driver's clock."""
@@ -109,7 +113,7 @@ class OwnSnapshot(NamedTuple):
 
     snapshot: LocalSnapshot
     unrouted: tuple[Delivery, ...]
-    input_tokens: list[TokenPair]
+    keys: KeyTable
     hosts: list[AgentHost]
     notes: ShardNotes
     asleep: dict[str, AgentSnapshot]
@@ -136,6 +140,8 @@ class EpochLoader:
         new_scratch: NewScratch = ScratchFile,
         covers: Callable[[str], bool] = lambda _: True,
         digests: InputDigests = digests_as_sent,
+        limits: EncodingLimits = PRODUCTION,
+        wall_seconds: Callable[[], int] = lambda: int(time.time()),
         run: Callable[[Callable[[], Any]], Awaitable[Any]] = in_thread,
         sleep: Callable[[float], Awaitable[None]] = asyncio.sleep,
         begin: Callable[[Coroutine[Any, Any, Any]], asyncio.Future[Any]] | None = asyncio.ensure_future,
@@ -157,6 +163,8 @@ class EpochLoader:
             new_scratch: Creates the scratch files for local copies of sleeper files.
             covers: Whether the local effect ledger has all steps of the named ledger.
             digests: Computes the digests that identify duplicate external input.
+            limits: The sizes in which the key table is written.
+            wall_seconds: Returns the seconds since 1970.
             run: Runs blocking work on the store, in a thread.
             sleep: Waits for the given number of seconds.
             begin: Starts work that goes on in the background; None: everything is done one after the other.
@@ -170,6 +178,8 @@ class EpochLoader:
             sleeps=sleeps,
             new_scratch=new_scratch,
             digests=digests,
+            limits=limits,
+            wall_seconds=wall_seconds,
         )
         self._cluster = cluster
         self.digests = digests
@@ -236,7 +246,7 @@ class EpochLoader:
             "",
             tuple(sources.unrouted),
             None,
-            sources.tokens,
+            sources.keys,
             notes,
             asleep,
             filed,
@@ -294,7 +304,7 @@ class EpochLoader:
             state.digest(),
             tuple(sources.unrouted),
             position,
-            sources.tokens,
+            sources.keys,
             self._notes(sources),
             asleep,
             filed,
@@ -417,7 +427,7 @@ class EpochLoader:
             host.unreachable_ledgers = {}
             host.mailbox.clear()
             host.start_fresh(identity_of(order.ancestry, self._cluster))
-        return Loaded(hosts, "", (), None, (), ShardNotes(), {}, SleeperIndex(), Backlog())
+        return Loaded(hosts, "", (), None, KeyTable(), ShardNotes(), {}, SleeperIndex(), Backlog())
 
     def _on_demand(self, snapshot: AgentSnapshot) -> AgentHost:
         assert self._make is not None, "shards are placed on those who host their kind"
@@ -495,7 +505,6 @@ class EpochLoader:
                     questions=[_aged(question, age) for question in part.questions],
                     unsure=True,
                     letters=part.letters,
-                    replies=part.replies,
                     files=snapshot.files,
                     past=snapshot.past,
                     stop_cause=snapshot.stop_cause,
@@ -510,15 +519,15 @@ class EpochLoader:
 
     def _read_own(self, snapshot: LocalSnapshot) -> OwnSnapshot:
         snapshot, filed = self._sources.with_sleepers(snapshot, snapshot.shards or NO_SHARDS)
-        reader = ChunkReader(self._store)
+        share = Share({agent.id for agent in snapshot.agents}, snapshot.shards or NO_SHARDS, is_own=True)
+        snapshot, keys = self._sources.with_keys(snapshot, filed, share)
+        reader = ChunkReader(self._store).expect(snapshot.unrouted)
         name = f"unrouted messages of {self._participant}"
-        reader.expect((*snapshot.unrouted, *(snapshot.input_tokens or ())))
         held = split_envelopes(joined(reader, snapshot.unrouted), name)
-        tokens = read_tokens(snapshot, reader)
         return OwnSnapshot(
             snapshot,
             tuple((decode_envelope(data, name), data) for data in held),
-            tokens,
+            keys,
             [],
             ShardNotes(),
             {},
@@ -572,7 +581,6 @@ class EpochLoader:
             questions=[_aged(question, elapsed_ns) for question in saved.questions],
             unsure=True,
             letters=letters,
-            replies=saved.replies,
             files=snapshot.files,
             past=snapshot.past,
             stop_cause=snapshot.stop_cause,

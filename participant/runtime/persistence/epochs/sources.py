@@ -7,15 +7,18 @@ of idle on-demand agents. *Unrouted* messages are those whose target had no host
 
 from __future__ import annotations
 
+import logging
 from itertools import chain
 from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 
 from participant.agents.admission.backlog import Backlog
-from participant.logs.inputs import NO_DIGEST, ReceivedInputs, came_with_token, message_digest
+from participant.logs.inputs import came_with_token, message_digest
 from participant.snapshots.file_writer import NewScratch
 from participant.snapshots.filed import SleeperIndex
+from participant.snapshots.keys.loading import KeyLoader, Share
+from participant.snapshots.keys.table import KeyTable
 from participant.snapshots.loading import split_envelopes
 from participant.snapshots.sleepers import is_forgotten
 from participant.snapshots.takeover import (
@@ -29,9 +32,10 @@ from participant.snapshots.takeover import (
 )
 from participant.state.encoding.serializers import allow_pickle, refuse_foreign_pickles
 from protocol.control.messages import Restore
-from protocol.epochs.contents import decode_envelope, decode_tokens
+from protocol.epochs.contents import decode_envelope
 from protocol.epochs.digests import manifest_key
 from protocol.epochs.documents import decode_manifest
+from protocol.epochs.key_runs import NO_DIGEST
 from protocol.epochs.packs import ChunkReader
 from protocol.epochs.sleeper_files import is_tombstone
 from protocol.epochs.stored import StoredEpoch, read_snapshot, with_members
@@ -43,10 +47,11 @@ from protocol.shards import NO_SHARDS, Shards
 from protocol.system.failpoints import fp_store
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping
+    from collections.abc import Callable, Iterable, Iterator, Mapping
 
-    from participant.logs.inputs import InputDigests, TokenPair
+    from participant.logs.inputs import InputDigests
     from participant.machine.events import Delivery
+    from participant.snapshots.packing import EncodingLimits
     from participant.state.encoding.serializers import PickleAllowed
     from protocol.control.messages import Resume
     from protocol.epochs.manifest import ChunkRef, LocalSnapshot, Manifest, ManifestMember
@@ -55,6 +60,8 @@ if TYPE_CHECKING:
     from protocol.keys import ClusterKeys
     from protocol.ports import ObjectStore
     from protocol.shards import Stay
+
+log = logging.getLogger("cleancut.participant")
 
 
 class Sources(NamedTuple):
@@ -69,7 +76,7 @@ class Sources(NamedTuple):
     """In-flight messages, by target agent."""
     unrouted: list[Delivery]
     allowed: PickleAllowed | None
-    tokens: list[TokenPair]
+    keys: KeyTable
     renames: Mapping[str, str]
     older: Mapping[str, int]
     """Snapshots of suspended agents -> ns by which they are older than the epoch."""
@@ -123,17 +130,8 @@ def _released(
 def _shared_refs(snapshots: Iterable[LocalSnapshot]) -> Iterator[ChunkRef]:
     """The chunks that belong to no agent."""
     for snapshot in snapshots:
-        yield from snapshot.input_tokens or ()
         yield from snapshot.unrouted
         yield from (ref for channel in snapshot.incoming for ref in channel.chunks)
-
-
-def read_tokens(snapshot: LocalSnapshot, reader: ChunkReader) -> list[TokenPair]:
-    """Read the ids and digests of the keyed inputs that the snapshot's agents have received."""
-    tokens: list[TokenPair] = []
-    for ref in snapshot.input_tokens or ():
-        tokens += decode_tokens(joined(reader, (ref,)), f"input tokens of {snapshot.participant}")
-    return tokens
 
 
 def read_backlog(
@@ -168,6 +166,8 @@ class SourceReader:
         sleeps: bool,
         new_scratch: NewScratch,
         digests: InputDigests,
+        limits: EncodingLimits,
+        wall_seconds: Callable[[], int],
     ) -> None:
         self._store = store
         self._keys = keys
@@ -176,6 +176,8 @@ class SourceReader:
         self._sleeps = sleeps
         self._new_scratch = new_scratch
         self._digests = digests
+        self._limits = limits
+        self._wall_seconds = wall_seconds
 
     def with_sleepers(
         self, part: LocalSnapshot, shards: Shards, needed: Iterable[str] = ()
@@ -189,6 +191,27 @@ class SourceReader:
         more = [*filter(None, map(filed.lift, needed))] if self._sleeps else [*filed.records()]
         agents = (*(agent for agent in part.agents if not is_tombstone(agent)), *more)
         return msgspec.structs.replace(part, agents=agents), filed if self._sleeps else SleeperIndex()
+
+    def with_keys(self, part: LocalSnapshot, filed: SleeperIndex, share: Share) -> tuple[LocalSnapshot, KeyTable]:
+        """Load a share of the key table, after `with_sleepers`.
+
+        Below data format 5, replies are in the agents' records. They move to the table, and the returned snapshot has
+        the records without them.
+        """
+        loader = KeyLoader(part, share, ChunkReader(self._store), self._new_scratch, self._limits)
+        if loader.has_runs:
+            return part, loader.load()
+        records = list(part.agents)
+        if any(view.file.summary().replies for view in filed.views):
+            records += filter(None, map(filed.lift, [record.id for record in filed.records() if record.replies]))
+        with_replies = [record for record in records if record.replies and share.holds(record.id)]
+        if not (with_replies or part.input_tokens):
+            return part, KeyTable()
+        keys = loader.convert(with_replies, self._wall_seconds())
+        for error in loader.unreadable:
+            log.error("some old replies are damaged and were dropped: %s", error)
+        agents = tuple(msgspec.structs.replace(record, replies=()) for record in records)
+        return msgspec.structs.replace(part, agents=agents), keys
 
     def of_restore(self, order: Restore) -> Sources:
         """What this participant takes from the order's epoch."""
@@ -219,7 +242,7 @@ class SourceReader:
         flying: dict[str, list[Delivery]] = {}
         unrouted: list[Delivery] = []
         backlog = Backlog()
-        tokens: list[TokenPair] = []
+        keys = KeyTable()
         reader = ChunkReader(self._store).expect(_shared_refs(snapshots.values()))
         filed: dict[str, SleeperIndex] = {}
         for source, stored_snapshot in snapshots.items():
@@ -229,13 +252,12 @@ class SourceReader:
             snapshot, filed[source] = self.with_sleepers(
                 stored_snapshot, here.shards, chain(own.named, _targets(stored_snapshot, reader), turns)
             )
+            share = Share(frozenset(wanted.agents.get(source, ())), here.shards, source == self._participant, renames)
+            snapshot, their_keys = self.with_keys(snapshot, filed[source], share)
             if renames:
                 awake = tuple(msgspec.structs.replace(record, waits=None) for record in snapshot.agents)
                 snapshot = msgspec.structs.replace(snapshot, agents=awake)
             snapshots[source] = snapshot
-            read = read_tokens(snapshot, reader)
-            tokens += read
-            seen_inputs = ReceivedInputs(read, self._digests)
             heir = source in wanted.inherits
             theirs = Placed(frozenset(agent.id for agent in snapshot.agents), snapshot.shards or NO_SHARDS)
             self._refuse_foreign_pickles(source, snapshot, filed[source], here)
@@ -264,19 +286,19 @@ class SourceReader:
                         continue
                     if came_with_token(message.source, message.id):
                         # Drop a duplicate input, as the former host would have: it had arrived there before the cut.
-                        if not seen_inputs.add(message):
+                        if their_keys.digest(message.id) is not None:
                             continue
-                        tokens.append((message.id, message_digest(message, self._digests)))
+                        digest = NO_DIGEST if renames else message_digest(message, self._digests)
+                        their_keys.add(message.id, renames.get(message.target, message.target), digest)
                     if message.target in backlog:
                         backlog.add(message.target, renamed_delivery(delivery, renames)[1])
                     else:
                         flying.setdefault(message.target, []).append(delivery)
                 if heir:
                     unrouted += others
+            keys.adopt(their_keys)
         unrouted[:0] = to_new_agents
         if renames:
-            # A retried input may address the agent by its new name, so the old digests no longer apply.
-            tokens = [(message, NO_DIGEST) for message, _ in tokens]
             flying = {agent: [renamed_delivery(pending, renames) for pending in held] for agent, held in flying.items()}
             unrouted = [renamed_delivery(pending, renames) for pending in unrouted]
         stays = tuple(
@@ -284,7 +306,7 @@ class SourceReader:
             for visit in order.stays
         )
         return Sources(
-            wanted, manifest, snapshots, filed, flying, unrouted, allowed, tokens, renames, older, backlog, stays=stays
+            wanted, manifest, snapshots, filed, flying, unrouted, allowed, keys, renames, older, backlog, stays=stays
         )
 
     def of_suspended(self, order: Resume) -> Sources:
@@ -300,7 +322,9 @@ class SourceReader:
                 raise ObjectCorrupt("get", key, f"it does not name the last local snapshot of {part.participant}")
         snapshot, filed = self.with_sleepers(self.snapshot(part.snapshot), order.shards, part.need_ledger or ())
         reader = ChunkReader(self._store)
-        reader.expect((*snapshot.unrouted, *(snapshot.input_tokens or ())))
+        reader.expect(snapshot.unrouted)
+        share = Share(frozenset(order.agents), order.shards, is_own=False)
+        snapshot, keys = self.with_keys(snapshot, filed, share)
         rest = part.without(order.agents, order.shards)
         here = Placed(frozenset(order.agents), order.shards)
         self._refuse_foreign_pickles(part.participant, snapshot, filed, here)
@@ -314,7 +338,7 @@ class SourceReader:
             in_flight={},
             unrouted=_released(snapshot, reader, part.row(), rest),
             allowed=allowed,
-            tokens=read_tokens(snapshot, reader),
+            keys=keys,
             renames={},
             older={},
             backlog=read_backlog(snapshot, reader, order.shards),

@@ -25,6 +25,7 @@ from participant.runtime.base.backoff import Backoff
 from participant.runtime.base.part import Part
 from participant.runtime.base.threads import in_thread
 from participant.snapshots.capture import Capturer
+from participant.snapshots.keys.saving import SavedKeys
 from participant.snapshots.packing import EncodingLimits, join
 from protocol.epochs.digests import DIGEST_PREFIX, snapshot_key
 from protocol.epochs.packs import remember_index
@@ -45,6 +46,7 @@ if TYPE_CHECKING:
     from participant.runtime.base.clock import Clock
     from participant.runtime.base.tasks import TaskSet
     from participant.snapshots.capture import Frozen
+    from participant.snapshots.file_writer import NewScratch
     from participant.snapshots.packing import Pack
     from participant.state.fields import CutClock
     from protocol.ids import ClusterName, Epoch, ParticipantId
@@ -122,11 +124,17 @@ class EpochWriter(Part):
         clock: Clock,
         tasks: TaskSet,
         listener: EpochWriterListener,
+        new_scratch: NewScratch,
+        wall_seconds: Callable[[], int],
         ledger: Callable[[], str] = str,
         before_report: Callable[[], Awaitable[None]] | None = None,
         history: Callable[[int, Callable[[], int]], Awaitable[None]] | None = None,
     ) -> None:
         self._hosts = hosts
+        self.new_scratch = new_scratch
+        """Creates a temporary file."""
+        self.wall_seconds = wall_seconds
+        """Returns the seconds since 1970."""
         self._ledger = ledger
         """Returns the name of the current effect ledger, which local snapshots record."""
         self._before_report = before_report
@@ -179,7 +187,7 @@ class EpochWriter(Part):
             unrouted=record.unrouted,
             now=began,
             input_position=input_position,
-            input_tokens=record.inputs,
+            keys=SavedKeys(record.inputs.freeze(self.wall_seconds()), self.new_scratch),
             tracked=True,
         )
         frozen.backlog = backlog

@@ -11,13 +11,10 @@ from participant.logs.inputs import (
     CUTS_KEPT,
     MARKS_KEPT,
     OUTSIDE,
-    TOKEN_BLOCKS_MAX,
-    TOKENS_PER_BLOCK,
     InputIndex,
     InputRecord,
     JoinRecord,
     MarkRecord,
-    ReceivedInputs,
     TokensRecord,
     came_with_token,
     check_token,
@@ -29,10 +26,7 @@ from participant.logs.inputs import (
     token_hash,
     token_message_id,
 )
-from protocol.envelope import Envelope
-from protocol.epochs.contents import decode_tokens
 from protocol.errors import LimitExceeded, ObjectCorrupt, Refused
-from protocol.ids import AgentId
 from protocol.restore.ancestry import Ancestry
 
 
@@ -254,59 +248,3 @@ def test_a_membership_is_noted_for_each_incarnation():
     assert not index.joined_from(4, 1)
     assert not index.joined_from(3, 2)
     assert index_of(JoinRecord(0, 3)).joined_from(3, 2), "an older build's may be of any"
-
-
-def said(number: int, *, body: bytes = b"x") -> Envelope:
-    """An input that came with a token."""
-    return Envelope(token_message_id(number.to_bytes(16, "big")), OUTSIDE, AgentId("x/y"), "order", 1, body)
-
-
-def test_seen_inputs_come_in_blocks_whose_bytes_stay_once_they_are_full():
-    had = ReceivedInputs((number.to_bytes(16, "big"), b"d" * 16) for number in range(TOKENS_PER_BLOCK + 3))
-    first = had.blocks()
-    assert [len(msgspec.msgpack.decode(block)) for block in first] == [TOKENS_PER_BLOCK, 3]
-    assert had.add(said(9_999))
-    second = had.blocks()
-    assert second[0] is first[0]
-    assert second[1] != first[1]
-    assert ReceivedInputs().blocks() == ()
-
-
-def test_seen_inputs_are_known_again_from_what_an_epoch_holds_of_them():
-    had = ReceivedInputs()
-    assert had.add(said(1))
-    assert had.add(said(2))
-    assert not had.add(said(1)), "also where it comes from another participant"
-    assert not had.add(said(1, body=b"other"))
-    again = ReceivedInputs(decode_tokens(had.blocks()[0], "tokens"))
-    assert again.digest(said(1).id) == input_digest("x/y", "order", 1, b"x")
-    assert again.digest(said(2).id) is not None
-    assert again.digest(said(3).id) is None
-    assert again.blocks() == had.blocks()
-
-
-def test_seen_inputs_are_known_from_an_older_build_s_epoch_which_has_hashes_of_tokens():
-    hashed = b"\x01" * 16
-    had = ReceivedInputs([(hashed, b"d" * 16)])
-    assert had.digest(token_message_id(hashed)) == b"d" * 16
-
-
-def test_the_oldest_seen_inputs_are_forgotten_and_no_more_is_held_than_an_epoch_holds():
-    had = ReceivedInputs()
-    kept = TOKENS_PER_BLOCK * TOKEN_BLOCKS_MAX
-    for number in range(kept + TOKENS_PER_BLOCK):
-        assert had.add(said(number))
-    assert len(had) == kept
-    assert len(had.blocks()) == TOKEN_BLOCKS_MAX
-    assert had.digest(said(TOKENS_PER_BLOCK - 1).id) is None
-    assert had.digest(said(TOKENS_PER_BLOCK).id) is not None
-    assert had.add(said(0)), "forgotten: it is a first one"
-    assert had.add(said(999_999))
-    assert len(ReceivedInputs(pair for block in had.blocks() for pair in decode_tokens(block, "tokens"))) == len(had)
-
-
-def test_the_inputs_of_agents_that_come_do_not_push_out_the_newest_ones_here():
-    pairs = [(token_message_id(number.to_bytes(4) * 4), b"digest") for number in range(80_000)]
-    had = ReceivedInputs(pairs[:40_000])
-    had.merge(pairs[40_000:])
-    assert all(had.digest(message) for message, _ in (*pairs[25_000:40_000], *pairs[65_000:]))

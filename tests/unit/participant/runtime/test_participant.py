@@ -110,6 +110,7 @@ def test_each_setting_reaches_the_configuration() -> None:
         "idle_after": 11,
         "own_checkpoints": 12_000,
         "expire_keys": True,
+        "keep_tokens": 60,
         "log": "postgresql://db:5432/shop",
     }
     assert {*given, "secret", "database"} == set(SETTINGS)

@@ -1,0 +1,84 @@
+"""Decides which rows of a key table have expired.
+
+A row is always kept for the configured lifetime. With the setting ``keep_tokens``, that is the only rule. By default,
+older rows also stay while they are among the newest `OLD_KEYS_KEPT` of the participant, or hold one of the newest
+`REPLIES_MAX` replies of their agent. Released versions kept keys and replies by count, and programs may rely on that.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from typing import TYPE_CHECKING, Final
+
+from participant.snapshots.keys.runs import ROWS_PER_STEP
+from protocol.limits import OLD_KEYS_KEPT, REPLIES_BYTES_MAX, REPLIES_MAX
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Generator, Iterator, Sequence
+
+    from participant.snapshots.keys.runs import Run
+    from protocol.epochs.key_runs import Row
+
+_REPLIES_MIN: Final = 16
+"""An agent keeps this many replies regardless of their size."""
+_REPLY_BUDGET: Final = 2 * REPLIES_BYTES_MAX
+"""Suffices for both the count and the byte limit, since `_weight` charges each reply by the stricter one."""
+
+
+def by_age(cutoff: int) -> Callable[[Row], bool]:
+    """Return the rule that keeps the rows written at or after `cutoff`, in seconds since 1970."""
+    return lambda row: row.at >= cutoff
+
+
+def by_age_and_count(runs: Sequence[Run], cutoff: int) -> Generator[None, None, Callable[[Row], bool]]:
+    """Compute the default rule. Yields after each small step."""
+    keys_by_time: Counter[int] = Counter()
+    # There may be millions of agents, so first find the hash buckets in which one can be over its budget.
+    buckets: Counter[bytes] = Counter()
+    for row in _older(runs, cutoff):
+        if row is None:
+            yield
+            continue
+        keys_by_time[row.at] += 1
+        if row.size:
+            buckets[row.owner[-2:]] += _weight(row)
+
+    replies_by_time: defaultdict[bytes, Counter[int]] = defaultdict(Counter)
+    for row in _older(runs, cutoff):
+        if row is None:
+            yield
+        elif row.size and buckets[row.owner[-2:]] > _REPLY_BUDGET:
+            replies_by_time[row.owner][row.at] += _weight(row)
+
+    key_cutoff = _reached_at(keys_by_time, OLD_KEYS_KEPT)
+    reply_cutoffs = {owner: _reached_at(weights, _REPLY_BUDGET) for owner, weights in replies_by_time.items()}
+
+    def keeps(row: Row) -> bool:
+        """Whether a row stays. Removes the reply from a row that stays only for its key."""
+        if row.at < reply_cutoffs.get(row.owner, 0):
+            row.size = 0
+        return bool(row.size) or row.at >= key_cutoff
+
+    return keeps
+
+
+def _older(runs: Sequence[Run], cutoff: int) -> Iterator[Row | None]:
+    for run in runs:
+        for number, row in enumerate(run.rows() if run.oldest < cutoff else (), 1):
+            if row.at < cutoff:
+                yield row
+            if number % ROWS_PER_STEP == 0:
+                yield None
+
+
+def _weight(row: Row) -> int:
+    return min(max(row.size, REPLIES_BYTES_MAX // REPLIES_MAX), REPLIES_BYTES_MAX // _REPLIES_MIN)
+
+
+def _reached_at(amounts: Counter[int], budget: int) -> int:
+    """Return the time at which the amounts, summed from the newest, reach the budget; 0 if they never do."""
+    for at in sorted(amounts, reverse=True):
+        budget -= amounts[at]
+        if budget <= 0:
+            return at
+    return 0

@@ -1,0 +1,248 @@
+"""The idempotency keys that a participant's agents have received, and their replies to external calls.
+
+The table is part of the participant's state, like the agents: each epoch stores it, the turn log replays its changes, a
+rollback restores it, and a handover gives each agent's rows to the next host. So it needs no write or sync of its own.
+
+It is a log-structured merge tree. Changes collect in a `Batch` in memory, which the next epoch turns into a sorted
+`Run` on disk. Each is one *segment* of the table, and the newest segment with a row for an input decides. `compaction`
+merges runs, `retention` expires rows, `saving` writes the table into an epoch, and `loading` reads it back.
+
+An *owner* is the hash by which a row names its agent.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from participant.snapshots.keys.runs import Batch, Run
+from protocol.calls import encode
+from protocol.epochs.key_runs import (
+    DEPARTED_OWNER,
+    KEY_BIT,
+    NO_DIGEST,
+    UNKNOWN_OWNER,
+    decode_block,
+    owner_of,
+    owners_in,
+)
+from protocol.shards import NO_SHARDS
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Sequence
+
+    from participant.snapshots.keys.runs import ReplyLocation
+    from protocol.epochs.manifest import ChunkRef
+    from protocol.shards import Shards
+
+BATCH_KEYS_MAX: Final = 8_192
+"""A batch is sorted in one step, which must be short."""
+
+
+class Segment:
+    """A batch or run, and the deletions that compaction has yet to apply.
+
+    Attributes:
+        data: Its rows.
+        forgotten: Owners whose replies in older segments are deleted.
+        departed: Shards whose replies in this segment are out of date, because they have moved to another host.
+    """
+
+    def __init__(self, data: Batch | Run, forgotten: Iterable[bytes] = (), departed: Shards = NO_SHARDS) -> None:
+        self.data = data
+        self.forgotten = set(forgotten)
+        self.departed = departed
+        self.has_departed = owners_in(departed)
+        self.refs: tuple[ChunkRef, ...] = ()
+        """Its chunks in the newest committed epoch. Empty if no epoch has stored it yet."""
+        self.record = b""
+        """`refs`, encoded. Cached so that an unchanged segment costs an epoch nothing."""
+
+    @property
+    def run(self) -> Run:
+        """`data`, which must be a run."""
+        assert isinstance(self.data, Run), "an epoch has built it"
+        return self.data
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether the table would be the same without it."""
+        return not (self.data.count or self.data.has_replies or self.forgotten)
+
+
+class KeyCut(NamedTuple):
+    """The table at the moment when the state machine decided to cut."""
+
+    table: KeyTable
+    segments: tuple[Segment, ...]
+
+    def freeze(self, now: int) -> tuple[Segment, ...]:
+        """Complete the cut when the agents are frozen. `now` is in seconds since 1970."""
+        self.table.close_cut()
+        for segment in self.segments:
+            if isinstance(segment.data, Batch) and not segment.data.at:
+                segment.data.at = max(1, now)
+        return tuple(segment for segment in self.segments if not segment.is_empty)
+
+
+class KeyTable:
+    """One participant's table. Lookups read local temporary files, and raise `StoreError` if that fails."""
+
+    def __init__(self, segments: Iterable[Segment] = ()) -> None:
+        self.segments = list(segments)
+        """Oldest first. The last one receives new keys."""
+        self._open_cuts: deque[tuple[Batch, set[bytes]]] = deque()
+        self._absent = b""
+        """The last id that was not found. Each new input is looked up several times in a row."""
+        self._start_batch()
+
+    @property
+    def count(self) -> int:
+        """The number of rows. An input may have several until they are merged."""
+        return sum(segment.data.count for segment in self.segments)
+
+    # --- keys ---------------------------------------------------------------------------------------------------------
+
+    def digest(self, message: bytes) -> bytes | None:
+        """Return a received input's digest, `NO_DIGEST` if that is unknown, or None if it was not received."""
+        if message == self._absent or not _has_key(message):
+            return None
+        for segment in reversed(self.segments):
+            for row in segment.data.keys(message):
+                return row.digest
+        self._absent = message
+        return None
+
+    def add(self, message: bytes, agent: str, digest: bytes) -> None:
+        """Record that a local agent has received an input."""
+        if len(self._batch.received) >= BATCH_KEYS_MAX:
+            self._start_batch()
+        self._batch.received[message] = owner_of(agent) + digest
+        self._absent = b""
+
+    def owner(self, message: bytes) -> bytes | None:
+        """Return the owner of an input that a local agent has received, which may be `UNKNOWN_OWNER`; else None."""
+        owner = None
+        for segment in reversed(self.segments):
+            for row in segment.data.keys(message):
+                if row.owner == UNKNOWN_OWNER:
+                    owner = row.owner
+                elif row.owner != DEPARTED_OWNER and not segment.has_departed(row.owner):
+                    return row.owner
+        return owner
+
+    # --- replies ------------------------------------------------------------------------------------------------------
+
+    def reply(self, message: bytes, owner: bytes) -> ReplyLocation | None:
+        """Return where an agent's reply to a call is, or None if there is none."""
+        for segment in reversed(self.segments):
+            has_row, location = segment.data.reply(message, owner)
+            if has_row and not (segment.departed and segment.has_departed(owner)):
+                return location
+            if owner in segment.forgotten:
+                break
+        return None
+
+    def recent_calls(self, agent: str) -> list[bytes]:
+        """Return the ids of an agent's calls whose replies are still in memory. Some may have been removed."""
+        messages: list[bytes] = []
+        name = encode(agent)
+        for segment in self.segments:
+            if isinstance(segment.data, Batch):
+                messages += segment.data.replies.get(owner_of(agent), ())
+            elif segment.data.count < BATCH_KEYS_MAX:  # larger runs are old
+                for block in segment.data.blocks:
+                    replies = decode_block(block.data, "memory") if block.data and name in block.data else ()
+                    messages += (reply.request for replier, reply in replies if replier == agent)
+        return messages
+
+    def set_reply(self, message: bytes, agent: str, reply: bytes) -> None:
+        """Keep an encoded `Answer`. The key's lifetime restarts, so that a late reply is kept for the full time."""
+        batch, _ = self._for_agents()
+        batch.set_reply(owner_of(agent), message, self.digest(message) or NO_DIGEST, agent, reply)
+
+    def remove_reply(self, message: bytes, agent: str) -> None:
+        """Delete a reply. The key stays."""
+        batch, _ = self._for_agents()
+        owner = owner_of(agent)
+        unsaved = batch.replies.get(owner, {})
+        if _has_key(message) or unsaved.pop(message, None) is None:
+            self.set_reply(message, agent, b"")
+        elif not unsaved:
+            del batch.replies[owner]  # a call without a key usually leaves no trace
+
+    def forget(self, agent: str) -> None:
+        """Delete all replies of an agent. Its keys stay, so that a late duplicate does not create it again."""
+        batch, forgotten = self._for_agents()
+        owner = owner_of(agent)
+        batch.replies.pop(owner, None)
+        if any(segment.data.has_replies and segment.data is not batch for segment in self.segments):
+            forgotten.add(owner)
+
+    # --- handovers ----------------------------------------------------------------------------------------------------
+
+    def adopt(self, arrived: KeyTable) -> None:
+        """Add the rows of agents that have moved here."""
+        if segments := [segment for segment in arrived.segments if not segment.is_empty]:
+            self.segments += segments
+            self._absent = b""
+            self._start_batch()
+
+    def release(self, shards: Shards) -> None:
+        """Record that shards have left. Their keys are still recognized here, but only their next host replies."""
+        for number, old in enumerate(self.segments):
+            # Create a new segment, because an open epoch may still have to store the old one.
+            self.segments[number] = new = Segment(old.data, (), old.departed | shards)
+            new.forgotten = old.forgotten
+        self._start_batch()
+
+    # --- epochs and compaction ----------------------------------------------------------------------------------------
+
+    def cut(self) -> KeyCut:
+        """Exclude later keys from an epoch. The driver must call `KeyCut.freeze` for each cut, in order."""
+        cut = KeyCut(self, tuple(self.segments))
+        self._open_cuts.append((self._batch, self.segments[-1].forgotten))
+        self._start_batch()
+        return cut
+
+    def close_cut(self) -> None:
+        """Exclude later replies from the oldest open cut, too."""
+        self._open_cuts.popleft()
+        if not self._open_cuts:
+            self.segments[:-1] = [segment for segment in self.segments[:-1] if not segment.is_empty]
+
+    def settle(self) -> list[Segment]:
+        """Free the batches that epochs have turned into runs. Return the segments older than any remaining batch."""
+        runs = []
+        for segment in self.segments:
+            if isinstance(segment.data, Batch):
+                if segment.data.run is None:
+                    break
+                segment.data = segment.data.run
+                self._absent = b""
+            runs.append(segment)
+        return runs
+
+    def replace(self, old: Sequence[Segment], new: Segment) -> bool:
+        """Replace adjacent segments by their compacted form. Return False if they have changed meanwhile."""
+        if any(segment not in self.segments for segment in old):
+            return False
+        start = self.segments.index(old[0])
+        self.segments[start : start + len(old)] = [] if new.is_empty else [new]
+        return True
+
+    def _for_agents(self) -> tuple[Batch, set[bytes]]:
+        """Return the batch and the `Segment.forgotten` for changes that agents make.
+
+        The machine adds keys while it handles an event, but agents act while the driver executes the resulting effects.
+        A reply made by an effect that precedes the cut's own effect therefore still belongs to that cut.
+        """
+        return self._open_cuts[0] if self._open_cuts else (self._batch, self.segments[-1].forgotten)
+
+    def _start_batch(self) -> None:
+        self._batch = Batch()
+        self.segments.append(Segment(self._batch))
+
+
+def _has_key(message: bytes) -> bool:
+    return bool(message and message[0] & KEY_BIT)
