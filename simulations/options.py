@@ -72,6 +72,7 @@ OPT_IN_WORKLOADS: Final = (
     "backlog",
     "waiters",
     "tasks",
+    "keys",
     "undo",
     "left-out",
     "routine",

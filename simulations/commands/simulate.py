@@ -62,6 +62,7 @@ def simulate() -> None:
             "backlog",
             "waiters",
             "tasks",
+            "keys",
             "undo",
             "left-out",
             "routine",

@@ -77,6 +77,7 @@ class SeedRange(click.ParamType[range]):
             "backlog",
             "waiters",
             "tasks",
+            "keys",
             "undo",
             "left-out",
             "routine",

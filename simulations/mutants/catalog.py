@@ -40,6 +40,7 @@ from simulations.mutants.execution import waiting as at_waiting
 from simulations.mutants.hosting import busy as at_busy
 from simulations.mutants.hosting import drain as at_drain
 from simulations.mutants.hosting import handovers as at_handovers
+from simulations.mutants.hosting import keys as at_keys
 from simulations.mutants.hosting import mixed_versions as at_versions
 from simulations.mutants.hosting import placement as at_elsewhere
 from simulations.mutants.hosting import shards as at_shards
@@ -1237,6 +1238,21 @@ MUTANTS: Final[dict[str, Mutant]] = {
     ),
     "circle-unseen": Mutant(what="a cycle of calls is not detected", patch=at_calls.circle_unseen, **_CALLS),
     "reply-early": Mutant(what="a reply is sent before its turn is durable", patch=at_calls.reply_early, **_CALLS),
+    "keys-stay-behind": Mutant(
+        what="agents arrive without their idempotency keys",
+        patch=at_keys.keys_stay_behind,
+        blind=False,
+        workload="keys",
+    ),
+    "keys-expire-early": Mutant(
+        what="idempotency keys expire before their lifetime ends",
+        patch=at_keys.keys_expire_early,
+        blind=False,
+        workload="keys",
+    ),
+    "merge-loses-run": Mutant(
+        what="merging idempotency keys skips a run", patch=at_keys.merge_loses_run, blind=False, workload="keys"
+    ),
     "replies-not-restored": Mutant(
         what="a rollback does not restore replies", patch=at_calls.replies_not_restored, **_CALLS
     ),

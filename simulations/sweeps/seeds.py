@@ -18,6 +18,7 @@ from simulations.faults.backlog import generate_backlog
 from simulations.faults.blocked_loops import add_blocked_loop
 from simulations.faults.database_mode import generate_database_mode
 from simulations.faults.fleet import generate_fleet
+from simulations.faults.keys import generate_keys
 from simulations.faults.left_out import generate_left_out
 from simulations.faults.limited import generate_limited
 from simulations.faults.mixed import generate_mixed
@@ -56,6 +57,7 @@ _DRAWS: Final[dict[str, Callable[[int], Run]]] = {
     "rota": generate_rota,
     "limits": generate_limited,
     "backlog": generate_backlog,
+    "keys": generate_keys,
     "waiters": generate_waiters,
     "tasks": generate_tasks,
     "undo": generate_undo,

@@ -16,6 +16,7 @@ from simulations.workloads.failing import Failing
 from simulations.workloads.growth import Growth
 from simulations.workloads.guests import Guests
 from simulations.workloads.hot_spot import HotSpot
+from simulations.workloads.keys import Keys
 from simulations.workloads.left_out import LeavingOut
 from simulations.workloads.limited import Limited
 from simulations.workloads.mixed.workload import Mixed
@@ -80,6 +81,7 @@ _KINDS: Final[dict[str, type[Workload]]] = {
     "rota": Rota,
     "limits": Limited,
     "backlog": Bursts,
+    "keys": Keys,
     "waiters": Waiters,
     "tasks": Tasks,
     "undo": Undoing,

@@ -444,6 +444,7 @@ class Wiring(ABC):
         self.key_upkeep = KeyUpkeep(
             lambda: self.machine.inputs,
             store=resources.store,
+            clock=self.clock,
             tasks=self.tasks,
             epoch_writer=self.epoch_writer,
             keep_seconds=config.keep_tokens,

@@ -20,6 +20,7 @@ from protocol.limits import KEYS_KEPT_SECONDS, REPLY_CACHE_BYTES
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator
 
+    from participant.runtime.base.clock import Clock
     from participant.runtime.base.tasks import TaskSet
     from participant.runtime.persistence.epochs.writer import EpochWriter
     from participant.snapshots.keys.compaction import Compactor, Steps
@@ -41,6 +42,7 @@ class KeyUpkeep(Part):
     Args:
         table: Returns the current table, which a rollback replaces.
         store: The cluster's store.
+        clock: The driver's monotonic clock.
         tasks: Runs the background work.
         epoch_writer: Provides time slices, temporary files, the time of day, and the list of damaged packs.
         keep_seconds: The setting ``keep_tokens``.
@@ -51,12 +53,16 @@ class KeyUpkeep(Part):
         table: Callable[[], KeyTable],
         *,
         store: ObjectStore,
+        clock: Clock,
         tasks: TaskSet,
         epoch_writer: EpochWriter,
         keep_seconds: float | None,
     ) -> None:
         self._table = table
         self._store = store
+        self._clock = clock
+        self._started: float | None = None
+        """The time of day at the monotonic clock's zero, in seconds since 1970."""
         self._tasks = tasks
         self._writer = epoch_writer
         self._keep_seconds = keep_seconds
@@ -157,14 +163,22 @@ class KeyUpkeep(Part):
                     break
         self._cache.clear()
 
+    def _now(self) -> float:
+        """Return the time of day, ignoring forward steps of the clock, which could expire every key at once."""
+        wall = self._writer.wall_seconds()
+        elapsed = self._clock.now() / 1e9
+        if self._started is None:
+            self._started = wall - elapsed
+        return min(wall, self._started + elapsed)
+
     def _has_expired(self, runs: list[Segment]) -> bool:
-        now = self._writer.wall_seconds()
+        now = self._now()
         cutoff = self._cutoff()
         return now >= self._next_expiry and any(segment.run.count and segment.run.oldest < cutoff for segment in runs)
 
     def _cutoff(self) -> int:
         # Timestamps are rounded down, and a row expires only if it is strictly older, so none expires early.
-        return int(self._writer.wall_seconds() - self._lifetime)
+        return int(self._now() - self._lifetime)
 
     def _has_deletions(self, table: KeyTable) -> bool:
         is_affordable = self._sweep_debt < _SWEPT_PER_EPOCH
@@ -213,7 +227,7 @@ class KeyUpkeep(Part):
                 keeps = await self._writer.in_slices(steps)
             else:
                 keeps = retention.by_age(self._cutoff())
-            self._next_expiry = self._writer.wall_seconds() + self._lifetime / _SWEEPS_PER_LIFETIME
+            self._next_expiry = self._now() + self._lifetime / _SWEEPS_PER_LIFETIME
         self._sweep_debt += max(table.count, _SWEPT_PER_EPOCH // 8)
         await self._run(self._compactor(table).sweep(runs, keeps))
 

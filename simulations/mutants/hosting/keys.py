@@ -1,0 +1,29 @@
+"""Mutants of the table of idempotency keys. The `keys` workload catches them."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from participant.runtime.persistence.epochs.key_upkeep import KeyUpkeep
+from participant.snapshots.keys import compaction
+from participant.snapshots.keys.table import KeyTable
+
+if TYPE_CHECKING:
+    from simulations.world.patcher import Patcher
+
+
+def keys_stay_behind(patcher: Patcher) -> None:
+    """Agents arrive without their keys."""
+    patcher.method(KeyTable, "adopt", lambda _: lambda _self, _arrived: None)
+
+
+def keys_expire_early(patcher: Patcher) -> None:
+    """Keys expire three seconds before the end of their lifetime."""
+    patcher.method(KeyUpkeep, "_cutoff", lambda cutoff: lambda self: cutoff(self) + 3)
+
+
+def merge_loses_run(patcher: Patcher) -> None:
+    """A merge skips its second run."""
+    patcher.method(
+        compaction._Scan, "_rows_of", lambda rows: lambda self, index: iter(()) if index == 1 else rows(self, index)
+    )
