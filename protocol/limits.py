@@ -370,8 +370,9 @@ EFFECTS_MAX: Final = 1_000_000
 """
 EFFECTS_RECENT: Final = 1_000
 """At this many in-memory entries, a local effect ledger archives the finished ones. Startup reads only the rest."""
-EFFECTS_RECENT_BYTES: Final = 32 * MIB
-"""The same, by the size of its log."""
+EFFECTS_RECENT_BYTES: Final = 2 * MIB
+"""The same, by the size of its log. Archiving copies a batch several times, and the allocator keeps that memory for
+each thread that has done so."""
 UNDONE_LOADED_MAX: Final = 10_000
 """If an archive has more entries of undone turns, each is read only when a turn may need it."""
 UNDONE_LOADED_BYTES_MAX: Final = 32 * MIB

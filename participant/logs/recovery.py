@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 
+from participant.logs.compression import decompressed, stored_run
 from participant.logs.parts import PartName, RecordRun
 from participant.logs.segment import (
     Batch,
@@ -43,7 +44,7 @@ _NUMBERS: Final = struct.Struct(">QQ")
 _NO_RUNS: Final = (msgspec.msgpack.encode(None),) * len(PartName)
 
 _Item = tuple[int, int, int, bytes] | None
-"""Number of the first record, how many there are, the checksum, and the records."""
+"""Number of the first record, how many there are, the checksum, and the records, which may be compressed."""
 _encode: Final = msgspec.msgpack.Encoder().encode
 _decode: Final = msgspec.msgpack.Decoder(tuple[_Item, _Item, _Item]).decode
 _split: Final = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
@@ -78,8 +79,9 @@ class Contents(NamedTuple):
 def encode_runs(runs: Mapping[PartName, RecordRun]) -> list[bytes]:
     """The items of a batch."""
     items = [*_NO_RUNS]
-    for part, (first, count, data, _) in runs.items():
-        items[part] = _encode((first, count, _checksum(first, count, data), data))
+    for part, run in runs.items():
+        data = stored_run(part, run)
+        items[part] = _encode((run.first, run.records_count, _checksum(run.first, run.records_count, data), data))
     return items
 
 
@@ -185,7 +187,10 @@ def contents_of(data: bytes, segment: Segment, size: int | None, following: Segm
             contents.damage.update(dict.fromkeys(bad, error))
         for runs, item in zip(contents.runs, items, strict=True):
             if item is not None and (not batch.damaged or _is_intact(*item)):
-                runs.append(RecordRun(item[0], item[1], item[3]))
+                try:
+                    runs.append(RecordRun(item[0], item[1], decompressed(item[3])))
+                except ValueError as reason:
+                    raise CorruptLog(where, _offset(data, batch.body), str(reason)) from None
     return contents
 
 

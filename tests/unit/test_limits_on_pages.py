@@ -9,7 +9,7 @@ from coordinator.policy import PolicySettings
 from coordinator.runtime.participants.inputs import WAITING_BYTES_MAX, WAITING_MAX
 from participant.agents.context import OUTPUTS_MAX, SENDS_MAX
 from participant.agents.failures.deaths import CRASHED, KILLED, UNKNOWN
-from participant.logs.inputs import MARKS_KEPT, TOKEN_BLOCKS_MAX, TOKENS_KEPT, TOKENS_PER_BLOCK
+from participant.logs.inputs import MARKS_KEPT, TOKENS_KEPT
 from protocol import limits
 from protocol.limits import MIB, TOKEN_CHARS_MAX
 
@@ -64,10 +64,9 @@ NAMED = [
     ("reference/input.md", f"{limits.INPUT_LOG_BYTES_MAX // MIB} MiB of input"),
     ("reference/input.md", f"up to {WAITING_MAX:,} inputs with {WAITING_BYTES_MAX // MIB} MiB"),
     ("reference/input.md", f"up to {TOKEN_CHARS_MAX} characters"),
-    (
-        "reference/input.md",
-        f"the newest {TOKENS_KEPT:,} that it took, and each epoch {TOKENS_PER_BLOCK * TOKEN_BLOCKS_MAX:,}",
-    ),
+    ("reference/input.md", f"the newest {TOKENS_KEPT:,} tokens that it has forwarded"),
+    ("reference/input.md", f"kept for **{limits.KEYS_KEPT_SECONDS // 86_400} days**"),
+    ("reference/input.md", f"newest {limits.REPLIES_MAX:,} replies, up to {limits.REPLIES_BYTES_MAX // MIB} MiB"),
     ("reference/recovery.md", f"`takeover_after`, {POLICY.takeover_after_ns // SECOND} s"),
     ("reference/recovery.md", f"`max_rollbacks` ({POLICY.max_rollbacks})"),
     ("reference/recovery.md", f"`rollback_window` ({POLICY.rollback_window_ns // SECOND // 60} min)"),

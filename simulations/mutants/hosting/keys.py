@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from participant.runtime.persistence.epochs.key_upkeep import KeyUpkeep
-from participant.snapshots.keys import compaction
+from participant.snapshots.keys.compaction import _Scan
 from participant.snapshots.keys.table import KeyTable
 
 if TYPE_CHECKING:
@@ -24,6 +24,4 @@ def keys_expire_early(patcher: Patcher) -> None:
 
 def merge_loses_run(patcher: Patcher) -> None:
     """A merge skips its second run."""
-    patcher.method(
-        compaction._Scan, "_rows_of", lambda rows: lambda self, index: iter(()) if index == 1 else rows(self, index)
-    )
+    patcher.method(_Scan, "_rows_of", lambda rows: lambda self, index: iter(()) if index == 1 else rows(self, index))

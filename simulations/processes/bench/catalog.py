@@ -15,6 +15,7 @@ NAMES: Final = (
     *("call-http", "call-folder", "call-postgres", "solo-start", "load", "syncs", "bucket", "sleepers", "workspace"),
     *("backlog", "one-url", "turn-path", "path-overhead", "latency-in-epoch"),
     *("capture-stall", "capture-memory", "incremental", "idle-epoch", "epoch-bulk"),
+    "age",
     *("kill-to-work", "recover-all", "recover-one"),
 )
 PEERS_OF: Final = {

@@ -58,6 +58,8 @@ if TYPE_CHECKING:
 SEGMENT_BYTES: Final = LOG_SEGMENT_BYTES
 _DRAFT: Final = ".draft"
 """File name suffix of a rewritten segment until it replaces the original."""
+_COPIED_TURN_BYTES_MAX: Final = 256 * KIB
+"""Dropping effects does not rewrite a segment that has more live turn records than this."""
 _RESCANS_MAX: Final = 100
 """Maximum number of times that a reader retries because the writer replaced a segment."""
 
@@ -370,9 +372,13 @@ class LogFiles:
         """Whether the newest segment takes these records."""
         if self._writes_as is None or self._writes_as != self._life or True in [run.anew for run in runs.values()]:
             return False
-        inputs = self._ends[PartName.INPUTS].offset - self._segments[-1].header.marks[PartName.INPUTS].offset
+        inputs, turns, effects = self._ends
+        first_input, first_turn, first_effect = self._segments[-1].header.marks
         size = (self._written[-1] if self._written else self._end).size
-        return size < self._segment_bytes and inputs < self._input_bytes
+        # Readers hold a segment in memory, so its records must also fit when they are decompressed.
+        plain_size = turns.offset - first_turn.offset + effects.offset - first_effect.offset
+        limit = self._segment_bytes
+        return size < limit and plain_size < limit and inputs.offset - first_input.offset < self._input_bytes
 
     @staticmethod
     def _before_append() -> None:
@@ -489,6 +495,8 @@ class LogFiles:
             self._remove_leftovers()
             damage = None
             for spans in self._compaction_groups(sealed, starts):
+                if part is PartName.EFFECTS and any(self._has_many_turns(span, starts) for span in spans):
+                    continue  # The next epoch drops these turns and compacts the segment, so do not copy them now.
                 try:
                     self._compact(spans, starts)
                 except CorruptLog as error:
@@ -496,6 +504,11 @@ class LogFiles:
             self._remove_leftovers()
             if damage is not None:
                 raise damage
+
+    @staticmethod
+    def _has_many_turns(span: _Span, starts: list[int]) -> bool:
+        is_retained = span.segment.header.ordinal >= starts[PartName.TURNS]
+        return is_retained and span.size(PartName.TURNS) > _COPIED_TURN_BYTES_MAX
 
     def _remove_leftovers(self) -> None:
         if self._leftovers:

@@ -23,6 +23,7 @@ from blake3 import blake3
 from participant.agents.replay.history import is_dormant
 from participant.effects.entries import Entry, Kind, State
 from participant.effects.ledger import RetentionClass
+from participant.logs.compression import compressed, decompressed
 from protocol.errors import ObjectCorrupt, Unreachable
 from protocol.system.fsync import sync
 
@@ -271,7 +272,7 @@ class Archive:
             for closed_after, crc, data in rows:
                 if not isinstance(data, bytes) or zlib.crc32(data) != crc:
                     raise self._damaged("checksum mismatch in an entry")
-                entry = _decode(data)
+                entry = _decode(decompressed(data))
                 if closed_after == -1:
                     entry.closed_after = -1
                 yield entry
@@ -302,7 +303,7 @@ def _call(agent: str, call: Entry | StepRequest) -> int:
 
 
 def _row(entry: Entry, lasts: RetentionClass) -> tuple[Any, ...]:
-    data = msgspec.msgpack.encode(entry)
+    data = compressed(msgspec.msgpack.encode(entry))
     agent = entry.assignments[-1].agent
     is_step = entry.kind is Kind.STEP and entry.state is not State.RELEASED
     call = _call(agent, entry) if not entry.key and entry.state in {State.DONE, State.FAILED} else None

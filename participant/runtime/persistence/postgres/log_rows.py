@@ -6,6 +6,7 @@ import zlib
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
+from participant.logs.compression import decompressed, stored_run
 from participant.logs.parts import Extent, PartName
 from participant.logs.segment import Batch, CorruptLog, array_header
 from protocol.limits import MIB
@@ -89,7 +90,7 @@ class LogRows:
                     raise CorruptLog(self.where, 0, f"checksum mismatch in the log's {part} from record {first}")
                 count = last - first + 1
                 after = last
-                yield Batch(first, count, 0, memoryview(array_header(count) + data))
+                yield Batch(first, count, 0, memoryview(array_header(count) + decompressed(data)))
 
     def write(self, runs: Mapping[PartName, RecordRun], *, sync: bool) -> None:
         """See `LogBackend.write`. What outlives this process is in the database, so each write is durable."""
@@ -99,7 +100,7 @@ class LogRows:
         changes: list[str] = []
         values: dict[str, Any] = {}
         steps = None if self.carry_steps is None else runs.get(PartName.EFFECTS)
-        runs = {part: run for part, run in runs.items() if run is not steps}
+        runs = {part: run._replace(data=stored_run(part, run)) for part, run in runs.items() if run is not steps}
         for part, run in runs.items():
             changes += [
                 template.format(part=int(part)) for template in ((_DELETE, _INSERT) if run.anew else (_INSERT,))

@@ -1,18 +1,17 @@
 """Makes COUNT calls whose step returns 20 kB of text, which is also the reply. Arguments: FOLDER COUNT.
 
-Prints the bytes that it has passed to write calls, and by how many bytes its peak memory has grown.
+Prints the bytes that it has passed to write calls, and its peak memory in bytes.
 """
 
 import asyncio
 import random
 import string
 import sys
-from pathlib import Path
 
 from participant import Agent, Context, Participant, handler
 
 from .counter import Add
-from .orders import say
+from .orders import process_figure, say
 
 RESULT_BYTES = 20_000
 CLIENTS = 20
@@ -24,7 +23,7 @@ _WORDS = _random.choices(_VOCABULARY, [1 / rank for rank in range(1, 5_001)], k=
 
 async def write_text() -> str:
     """Stand in for a model request."""
-    return " ".join(_random.choices(_WORDS, k=RESULT_BYTES // 4))[:RESULT_BYTES]
+    return " ".join(_random.choices(_WORDS, k=RESULT_BYTES // 5))[:RESULT_BYTES]
 
 
 class Writer(Agent, kind="writer"):
@@ -34,11 +33,6 @@ class Writer(Agent, kind="writer"):
     async def on_add(self, ctx: Context, _: Add) -> str:
         """Reply with the step's result."""
         return await ctx.step(write_text)
-
-
-def process_figure(file: str, name: str) -> int:
-    """Read a number from one of Linux's files about this process."""
-    return int(Path("/proc/self", file).read_text(encoding="utf-8").partition(f"{name}:")[2].split()[0])
 
 
 async def main(folder: str, count: int) -> None:
@@ -51,10 +45,9 @@ async def main(folder: str, count: int) -> None:
 
         await host.call("writer/0", Add(0), timeout=None)
         written = process_figure("io", "wchar")
-        peak_kb = process_figure("status", "VmHWM")
         await asyncio.gather(*map(client, range(CLIENTS)))
         await host.leave(timeout=600)
-    say(f"{process_figure('io', 'wchar') - written} {1024 * (process_figure('status', 'VmHWM') - peak_kb)}")
+    say(f"{process_figure('io', 'wchar') - written} {1024 * process_figure('status', 'VmHWM')}")
 
 
 if __name__ == "__main__":

@@ -12,6 +12,7 @@ import time
 from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
+from pathlib import Path
 
 counts: dict[str, int] = {}
 """The last reply for each key."""
@@ -40,6 +41,11 @@ class Measurement:
     def answer(self) -> None:
         """Print the timings as JSON."""
         say(json.dumps({"took": self._took, "seconds": time.perf_counter() - self._began}))
+
+
+def process_figure(file: str, name: str) -> int:
+    """Read a number from one of Linux's files about this process."""
+    return int(Path("/proc/self", file).read_text(encoding="utf-8").partition(f"{name}:")[2].split()[0])
 
 
 def say(line: str) -> None:

@@ -1,0 +1,174 @@
+"""Idempotency keys and their replies last for a stated time, and old ones cost neither memory nor a slower wake."""
+
+import asyncio
+import random
+
+import msgspec
+import pytest
+
+from participant import Agent, CallFailed, Participant, handler, value
+from participant.runtime.api.ingress import input_log
+from participant.runtime.lifecycle.wiring import Wiring
+from participant.snapshots.keys import retention
+from protocol.calls import PENDING
+from protocol.epochs.digests import pack_key
+from protocol.epochs.packs import ChunkReader
+from protocol.errors import ConfigError, Refused
+from protocol.offline.verify import verify_epoch
+from tests.integration.in_process.test_on_demand import world  # noqa: F401 - a fixture
+from tests.integration.in_process.test_scrub import scrub
+from tests.integration.in_process.test_sleep import AwayStore, Inn
+
+ANN = "account/ann"
+DAY = 86_400
+LARGE = 100_000
+"""A reply of this size is not kept in memory."""
+
+
+class Pay(msgspec.Struct, frozen=True):
+    padding: int = 0
+
+
+class Account(Agent, kind="account"):
+    payments = value(int, default=0)
+
+    @handler
+    def on_pay(self, ctx, pay: Pay) -> tuple[int, bytes]:
+        self.payments += 1
+        return self.payments, random.Random(self.payments).randbytes(pay.padding)
+
+
+async def pay(caller, token, padding=0, agent=ANN):
+    return (await caller.call(agent, Pay(padding), token=token))[0]
+
+
+@pytest.fixture(autouse=True)
+def _only_the_table_remembers(monkeypatch):
+    monkeypatch.setattr(input_log, "RECENT_RECEIPTS", 1)
+
+
+@pytest.fixture(params=["epoch", "turn"])
+async def bank(request, tmp_path):
+    async with Inn(hosts=[Account], local=str(tmp_path), durability=request.param, store=AwayStore("test")) as cluster:
+        yield cluster
+
+
+async def compacted(bank):
+    await bank.epoch()
+    await bank.host._running().key_upkeep.wait_compacted()
+    return await bank.epoch()
+
+
+async def test_keys_leave_memory_and_survive_merges_a_crash_and_a_rollback(bank):
+    for number in range(6):
+        await pay(bank, f"t{number}", LARGE * (number % 2))
+        saved = await compacted(bank)
+    assert bank.statistics()["inputs_tokens"] == 1
+    with pytest.raises(Refused, match="already used with another"):
+        await pay(bank, "t0", 1)
+    await pay(bank, "t6")
+    for recover in (bank.restart, lambda: bank.restore(saved)):
+        await recover()
+        assert [await pay(bank, f"t{number}", LARGE * (number % 2)) for number in range(7)] == [*range(1, 8)]
+    assert await pay(bank, "new") == 8
+    assert verify_epoch(bank.store, saved.number, None).ok
+
+
+async def test_neither_a_restart_nor_a_wake_reads_old_replies(bank, monkeypatch):
+    await pay(bank, "old", LARGE)
+    await bank.night()
+    sizes = []
+    read = ChunkReader.read
+    monkeypatch.setattr(ChunkReader, "read", lambda self, ref: sizes.append(ref.bytes) or read(self, ref))
+    await bank.restart()
+    assert await pay(bank, "new") == 2
+    assert 0 < sum(sizes) < 2000
+    assert (await bank.host._running().replies._find("old"))["agent"] == ANN
+    assert await pay(bank, "old", LARGE) == 1
+    assert sum(sizes) > LARGE
+
+
+async def test_an_old_reply_waits_for_an_unavailable_store(bank):
+    await pay(bank, "old", LARGE)
+    await bank.epoch()
+    bank.store.away = True
+    taken = await bank.host.ingest(ANN, Pay(LARGE), token="old")
+    assert taken.duplicate
+    assert (await bank.host._running().replies.wait(ANN, taken.id, 0)).state == PENDING
+    bank.store.away = False
+    assert await pay(bank, "old", LARGE) == 1
+
+
+async def test_a_lost_reply_fails_its_call_without_repeating_it_and_later_epochs_are_intact(bank):
+    await pay(bank, "old", LARGE)
+    await bank.epoch()
+    (block,) = (block for segment in bank.host._running().machine.inputs.settle() for block in segment.run.blocks)
+    bank.store.delete(pack_key(block.ref.pack))
+    with pytest.raises(CallFailed, match="stored reply is damaged"):
+        await pay(bank, "old", LARGE)
+    await scrub(bank)
+    assert verify_epoch(bank.store, (await compacted(bank)).number, None).ok
+    await bank.restart()
+    with pytest.raises(CallFailed, match="stored reply is damaged"):
+        await pay(bank, "old", LARGE)
+    assert await pay(bank, "new") == 2
+
+
+@pytest.mark.parametrize("crash", [False, True])
+async def test_a_forgotten_agents_replies_leave_the_epochs_and_its_keys_stay(bank, crash):
+    await asyncio.gather(pay(bank, "ann's"), pay(bank, "bob's", LARGE, "account/bob"))
+    await bank.epoch()
+    await bank.host.forget_agent(ANN)
+    if crash:
+        await bank.restart()
+        await bank.host._running().key_upkeep.purge()
+    assert [agent for agent, _ in (await compacted(bank))._reader.replies("p1")] == ["account/bob"]
+    with pytest.raises(CallFailed, match="no reply is kept"):
+        await pay(bank, "ann's")
+
+
+async def test_keys_and_replies_move_with_their_shards(world):  # noqa: F811 - a fixture
+    agents = [f"account/{number}" for number in range(8)]
+    first = await world.host("a", hosts=[Account])
+    await asyncio.gather(*(pay(first, agent, LARGE, agent) for agent in agents))
+    second = await world.host("b", hosts=[Account])
+    await world.balanced()
+    assert 0 < second.statistics()["inputs_had"] < len(agents)
+    await world.leave("a")
+    await world.balanced()
+    assert [await pay(second, agent, LARGE, agent) for agent in agents] == [1] * len(agents)
+
+
+@pytest.mark.parametrize(("setting", "days"), [(None, 7), ("2d", 2), (30 * DAY, 30)])
+async def test_a_key_lasts_for_its_lifetime_across_restarts(tmp_path, monkeypatch, setting, days):
+    monkeypatch.setattr(retention, "OLD_KEYS_KEPT", 1)
+
+    async def run_at(seconds, *tokens):
+        """Return whether each token is a duplicate, once the table has been swept."""
+        monkeypatch.setattr(Wiring, "_wall_seconds", lambda _: 1_000 * DAY + seconds)
+        async with Participant(hosts=[Account], folder=tmp_path, keep_tokens=setting) as host:
+            await host.wait_quiet()
+            await host._running().input.log._drop_recovered_receipts()
+            host._running().key_upkeep.compact_if_due()
+            await host._running().key_upkeep.wait_compacted()
+            return [(await host.ingest(ANN, Pay(), token=token)).duplicate for token in tokens]
+
+    assert await run_at(0, "old") == [False]
+    assert await run_at(1, "newest") == [False]
+    assert await run_at(days * DAY, "old") == [True]
+    assert await run_at(days * DAY + 2, "newest") == [setting is None], "by default the newest keys stay longer"
+
+
+async def test_a_forward_step_of_the_clock_expires_nothing(bank):
+    await pay(bank, "t")
+    await compacted(bank)
+    driver = bank.host._running()
+    cutoff = driver.key_upkeep._cutoff()
+    driver.epoch_writer.wall_seconds = lambda: driver._wall_seconds() + 365 * DAY
+    assert driver.key_upkeep._cutoff() - cutoff < 60
+
+
+@pytest.mark.parametrize("setting", [0, "10ms", "soon", -1])
+def test_an_invalid_lifetime_is_refused(tmp_path, setting):
+    with pytest.raises(ConfigError, match="keep_tokens"):
+        Participant(hosts=[Account], folder=tmp_path, keep_tokens=setting)
