@@ -18,6 +18,7 @@ from protocol.offline.verify import verify_epoch
 from tests.integration.in_process.test_on_demand import world  # noqa: F401 - a fixture
 from tests.integration.in_process.test_scrub import scrub
 from tests.integration.in_process.test_sleep import AwayStore, Inn
+from tests.waiting import until
 
 ANN = "account/ann"
 DAY = 86_400
@@ -77,6 +78,8 @@ async def test_keys_leave_memory_and_survive_merges_a_crash_and_a_rollback(bank)
 async def test_neither_a_restart_nor_a_wake_reads_old_replies(bank, monkeypatch):
     await pay(bank, "old", LARGE)
     await bank.night()
+    turn_log = bank.host._running().turn_log
+    await until(lambda: turn_log is None or turn_log.base_epoch)
     sizes = []
     read = ChunkReader.read
     monkeypatch.setattr(ChunkReader, "read", lambda self, ref: sizes.append(ref.bytes) or read(self, ref))

@@ -7,6 +7,7 @@ import msgspec
 import pytest
 
 from participant import Participant
+from participant.effects.entries import State
 from participant.logs.compression import compressed, decompressed
 from participant.runtime.persistence.ledgers import archiver
 from simulations.processes.bench.programs.counter import Add
@@ -31,7 +32,7 @@ async def test_results_and_replies_are_read_back_from_the_log_and_the_archive(tm
     assert not any(texts[0][:500].encode() in path.read_bytes() for path in tmp_path.rglob("log/*"))
     async with Participant(hosts=[Writer], folder=tmp_path) as host:
         assert [await host.call("writer/a", Add(0), token=token) for token in "abcdefghij"] == texts
-        results = b"".join(entry.result for entry in await host.effects())
+        results = b"".join(entry.result for entry in await host.effects(State.DONE))
         assert all(text.encode() in results for text in texts)
 
 
