@@ -22,8 +22,10 @@ def generate_keys(seed: int) -> Run:
     options.spares = 0
     options.coordinators = 1
     options.brisk = True
-    options.faults_ns = 5 * SECOND
-    options.interval_ns = 700 * MS
+    options.faults_ns = 3500 * MS
+    options.interval_ns = 800 * MS
+    options.resend_ns = 500 * MS
+    options.resend_ns_max = 2 * SECOND
     options.collects = bool(random.chance(1, 2))
     options.database = bool(random.chance(1, 2))
     kinds = (*_KINDS, "vanish", "vanish") if options.database else _KINDS
@@ -31,10 +33,10 @@ def generate_keys(seed: int) -> Run:
         Fault(
             kind=random.pick(kinds),
             at_ns=random.between(SECOND, options.faults_ns - SECOND),
-            for_ns=log_uniform(random, 50 * MS, 3 * SECOND),
+            for_ns=log_uniform(random, 50 * MS, 2500 * MS),
             who=random.pick(names_of(options)),
             rate=random.below(1000),
         )
-        for _ in range(random.pick((1, 2, 3)))
+        for _ in range(random.pick((1, 1, 2, 3)))
     ]
     return Run(options=options, faults=sorted(faults, key=lambda fault: fault.at_ns))

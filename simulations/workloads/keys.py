@@ -66,7 +66,7 @@ class Keys(WorkloadWithoutTotal):
     def __init__(self, options: Options, targets: dict[str, tuple[str, ...]]) -> None:
         super().__init__(options, targets)
         self._random = stream(options.seed, "keys")
-        self._keep_seconds = self._random.pick((None, None, 3))
+        self._keep_seconds = self._random.pick((None, None, 2))
         self.settings = {"keep_tokens": self._keep_seconds}
         self.idle_after = self._random.pick((None, 0.5))
         self.oracle = KeyOracle((self._keep_seconds or KEYS_KEPT_SECONDS) * SECOND)

@@ -94,8 +94,9 @@ class KeyLoader:
         run.oldest = stored.header.oldest
         run.index = tuple(stored.index)
         segment = Segment(run, self._forgotten(stored), stored.header.departed)
-        segment.refs = tuple(stored.refs)
-        segment.record = msgspec.msgpack.encode(segment.refs)
+        if len(segment.forgotten) == len(stored.header.forgotten):  # otherwise it needs a new header
+            segment.refs = tuple(stored.refs)
+            segment.record = msgspec.msgpack.encode(segment.refs)
         return segment
 
     def _filter(self, stored: StoredRun, blocks: list[Block]) -> Segment:

@@ -18,8 +18,8 @@ def keys_stay_behind(patcher: Patcher) -> None:
 
 
 def keys_expire_early(patcher: Patcher) -> None:
-    """Keys expire three seconds before the end of their lifetime."""
-    patcher.method(KeyUpkeep, "_cutoff", lambda cutoff: lambda self: cutoff(self) + 3)
+    """Keys expire two seconds before the end of their lifetime."""
+    patcher.method(KeyUpkeep, "_cutoff", lambda cutoff: lambda self: cutoff(self) + 2)
 
 
 def merge_loses_run(patcher: Patcher) -> None:

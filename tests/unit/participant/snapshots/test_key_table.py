@@ -200,6 +200,20 @@ def test_a_thorough_sweep_erases_a_departed_agents_replies_from_a_shared_block()
     assert set(host.stored_values()) == {b"bob"}
 
 
+def test_a_former_hosts_deletion_does_not_hide_the_replies_of_a_recreated_agent():
+    former = Host(agents=(ANN, BOB))
+    current = Host(former.store, ())
+    former.call(1)
+    former.epoch()
+    former.table.forget(ANN)
+    former.call(2, BOB)
+    move(ANN, former, current)
+    current.call(3, ANN, b"new")
+    move(BOB, former, current)
+    current.table = current.loader(current.epoch()).load()
+    assert (current.reply(1), current.reply(3)) == (None, b"new")
+
+
 def test_a_late_reply_is_kept_for_the_full_time():
     host = Host()
     host.call(1)
