@@ -71,7 +71,9 @@ class Envelope(msgspec.Struct, array_like=True, frozen=True, gc=False):
     commits: int = 0
     """Number of intermediate commits by its handler. Each ends a turn and starts the message's next one."""
     token: str = ""
-    """Idempotency key of this external input, or of the input that started this chain of calls."""
+    """Idempotency key of this external input, or of the input that started this chain of calls. The first
+    message of a task that an agent starts has the task's token here.
+    """
     timer: Timer | None = None
     """Set if it comes from a timer with a key or a time of day."""
     begun_by: str = ""
@@ -117,5 +119,7 @@ def task_of(message: Envelope) -> str:
 
 
 def starts_task(message: Envelope) -> bool:
-    """Whether a message is known to be the first of its task: it is an input, or the task is named after it."""
-    return message.source == OUTSIDE or message.origin == message.id.hex()
+    """Whether a message is the first of its task: an input, a scheduled message, or one that was sent as a new task."""
+    if message.source == OUTSIDE or (message.token and not message.is_call):
+        return True
+    return message.timer is not None and message.timer.of_tick

@@ -495,7 +495,9 @@ class Context:
         envelope, _ = self._envelope(target, content)
         trace = {name: value for name, value in self.carried if name in TRACE}
         token = token or envelope.id.hex()
-        envelope = msgspec.structs.replace(envelope, begun_by=token, headers=tuple((trace | dict(headers)).items()))
+        envelope = msgspec.structs.replace(
+            envelope, token=token, begun_by=token, headers=tuple((trace | dict(headers)).items())
+        )
         data = encode_envelope(envelope)
         if len(data) > MESSAGE_BYTES_MAX:
             raise too_long(envelope.type, len(data))

@@ -5,6 +5,7 @@ A *task* is everything that one input causes: all messages with the same `Envelo
 
 # No postponed annotations here: msgspec would compile each of them at every start.
 
+from collections.abc import Mapping
 from typing import Any, Final, Literal, TypeAlias
 
 import msgspec
@@ -25,6 +26,11 @@ class TaskControl(msgspec.Struct, frozen=True, omit_defaults=True):
     """When it was requested, or when the cancellation was complete. Nanoseconds since 1970."""
     ended_in: int = 0
     """For a cancellation: an epoch that has no work of the task left, or 0 if none is known."""
+
+
+def controlled_states(controls: Mapping[str, TaskControl]) -> dict[str, str]:
+    """Return the state of each task that is paused or cancelled."""
+    return {token: control.mode for token, control in controls.items() if control.mode != RESUMED}
 
 
 class TaskRequest(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -51,6 +51,8 @@ class TaskQuery(msgspec.Struct, frozen=True, kw_only=True):
     before: tuple[int, int] = (NO_END, 0)
     """Cursor: the `TaskMatch.place` of the previous page's last row."""
     limit: int = 50
+    overrides: dict[str, str] = {}
+    """Token -> state, for paused and cancelled tasks. The ledger decides their state, whatever their turns say."""
 
 
 class TaskMatch(NamedTuple):
@@ -122,11 +124,15 @@ class TaskReader(HistoryReader):
         never: set[str] = set()
         marks = _marks(everything, present) if wanted.state else []
         # A task that has failed in one place may still need a person in another.
-        if wanted.state and wanted.state != WAITING:
+        if wanted.state in STATES and wanted.state != WAITING:
             rank = STATES.index(wanted.state)
             never = {mark.task for mark in marks if mark.state < rank}
         if wanted.state and wanted.state != DONE:
             only = {mark.task for mark in marks if STATES[mark.state] == wanted.state}
+        if wanted.state:
+            overridden = {task for task, state in wanted.overrides.items() if state == wanted.state}
+            never = never.union(wanted.overrides) - overridden
+            only = None if only is None else only | overridden
         candidates = blocks_of(only)
         for facet in filter(None, (*(f"{name}={value}" for name, value in wanted.labels.items()), wanted.kind)):
             having = chain.from_iterable(block.having(facet) for block in (present, *candidates))

@@ -285,6 +285,8 @@ class Lookup:
         self._reader = partial(HistoryReader, store, listing, links)
         self.unstored: list[records.Turn] = []
         self.unanswered: list[Unanswered] = []
+        self.overrides: dict[str, str] = {}
+        """The states of paused and cancelled tasks, from the ledger."""
         self._edges = Edges()
         self._cut: list[int] = []
         """The last record number of each participant response that was truncated."""
@@ -314,7 +316,9 @@ class Lookup:
         """A task. It has no turns if none is known."""
         reader = self._reader(self.unstored)
         turns, more = reader.of_task(token)
-        return _task(token, turns, reader.line, self.missing(reader), more=more or bool(self._cut))
+        task = _task(token, turns, reader.line, self.missing(reader), more=more or bool(self._cut))
+        task.state = self.overrides.get(token, task.state)
+        return task
 
     def graph(self) -> Graph:
         """Return the message flow between agent kinds."""

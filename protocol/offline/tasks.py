@@ -18,6 +18,7 @@ from protocol.offline.history import Lookup, Unanswered, shown_turn
 
 _LABEL: Final = "label."
 _NAMES: Final = ("state", "kind", "prefix", "since_ms", "until_ms", "before", "limit")
+_LISTED_STATES: Final = (*STATES, "paused")
 _REASON_CHARS_MAX: Final = 500
 
 
@@ -27,7 +28,7 @@ class ListedTask(msgspec.Struct, kw_only=True):
     token: str
     """The input's token, or else its id."""
     state: str
-    """``failed``, ``waiting`` for a person, ``running``, ``cancelled``, ``undone`` or ``done``."""
+    """``failed``, ``waiting`` for a person, ``running``, ``paused``, ``cancelled``, ``undone`` or ``done``."""
     agent: str
     """The agent that received the input."""
     type: str
@@ -67,8 +68,8 @@ def parse_task_query(query: Mapping[str, str]) -> TaskQuery:
     state = query.get("state", "")
     kind = query.get("kind", "")
     before = query.get("before", "")
-    if state and state not in STATES:
-        raise ConfigError("state", f"{state[:60]!a} is not one of {', '.join(STATES)}")
+    if state and state not in _LISTED_STATES:
+        raise ConfigError("state", f"{state[:60]!a} is not one of {', '.join(_LISTED_STATES)}")
     if not re.fullmatch(r"[\w.-]*", kind):
         raise ConfigError("kind", f"{kind[:60]!a} is not a valid kind; the kind of the agent claim/4711 is claim")
     if not (cursor := re.fullmatch(r"([0-9]{1,19})-([0-9]{1,10})", before or f"{NO_END}-0")):
@@ -103,10 +104,11 @@ def parse_task_query(query: Mapping[str, str]) -> TaskQuery:
 
 def list_tasks(lookup: Lookup, wanted: TaskQuery) -> TaskList:
     """A page of tasks. It blocks, and raises `StoreError`."""
+    wanted = msgspec.structs.replace(wanted, overrides=lookup.overrides)
     present = [as_note(turn) for turn in lookup.unstored if turn.outcome == "open"]
     reader = TaskReader(*lookup.source, [turn for turn in lookup.unstored if turn.outcome != "open"])
     tasks, more = reader.page(wanted, present)
-    rows = [_row(task, reader) for task in tasks]
+    rows = [_row(task._replace(state=wanted.overrides.get(task.token, task.state)), reader) for task in tasks]
     before = rows[-1].cursor if more and rows else None
     return TaskList(tasks=rows, more=before is not None, before=before, unanswered=lookup.missing(reader))
 

@@ -26,6 +26,7 @@ def stopped_lookup(session: Session, name: str, *, task: bool = False) -> Lookup
 
     if first_listening((address.host, address.port) for address in session.places):
         return None
+    from protocol.control.tasks import controlled_states
     from protocol.offline.history import Lookup
     from protocol.storage.listing import list_sizes
     from protocol.system.folder import LOCAL_NAME, local_root
@@ -35,6 +36,7 @@ def stopped_lookup(session: Session, name: str, *, task: bool = False) -> Lookup
     cluster = str(getattr(store, "cluster", ""))
     ledger = stopped_ledger(cluster, session.folder, store, session.keys)
     lookup = Lookup(store, list_sizes, ledger.lineage.ancestry.links())
+    lookup.overrides = controlled_states(ledger.state.tasks)
     if session.folder is not None:
         lookup.unstored += reader().history_records(local_root(session.folder / LOCAL_NAME, cluster), name)
     if task:

@@ -15,7 +15,9 @@ from coordinator.ledger.records import LOST
 from coordinator.runtime.api.operator_requests import QueryResult, document_of
 from coordinator.runtime.api.routing import checked_agent
 from coordinator.runtime.http.errors import ApiError, json_answer, query_number
+from coordinator.runtime.http.named_tokens import may_reach
 from protocol.control.operator_requests import ReadHistory, ReadRecords
+from protocol.control.tasks import controlled_states
 from protocol.limits import CONSULT_ROWS_MAX
 from protocol.system.folder import COORDINATOR_NAME, LOCAL_NAME, local_root
 
@@ -102,9 +104,10 @@ class HistoryRoutes:
         """List [tasks](docs/reference/history.md#the-list-of-tasks), most recently changed first.
 
         Each ``label.NAME=VALUE`` in the query filters by that label.
+        A client gets only the tasks that started at its agents, so a page may be short or empty before the last.
 
         Query:
-            state: ``running``, ``waiting`` for a person, ``failed``, ``cancelled`` or ``done``.
+            state: ``running``, ``waiting`` for a person, ``paused``, ``failed``, ``cancelled`` or ``done``.
             kind: Only those that have reached an agent of this kind.
             prefix: Only those whose token starts with this.
             since_ms: Only those with a turn that ended or started waiting at or after this time.
@@ -126,6 +129,10 @@ class HistoryRoutes:
         if not self._service.ledger.policy.keep_history_ns:
             raise ApiError(409, "no-history", "this cluster keeps no history", _TURN_ON)
         tasks = await self._read(ReadRecords(tasks=True), lambda lookup: list_tasks(lookup, wanted))
+        tasks.tasks = [task for task in tasks.tasks if may_reach(request, task.agent)]
+        for task in tasks.tasks:
+            if task.at and not may_reach(request, task.at):
+                task.at = task.reason = ""
         return json_answer(msgspec.to_builtins(tasks))
 
     async def graph(self, request: web.Request) -> web.Response:
@@ -162,6 +169,7 @@ class HistoryRoutes:
         service = self._service
         config = self._service.config
         lookup = Lookup(service.store, list_sizes, service.ledger.lineage.ancestry.links())
+        lookup.overrides = controlled_states(service.ledger.state.tasks)
         local = None
         answers: list[QueryResult] = []
         rows = getattr(service, "stored_logs", None)

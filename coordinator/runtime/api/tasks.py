@@ -38,11 +38,16 @@ class TaskRoutes:
 
         With ``wait``, the response comes when the task has finished or the time is up. ``finished`` says which.
 
+        Query:
+            wait_id: A random text of up to 64 characters. Use the same in all polls of one wait, to save epochs.
+
         Returns:
             `protocol.control.tasks.TaskStatus`.
         """
         seconds = wait_wanted(request)
-        return await self._handle(request, "wait" if seconds else "status", seconds)
+        return await self._handle(
+            request, "wait" if seconds else "status", seconds, request.query.get("wait_id", "")[:64]
+        )
 
     async def pause(self, request: web.Request) -> web.Response:
         """Pause a task. Running steps finish, and no further step or turn of it starts.
@@ -76,7 +81,9 @@ class TaskRoutes:
         """
         return await self._handle(request, "retry")
 
-    async def _handle(self, request: web.Request, action: TaskAction, seconds: float | None = None) -> web.Response:
+    async def _handle(
+        self, request: web.Request, action: TaskAction, seconds: float | None = None, wait_id: str = ""
+    ) -> web.Response:
         """Carry out an action at the leader.
 
         Refusals:
@@ -94,6 +101,7 @@ class TaskRoutes:
                 request.match_info["token"],
                 action,
                 seconds=seconds,
+                wait_id=wait_id,
                 by=caller_of(request),
                 authorize=partial(_authorize, request) if is_scoped(request) else None,
             )

@@ -45,7 +45,7 @@ ROLE_KEY: Final = web.RequestKey("role", str)
 PARTICIPANT_KEY: Final = web.RequestKey("participant", str)
 """The participant to which the token is bound; "": any."""
 _REPLY_PATH: Final = re.compile(
-    r"/v1/hosts|/v1/(inputs|streams|task-status)/.+|/v1/agents/.+/(replies|streams)/([0-9a-f]+|\{message\})"
+    r"/v1/(hosts|tasks)|/v1/(inputs|streams|task-status)/.+|/v1/agents/.+/(replies|streams)/([0-9a-f]+|\{message\})"
 )
 """Routes that a caller needs: hosts, streams, replies and tasks. The docs generator passes ``{message}`` literally."""
 _ANSWER_PATH: Final = re.compile(r"/v1/questions/[^/]+/answer")

@@ -10,7 +10,7 @@ import asyncio
 import logging
 from contextlib import suppress
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, TypeAlias
 
 from coordinator.leader.task_watch import Barrier, TaskWatch
 from coordinator.runtime.tasks.members import has_pending, probe
@@ -35,6 +35,10 @@ _POLL_SECONDS_MAX: Final = 0.5
 _EPOCH_PATIENCE_NS: Final = 10_000_000_000
 _CENSUS_SECONDS: Final = 600.0
 _WOKEN_PER_PROBE: Final = 1_000
+_INTERRUPTED_MAX: Final = 4_096
+
+Until: TypeAlias = Literal["finished", "answer", "quiet"]
+"""What else ends a wait. ``answer``: any sign that the task has not finished. ``quiet``: a probe that finds no work."""
 
 
 class Verdict(NamedTuple):
@@ -49,7 +53,7 @@ class Verdict(NamedTuple):
 
 class _Waiter(NamedTuple):
     future: asyncio.Future[Verdict | None]
-    patient: bool
+    until: Until
 
 
 class Detector:
@@ -65,6 +69,8 @@ class Detector:
         self._census = TaskCensus(store)
         self._census_lock = asyncio.Lock()
         self._waiters: dict[TaskWatch, _Waiter] = {}
+        self._interrupted: dict[tuple[str, str], TaskWatch] = {}
+        """The waits of HTTP clients between two polls, by token and id, oldest first."""
         self._acknowledged: set[str] = set()
         """Cancelled tasks of which all members knew at the last probe."""
         self._to_wake: dict[str, None] = {}
@@ -75,22 +81,29 @@ class Detector:
         self.read_failure = ""
         """Why the last epoch could not be read, if so."""
 
-    async def wait(self, token: str, *, patient: bool = True) -> Verdict | None:
+    async def wait(self, token: str, *, until: Until = "finished", wait_id: str = "") -> Verdict | None:
         """Wait until an epoch has no work of a task.
 
-        Unless `patient`, return at the first sign of work instead, with None if that came from a probe.
+        It may end sooner, as `until` says. It returns None if a probe has ended it.
+        A `wait_id` continues the interrupted wait with the same id, with its barrier and its backoff.
 
         Raises:
             Refused: This coordinator no longer leads.
         """
-        watch = TaskWatch(token)
-        waiter = self._waiters[watch] = _Waiter(asyncio.get_running_loop().create_future(), patient)
+        watch = self._interrupted.pop((token, wait_id), None) or TaskWatch(token)
+        waiter = self._waiters[watch] = _Waiter(asyncio.get_running_loop().create_future(), until)
         self.wake()
         if not self._running:
             self._running = True
             self._spawn(self._run())
         try:
             return await waiter.future
+        except asyncio.CancelledError:
+            if wait_id:
+                self._interrupted[token, wait_id] = watch
+                if len(self._interrupted) > _INTERRUPTED_MAX:
+                    del self._interrupted[next(iter(self._interrupted))]
+            raise
         finally:
             self._waiters.pop(watch, None)
 
@@ -155,8 +168,7 @@ class Detector:
             for watch in batch:
                 has_work = has_pending(answers, watch.token)
                 watch.probed(barrier, complete=complete, has_work=has_work)
-                if has_work or not complete:
-                    self._report(watch, None)
+                self._report(watch, "quiet" if complete and not has_work else "answer", None)
         self._acknowledged = acknowledged
 
     async def _examine_epoch(self) -> None:
@@ -175,12 +187,12 @@ class Detector:
                 watch.found_work(epoch, asyncio.get_running_loop().time())
             if self._is_cancelled(watch.token):
                 self._to_wake.update(dict.fromkeys(remaining.timers))
-            self._report(watch, Verdict(epoch.incarnation, epoch.epoch, remaining, watch.seen_in == epoch.incarnation))
+            verdict = Verdict(epoch.incarnation, epoch.epoch, remaining, watch.seen_in == epoch.incarnation)
+            self._report(watch, "answer" if remaining.has_work else "finished", verdict)
 
-    def _report(self, watch: TaskWatch, verdict: Verdict | None) -> None:
+    def _report(self, watch: TaskWatch, event: Until, verdict: Verdict | None) -> None:
         waiter = self._waiters.get(watch)
-        finished = verdict is not None and not verdict.remaining.has_work
-        if waiter is not None and not waiter.future.done() and (finished or not waiter.patient):
+        if waiter is not None and not waiter.future.done() and event in {"finished", waiter.until}:
             del self._waiters[watch]
             waiter.future.set_result(verdict)
 

@@ -70,6 +70,7 @@ class TaskService:
         action: TaskAction,
         *,
         seconds: float | None = None,
+        wait_id: str = "",
         by: str = PROGRAM,
         exists: bool = False,
         authorize: Callable[[TaskView], None] | None = None,
@@ -80,6 +81,7 @@ class TaskService:
             token: The task's token.
             action: What to do.
             seconds: The time limit of ``wait``, after which the status is returned as it is.
+            wait_id: Joins successive polls into one ``wait``.
             by: The requester, for the record.
             exists: The requester has started the task.
             authorize: Raises unless the requester may act on the task.
@@ -102,8 +104,10 @@ class TaskService:
             if action == "retry":
                 return await self._retry(token, by)
             if action == "wait":
-                view = await self._wait(view, seconds)
-                if not exists:
+                first = view
+                view = await self._wait(view, seconds, wait_id)
+                was_seen = first.exists and first.answers.incarnation == view.answers.incarnation
+                if not (exists or was_seen):
                     self._require_task(view)
             elif action in _MODES:
                 view = await self._control(view, _MODES[action], by)
@@ -132,18 +136,23 @@ class TaskService:
             raise Refused("not-found-yet", f"task {view.token!a} was not found, but {view.unanswered[0]}")
         raise _no_task(view.token)
 
-    async def _wait(self, view: TaskView, seconds: float | None) -> TaskView:
-        token = view.token
-        try:
-            async with asyncio.timeout(seconds):
-                view = await self._confirm_locally(view)
-                # A member that has not answered may know of a failure, which decides between "done" and "failed".
-                while not (view.finished and view.quiet):
-                    view = await self._view(token, await self._detector.wait(token))
-        except TimeoutError:
-            # Epochs may take longer than the requester's polls, so use one that an earlier poll has caused.
-            view = await self._view(token)
-            await self._confirm_by_last_epoch(view)
+    async def _wait(self, view: TaskView, seconds: float | None, wait_id: str) -> TaskView:
+        deadline = None if seconds is None else asyncio.get_running_loop().time() + seconds
+        view = await self._confirm_locally(view)
+        # A member that has not answered may know of a failure, which decides between "done" and "failed".
+        while not (view.finished and view.quiet):
+            try:
+                async with asyncio.timeout_at(deadline):
+                    if not view.quiet and self._ledger.policy.durability == "turn" and view.may_be_local:
+                        await self._detector.wait(view.token, until="quiet")
+                        view = await self._confirm_locally(await self._view(view.token))
+                        continue
+                    verdict = await self._detector.wait(view.token, wait_id=wait_id)
+            except TimeoutError:
+                view = await self._view(view.token)
+                await self._confirm_by_last_epoch(view)
+                break
+            view = await self._view(view.token, verdict)
         return view
 
     async def _confirm(self, view: TaskView) -> TaskView:
@@ -153,7 +162,7 @@ class TaskService:
         if view.quiet and not view.finished:
             with suppress(TimeoutError):
                 async with asyncio.timeout(_CONFIRM_SECONDS):
-                    verdict = await self._detector.wait(view.token, patient=False)
+                    verdict = await self._detector.wait(view.token, until="answer")
                 return await self._view(view.token, verdict)
         return view
 
@@ -239,7 +248,7 @@ class TaskService:
         while self._coordinator.leader.leading and self._is_being_cancelled(token):
             try:
                 verdict = await self._detector.wait(token)
-                assert verdict is not None, "a patient wait ends with an epoch"
+                assert verdict is not None, "only an epoch ends this wait"
                 await self._propose(TaskEndedCommand(task=token, epoch=verdict.epoch, incarnation=verdict.incarnation))
             except Refused:
                 await asyncio.sleep(_RETRY_SECONDS)

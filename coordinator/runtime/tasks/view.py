@@ -43,6 +43,12 @@ class TaskView:
         return not has_pending(self.answers, self.token)
 
     @property
+    def may_be_local(self) -> bool:
+        """Whether the task's only message so far is its first one."""
+        is_single = sum(part.counts.pending for part in self.parts) == 1 and any(part.roots for part in self.parts)
+        return is_single and (self.recorded.local or not self.recorded.turns)
+
+    @property
     def exists(self) -> bool:
         """Whether there is evidence of the task. A misspelled token has no work either, and must not count as done."""
         if self.verdict is not None and (self.verdict.seen or self.verdict.remaining.dead_letters):

@@ -55,7 +55,7 @@ class TaskOracle:
         task = status.token
         self._finished.add((task, incarnation))
         self._cluster.probes.hit("task.ended_on_epoch" if status.epoch else "task.ended_locally")
-        for place, message in self._messages(incarnation):
+        for place, message in (*self._messages(incarnation), *self._in_flight_at(status.epoch)):
             body = msgspec.msgpack.decode(message.body) if message.version else None
             if isinstance(body, dict) and body.get("task") == task:
                 self.fail("I95", f"a wait for {task} has returned, and one of its messages is {place}")
@@ -76,6 +76,14 @@ class TaskOracle:
             for host in process.ghost.sleep.hosts():
                 yield from ((f"in the mailbox of {host.id}", message) for message, _ in host.unhandled())
                 yield from ((f"in a timer of {host.id}", timer[2]) for timer in host.timers)
+
+    def _in_flight_at(self, epoch: int) -> Iterator[tuple[str, Envelope]]:
+        """The channel state of an epoch. A crash would bring it back, even if it has been handled by now."""
+        cuts = [cut for (_, number), cut in self._cluster.ghost.cuts.items() if number == epoch]
+        received = {stream: count for cut in cuts for stream, count in cut.received.items()}
+        for stream, sent in (entry for cut in cuts for entry in cut.sent.items()):
+            for data in stream.sent[received.get(stream, sent) : sent]:
+                yield f"in channel {stream} in epoch {epoch}", decode_envelope(data)
 
     def fail(self, invariant: str, text: str) -> None:
         """Record a violation."""

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
+import secrets
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Final, TypeAlias
 from urllib.parse import quote
@@ -20,7 +22,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("cleancut.tasks")
 
 Send: TypeAlias = Callable[[str, TaskAction, float | None], Awaitable[TaskStatus]]
-"""Takes a token, an action and the time limit of a ``wait``. It may return from a ``wait`` early, unfinished."""
+"""Takes a token, an action and the time limit of a ``wait``. Returns the status after it."""
 
 _POLL_SECONDS: Final = 5.0
 """The longest HTTP wait. Together with the time to build the status, it must stay below the client's read timeout."""
@@ -57,21 +59,16 @@ class TaskHandle:
         """
         if self._wait is not None:
             return await self._wait(self.token, timeout)  # a test cluster has a clock of its own
-        loop = asyncio.get_running_loop()
-        deadline = None if timeout is None else loop.time() + nanoseconds(timeout, "wait") / 1e9
-        status = None
-        limit = asyncio.timeout_at(None if deadline is None else deadline + _GRACE_SECONDS)
+        if timeout is not None:
+            nanoseconds(timeout, "wait")  # raises if it is invalid
         try:
-            async with limit:
-                while status is None or deadline is None or loop.time() < deadline:
-                    seconds = None if deadline is None else max(0.001, deadline - loop.time())
-                    status = await self._send(self.token, "wait", seconds)
-                    if status.finished:
-                        return status
+            async with asyncio.timeout(None if timeout is None else timeout + _GRACE_SECONDS):
+                status = await self._send(self.token, "wait", timeout)
         except TimeoutError:
-            if not limit.expired():
-                raise
-        raise unfinished(self.token, timeout, status)
+            raise unfinished(self.token, timeout, None) from None
+        if not status.finished:
+            raise unfinished(self.token, timeout, status)
+        return status
 
     async def pause(self, *, timeout: float | None = 60) -> TaskStatus:
         """Let running steps finish, and start no further step or turn of the task until `resume`."""
@@ -117,12 +114,22 @@ def http_sender(link: ApiLink) -> Send:
 
     async def send(token: str, action: TaskAction, seconds: float | None) -> TaskStatus:
         name = quote(token, safe="")
-        if action in {"status", "wait"}:
-            wait_ms = max(1, round(1000 * min(seconds or _POLL_SECONDS, _POLL_SECONDS)))
-            query = {"wait": f"{wait_ms}ms"} if action == "wait" else None
-            response = await link.ask("GET", f"task-status/{name}", query=query, seconds=None)
+        if action == "wait":
+            response = await poll(f"task-status/{name}", math.inf if seconds is None else seconds)
+        elif action == "status":
+            response = await link.ask("GET", f"task-status/{name}", seconds=None)
         else:
             response = await link.ask("POST", f"tasks/{name}/{action}", body={}, seconds=None)
         return msgspec.convert(response, TaskStatus)
+
+    async def poll(path: str, seconds: float) -> dict[str, object]:
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + seconds
+        wait_id = secrets.token_hex(8)
+        while True:
+            wait_ms = max(1, math.ceil(1000 * min(deadline - loop.time(), _POLL_SECONDS)))
+            response = await link.ask("GET", path, query={"wait": f"{wait_ms}ms", "wait_id": wait_id}, seconds=None)
+            if response["finished"] or loop.time() >= deadline:
+                return response
 
     return send

@@ -1,0 +1,102 @@
+"""Task handles over HTTP: with Raft and access tokens, with a folder, and with a database."""
+
+import asyncio
+import signal
+
+import pytest
+
+from cleancut import Client, Participant, Refused
+from tests.integration.in_process.test_task_handles import DOCS, Batch, Boss, Doc, Job, world
+from tests.integration.with_servers.test_named_tokens import WRONG_AGENT, issue, send
+from tests.operator_world import shop
+from tests.waiting import until
+
+HOSTS = [Batch, Doc, Boss]
+
+
+@pytest.fixture(autouse=True)
+def new_world():
+    world.__init__()
+
+
+async def test_an_access_token_acts_only_on_tasks_that_started_at_its_kinds(tmp_path):
+    async with shop(tmp_path, durability="turn") as running:
+        made = running.made
+        url = f"{made.c1.url}/v1"
+        await running.call("PUT", "/v1/policy", {"keep_history_ms": 86_400_000})
+        host = await running.join("p1", hosts=HOSTS, durability="turn")
+        batches = await issue(made, "batches", "client", kinds=["batch"])
+        docs = await issue(made, "docs", "client", kinds=["doc"])
+        await host.ingest("boss/1", Job("ask"), token="parent")
+        job = (await running.open_questions(DOCS))[0]["task"]
+        # An input of its own with the same token gives a client no rights to the rest.
+        await host.call("doc/own", Job("nothing"), token=job)
+        for action in ("pause", "resume", "cancel", "retry"):
+            assert await send(made, docs, f"{url}/tasks/{job}/{action}", {}) == WRONG_AGENT
+        assert await send(made, docs, f"{url}/task-status/{job}?wait=1s") == WRONG_AGENT
+        assert await send(made, batches, f"{url}/task-status/parent") == WRONG_AGENT
+        assert await send(made, batches, f"{url}/task-status/misspelled") == (404, "no-task")
+        await host.task(job).cancel()
+        await host.task("parent").wait(30)
+
+        await host.ingest("batch/1", Job("ask"), token="a/b c")
+        await running.open_questions(DOCS)
+        _, status = await send(made, batches, f"{url}/tasks/a%2Fb%20c/pause", {})
+        assert (status["state"], status["by"], status["questions"]) == ("paused", "batches", [])
+        for token, state, listed in ((batches, "paused", ["a/b c"]), (batches, "waiting", []), (docs, "paused", [])):
+            _, page = await send(made, token, f"{url}/tasks?state={state}")
+            assert [(task["token"], task["state"], task["reason"]) for task in page["tasks"]] == [
+                (name, state, "") for name in listed
+            ]
+
+
+@pytest.mark.thorough
+async def test_a_pause_and_open_waits_survive_the_death_of_the_leader(tmp_path):
+    async with shop(tmp_path, 3) as running:
+        made = running.made
+        host = await running.join("p1", hosts=HOSTS)
+        await running.join("p2", hosts=HOSTS)
+        async with Client(
+            coordinators=[one.http for one in made.coordinators], token=made.keys.token("operator")
+        ) as client:
+            await client.ingest("batch/1", Job("think"), token="job")
+            await until(lambda: world.done["think"])
+            waits = asyncio.gather(client.task("job").wait(), host.task("job").wait())
+            await client.task("job").pause()
+            world.model.set()
+            await (await made.leader()).end(signal.SIGKILL)
+            assert (await client.task("job").status()).state == "paused"
+            assert not world.done["publish"]
+            await client.task("job").resume()
+            assert [status.state for status in await waits] == ["done", "done"]
+            assert world.done["publish"] == DOCS
+
+
+@pytest.mark.parametrize("mode", ["folder", "database"])
+async def test_a_pause_outlasts_the_program_and_delays_no_shutdown(mode, tmp_path, request):
+    home = {mode: str(tmp_path / "data") if mode == "folder" else request.getfixturevalue("workers").url}
+    async with Participant(hosts=HOSTS, **home) as team, Client(**home) as client:
+        await client.ingest("boss/1", Job("think"), token="parent")
+        await until(lambda: world.done["think"] == DOCS)
+        token = world.seen[0][0]
+        await client.task(token).pause()
+        world.model.set()
+        with pytest.raises(TimeoutError, match="has not finished"):
+            await client.task(token).wait(0.1)
+        async with asyncio.timeout(20):
+            await team.leave(timeout=120)
+    async with Participant(hosts=HOSTS, **home) as team, Client(**home) as client:
+        await team.wait_member()
+        await team.wait_idle()
+        assert not world.done["publish"]
+        await team.task(token).resume()
+        await client.task("parent").wait(40)
+        assert world.done == {"think": DOCS, "publish": DOCS}
+        status = await client.task(token).status()
+        assert (status.state, status.agent, status.counts.done) == ("done", "batch/1", DOCS + 1)
+        with pytest.raises(Refused, match="there is no task"):
+            await client.task("misspelled").wait()
+
+        await team.ingest("doc/alone", Job("publish"), token="alone")
+        status = await client.task("alone").wait(20)
+        assert (status.state, status.epoch) == ("done", 0)
