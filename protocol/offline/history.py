@@ -11,7 +11,7 @@ import msgspec
 from msgspec import UNSET, UnsetType
 
 from protocol.calls import ANSWER_TYPE, CALL, UNDO_FIELD, decode_answer
-from protocol.envelope import Envelope
+from protocol.envelope import Envelope, starts_task
 from protocol.epochs.contents import decode_value
 from protocol.epochs.course import IN_DOUBT, RECORDED, RESOLVED, SETTLED, Course
 from protocol.epochs.journal import ANSWERED_BY, INCLUDES, USED, note_in
@@ -237,6 +237,8 @@ class Task(msgspec.Struct, kw_only=True):
     """As in the list of tasks. Null: turns are left out, or all are undone."""
     labels: dict[str, str] = {}
     """The input's labels."""
+    roots: list[str] = []
+    """The agents at which it started. There are several if its token was used more than once."""
     began_ms: float
     """Start of the first turn."""
     ended_ms: float
@@ -317,6 +319,7 @@ class Lookup:
         reader = self._reader(self.unstored)
         turns, more = reader.of_task(token)
         task = _task(token, turns, reader.line, self.missing(reader), more=more or bool(self._cut))
+        task.roots = list(dict.fromkeys(turn.message.target for turn in turns if starts_task(turn.message)))
         task.state = self.overrides.get(token, task.state)
         return task
 

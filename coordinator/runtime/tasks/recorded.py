@@ -30,7 +30,7 @@ class Recorded(msgspec.Struct, kw_only=True):
     turns: int = 0
     state: str = ""
     roots: list[str] = []
-    """The agent of its first turn, and any others that received an input with its token."""
+    """The targets of its messages for which `starts_task` holds."""
     labels: dict[str, str] = {}
     counts: TaskCounts = msgspec.field(default_factory=TaskCounts)
     usage: TaskUsage = msgspec.field(default_factory=TaskUsage)
@@ -82,7 +82,7 @@ def _summarize(task: Task) -> Recorded:
     return Recorded(
         turns=len(turns),
         state=task.state or "",
-        roots=list(dict.fromkeys(inputs or [turns[0].agent])),
+        roots=task.roots,
         labels=task.labels,
         counts=TaskCounts(
             done=outcomes["committed"],

@@ -2,12 +2,14 @@
 
 import asyncio
 from collections import Counter
+from functools import partial
 
 import msgspec
 import pytest
 
 from participant import Agent, CallDeadlock, Context, DeadLetter, Stop, current, handler, value
 from participant.agents.steps.nested import hold_sends, release_sends
+from participant.runtime.persistence.epochs import writer
 from participant.testing import Cluster
 from protocol.errors import LocalProtocolError, Refused
 from tests.waiting import until
@@ -126,7 +128,9 @@ class Boss(Agent, kind="boss"):
 
 
 @pytest.fixture(params=["epoch", "turn"])
-async def cluster(request, tmp_path):
+async def cluster(request, tmp_path, monkeypatch):
+    if request.param == "turn":  # these runs also keep their sleeping agents in files
+        monkeypatch.setattr(writer, "EncodingLimits", partial(writer.EncodingLimits, filed_at=1))
     world.__init__()
     hosts = [Batch, Doc, Strict, Boss]
     async with Cluster([], [], hosts=hosts, local=str(tmp_path), durability=request.param, idle_after=20) as cluster:
@@ -159,6 +163,9 @@ async def fall_asleep(cluster):
         await cluster.advance(30)
         await cluster.epoch()
     assert cluster.statistics()["agents_asleep"] == DOCS + 1
+    if cluster.is_logged:
+        await until(lambda: cluster.statistics()["agents_filed"] == DOCS + 1)
+        await cluster.epoch()
 
 
 async def test_wait_returns_when_the_last_message_is_handled(cluster):
@@ -182,7 +189,6 @@ async def test_an_unknown_token_is_not_a_finished_task(cluster):
             await action()
 
 
-@one_durability
 async def test_a_timer_keeps_its_task_running_and_its_agent_stays_asleep(cluster):
     job = await start(cluster, "timer")
     await fall_asleep(cluster)
@@ -198,6 +204,7 @@ async def test_a_schedule_does_not_keep_its_task_running(cluster):
     assert (await (await start(cluster, "schedule")).wait(60)).state == "done"
 
 
+@pytest.mark.thorough(but=["epoch-nested", "turn-call"])
 @pytest.mark.parametrize("way", ["think", "nested", "call"])
 async def test_a_pause_stops_at_the_next_step_and_survives_a_crash(cluster, way):
     before = await cluster.epoch()
@@ -229,6 +236,7 @@ async def test_other_tasks_overtake_paused_messages(cluster):
 
 @one_durability
 @pytest.mark.parametrize("way", ["think", "nested", "call"])
+@pytest.mark.thorough(but=["True-nested-turn", "False-call-turn"])
 @pytest.mark.parametrize("paused", [False, True])
 async def test_no_step_starts_after_a_cancellation_even_after_a_restore(cluster, way, paused):
     job = await thinking(cluster, way)
