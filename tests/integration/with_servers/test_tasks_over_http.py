@@ -87,7 +87,7 @@ async def test_a_pause_outlasts_the_program_and_delays_no_shutdown(mode, tmp_pat
             await team.leave(timeout=120)
     async with Participant(hosts=HOSTS, **home) as team, Client(**home) as client:
         await team.wait_member()
-        await team.wait_idle()
+        await until(lambda: len(world.seen) == 2 * DOCS and not team.busy)
         assert not world.done["publish"]
         await team.task(token).resume()
         await client.task("parent").wait(40)
