@@ -9,7 +9,7 @@ in a cluster-wide order, so pages from several participants can be merged withou
 
 import json
 from collections.abc import Iterable, Sequence
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, Literal, NamedTuple, TypeAlias
 
 import msgspec
 
@@ -104,6 +104,18 @@ class ReadRecords(msgspec.Struct, frozen=True, kw_only=True, tag="read-records")
     """Instead, return all such records and the unhandled messages."""
 
 
+class RetryPhase(msgspec.Struct, frozen=True):
+    """One phase of retrying a task. All participants complete it before the next starts.
+
+    A caller that failed with its callee has that failure in its journal, and would fail again at once. So ``list``
+    finds the failed `requests`, ``reopen`` removes their failures from the callers, and ``retry`` delivers everything.
+    """
+
+    name: Literal["list", "reopen", "retry"]
+    requests: tuple[bytes, ...] = ()
+    by: str = ""
+
+
 class ProbeTasks(msgspec.Struct, frozen=True, kw_only=True, tag="probe-tasks"):
     """Report the local work of some tasks (`protocol.control.task_reports`), and remove that of cancelled ones."""
 
@@ -116,8 +128,8 @@ class ProbeTasks(msgspec.Struct, frozen=True, kw_only=True, tag="probe-tasks"):
     """Tasks of whose cancellation all participants know."""
     wake: tuple[str, ...] = ()
     """Agents that have a timer of a cancelled task."""
-    retry_by: str = ""
-    """If set, retry the failed messages instead, in the name of this requester."""
+    retry: RetryPhase | None = None
+    """If set, retry the failed messages instead."""
 
 
 class ListLetters(msgspec.Struct, frozen=True, kw_only=True, tag="list-letters"):

@@ -30,6 +30,8 @@ class TaskReport(msgspec.Struct, kw_only=True, omit_defaults=True):
     """Messages of any task may be in flight from this participant."""
     settled: bool = False
     """`ProbeTasks.agent` is here, has no message of the tasks, and its turns are durable."""
+    failed_requests: list[bytes] = []
+    """The ids of dead letters that are calls from other agents."""
     retried: int = 0
     durable: bool = True
     """Whether the retries survive a crash."""

@@ -19,7 +19,7 @@ from coordinator.runtime.tasks.members import probe
 from coordinator.runtime.tasks.recorded import read_recorded
 from coordinator.runtime.tasks.view import TaskView
 from protocol.control.messages import TaskAnswered
-from protocol.control.operator_requests import ProbeTasks
+from protocol.control.operator_requests import ProbeTasks, RetryPhase
 from protocol.control.tasks import CANCELLED, PAUSED, RESUMED
 from protocol.epochs.course import PROGRAM
 from protocol.errors import Refused
@@ -208,7 +208,10 @@ class TaskService:
         control = self._ledger.state.tasks.get(token)
         if control is not None and control.mode == CANCELLED:
             raise Refused("task-cancelled", f"task {token!a} is cancelled; start it again with a new token")
-        answers = await probe(self._coordinator, ProbeTasks(tokens=(token,), retry_by=by))
+        answers = await probe(self._coordinator, ProbeTasks(tokens=(token,), retry=RetryPhase("list")))
+        if requests := tuple(request for report in answers.reports for request in report.failed_requests):
+            await probe(self._coordinator, ProbeTasks(tokens=(token,), retry=RetryPhase("reopen", requests)))
+        answers = await probe(self._coordinator, ProbeTasks(tokens=(token,), retry=RetryPhase("retry", by=by)))
         retried = sum(report.retried for report in answers.reports)
         if answers.unanswered and not retried:
             raise Refused("not-found-yet", f"nothing was retried: {answers.unanswered[0]}; try again")

@@ -10,17 +10,22 @@ its messages first, so nothing overtakes them.
 
 from __future__ import annotations
 
+import re
 from collections import Counter
+from contextlib import suppress
 from itertools import chain
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from participant.agents.hosting.host import decode_envelope
 
 if TYPE_CHECKING:
-    from collections.abc import Container, Iterable, Iterator
+    from collections.abc import Collection, Container, Iterable, Iterator
 
     from participant.agents.hosting.host import AgentHost
     from protocol.envelope import Envelope
+
+_SEARCHED_MAX: Final = 8
+"""With more tasks than this, decoding every message is cheaper than searching it for each."""
 
 
 class Backlog:
@@ -79,6 +84,17 @@ class Backlog:
     def envelopes(self) -> Iterator[Envelope]:
         """Iterate over the messages that are here now. The backlog may change meanwhile."""
         return map(decode_envelope, chain.from_iterable(self.freeze()))
+
+    def candidates(self, tasks: Collection[str]) -> Iterator[Envelope]:
+        """Like `envelopes`, but skip most messages that belong to none of these tasks, without decoding them."""
+        if len(tasks) > _SEARCHED_MAX:
+            return self.envelopes()
+        texts = [token.encode() for token in tasks]
+        for token in tasks:
+            with suppress(ValueError):
+                texts.append(bytes.fromhex(token))  # an input without a token is named after its id
+        search = re.compile(b"|".join(map(re.escape, texts))).search
+        return map(decode_envelope, filter(search, chain.from_iterable(self.freeze())))
 
     def find(self, text: bytes) -> list[Envelope]:
         """Return the messages that contain these bytes, such as an id. The others are not decoded."""

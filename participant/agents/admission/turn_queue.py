@@ -104,7 +104,8 @@ class TurnQueue:
         ahead = len(self.backlog.by_agent.get(agent, ()))
         if _is_awaited(message, ahead) or ahead >= BACKLOG_MESSAGES_PER_AGENT_MAX:
             return False
-        if not (ahead or crowded or self._must_wait(self.flows.of(message))):
+        is_paused = self.controls is not None and self.controls.mode_of(message) == PAUSED
+        if not (ahead or crowded or is_paused or self._must_wait(self.flows.of(message))):
             return False
         self.backlog.add(agent, data)
         if not ahead or self.controls is not None:

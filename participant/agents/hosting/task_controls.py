@@ -49,16 +49,21 @@ class TaskControls:
         self._acknowledged: set[str] = set()
         self._resumed_at: dict[str, int] = {}
 
-    def update(self, changes: Mapping[str, TaskControl | None], now: int) -> None:
-        """Apply changes of the table. None removes an entry."""
+    def update(self, changes: Mapping[str, TaskControl | None], now: int) -> list[str]:
+        """Apply changes of the table, in which None removes an entry. Returns the tasks whose mode has changed."""
+        changed = []
         for token, control in changes.items():
+            before = self.table.pop(token, None)
             if control is None:
-                self.table.pop(token, None)
                 self._resumed_at.pop(token, None)
                 self._acknowledged.discard(token)
-            elif control != self.table.get(token):
+            else:
                 self.table[token] = control
-                self._resumed_at[token] = now
+                if control != before:
+                    self._resumed_at[token] = now
+            if before is None or control is None or before.mode != control.mode:
+                changed.append(token)
+        return changed
 
     def acknowledge(self, tokens: Iterable[str]) -> bool:
         """Record that all participants know of these cancellations. Returns whether that is news."""

@@ -7,7 +7,7 @@ from functools import partial
 import msgspec
 import pytest
 
-from participant import Agent, CallDeadlock, Context, DeadLetter, Stop, current, handler, value
+from participant import Agent, CallDeadlock, Context, DeadLetter, Limit, Stop, current, handler, limited, value
 from participant.agents.steps.nested import hold_sends, release_sends
 from participant.runtime.persistence.epochs import writer
 from participant.testing import Cluster
@@ -50,6 +50,11 @@ async def think_and_publish() -> None:
     await current().step(act, "publish")
 
 
+@limited(Limit("model", concurrency=DOCS))
+async def within_limit() -> None:
+    await think_and_publish()
+
+
 class Doc(Agent, kind="doc", sleeps_while_waiting=True):
     failure = DeadLetter()
 
@@ -63,6 +68,10 @@ class Doc(Agent, kind="doc", sleeps_while_waiting=True):
                 await ctx.step(think_and_publish, idempotent=True)
             case "call":
                 await ctx.call(f"{self.id}-aide", Job("think"), timeout=30)
+            case "limited":
+                await ctx.step(within_limit, idempotent=True)
+            case "chain":
+                await ctx.call(f"{self.id}-next", Job("chain" if job.count > 1 else "fail", job.count - 1))
             case "timer":
                 ctx.after(600, Job("publish"))
             case "schedule":
@@ -292,6 +301,31 @@ async def test_a_retry_takes_only_the_failures_of_its_task(cluster, kind):
     assert await job.retry_failed() == DOCS
     assert (await job.wait()).state == "done"
     assert (await other.wait()).state == "failed"
+
+
+async def test_one_retry_repairs_a_chain_of_failed_calls(cluster):
+    job = await start(cluster, "chain", count=2)
+    assert (await job.wait()).counts.failed == 6
+    before = await cluster.epoch()
+    assert await job.retry_failed() == 6
+    assert (await job.wait(60)).state == "failed"
+    await restart(cluster, before)
+    world.broken = False
+    assert await job.retry_failed() == 6
+    assert (await job.wait(60)).state == "done"
+
+
+@one_durability
+async def test_a_paused_step_leaves_its_permit_to_other_tasks(cluster):
+    job = await thinking(cluster, "limited")
+    await job.pause()
+    world.model.set()
+    await cluster.send("doc/other", Job("limited"), token="other")
+    await cluster.task("other").wait(60)
+    assert world.done["publish"] == 1
+    await job.resume()
+    await job.wait(60)
+    assert world.done["publish"] == DOCS + 1
 
 
 async def test_an_agent_waits_for_its_own_new_task_across_a_crash(cluster):

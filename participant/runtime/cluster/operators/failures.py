@@ -265,6 +265,15 @@ class Failures(Part):
             self._apply(host, identities, retry=retry, by=by)
         return Decided(count=len(letters), durable=not letters or await self._durable(seconds))
 
+    def amend(self, host: AgentHost, letter: Letter) -> None:
+        """Replace the journal of a dead letter."""
+        self._require_not_leaving()
+        self._require_not_moving(host.id)
+        # Replay stores the letter of this record in place of the one with the same id, as is done here.
+        self._log(UndeliveredRecord(host.id, letter))
+        host.letters.add(letter)
+        host.touch()
+
     def _apply(self, host: AgentHost, identities: list[bytes], *, retry: bool, by: str) -> None:
         was_stopped = host.dead
         event = DeadLettersRetried if retry else DeadLettersDropped

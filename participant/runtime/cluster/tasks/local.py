@@ -16,7 +16,8 @@ import msgspec
 from participant.agents.failures.retries import Fired
 from participant.agents.hosting.task_controls import TaskControls
 from participant.agents.scheduling import timers
-from participant.runtime.cluster.tasks.tally import Tally, stopped_by
+from participant.runtime.cluster.tasks.retries import retry_failed
+from participant.runtime.cluster.tasks.tally import Tally
 from protocol.control.task_reports import TaskReport
 from protocol.control.tasks import CANCELLED
 from protocol.envelope import task_of
@@ -43,7 +44,6 @@ _AGENTS_PER_SLICE: Final = 1_000
 _SWEPT_MAX: Final = 5_000
 """Messages and timers of one agent that a probe cancels. The next probe continues."""
 _WOKEN_MAX: Final = 500
-_DURABLE_SECONDS: Final = 5.0
 
 
 class LocalTasks:
@@ -80,11 +80,14 @@ class LocalTasks:
 
     def update(self, changes: Mapping[str, TaskControl | None]) -> None:
         """Apply changed controls, and interrupt the running turns of cancelled tasks."""
-        self._controls.update(changes, self._core.clock.now())
+        changed = self._controls.update(changes, self._core.clock.now())
         for host in self._scheduler.needing_attention():
             if host.turn is not None and self._may_change(host) and self._controls.mark(host, host.turn.envelope):
                 self._scheduler.cancel_marked(host)
         self._scheduler.apply_controls(self._controls)
+        # Regrouping decodes the whole backlog, which the stop button of a chat must not cause.
+        if changed and any(self._core.roster.backlog.candidates(changed)):
+            self._scheduler.regroup()
 
     async def probe(self, query: ProbeTasks) -> dict[str, Any]:
         """Report what is here of some tasks.
@@ -93,8 +96,8 @@ class LocalTasks:
             Refused: The agents are not running, or input is still to be replayed. The leader relies on this.
         """
         self._require_running()
-        if query.retry_by:
-            report = await self._retry(query.tokens[0], query.retry_by)
+        if query.retry is not None:
+            report = await retry_failed(self._core, self._failures, query.tokens[0], query.retry)
         else:
             report = TaskReport(sending=bool(self._core.machine.outgoing_bytes))
             report.tasks = dict((await self._scan(query)).found)
@@ -119,7 +122,7 @@ class LocalTasks:
             host for host in self._core.roster.hosts if host.mailbox or host.timers or host.retries or host.letters
         ]
         # The backlog is frozen together with that list, so an agent that is admitted meanwhile is counted once.
-        backlog = self._core.roster.backlog.envelopes()
+        backlog = self._core.roster.backlog.candidates(query.tokens)
         for number, host in enumerate(hosts, 1):
             if not (tally.wanted or cancelled):
                 break
@@ -190,23 +193,3 @@ class LocalTasks:
             return False
         await self._turn_log.covered()
         return True
-
-    async def _retry(self, token: str, by: str) -> TaskReport:
-        failures = self._failures
-        letters = [(host, letter) for host, letter in failures.find() if letter.message.origin == token]
-        # An agent whose `on_start` has failed holds up the task too, although that message belongs to no task.
-        stopped = [
-            host.id
-            for host in self._core.roster.hosts
-            if (culprit := stopped_by(host)) is not None
-            if culprit.origin == token
-            or (host.beginning and any(task_of(queued) == token for queued, _ in host.mailbox))
-        ]
-        decisions = await asyncio.gather(
-            failures.decide(letters, retry=True, seconds=_DURABLE_SECONDS, by=by),
-            *(failures.resume(agent, seconds=_DURABLE_SECONDS, by=by) for agent in stopped),
-        )
-        return TaskReport(
-            retried=sum(decision.count for decision in decisions),
-            durable=all(decision.durable for decision in decisions),
-        )

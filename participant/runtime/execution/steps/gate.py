@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final, cast
 from participant.agents.admission.flows import Flows
 from participant.agents.hosting.host import files_of
 from participant.agents.steps.drain import Deadlines, may_start
-from participant.agents.steps.nested import enclosing_steps, release_threads
+from participant.agents.steps.nested import enclosing_steps, release_threads, without_permits
 from participant.runtime.execution.replay.run import run_of
 from participant.runtime.execution.steps.thread_slots import ThreadSlots
 
@@ -237,6 +237,14 @@ class StepGate:
             loop.call_soon(self._review, loop, context=contextvars.Context())
 
     async def _suspend(self, context: Context, calls: TurnSteps, call: StepCall) -> None:
+        wait = partial(self._hold_turn, context, calls, call)
+        if self.controls is not None and self._is_paused(context, self.controls):
+            # A pause may last for days, and other tasks need the permits of the enclosing steps.
+            await without_permits(context, wait)()
+        else:
+            await wait()
+
+    async def _hold_turn(self, context: Context, calls: TurnSteps, call: StepCall) -> None:
         # The code around the step must see nothing meanwhile. Otherwise its own timeout could expire because of the
         # drain, and the next owner would replay that as a failure of the step.
         sequencers = [run_of(context).sequencer, *(run_of(inner.outer).sequencer for inner in enclosing_steps(context))]

@@ -708,7 +708,6 @@ class TurnScheduler(Part):
         """Check all paused messages and steps again, because a task was paused, resumed or cancelled."""
         self.controls = self.calls.controls = controls if controls.table else None
         self.admission.controls = self.controls
-        self.regroup()
         blocked = controls.blocked
         controls.blocked = {}
         for agent in blocked:

@@ -1,0 +1,71 @@
+"""Retries the failed messages of a task at one participant. `RetryPhase` describes the three phases."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Final
+
+from msgspec.structs import replace
+
+from participant.runtime.cluster.tasks.tally import stopped_by
+from protocol.calls import CALL, decode_note
+from protocol.control.task_reports import TaskReport
+from protocol.envelope import OUTSIDE, task_of
+from protocol.epochs.journal import with_call_note
+
+if TYPE_CHECKING:
+    from collections.abc import Container
+
+    from participant.agents.hosting.host import AgentHost
+    from participant.runtime.cluster.operators.failures import Failures
+    from participant.runtime.shared.core import Core
+    from protocol.control.operator_requests import RetryPhase
+    from protocol.epochs.journal import FinishedStep
+
+_DURABLE_SECONDS: Final = 3.5
+_REQUESTS_MAX: Final = 50_000
+"""As many ids as fit into a response. The callers of further ones fail again, and need a second retry."""
+
+
+async def retry_failed(core: Core, failures: Failures, token: str, phase: RetryPhase) -> TaskReport:
+    """Carry out one phase of a retry."""
+    letters = [(host, letter) for host, letter in failures.find() if letter.message.origin == token]
+    if phase.name == "list":
+        messages = (letter.message for _, letter in letters)
+        requests = [message.id for message in messages if message.is_call and message.source != OUTSIDE]
+        return TaskReport(failed_requests=requests[:_REQUESTS_MAX])
+    if phase.name == "reopen":
+        reopened = frozenset(phase.requests)
+        for host, letter in letters:
+            steps = tuple(_without_failure(step, reopened) for step in letter.steps)
+            if steps != letter.steps:
+                failures.amend(host, replace(letter, steps=steps))
+        return TaskReport()
+    stopped = [host.id for host in core.roster.hosts if _is_stopped_in(host, token)]
+    # Nothing may run between `find` and `decide`, or a concurrent retry could take the same dead letters.
+    decisions = [await failures.decide(letters, retry=True, seconds=_DURABLE_SECONDS, by=phase.by)]
+    decisions += await asyncio.gather(
+        *(failures.resume(agent, seconds=_DURABLE_SECONDS, by=phase.by) for agent in stopped)
+    )
+    return TaskReport(
+        retried=sum(decision.count for decision in decisions), durable=all(decision.durable for decision in decisions)
+    )
+
+
+def _without_failure(step: FinishedStep, requests: Container[bytes]) -> FinishedStep:
+    """Remove the failure from the entry of a call, so that its turn waits for the answer again."""
+    if step.kind != CALL or step.key not in requests:
+        return step
+    note = decode_note(step.result)
+    # With `note.error`, the handler has acted on the failure, and must see it again.
+    if note.error or note.answer is None or note.answer.value or note.answer.error:
+        return step
+    return with_call_note(step, answer=None, since=0)
+
+
+def _is_stopped_in(host: AgentHost, token: str) -> bool:
+    culprit = stopped_by(host)
+    if culprit is None:
+        return False
+    # A failed `on_start` holds up the task too, although that message belongs to no task.
+    return culprit.origin == token or (host.beginning and any(task_of(queued) == token for queued, _ in host.mailbox))
