@@ -123,7 +123,7 @@ class Tasks(Agent, kind="a2a-tasks"):
         if (known := self.tasks.get(order.task.id)) is None:
             self._save(ctx, order.task)
         elif known.text != order.task.text:
-            raise Rejected("this messageId came before with other parts: give each message an id of its own")
+            raise Rejected("this messageId was already used with other parts: give each message an id of its own")
         if len(self.tasks) > KEPT * 1.1:
             ended = sorted((task.updated, task.id) for task in self.tasks.values() if task.state not in OPEN)
             for _, old in ended[:-KEPT]:
@@ -136,7 +136,7 @@ class Tasks(Agent, kind="a2a-tasks"):
         note = add.note
         if known := next((stored for stored in task.notes if stored.id == note.id), None):
             if known.parts != note.parts and not note.question:
-                raise Rejected("this messageId came before with other parts: give each message an id of its own")
+                raise Rejected("this messageId was already used with other parts: give each message an id of its own")
             return known.question
         # A caller answers only what it has been shown.
         question = note.question or next((stored.id for stored in reversed(task.notes) if stored.id in add.asked), "")

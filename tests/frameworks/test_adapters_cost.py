@@ -146,7 +146,7 @@ async def test_a_burst_of_words_is_read_together_and_its_last_word_needs_no_furt
                 whole.set()
 
     async with Participant(hosts=[Desk], folder=tmp_path) as host:
-        assert 0 < await calls_in(listen(), ["place_of"]) < 200
+        assert 0 < await calls_in(listen(), ["parse_event_id"]) < 200
     assert heard == [*range(500)]
 
 

@@ -3,6 +3,7 @@
 import asyncio
 import operator
 import threading
+from datetime import UTC, datetime
 from typing import Annotated, Any, NotRequired
 
 import pytest
@@ -469,7 +470,7 @@ async def test_work_in_parallel_finds_its_own_records_in_any_order(lg, llm, rig,
 
     helper, gate, runs = lg.create_agent(llm, []), Gate(), []
     work = {
-        "model": lambda name: llm.invoke([("system", f"It is 12:00:{len(runs):02}."), ("user", name)]).content,
+        "model": lambda name: llm.invoke([("system", f"It is {datetime.now(UTC)}."), ("user", name)]).content,
         "tool": order.invoke,
         "graph": lambda name: helper.invoke({"messages": [name]})["messages"][-1].content,
     }

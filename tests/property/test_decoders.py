@@ -28,6 +28,7 @@ from protocol.epochs.sleeper_files import SleeperFile, zstd
 from protocol.epochs.tombstones import decode_tombstone, tombstone
 from protocol.errors import ConfigError, StoreError, WireError
 from protocol.keys import ClusterKeys, decode_secret
+from protocol.offline.tasks import parse_task_query
 from protocol.settings import decode_text
 from protocol.storage import ensure_format
 from protocol.storage.memory import MemoryStore
@@ -233,9 +234,17 @@ def test_a_file_of_settings_is_text_or_is_refused_by_name(mark, data):
         assert "c1.toml" in str(error)  # noqa: PT017 - both outcomes are right
 
 
+@given(st.dictionaries(st.sampled_from(["state", "kind", "before", "since_ms", "limit", "label.a", "?"]), st.text()))
+def test_a_task_query_is_parsed_or_refused_with_a_printable_error(query):
+    try:
+        assert parse_task_query(query).state == query.get("state", "")
+    except ConfigError as error:
+        assert str(error).isprintable()  # noqa: PT017 - both outcomes are right
+
+
 def test_every_decoder_of_the_package_is_listed_here():
     listed = {name.rpartition(".")[2] for name in DECODERS} | {name.rpartition(".")[2] for name in TEXT_DECODERS}
-    listed.add(decode_text.__name__)
+    listed |= {decode_text.__name__, parse_task_query.__name__}
     for module in pkgutil.walk_packages(protocol.__path__, "protocol."):
         loaded = importlib.import_module(module.name)
         for name, member in vars(loaded).items():

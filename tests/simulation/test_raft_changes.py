@@ -184,8 +184,8 @@ def never_go_back(self, follow=Membership.follow):
 
 RULES = "coordinator.runtime.raft.membership.Membership."
 STORIES = {
-    two_changes_at_once: (f"{RULES}_has_turn", lambda self: self._raft.leads),
-    changes_of_two_terms: (f"{RULES}_has_turn", lambda self: self.is_committed and self._raft._isLeader()),
+    two_changes_at_once: (f"{RULES}_may_change", lambda self: self._raft.leads),
+    changes_of_two_terms: (f"{RULES}_may_change", lambda self: self.is_committed and self._raft._isLeader()),
     a_newcomer_that_never_starts: (f"{RULES}_append", vote_at_once),
     the_wrong_one_is_removed: (f"{RULES}_keeps_up", lambda _self, _name: True),
     the_leader_dies_when_only_the_leaving_one_has_heard: (

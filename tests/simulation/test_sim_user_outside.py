@@ -185,7 +185,7 @@ def test_an_unanswered_question_expires_and_does_not_count_as_stuck(seconds):
 @pytest.mark.parametrize(
     ("answer", "words"),
     [
-        (None, r"(?s)waiting for ever.*planner/main asks 'Window\?'; answer=\.\.\."),
+        (None, r"(?s)waiting for ever.*planner/main asks 'Window\?'; pass answer=\.\.\."),
         (lambda asked: "yes", r"answer is broken .*the value returned for 'Window\?' is refused"),
         (lambda asked: 1 // 0, r"answer is broken .*it raised ZeroDivisionError"),
     ],

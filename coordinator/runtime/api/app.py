@@ -326,8 +326,8 @@ class Api:
         try:
             await service.driver.in_thread(service.probe_store, 10.0)
             checks.append(check("store", ok=True, detail=f"{service.store.url} can be written", hint=""))
-            if (judged_size := getattr(service.store, "check_size", None)) is not None:
-                checks.append(check("store size", *await service.driver.in_thread(judged_size, 10.0)))
+            if (check_size := getattr(service.store, "check_size", None)) is not None:
+                checks.append(check("store size", *await service.driver.in_thread(check_size, 10.0)))
         except Exception as error:  # noqa: BLE001 - any store error is reported as a failed check
             hint = "epochs abort until it can be written again; nothing needs a restart"
             checks.append(check("store", ok=False, detail=str(error) or type(error).__name__, hint=hint))

@@ -7,7 +7,7 @@ Rules:
       dataclass subclass, a Counter declared as dict or a tuple declared as list is rejected when it is set or sent,
       never at a restore. The error names the agent, key path and type.
     * Some conversions are allowed: int to float or Decimal, StrEnum to str, and IntEnum to a number.
-    * A type check suffices for most values (`exact.sure_of`). The rest are decoded and compared (`exact.difference`).
+    * A type check suffices for most values (`fast_check_for`). The rest are decoded and compared (`exact.difference`).
       Only on failure does a slow walk locate the offending part.
     * Types are *plain* (int, str, bool, float, bytes; stored as is), *frozen* (immutable) or *mutable* (stored encoded,
       so that a snapshot never reads a live object).

@@ -26,7 +26,7 @@ _BLOCKED_EVENTS: Final = frozenset(
         "os.exec",
     }
 )
-_WARNERS: Final = frozenset({"warn_once", "say_what_is_left", "finish", "warn_of_kept", "warn_of_reading"})
+_WARNERS: Final = frozenset({"warn_once", "say_what_is_left", "finish", "warn_ambiguous"})
 """Functions whose log warnings become findings. Other warnings arise only because a copy looks like a crash."""
 _sealed: list[Report] = []
 

@@ -187,8 +187,8 @@ class DatabaseFolder(LocalFolder):
     def note_left(self, life: WriterId, epoch: int) -> None:
         self.replace(LEFT_NAME, msgspec.json.encode(ShutdownMarker(*life, epoch)))
 
-    def delete_gone_logs(self, horizon: int, ancestry: Ancestry) -> None:
-        """See `gone_logs.delete_spent`. It has a connection of its own, so that no commit waits for a long log."""
+    def delete_obsolete_logs(self, horizon: int, ancestry: Ancestry) -> None:
+        """See `obsolete_logs.delete_obsolete`. It uses its own connection, so that no commit waits for a long log."""
         with closing(self._connect_again()) as database:
             delete_obsolete(database, horizon, ancestry)
 

@@ -214,7 +214,7 @@ def stays_its_own():
     [
         (ParticipantRecord, "agentless", False, comes_and_goes),
         (Members, "epoch_first", lambda *_: None, comes_and_goes),
-        (Rollbacks, "go_on_without", lambda *_: True, test_rollback_continues_without_one_that_has_no_agents),
+        (Rollbacks, "continue_without", lambda *_: True, test_rollback_continues_without_one_that_has_no_agents),
         (Participants, "of_lost_members", lambda *_, but: set(), stays_its_own),
         (series, "epoch_due", lambda _, last_started, by_policy: by_policy, test_each_crash_of_a_series_undoes_less),
     ],

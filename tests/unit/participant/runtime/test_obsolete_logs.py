@@ -18,5 +18,5 @@ from protocol.restore.ancestry import Ancestry
         pytest.param(20, Ancestry(incarnation=1), False, id="whoever asks is behind"),
     ],
 )
-def test_a_log_is_deleted_only_if_all_retained_epochs_have_its_input(horizon, ancestry, is_spent):
-    assert ShutdownMarker(incarnation=2, session=7, epoch=10).is_obsolete(horizon, ancestry) is is_spent
+def test_a_log_is_deleted_only_if_all_retained_epochs_have_its_input(horizon, ancestry, is_obsolete):
+    assert ShutdownMarker(incarnation=2, session=7, epoch=10).is_obsolete(horizon, ancestry) is is_obsolete

@@ -1,4 +1,4 @@
-"""Which ends a run writes down. Whole turns are in integration/in_process/test_same_way.py."""
+"""Which ends a run writes down. Whole turns are in test_deterministic_replay.py."""
 
 import asyncio
 
