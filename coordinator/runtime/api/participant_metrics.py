@@ -23,6 +23,8 @@ _OF_STATISTICS: Final = {
     "dead_letters": ("dead_letters", "Dead letters of the agents here."),
     "agents_asleep": ("agents_asleep", "Agents whose state is only in the store."),
     "mailbox_bytes": ("mailbox_bytes", "Size of the messages in all mailboxes."),
+    "backlog_messages": ("backlog_messages", "Messages that wait for agents which are not in memory yet."),
+    "backlog_bytes": ("backlog_bytes", "Size of those messages."),
     "outgoing_bytes": ("outgoing_bytes", "Size of the messages that other participants have not acknowledged."),
     "outputs_waiting": ("outputs_waiting", "Outputs that have not reached their sinks."),
     "inputs_total": ("inputs_taken", "Inputs that were written to the log."),

@@ -3,8 +3,8 @@
 A *flow* is the messages of one type to one kind of agent that belong to one tenant. Tenants are told apart by the
 labels that the kind's limits name in ``per=`` and ``fair_by=``.
 
-A flow is closed while enough of its turns have a step that is *queueing*: waiting for a slot, a thread, a permit or a
-read of the effect ledger. Starting more would only use memory. Turns that wait for anything else never close a flow.
+A flow is closed while enough of its turns have a step that is *queueing*: waiting for a slot, a thread, a permit, a
+workspace or a read of the effect ledger. Starting more would only use memory. Other waits never close a flow.
 Each tenant may have at least one queueing turn, because a limit can only be fair between steps that have reached it.
 """
 

@@ -20,7 +20,7 @@ from protocol.plain import Plain
 
 NS_PER_SECOND: Final = 1_000_000_000
 ATTEMPTS_MAX: Final = 1_000_000
-DEFAULT_JITTER: Final = 0.5
+DEFAULT_JITTER: Final = 0.2
 
 
 class Backoff(Plain, frozen=True, kw_only=True):
@@ -33,7 +33,7 @@ class Backoff(Plain, frozen=True, kw_only=True):
     """Seconds."""
     jitter: float = 0.0
     """Each wait is shortened by up to this fraction before `maximum` is applied, so that messages which failed together
-    are not retried together. The amount is derived from the message's id. All default policies use 0.5."""
+    are not retried together. The amount is derived from the message's id. All default policies use 0.2."""
 
     def __post_init__(self) -> None:
         if not (0 <= self.first <= self.maximum and self.factor >= 1 and self.maximum < 1e9):

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from participant.agents.failures.policies import RetryAfter
 
 OUTSIDE_ORDER_ATTEMPTS: Final = 9
-"""After this many failures an external message stops blocking later ones. That takes 26 s with the default backoff:
+"""After this many failures an external message stops blocking later ones. That takes 23 s with the default backoff:
 long enough for most services to restart, and a bound on how long a bad message delays other callers."""
 
 Message: TypeAlias = tuple[Envelope, bytes]

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from contextlib import nullcontext
 from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, TypeAlias, cast
@@ -35,6 +36,7 @@ if TYPE_CHECKING:
 
     from participant.agents.context import Context
     from participant.agents.hosting.files import AgentFiles
+    from participant.runtime.execution.steps.runner import StepRunner
     from participant.runtime.workspaces.site import WorkspaceEnvironment
 
 log = logging.getLogger("cleancut.participant.files")
@@ -211,7 +213,10 @@ class WorkspaceManager:
         files = self.files
         cancellation = run_of(context).sequencer
         task = cast("asyncio.Task[None]", asyncio.current_task())
-        await self._begin(context.turn_id, bytes(context.message_id), rests=False)
+        runner = cast("StepRunner | None", files.host.steps)
+        # Folders are prepared more slowly than turns can start, so a whole backlog could pile up here.
+        with nullcontext() if runner is None else runner.gate.queueing(context):
+            await self._begin(context.turn_id, bytes(context.message_id), rests=False)
         self.steps.new_turn(enabled=True)
         self._start_handler(context)
         try:

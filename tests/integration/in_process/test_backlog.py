@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+import threading
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
@@ -16,7 +17,7 @@ from participant.agents.admission import pacing
 from participant.runtime.api.ingress import backpressure
 from participant.runtime.cluster.control.heartbeats import Heartbeats
 from participant.runtime.execution.sleep import sleepers
-from participant.runtime.execution.turns import pacer
+from participant.runtime.execution.turns import blocking, pacer
 from participant.runtime.lifecycle import driver
 from protocol.errors import ConfigError, Overloaded
 
@@ -169,6 +170,29 @@ async def test_queued_input_can_be_cancelled_and_its_agent_forgotten(tmp_path: P
         await until(lambda: len(service.done) >= COUNT - 2)
         await team.wait_idle()
     assert not {"job/70", "job/71"} & {*service.started}
+
+
+async def test_blocking_handlers_that_wait_for_a_thread_hold_back_the_rest(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(blocking, "BLOCKING_TURNS_MAX", 2)
+    opened = threading.Event()
+
+    class Slow(Agent, kind="slow"):
+        @handler(blocking=True)
+        def on_say(self, ctx: Any, say: Say) -> None:
+            opened.wait(60)
+            service.done.append(self.id)
+
+    async with host(tmp_path, Slow, Urgent) as team:
+        await fill(team, kind="slow")
+        for _ in range(10):  # each call takes several rounds of admission
+            await team.call("urgent/ann", Seen())
+        loaded = len(team.agents)
+        opened.set()
+        await team.wait_idle()
+    assert loaded <= 5 * STEPS
+    assert len(service.done) == COUNT
 
 
 class Batch(Agent, kind="batch"):

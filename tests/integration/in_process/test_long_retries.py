@@ -61,10 +61,10 @@ async def test_an_outage_of_minutes_delays_work_and_the_first_failure_is_a_warni
             "books/main",
             "Books.on_pay",
             "is tried again at ",
-            "in 0.1 s",
             "ConnectionError: the database restarts",
         ):
             assert part in first
+        assert 0.08 <= float(first.partition(", in ")[2].split()[0]) <= 0.1
         await cluster.advance(300)
         assert cluster["books/main"].paid == []
         assert len([record for record in caplog.records if "is tried again at" in record.getMessage()]) == 1

@@ -339,7 +339,7 @@ class Restorer(Part):
         self._core.roster.backlog.clear()
         self._epoch_writer.renew()
         self._sleepers.halt()
-        self._sleepers.adopt(asleep, SleeperIndex() if filed is None else filed, backlog or Backlog())
+        self._sleepers.adopt(asleep, SleeperIndex() if filed is None else filed, backlog)
 
     def _host_of(self, agent: str) -> AgentHost:
         """The host of an agent that is placed here. It is made if there is none."""

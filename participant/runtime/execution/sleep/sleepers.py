@@ -127,7 +127,7 @@ class Sleepers(Part):
             changed=self._files_changed,
         )
 
-    def adopt(self, records: Iterable[AgentSnapshot], filed: SleeperIndex, backlog: Backlog) -> None:
+    def adopt(self, records: Iterable[AgentSnapshot], filed: SleeperIndex, backlog: Backlog | None = None) -> None:
         """Take over the sleeping agents of an epoch. Call this after the awake agents have joined the roster."""
         capturer = self._epoch_writer.capturer
         capturer.filed = self.asleep.filed

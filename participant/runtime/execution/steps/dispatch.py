@@ -410,7 +410,10 @@ class Dispatcher:
             slot = None
             permit = None
             needs_gate = self._gate.drains or self._gate.controls or call.needs_thread or call.demand
-            if existing is None and (needs_gate or not self._gate.step_slots.take_if_plenty(call)):
+            slots = self._gate.step_slots
+            if existing is None and not needs_gate and len(slots.held) < slots.plenty:
+                slots.held[id(call)] = None  # `take_if_plenty`, without the cost of a call
+            elif existing is None:
                 if call.demand is None:
                     slot = await self._gate.admit(context, calls, call)
                 else:

@@ -126,7 +126,10 @@ class RunningSteps:
             self._finished(step)
 
     def _finished(self, step: RunningStep) -> None:
-        self.slots.release(step.call)
+        if self.slots.queue.flows or self.slots.held.get(id(step.call)):
+            self.slots.release(step.call)
+        else:
+            self.slots.held.pop(id(step.call), None)  # the same, without the cost of a call
         if step.slot is not None:
             step.slot.release()
         if step.permit is not None:

@@ -24,13 +24,16 @@ class StepSlots:
 
     def __init__(self, max_steps: int) -> None:
         self._max_steps = max_steps
+        self.plenty = max_steps / 2
+        """While fewer slots are held, no step waits for one."""
         self.held: dict[int, Group | None] = {}
+        """Each step's group, or None if it took its slot while there were plenty."""
         self._by_group: Counter[Group] = Counter()
-        self._queue: FairQueue[tuple[StepCall, asyncio.Future[None]]] = FairQueue()
+        self.queue: FairQueue[tuple[StepCall, asyncio.Future[None]]] = FairQueue()
 
     def take_if_plenty(self, call: StepCall) -> bool:
         """Take a slot if at least half are free. This fast path does not work out the step's flow."""
-        if 2 * len(self.held) >= self._max_steps or self._queue.flows:
+        if len(self.held) >= self.plenty:
             return False
         self.held[id(call)] = None
         return True
@@ -41,7 +44,7 @@ class StepSlots:
         An `urgent` step goes first in its flow, because a claimed step depends on it.
         """
         granted = asyncio.get_running_loop().create_future()
-        self._queue.push(flow, (call, granted), first=urgent)
+        self.queue.push(flow, (call, granted), first=urgent)
         self._grant()
         return granted
 
@@ -54,12 +57,12 @@ class StepSlots:
         group = self.held.pop(id(call), None)
         if group is not None:
             self._by_group[group] -= 1
-        if self._queue.flows:
+        if self.queue.flows:
             self._grant()
 
     def _grant(self) -> None:
-        while (flow := self._queue.next_flow(self._has_capacity)) is not None:
-            call, granted = self._queue.pop(flow)
+        while (flow := self.queue.next_flow(self._has_capacity)) is not None:
+            call, granted = self.queue.pop(flow)
             if not granted.done() and not granted.get_loop().is_closed():
                 self.held[id(call)] = flow.group
                 self._by_group[flow.group] += 1

@@ -25,6 +25,7 @@ from participant.agents.hosting.running import IN_THREAD
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
+    from participant.agents.admission.flows import Flows
     from participant.agents.context import Context
     from participant.agents.hosting.host import AgentHost
     from participant.runtime.base.tasks import TaskSet
@@ -113,9 +114,11 @@ class BlockingTurns:
     Args:
         tasks: Runs background tasks of the participant.
         freed: Called with an agent when the thread of its abandoned turn has ended.
+        flows: Counts the handlers that wait for a thread, which holds back further turns.
     """
 
-    def __init__(self, tasks: TaskSet, freed: Callable[[AgentHost], None]) -> None:
+    def __init__(self, tasks: TaskSet, freed: Callable[[AgentHost], None], flows: Flows) -> None:
+        self._flows = flows
         self._tasks = tasks
         self._freed = freed
         self._slots = asyncio.Semaphore(BLOCKING_TURNS_MAX)
@@ -127,13 +130,17 @@ class BlockingTurns:
         """Run a handler to its end, and raise what it raises."""
         thread = _HandlerThread(handler, context)
         try:
+            if self._slots.locked():
+                self._flows.add(thread, host)
             async with self._slots:
+                self._flows.remove(thread)
                 thread.start()
                 self._running[host] = thread
                 request = await thread.next_request()
             while request is not None:
                 request = await self._serve(thread, request, context)
         finally:
+            self._flows.remove(thread)
             self._running.pop(host, None)
             thread.abandon()
         if thread.error is not None:

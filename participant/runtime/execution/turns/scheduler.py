@@ -158,7 +158,8 @@ class TurnScheduler(Part):
         self._steps = steps
         self._hooks = hooks if hooks is not None and hooks.turn_hooks else None
         self._running = False
-        self._threads = BlockingTurns(tasks, self._thread_ended)
+        self._flows = Flows() if steps is None else steps.gate.flows
+        self._threads = BlockingTurns(tasks, self._thread_ended, self._flows)
         self._worker_tasks: set[asyncio.Task[Any]] = set()
         self._cancelling = Canceller(steps, self._threads, self._cancelled)
         self.calls = CallRunner(clock, self._send_now, self._in_handler, self._cancelling)
@@ -194,7 +195,6 @@ class TurnScheduler(Part):
         self._tasks = tasks
         self._ready: deque[_Runner] = deque()
         self._errors = errors or RepeatedErrors(clock)
-        self._flows = Flows() if steps is None else steps.gate.flows
         self.admission = TurnQueue(self._flows, Backlog() if backlog is None else backlog)
         self._flows.on_open = self._flow_opened
         self._flows.on_labels = self.regroup
@@ -1085,6 +1085,7 @@ class TurnScheduler(Part):
             self._requeue_ready()
         if self._admitted_behind > 0 or not self._may_admit():
             return
+        self._flush_committed()  # loading an agent writes to the log, after the turns that have committed
         for _ in range(min(_ADMITTED_AT_ONCE, self._flows.max_steps)):
             admitted = self.admission.pop(self.held)
             if admitted is None:

@@ -121,7 +121,7 @@ def waits(policy: Retry, attempt: int) -> list[int]:
 def test_default_backoff_has_jitter_that_depends_only_on_the_message(policy: Retry) -> None:
     assert waits(policy, 2) == waits(policy, 2)
     assert len({*waits(policy, 2)}) == 50
-    assert all(100_000_000 <= wait <= 200_000_000 for wait in waits(policy, 2))
+    assert all(160_000_000 <= wait <= 200_000_000 for wait in waits(policy, 2))
 
 
 def test_an_explicit_backoff_is_exact_unless_it_asks_for_jitter() -> None:

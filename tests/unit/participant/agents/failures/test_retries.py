@@ -53,6 +53,11 @@ def run_all(world: AgentWorld) -> list[object]:
     return outcomes
 
 
+def skip_backoffs(world: AgentWorld) -> None:
+    """Advance to when all failed messages are due. Jitter gives each a different time."""
+    world.now = max(retry.at for retry in world.host.retrying())
+
+
 def test_later_messages_of_the_same_sender_wait_and_those_of_others_continue():
     worker = Worker("main")
     worker.fails = frozenset({"a1"})
@@ -127,7 +132,7 @@ def test_an_epoch_keeps_what_waits_in_its_order_with_its_count_of_attempts(runni
     put(world, "agent/c", "c1")
     run_all(world)
     for _ in range(2):
-        world.now = world.host.next_wake()
+        skip_backoffs(world)
         run_all(world)
     put(world, "agent/d", "d1")
     put(world, "agent/a", "a3")
@@ -185,7 +190,7 @@ def test_a_failing_timer_delays_no_other_timer_and_no_message_at_any_attempt():
         run_all(world)
         assert worker.done[-2:] == [f"timer {attempt}", f"sent {attempt}"]
         assert [each.message.attempts for each in world.host.retrying()] == [attempt + 1] * 2
-        world.now = world.host.next_wake()
+        skip_backoffs(world)
 
 
 def test_a_failing_message_to_itself_blocks_the_next_one_and_no_timer():
@@ -226,7 +231,7 @@ def test_in_the_order_of_the_agent_a_failing_timer_blocks_all_messages_and_no_ti
         put(world, "agent/a", f"sent {attempt}")
         set_timers(world, f"timer {attempt}")
         run_all(world)
-        world.now = world.host.next_wake()
+        skip_backoffs(world)
         if restored:
             world.host.load({}, mailbox=[data for _, data in world.host.unhandled()])
             world.host.finish_restore("cluster", None, ())
