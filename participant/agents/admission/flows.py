@@ -81,7 +81,9 @@ class Flows:
         """Whether a flow may start another turn, provided that `has_capacity` holds for its group."""
         tenants = self.queueing.get(flow.group, {})
         turns = len(tenants.get(flow, ()))
-        return flow not in self.paced and turns * len(tenants) * _QUEUEING_SHARE < self.max_steps
+        # A priority only helps steps that are in the queue when slots become free, which can be all of them at once.
+        share = 1 if flow.group.priority > min(self.priorities.values(), default=0) else _QUEUEING_SHARE
+        return flow not in self.paced and turns * len(tenants) * share < self.max_steps
 
     def has_capacity(self, group: Group) -> bool:
         """Whether a group may start more turns. Otherwise a label with a value per message would admit them all."""
