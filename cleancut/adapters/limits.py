@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
-from participant.agents.steps.limit import Limit, Limited, limited_by
+from participant.agents.steps.demand import Limited
+from participant.agents.steps.limit import Limit, limited_by
 from participant.state.fields import TURN_CONTEXT
 from participant.state.warn_once import warn_once
 

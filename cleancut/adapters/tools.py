@@ -33,7 +33,7 @@ from cleancut.adapters.turns import Work, awaited, in_turn, setting
 from participant import CallFailed, CallTimeout, Codec, NotDone, Rejected, current
 from participant.agents.failures.retry_after import errors_in
 from participant.agents.steps.arguments import values_bound_to
-from participant.agents.steps.limit import Limited
+from participant.agents.steps.demand import Limited
 from participant.agents.steps.rules import PLAIN, Parking, WithSteps, is_async
 from participant.effects.entries import shown_arguments
 from participant.state.fields import TURN_CONTEXT

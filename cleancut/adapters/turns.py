@@ -11,7 +11,7 @@ from contextvars import ContextVar
 from typing import Any, TypeVar, cast
 
 from participant import BlockingContext, Context, current
-from participant.agents.steps.limit import Limited
+from participant.agents.steps.demand import Limited
 from participant.state.fields import TURN_CONTEXT
 
 T = TypeVar("T")

@@ -121,10 +121,11 @@ from protocol.limits import TOPOLOGY_SETTLE_NS
 from protocol.restore.forks import Fork
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterable, Iterator
 
     from coordinator.leader.limits.allocator import Allocator
     from protocol.control.messages import ToCoordinator
+    from protocol.control.tasks import LimitWait
 
 _MS: Final = 1_000_000
 _RETRY_PAUSE_NS: Final = 200 * _MS
@@ -259,6 +260,14 @@ class Leader:
         """Return a view of this leader's unreplicated state, for the API."""
         return LiveNotes(self._context, self._epochs, self._rollbacks, self._handovers, self.schedule, now)
 
+    def limit_waits(self, task: str, now: Instant, behind: Iterable[str] = ()) -> list[LimitWait]:
+        """Return the limits for which a task waits (`coordinator.leader.limits.view.waits_of_task`)."""
+        if self.limits is None:
+            return []
+        from coordinator.leader.limits.view import waits_of_task
+
+        return waits_of_task(self.limits, self._limits_time(now), task, behind)
+
     def statistics(self) -> dict[str, int]:
         """Counters for metrics."""
         return {
@@ -309,6 +318,7 @@ class Leader:
         lease.heard(now)
         if isinstance(message, Heartbeat):
             self.collector.bases[lease.session] = message.base
+            lease.backlogs = message.backlogs or ()
             self._members.wrote(lease.participant, message.written)
             self.fitness.reported(lease.session, message.alerts, now)
             self._epochs.heartbeat(lease.session, message.open_epochs)
@@ -585,6 +595,7 @@ class Leader:
         match message:
             case Heartbeat():
                 self.collector.bases[lease.session] = message.base
+                lease.backlogs = message.backlogs or ()
                 self._members.wrote(lease.participant, message.written)
                 self.fitness.reported(lease.session, message.alerts, now)
                 if MISSING_AGENT in message.alerts.totals:
@@ -647,6 +658,7 @@ class Leader:
         return self.limits
 
     def _limits_time(self, now: Instant) -> int:
+        """Return the current instant on the clock that limits follow."""
         return now if self.limits_clock is None else self.limits_clock()
 
     # --- requests ---------------------------------------------------------------------------------------------------

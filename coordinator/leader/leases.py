@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from protocol.control.lease import LeaseRule
+from protocol.control.permits import LimitBacklog
 from protocol.ids import Instant
 from protocol.limits import LEASE_CHECKS, LEASE_NS, RECONNECT_NS
 
@@ -47,6 +48,8 @@ class Lease(msgspec.Struct, kw_only=True):
     """Extra lease time, until its next message arrives."""
     met: bool = False
     """It has registered with this leader."""
+    backlogs: tuple[LimitBacklog, ...] = ()
+    """From its last heartbeat."""
     rule: LeaseRule = "none"
     """The effect lease rule that it was last sent."""
 

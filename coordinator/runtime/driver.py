@@ -587,6 +587,10 @@ class Driver:
 
     # --- requests of the API ---
 
+    def now(self) -> Instant:
+        """Return the current instant of the leader's machine."""
+        return self._clock.now()
+
     async def ask(self, make: Callable[[str], Event], seconds: float) -> Result:
         """Feed a request and wait for its answer.
 

@@ -27,7 +27,7 @@ from protocol.control.catalogs import CatalogStatus
 from protocol.control.gaps import NO_GAPS, Gaps
 from protocol.control.lease import LeaseRule
 from protocol.control.operator_requests import ConsultRequest, ReadReply, ReadStreams
-from protocol.control.permits import LimitDefinition, PermitState
+from protocol.control.permits import LimitBacklog, LimitDefinition, PermitState
 from protocol.control.rules import Clearance, VerdictState
 from protocol.control.same_version import PROTOCOL_VERSION
 from protocol.control.tasks import TaskControl, TaskRequest
@@ -120,6 +120,8 @@ class Heartbeat(Control, frozen=True, kw_only=True, tag="heartbeat"):
     restart: Restart | msgspec.UnsetType = msgspec.UNSET
     """Estimated restart cost, for display. Unset if turns are not logged."""
     written: Written = NOTHING_WRITTEN
+    backlogs: tuple[LimitBacklog, ...] | msgspec.UnsetType = msgspec.UNSET
+    """The turns that limits hold back, for display."""
     ending: bool = False
     """It has received a shutdown signal. Coordinators that are also shutting down wait for it."""
     workspaces: bool = False

@@ -115,3 +115,16 @@ class PermitState(msgspec.Struct, kw_only=True, omit_defaults=True):
     """The limits whose permits the enclosing steps hold meanwhile."""
     task: str = ""
     """For display."""
+
+
+def tenant_of(state: PermitState) -> str:
+    """Return a permit's label values for display."""
+    return "/".join(filter(None, (state.key, state.tenant)))
+
+
+class LimitBacklog(NamedTuple):
+    """Turns of one tenant that a worker has not started, because enough like them already wait for a limit."""
+
+    limit: str
+    tenant: str
+    turns: int

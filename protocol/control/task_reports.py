@@ -18,6 +18,8 @@ class LocalWork(msgspec.Struct, kw_only=True, omit_defaults=True):
     roots: list[str] = []
     """Agents that still have the message which started the task."""
     labels: dict[str, str] = {}
+    limits: list[str] = []
+    """Limits whose queues hold back turns of the task that have not started."""
     questions: list[TaskQuestion] = []
     failures: list[TaskFailure] = []
 

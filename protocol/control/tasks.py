@@ -102,6 +102,19 @@ class TaskFailure(msgspec.Struct):
     """The error of its last attempt."""
 
 
+class LimitWait(msgspec.Struct, kw_only=True):
+    """A limit for which a task waits."""
+
+    limit: str
+    """Its name."""
+    steps: int = 0
+    """The task's steps in its queue. With 0, the task's turns have not started because that queue is long."""
+    oldest_wait_ms: int = 0
+    """How long the oldest of these has waited."""
+    blocked_by: str = ""
+    """Why: ``concurrency``, ``rate``, ``tokens``, ``retry-after``, ``paused``, ``worker`` or ``recovery``."""
+
+
 class TaskStatus(msgspec.Struct, kw_only=True):
     """The state and progress of a task."""
 
@@ -128,6 +141,8 @@ class TaskStatus(msgspec.Struct, kw_only=True):
     """From then until the end of its latest turn."""
     questions: list[TaskQuestion] = []
     """Up to 100 of its open questions."""
+    limits: list[LimitWait] = []
+    """The limits for which it waits."""
     failures: list[TaskFailure] = []
     """Up to 100 of the messages that can be retried."""
     retried: int = 0

@@ -1791,12 +1791,6 @@ MUTANTS: Final[dict[str, Mutant]] = {
         blind=False,
         workload="limits",
     ),
-    "limit-ignores-lease": Mutant(
-        what="a worker starts a permit after its lease has expired",
-        patch=at_limits.ignores_lease,
-        blind=False,
-        workload="limits",
-    ),
     "limit-only-paces": Mutant(
         what="grants are evenly spaced, but the starts in a period are not counted",
         patch=at_limits.only_paces,

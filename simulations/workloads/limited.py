@@ -76,10 +76,9 @@ class Reader(Agent, kind="reader"):
             oracle.waiting.pop(service.call, None)
 
 
-class UrgentReader(Reader, kind="urgent"):
+class UrgentReader(Reader, kind="urgent", priority=1):
     """The same with priority."""
 
-    __cleancut_priority__ = 1
     urgency: ClassVar[int] = 1
 
 
@@ -122,11 +121,16 @@ class Limited(WorkloadWithoutTotal):
         concurrency = random.between(2, 4)
         requests = random.pick((7, 12, 40)) * seconds
         tokens = random.pick((700, 1200, 4000)) * seconds
+        # The pace of a rate would hide some bugs in counting the running steps.
+        has_rates = random.chance(1, 2)
+        self._long_one_in = 50 if has_rates else 8
+        if not has_rates:
+            requests = tokens = 1_000_000
         self.limit = Limit(
             "model",
             concurrency=concurrency,
-            rate=f"{requests}/{seconds}s",
-            tokens=f"{tokens}/{seconds}s",
+            rate=f"{requests}/{seconds}s" if has_rates else None,
+            tokens=f"{tokens}/{seconds}s" if has_rates else None,
             fair_by="tenant",
         )
         self.limited_request = limited(self.limit, tokens=_ESTIMATE)(_Service.request)
@@ -134,7 +138,7 @@ class Limited(WorkloadWithoutTotal):
         self.unfinished: dict[str, None] = {}
         self._jobs = 0
         for worker in self.targets:
-            self._plan(worker, "large", random.between(8, 14), 0)
+            self._plan(worker, "large", random.between(6, 11), 0)
             self._plan(worker, "small", 2, random.between(SECOND // 2, 2 * SECOND))
         self._plan("p1", "chat", random.pick((1, 1, 1, 1, 26)), random.between(SECOND // 2, 2 * SECOND))
 
@@ -151,7 +155,7 @@ class Limited(WorkloadWithoutTotal):
         random = self._random
         shapes = ("plain",) * 9 + ("retried", "nested", "impatient")
         # A few steps outlast a lease and a failover.
-        lengths = [7000 if random.chance(1, 50) else random.between(20, 400) for _ in range(count)]
+        lengths = [5000 if random.chance(1, self._long_one_in) else random.between(20, 400) for _ in range(count)]
         self._submit(worker, tenant, tuple((random.pick(shapes), ms) for ms in lengths), delay_ns)
 
     def _submit(self, worker: str, tenant: str, steps: tuple[tuple[str, int], ...], delay_ns: int) -> None:

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from coordinator.leader.context import LeaderContext
     from coordinator.ledger.records import LimitRecord
     from protocol.control.messages import PermitReport
-    from protocol.control.permits import LimitDefinition, PermitState
+    from protocol.control.permits import LimitBacklog, LimitDefinition, PermitState
 
 PoolKey: TypeAlias = tuple[str, str]
 """A limit's name, and a value of its ``per`` label."""
@@ -98,6 +98,10 @@ class Allocator:
         if self.recovering:
             self._unreported = {record.session for record in context.ledger.participants.all() if record.live}
         self._follow_ledger(now)
+
+    def backlogs(self) -> list[LimitBacklog]:
+        """Return the turns that workers hold back, as of their last heartbeats."""
+        return [backlog for lease in self._context.leases.all() for backlog in lease.backlogs]
 
     # --- events -------------------------------------------------------------------------------------------------------
 
@@ -288,8 +292,11 @@ class Allocator:
         record = self._records.get(limit)
         return record is not None and record.definition == self._wanted.get(limit, record.definition)
 
-    def _is_open(self, limit: str) -> bool:
-        return not self.recovering and self._is_defined(limit) and not self._records[limit].paused
+    def closed_by(self, limit: str) -> str:
+        """Return what keeps a limit from granting anything, or "" if nothing does."""
+        if limit in self._records and self._records[limit].paused:
+            return "paused"
+        return "recovery" if self.recovering or not self._is_defined(limit) else ""
 
     def _is_responsive(self, session: int, now: int) -> bool:
         lease = self._context.leases.lease(session)
@@ -343,7 +350,7 @@ class Allocator:
             if worker is None or state.id in worker.tickets:
                 continue
             pool = self._pool(_key_of(state), now)
-            if self._is_open(state.limit) and pool.can_spare(state, now):
+            if not self.closed_by(state.limit) and pool.can_spare(state, now):
                 pool.hold(ticket, now)
                 worker.tickets[state.id] = ticket
                 worker.granted.append(state.id)
@@ -360,7 +367,7 @@ class Allocator:
                 del self.pools[key]
             return
         due = NEVER
-        while pool.queue and self._is_open(key[0]):
+        while pool.queue and not self.closed_by(key[0]):
             ticket = pool.grant_next(now, lambda session: self._is_responsive(session, now))
             if isinstance(ticket, int):
                 due = ticket
@@ -371,8 +378,7 @@ class Allocator:
             self._to_answer[ticket.session] = None
             self._count(key[0], "waited_ns", now - ticket.since)
 
-        record = self._records.get(key[0])
-        if pool.retry_at > now or (record is not None and record.paused):
+        if pool.retry_at > now or self.closed_by(key[0]) == "paused":
             self._recall(pool.unstarted)
         for spare in [ticket for ticket in pool.unstarted if ticket.state.spare]:
             if pool.queue or now >= spare.since + PERMIT_LEASE_NS:

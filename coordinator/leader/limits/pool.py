@@ -43,8 +43,8 @@ class Pool:
         self._first_request: dict[tuple[int, int], Charge] = {}
         """Slot -> the request of the permit that opened it."""
         self._by_tenant: Counter[str] = Counter()
-        self._excess: deque[int] = deque(maxlen=_SAMPLES)
-        """By how many tokens recent steps have exceeded their estimates."""
+        self._excess: deque[tuple[int, int]] = deque(maxlen=_SAMPLES)
+        """By how many tokens recent steps have exceeded their estimates, and when they ended."""
         self._used_fraction = 1.0
         """The moving average of the tokens used, over the tokens reserved."""
 
@@ -125,7 +125,7 @@ class Pool:
         quota = self.tokens.rate.amount
         if not self._excess and not state.tokens:
             return max(1, quota // _FIRST_GUESS)
-        return min(quota, state.tokens + max(self._excess, default=0))
+        return min(quota, state.tokens + max(self._excess, default=(0, 0))[0])
 
     # --- the life of a permit -----------------------------------------------------------------------------------------
 
@@ -180,7 +180,10 @@ class Pool:
             self.requests.settle(requests, 0, now)
             self.tokens.settle(tokens, 0, now)
         elif used is not None:
-            self._excess.append(max(0, used - ticket.state.tokens))
+            self._excess.append((max(0, used - ticket.state.tokens), now))
+            # Samples also expire. One huge step makes the next ones slow, so counting alone would keep it for hours.
+            while self._excess[0][1] < now - self.tokens.window_ns:
+                self._excess.popleft()
             if used and tokens.amount:
                 self._used_fraction += (min(1, used / tokens.amount) - self._used_fraction) / 4
             self.tokens.settle(tokens, used, now)

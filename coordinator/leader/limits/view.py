@@ -6,14 +6,16 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
+from protocol.control.permits import tenant_of
+from protocol.control.tasks import LimitWait
+
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Iterable, Mapping
 
     from coordinator.leader.limits.allocator import Allocator
     from coordinator.leader.limits.pool import Pool
-    from coordinator.leader.limits.queue import Ticket
     from coordinator.ledger.records import LimitRecord
-    from protocol.control.permits import Quota
+    from protocol.control.permits import LimitBacklog, Quota
 
 _TENANTS_MAX: Final = 100
 _MS: Final = 1_000_000
@@ -41,6 +43,8 @@ class TenantUse(msgspec.Struct):
     """Steps that wait for one."""
     oldest_wait_ms: int = 0
     """How long the oldest of these has waited."""
+    backlog: int = 0
+    """Agents whose turns have not started, because enough like them are waiting already."""
 
 
 class LimitUse(msgspec.Struct):
@@ -49,9 +53,11 @@ class LimitUse(msgspec.Struct):
     running: int = 0
     """Steps that have a permit. Nested steps that share one count once."""
     waiting: int = 0
-    """Steps that wait for one. A backlog whose turns have not started is not included."""
+    """Steps that wait for one."""
     oldest_wait_ms: int = 0
     """How long the oldest of these has waited."""
+    backlog: int = 0
+    """Agents whose turns have not started, because enough like them are waiting already."""
     blocked_by: str = ""
     """Why: ``concurrency``, ``rate``, ``tokens``, ``retry-after``, ``paused``, ``worker`` or ``recovery``."""
     requests: int = 0
@@ -81,10 +87,8 @@ class LimitStatus(msgspec.Struct, kw_only=True):
     """Null if no leader has answered."""
 
 
-def limit_statuses(
-    records: Mapping[str, LimitRecord], allocator: Allocator | None, now: int, task: str = ""
-) -> list[LimitStatus]:
-    """Describe all limits or, with `task`, only that task's steps and the limits for which they wait."""
+def limit_statuses(records: Mapping[str, LimitRecord], allocator: Allocator | None, now: int) -> list[LimitStatus]:
+    """Describe all limits."""
     pools: dict[str, list[Pool]] = {}
     for (name, _), pool in allocator.pools.items() if allocator else ():
         pools.setdefault(name, []).append(pool)
@@ -92,11 +96,10 @@ def limit_statuses(
     for name, record in sorted(records.items()):
         use = None
         if allocator is not None:
-            use = _use(pools.get(name, []), now, task)
-            if use.waiting and (record.paused or allocator.recovering):
-                use.blocked_by = "paused" if record.paused else "recovery"
-        if task and not (use and use.waiting):
-            continue
+            backlogs = [backlog for backlog in allocator.backlogs() if backlog.limit == name]
+            use = _use(pools.get(name, []), backlogs, now)
+            if use.waiting:
+                use.blocked_by = allocator.closed_by(name) or use.blocked_by
         status = LimitStatus(
             limit=name,
             quota=_figures(record.quota),
@@ -110,33 +113,45 @@ def limit_statuses(
     return statuses
 
 
+def waits_of_task(allocator: Allocator, now: int, task: str, behind: Iterable[str] = ()) -> list[LimitWait]:
+    """Return the limits for which a task's steps wait, and those `behind` whose queues its turns have not started."""
+    waits = {name: LimitWait(limit=name) for name in behind}
+    for (name, _), pool in allocator.pools.items():
+        ages_ms = [(now - ticket.since) // _MS for ticket in pool.queue if ticket.state.task == task]
+        if ages_ms or (pool.queue and name in waits and not waits[name].steps):
+            wait = waits.setdefault(name, LimitWait(limit=name))
+            wait.steps += len(ages_ms)
+            wait.oldest_wait_ms = max([wait.oldest_wait_ms, *ages_ms])
+            wait.blocked_by = allocator.closed_by(name) or pool.blocked_by
+    return [waits[name] for name in sorted(waits)]
+
+
 def _figures(quota: Quota) -> LimitFigures:
     return LimitFigures(quota.concurrency, quota.rate, quota.tokens)
 
 
-def _use(pools: list[Pool], now: int, task: str) -> LimitUse:
+def _use(pools: list[Pool], backlogs: list[LimitBacklog], now: int) -> LimitUse:
     use = LimitUse()
     tenants: dict[str, TenantUse] = {}
 
-    def counts(ticket: Ticket) -> bool:
-        return not ticket.state.spare and task in {"", ticket.state.task}
-
-    def tenant_of(ticket: Ticket) -> TenantUse:
-        name = "/".join(filter(None, (ticket.state.key, ticket.state.tenant)))
+    def row_of(name: str) -> TenantUse:
         return tenants.setdefault(name, TenantUse(name))
 
     for pool in pools:
         use.requests += pool.requests.used(now) if pool.quota.rate else 0
         use.tokens += pool.tokens.used(now) if pool.quota.tokens else 0
-        for ticket in {ticket.slot: ticket for ticket in pool.held if counts(ticket)}.values():
+        for ticket in {ticket.slot: ticket for ticket in pool.held if not ticket.state.spare}.values():
             use.running += 1
-            tenant_of(ticket).running += 1
-        for ticket in filter(counts, pool.queue):
+            row_of(tenant_of(ticket.state)).running += 1
+        for ticket in pool.queue:
             waited_ms = (now - ticket.since) // _MS
             if waited_ms >= use.oldest_wait_ms:
                 use.blocked_by = pool.blocked_by
-            for total in (use, tenant_of(ticket)):
+            for total in (use, row_of(tenant_of(ticket.state))):
                 total.waiting += 1
                 total.oldest_wait_ms = max(total.oldest_wait_ms, waited_ms)
+    for backlog in backlogs:
+        use.backlog += backlog.turns
+        row_of(backlog.tenant).backlog += backlog.turns
     use.tenants = sorted(tenants.values(), key=lambda row: (-row.oldest_wait_ms, row.tenant))[:_TENANTS_MAX]
     return use

@@ -40,16 +40,13 @@ class LimitRequests:
     async def limits(self, request: web.Request) -> web.Response:
         """List the [limits](docs/reference/flow-control.md), with their use and their queues by tenant.
 
-        Query:
-            task: Count only the steps of this task, and list only the limits for which they wait.
-
         Returns:
             `LimitList`.
         """
         if (passed := await self._reader.of_leader(request)) is not None:
             return passed
         await self._reader.fresh(request)
-        statuses = current_limits(self._service, request.query.get("task", ""))
+        statuses = current_limits(self._service)
         return json_answer(msgspec.to_builtins(LimitList(statuses)))
 
     async def change(self, request: web.Request) -> web.Response:
@@ -115,10 +112,10 @@ def _name(request: web.Request) -> str:
     return name
 
 
-def current_limits(service: RunningCoordinator, task: str = "") -> list[LimitStatus]:
+def current_limits(service: RunningCoordinator) -> list[LimitStatus]:
     """Describe the limits as this coordinator knows them. Only the leader knows their use."""
     allocator = service.driver.leader.limits if service.leads else None
-    return limit_statuses(service.ledger.state.limits, allocator, service.clock.now(), task)
+    return limit_statuses(service.ledger.state.limits, allocator, service.clock.now())
 
 
 def add_limit_metrics(out: Exposition, service: RunningCoordinator) -> None:
@@ -134,6 +131,7 @@ def add_limit_metrics(out: Exposition, service: RunningCoordinator) -> None:
         ("running", "Steps that have a permit.", "running", 1),
         ("waiting", "Steps that wait for a permit.", "waiting", 1),
         ("oldest_wait_seconds", "How long the oldest of them has waited.", "oldest_wait_ms", 1000),
+        ("backlog", "Agents whose turns are held back behind those steps.", "backlog", 1),
     ):
         out.gauges(f"limit_{metric}", text, "limit", {name: getattr(use, field) / scale for name, use in uses.items()})
     for metric, text, total, scale in (

@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from coordinator.ledger import Result
     from coordinator.runtime.participants.connections import ParticipantHub
     from protocol.control.operator_requests import ConsultRequest, ProbeTasks
+    from protocol.ids import Instant
     from protocol.members import Member
 
 _ANSWER_SECONDS: Final = 10.0
@@ -33,6 +34,7 @@ class Coordinator(Protocol):
     hub: ParticipantHub
     flush_ledger_copy: Callable[[], Awaitable[bool]] | None
 
+    def now(self) -> Instant: ...
     async def ask(self, make: Callable[[str], Event], seconds: float) -> Result: ...
     async def trigger_epoch(self, reason: str, patience_ns: int = 0) -> Result: ...
     async def in_thread(self, work: Callable[[], T], seconds: float | None = None) -> T: ...

@@ -111,7 +111,10 @@ class TaskService:
                     self._require_task(view)
             elif action in _MODES:
                 view = await self._control(view, _MODES[action], by)
-            return view.status(self._ledger.state.tasks.get(token))
+            status = view.status(self._ledger.state.tasks.get(token))
+            behind = [limit for part in view.parts for limit in part.limits]
+            status.limits = self._coordinator.leader.limit_waits(token, self._coordinator.now(), behind)
+            return status
         finally:
             self._open -= 1
 

@@ -50,6 +50,8 @@ class Flows:
         """Called when a flow may have opened."""
         self.on_labels: Callable[[], None] = lambda: None
         """Called when a kind has gained a label, which changes the flows of its messages."""
+        self.limit_waits: dict[object, tuple[AgentHost, tuple[str, str]]] = {}
+        """For each step that waits for a permit: its agent, and its limit and tenant."""
         self._steps: dict[object, tuple[AgentHost, Flow]] = {}
 
     def of(self, message: Envelope) -> Flow:
@@ -84,6 +86,10 @@ class Flows:
         # A priority only helps steps that are in the queue when slots become free, which can be all of them at once.
         share = 1 if flow.group.priority > min(self.priorities.values(), default=0) else _QUEUEING_SHARE
         return flow not in self.paced and turns * len(tenants) * share < self.max_steps
+
+    def limited(self) -> dict[Flow, tuple[str, str]]:
+        """Return the flows that have a step waiting for a permit, each with the limit and the tenant."""
+        return {self.of_turn(host): queue for host, queue in self.limit_waits.values()}
 
     def has_capacity(self, group: Group) -> bool:
         """Whether a group may start more turns. Otherwise a label with a value per message would admit them all."""

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Final
 
 from participant.agents.admission.fair_queue import FairQueue
 from participant.agents.scheduling.timers import is_tick
+from protocol.control.permits import LimitBacklog
 from protocol.control.tasks import CANCELLED, PAUSED
 from protocol.envelope import OUTSIDE
 from protocol.limits import BACKLOG_MESSAGES_PER_AGENT_MAX
@@ -132,6 +133,14 @@ class TurnQueue:
     def is_ready(self) -> bool:
         """Whether `pop` may have an agent."""
         return any(map(self.flows.has_capacity, self.queue.groups))
+
+    def behind_limits(self) -> dict[Flow, LimitBacklog]:
+        """Return the flows whose waiting agents a limit holds back. For display only."""
+        waiting = self.queue.flows
+        if not waiting:
+            return {}
+        limited = self.flows.limited()
+        return {flow: LimitBacklog(*queue, len(waiting[flow])) for flow, queue in limited.items() if flow in waiting}
 
     def pop(self, held: Container[str]) -> tuple[str, Flow] | None:
         """Return the next agent to admit, and its flow. `held` agents are skipped until `regroup`."""

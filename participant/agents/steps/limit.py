@@ -4,19 +4,18 @@ from __future__ import annotations
 
 import functools
 import inspect
-import math
 import re
 from collections.abc import Callable
 from contextvars import ContextVar
-from typing import Any, Final, NamedTuple, TypeVar, cast
+from typing import Any, Final, TypeVar, cast
 
+from participant.agents.steps.demand import Limited, checked_tokens
 from participant.state.fields import TURN_CONTEXT
 from participant.state.warn_once import warn_once
 from protocol.control.permits import LABEL_NAME, LIMIT_NAME, LimitDefinition, checked_quota
 
 F = TypeVar("F", bound=Callable[..., Any])
 
-_TOKENS_MAX: Final = 1 << 53
 HAS_PERMIT: Final = ContextVar("cleancut step has a permit", default=False)
 
 
@@ -95,48 +94,13 @@ def _label(setting: str, label: object) -> str:
     return label.lower()
 
 
-class Demand(NamedTuple):
-    """What one step needs of a limit."""
-
-    limit: LimitDefinition
-    tokens: int
-
-
-class Limited(NamedTuple):
-    """The ``__cleancut_limit__`` attribute of a step's function, or of the object whose method it is."""
-
-    limit: LimitDefinition
-    tokens: float | Callable[..., float]
-
-    def demand(self, function: Callable[..., Any], arguments: tuple[Any, ...], keywords: dict[str, Any]) -> Demand:
-        """Estimate a call's tokens. The estimator gets the arguments that the decorated function will get."""
-        tokens = self.tokens
-        if callable(tokens):
-            while isinstance(function, functools.partial):
-                arguments = (*function.args, *arguments)
-                keywords = {**function.keywords, **keywords}
-                function = function.func
-            if inspect.ismethod(function):
-                arguments = (function.__self__, *arguments)
-            elif not hasattr(function, "__cleancut_limit__"):
-                arguments = (function, *arguments)  # its ``__call__`` is decorated
-            tokens = tokens(*arguments, **keywords)
-        return Demand(self.limit, _checked_tokens(self.limit.name, tokens))
-
-
 def limited_by(limit: Limit, tokens: float | Callable[..., float] = 0) -> Limited:
     """Validate a limit and an estimate that a user gave."""
     if not isinstance(limit, Limit):
         raise TypeError(f"expected a Limit, such as Limit('model', concurrency=20); got {limit!a:.80}")
     if not callable(tokens):
-        _checked_tokens(limit.name, tokens)
+        checked_tokens(limit.name, tokens)
     return Limited(limit._definition, tokens)  # noqa: SLF001 - of this module
-
-
-def _checked_tokens(limit: str, tokens: object) -> int:
-    if not isinstance(tokens, int | float) or not 0 <= tokens < _TOKENS_MAX:
-        raise ValueError(f"limit {limit}: the estimate of tokens must be a number, 0 or more; got {tokens!a:.60}")
-    return math.ceil(tokens)
 
 
 def limited(limit: Limit, *, tokens: float | Callable[..., float] = 0) -> Callable[[F], F]:

@@ -52,7 +52,7 @@ from protocol.limits import QUESTION_BYTES_MAX, STEP_SECONDS
 if TYPE_CHECKING:
     from collections.abc import Container, Mapping
 
-    from participant.agents.steps.limit import Limited
+    from participant.agents.steps.demand import Limited
     from participant.agents.steps.objects import Fixtures
 
 log = logging.getLogger("cleancut.participant.steps")

@@ -59,7 +59,7 @@ from protocol.outputs.output import FencingToken
 
 if TYPE_CHECKING:
     from participant.agents.replay.lanes import Lane
-    from participant.agents.steps.limit import Demand  # noqa: TC004 - never decoded, and few programs use limits
+    from participant.agents.steps.demand import Demand  # noqa: TC004 - never decoded, and few programs use limits
     from participant.effects.entries import Entry
     from protocol.epochs.journal import Position
 

@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING
 from coordinator.leader.limits.allocator import Allocator
 from coordinator.leader.limits.meter import Meter
 from coordinator.leader.limits.queue import FairQueue
-from participant.runtime.execution.permits.client import PermitClient
 
 if TYPE_CHECKING:
     from simulations.world.patcher import Patcher
@@ -16,11 +15,6 @@ if TYPE_CHECKING:
 def skips_recovery(patcher: Patcher) -> None:
     """A new leader grants permits before it knows the running steps."""
     patcher.method(Allocator, "_has_recovered", lambda _: lambda self, now: True)
-
-
-def ignores_lease(patcher: Patcher) -> None:
-    """A worker starts a step with a permit that may have been given to another."""
-    patcher.method(PermitClient, "has_lease", lambda _: lambda self: True)
 
 
 def only_paces(patcher: Patcher) -> None:

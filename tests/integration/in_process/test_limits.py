@@ -5,6 +5,7 @@ import functools
 import threading
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
+from types import SimpleNamespace
 from typing import ClassVar
 
 import pytest
@@ -25,6 +26,8 @@ from cleancut import (
 )
 from cleancut.adapters import model_step
 from cleancut.testing import Cluster
+from coordinator.runtime.api.limits import add_limit_metrics, current_limits
+from coordinator.runtime.api.metrics import Exposition
 from tests.waiting import until
 
 pytestmark = pytest.mark.timeout(60)
@@ -59,9 +62,9 @@ async def running(body, names=(), *, workers=1, **settings):
         yield cluster
 
 
-async def send(cluster, names):
+async def send(cluster, names, *, tokens=False):
     for name in names:
-        await cluster.send(f"doer/{name}", Go(name), labels={"tenant": name[0]})
+        await cluster.send(f"doer/{name}", Go(name), token=name if tokens else "", labels={"tenant": name[0]})
     await cluster.idle()
 
 
@@ -152,19 +155,36 @@ async def test_each_tenant_has_its_own_allowance_and_idle_ones_are_forgotten():
         assert not cluster.coordinator.leader.limits.pools
 
 
-async def test_a_late_tenant_does_not_wait_for_the_backlog_of_another():
+async def test_a_late_tenant_does_not_wait_for_the_backlog_of_another(tmp_path):
     service = Service(Limit("model", concurrency=1, fair_by="tenant"))
-    async with running(service.step, [*named("a", 400), *named("b", 3)], workers=2) as cluster:
+    async with running(service.step, local=str(tmp_path)) as cluster:
+        await send(cluster, named("a", 200), tokens=True)
+        await send(cluster, named("b", 3))
         await cluster.advance(8)
         assert {*named("b", 3)} <= {*cluster.done}
+
+        # Operators see the whole queue, including the turns that have not started.
+        coordinator = cluster.coordinator
+        api = SimpleNamespace(leads=True, driver=coordinator, ledger=coordinator.ledger, clock=cluster.clock)
+
+        def queued():
+            (tenant,) = current_limits(api)[0].use.tenants
+            return tenant.backlog and tenant.waiting + tenant.backlog
+
+        await until(lambda: queued() == 203 - len(service.names))
+        for token, steps in (("a20", 1), ("a199", 0)):
+            (wait,) = (await cluster.task(token).status()).limits
+            assert (wait.limit, wait.steps, wait.blocked_by) == ("model", steps, "concurrency")
+        metrics = Exposition()
+        add_limit_metrics(metrics, api)
+        assert 'cleancut_limit_running{limit="model"} 1' in metrics.text()
+        assert f'cleancut_limit_steps_total{{limit="model"}} {len(service.names)}' in metrics.text()
 
 
 async def test_a_kind_with_priority_goes_first():
     service = Service(ONE)
 
-    class Chat(Agent, kind="chat"):
-        __cleancut_priority__ = 1
-
+    class Chat(Agent, kind="chat", priority=1):
         @handler
         async def on_go(self, ctx: Context, go: Go) -> None:
             await service.step(ctx, go.name)

@@ -32,8 +32,10 @@ def list_limits(session: Session) -> None:
     if not statuses:
         say('no step has used a limit yet; declare one with @limited(Limit("model", concurrency=20))')
         return
-    columns = ["LIMIT", "RUNNING", "REQUESTS", "TOKENS", "WAITING", "OLDEST WAIT", "BLOCKED BY"]
-    print_table(columns, [row for status in statuses for row in _rows(status)], numbers=("WAITING", "OLDEST WAIT"))
+    columns = ["LIMIT", "RUNNING", "REQUESTS", "TOKENS", "WAITING", "BACKLOG", "OLDEST WAIT", "BLOCKED BY"]
+    print_table(
+        columns, [row for status in statuses for row in _rows(status)], numbers=("WAITING", "BACKLOG", "OLDEST WAIT")
+    )
     for status in statuses:
         if status["quota"] != status["in_code"]:
             name = status["limit"]
@@ -63,8 +65,12 @@ def _rows(status: dict[str, Any]) -> list[list[object]]:
     return rows
 
 
-def _queue(use: dict[str, Any]) -> tuple[object, str]:
-    return use.get("waiting", "?"), format_duration(use["oldest_wait_ms"]) if use.get("waiting") else ""
+def _queue(use: dict[str, Any]) -> tuple[object, object, str]:
+    return (
+        use.get("waiting", "?"),
+        use.get("backlog", "?"),
+        format_duration(use["oldest_wait_ms"]) if use.get("waiting") else "",
+    )
 
 
 def _figures(quota: dict[str, Any]) -> str:

@@ -77,6 +77,8 @@ class Heartbeats:
             beat = msgspec.structs.replace(beat, written=self._folder_check.written())
         if self._core.roster.save_outside_edits is not None:
             beat = msgspec.structs.replace(beat, workspaces=True)
+        if backlogs := self._scheduler.admission.behind_limits():
+            beat = msgspec.structs.replace(beat, backlogs=tuple(backlogs.values()))
         if self._ending:
             beat = msgspec.structs.replace(beat, ending=True)
         if self._restart is not None:

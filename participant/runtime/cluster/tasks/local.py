@@ -111,7 +111,7 @@ class LocalTasks:
             raise Refused("not-running", "it is starting, shutting down or rolling back")
 
     async def _scan(self, query: ProbeTasks) -> Tally:
-        tally = Tally(query.tokens, details=query.details)
+        tally = Tally(query.tokens, details=query.details, admission=self._scheduler.admission)
         cancelled = [] if query.details else list(filter(self._controls.is_cancelled, query.tokens))
         if self._controls.acknowledge(query.acknowledged):
             self.update({})

@@ -17,6 +17,7 @@ from protocol.offline.reader import shown
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
+    from participant.agents.admission.turn_queue import TurnQueue
     from participant.agents.hosting.host import AgentHost
     from protocol.envelope import Envelope
     from protocol.epochs.sleeping_turns import SleepingTurn
@@ -36,10 +37,12 @@ def stopped_by(host: AgentHost) -> Envelope | None:
 class Tally:
     """The work found so far. Without `details`, the search for a task ends at its first pending message."""
 
-    def __init__(self, tokens: Iterable[str], *, details: bool) -> None:
+    def __init__(self, tokens: Iterable[str], *, details: bool, admission: TurnQueue) -> None:
         self.wanted = dict.fromkeys(tokens)
         self.found: defaultdict[str, LocalWork] = defaultdict(LocalWork)
         self._details = details
+        self._flows = admission.flows
+        self._behind_limits = admission.behind_limits() if details else {}
 
     def add_agent(self, host: AgentHost) -> None:
         """Count the messages, timers and dead letters of an agent in memory."""
@@ -82,6 +85,9 @@ class Tally:
                 work.counts.running += 1
             else:
                 work.counts.queued += 1
+                backlog = self._behind_limits.get(self._flows.of(message)) if self._behind_limits else None
+                if backlog is not None and backlog.limit not in work.limits:
+                    work.limits.append(backlog.limit)
 
     def _work_for(self, message: Envelope) -> LocalWork | None:
         token = task_of(message)

@@ -24,7 +24,7 @@ from participant.agents.steps.nested import InnerContext, enclosing_steps
 from participant.agents.steps.rules import is_async
 from participant.effects.entries import plain_name
 from participant.state.warn_once import warn_once
-from protocol.control.permits import PermitState
+from protocol.control.permits import PermitState, tenant_of
 from protocol.headers import labels_in
 
 if TYPE_CHECKING:
@@ -70,6 +70,8 @@ class Permit:
             holding=() if self._parent else tuple(permit._limit.name for permit in enclosing),
             task=context.origin,
         )
+        self.queue = limit.name, tenant_of(self._wanted)
+        """Its limit and its tenant, as operators see them."""
         self._since = client.clock.now()
         self._request: Request | None = None
         self._waiters: list[asyncio.Future[None]] = []
@@ -128,6 +130,8 @@ class Permit:
 
     def refuse(self, reason: str) -> None:
         self._refusal = f"step {plain_name(self._call.name)} cannot run: {reason}"
+        # A rejected message leaves no dead letter, and its sender may not be waiting.
+        warn_once(f"limit {self._limit.name} rejects a step {plain_name(self._call.name)}; see `cleancut task show`")
         self._end_request()
         self.wake()
 
@@ -181,9 +185,6 @@ class Permit:
             HAS_PERMIT.set(True)
             try:
                 return function(*arguments, **keywords)
-            except BaseException as error:
-                self._error = error
-                raise
             finally:
                 self._on_loop(self._returned)
 
@@ -205,7 +206,7 @@ class Permit:
             self.release()
 
     def failed(self, error: BaseException) -> None:
-        """Record a failure that the function does not raise. It may carry a ``Retry-After``."""
+        """Record the attempt's failure, which may carry a ``Retry-After``."""
         self._error = error
 
     def release(self) -> None:

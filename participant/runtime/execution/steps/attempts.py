@@ -341,6 +341,10 @@ class StepCaller:
                             value = await self._with_files(
                                 context, call, token, function, keywords, check, inner, step.slot
                             )
+                    except Exception as error:
+                        if permit is not None:
+                            permit.failed(error)
+                        raise
                     finally:
                         self.times[plain_name(call.name)].add(self._ledger.now() - began)
                         if permit is not None:
@@ -431,7 +435,7 @@ class StepCaller:
                 await self._gate.readmit(step, context)
                 continue
             self._gate.step_slots.release(call)
-            with self._gate.queueing(context, permit.labels):
+            with self._gate.queueing_for(permit, context):
                 await self._running.pause_until(step, permit.changed())
         if released is None:
             return claim_id

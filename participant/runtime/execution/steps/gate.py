@@ -163,7 +163,7 @@ class StepGate:
         calls.queued += 1
         self._runner.update_waiting(context, calls)
         try:
-            with self.queueing(context, permit.labels):
+            with self.queueing_for(permit, context):
                 await self._wait(self._queued, permit.changed(), context, calls)
         finally:
             calls.waiting -= 1
@@ -196,6 +196,17 @@ class StepGate:
     def queueing(self, context: Context, labels: Iterable[str] = ()) -> AbstractContextManager[None]:
         """Count a step as queueing, which holds back further turns like its own. `labels` tell tenants apart."""
         return self.flows.queueing_step(cast("AgentHost", context.host), labels)
+
+    @contextmanager
+    def queueing_for(self, permit: Permit, context: Context) -> Iterator[None]:
+        """Like `queueing`, and record for operators which limit holds those turns back."""
+        wait = object()
+        self.flows.limit_waits[wait] = cast("AgentHost", context.host), permit.queue
+        try:
+            with self.queueing(context, permit.labels):
+                yield
+        finally:
+            del self.flows.limit_waits[wait]
 
     def _flow_of(self, context: Context) -> Flow:
         return self.flows.of_turn(cast("AgentHost", context.host))

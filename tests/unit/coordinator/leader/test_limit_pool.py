@@ -151,3 +151,11 @@ def test_a_changed_rate_counts_recent_use_and_applies_at_once():
     service.pool.configure(Quota(rate="600/m"), service.now)
     service.run(2)
     assert len(service.starts) > before + 15
+
+
+def test_one_huge_step_slows_the_others_for_only_a_period():
+    service = Service(tokens="10000/m")
+    service.submit(used=12_000)
+    service.submit(200, used=100)
+    service.run(130)
+    assert len(service.starts) > 80

@@ -20,7 +20,8 @@ const oldest = (use) => use.waiting ? span(use.oldest_wait_ms) : "none";
 
 /** For a task's page: the limits for which its steps wait. */
 export const LimitWaits = ({ waits = [] }) => waits.map((wait) => html`<${Note} key=${wait.limit} tone="warn">
-  Waiting for limit <a href=${to("limits")}>${wait.limit}</a>: ${plural(wait.steps, "step")}, for up to ${span(wait.oldest_wait_ms)}.
+  Waiting for limit <a href=${to("limits")}>${wait.limit}</a>: ${wait.steps
+    ? `${plural(wait.steps, "step")}, for up to ${span(wait.oldest_wait_ms)}` : "in its backlog"}.
   ${" "}${sentence(REASONS[wait.blocked_by] ?? "the permit is on its way")}.<//>`);
 
 function Use({ limit: { use, quota, per, fair_by: fairBy } }) {
@@ -34,6 +35,7 @@ function Use({ limit: { use, quota, per, fair_by: fairBy } }) {
       [sentence(label), (row) => row.tenant || html`<span class="dim">no label</span>`, "wide"],
       ["Running", (row) => number(row.running), "number"],
       ["Waiting", (row) => number(row.waiting), "number"],
+      ["Backlog", (row) => number(row.backlog), "number"],
       ["Oldest wait", oldest, "number"],
     ]} />`}
     <footer><${Facts} of=${[
@@ -41,6 +43,7 @@ function Use({ limit: { use, quota, per, fair_by: fairBy } }) {
       ["Requests", quota.rate && against(use.requests, quota.rate)],
       ["Model tokens", quota.tokens && against(use.tokens, quota.tokens)],
       ["Waiting", number(use.waiting)],
+      ["Backlog", number(use.backlog)],
       ["Oldest wait", oldest(use)],
       ["Because", REASONS[use.blocked_by]],
     ]} /></footer>`;

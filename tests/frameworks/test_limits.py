@@ -1,0 +1,106 @@
+"""A limit reaches the model requests and tools of each framework, and recorded HTTP requests."""
+
+import agents
+import httpx
+import openai
+import pydantic_ai
+import pytest
+from langchain.agents import create_agent
+from langchain_openai import ChatOpenAI
+from pydantic_ai.models.openai import OpenAIChatModel
+
+from cleancut import Agent, Context, Limit, Rejected, Say, handler, limited, openai_agents, record_model_calls
+from cleancut import langgraph as langgraph_adapter
+from cleancut import pydantic_ai as pydantic_adapter
+from cleancut.adapters.recording import clients
+from cleancut.adapters.recording.exchange import Exchange
+from cleancut.testing import Cluster
+
+MODEL = Limit("model", rate="1/m", tokens="10000/m")
+CRM = Limit("crm", rate="1/h")
+
+
+def with_langgraph(tool, limits):
+    return langgraph_adapter.kind("desk", create_agent(ChatOpenAI(model="any"), [tool]), limits=limits)
+
+
+def with_openai_agents(tool, limits):
+    model = agents.OpenAIChatCompletionsModel("any", openai.AsyncOpenAI())
+    agent = agents.Agent("desk", model=model, tools=[agents.function_tool(tool)])
+    return openai_agents.kind("desk", agent, limits=limits, run_config=agents.RunConfig(tracing_disabled=True))
+
+
+def with_pydantic_ai(tool, limits):
+    return pydantic_adapter.kind("desk", pydantic_ai.Agent(OpenAIChatModel("any"), tools=[tool]), limits=limits)
+
+
+each_adapter = pytest.mark.parametrize("build", [with_langgraph, with_openai_agents, with_pydantic_ai])
+
+
+@each_adapter
+@pytest.mark.parametrize("decorated", [False, True])
+async def test_model_requests_and_tools_wait_for_their_limits(rig, build, decorated, caplog):
+    looked_up = []
+
+    def lookup(name: str) -> str:
+        """Find a customer."""
+        looked_up.append(name)
+        return "found"
+
+    rig.model.script = lambda call: "done" if call.results else [("lookup", {"name": call.said})]
+    kind = (
+        build(limited(CRM)(lookup), {"model": MODEL}) if decorated else build(lookup, {"model": MODEL, "lookup": CRM})
+    )
+    async with Cluster(hosts=[kind]) as cluster:
+        for name in ("ann", "bob"):
+            await cluster.send(f"desk/{name}", Say(name))
+        await cluster.advance(59)
+        assert (len(rig.model.calls), len(looked_up)) == (1, 1)
+        await cluster.advance("10m")
+        assert (len(rig.model.calls), len(looked_up)) == (3, 1)
+        await cluster.advance("1h")
+        assert (len(rig.model.calls), len(looked_up)) == (4, 2)
+        assert cluster.coordinator.leader.limits.counts["model"]["tokens"] > 4
+
+        with pytest.raises(Rejected, match="needs about 12500 tokens"):
+            await cluster.call("desk/cid", Say("word " * 10_000))
+    assert "called directly" not in caplog.text
+    assert "limits= names" not in caplog.text
+
+
+@each_adapter
+def test_bad_limits_are_reported_when_the_kind_is_made(rig, build, caplog):
+    def lookup() -> str:
+        """Find a customer."""
+        return ""
+
+    with pytest.raises(TypeError, match="limits= takes a dict"):
+        build(lookup, MODEL)
+    with pytest.raises(TypeError, match="expected a Limit"):
+        build(lookup, {"model": 20})
+    build(lookup, {build.__name__: CRM})
+    assert f"limits= names '{build.__name__}', which is not among model, lookup" in caplog.text
+
+
+async def test_recorded_requests_honour_retry_after_and_fail_if_they_cannot_fit(monkeypatch):
+    monkeypatch.setattr(Exchange, "limit", None)
+    monkeypatch.setattr(clients, "_recording", type(clients._recording)())
+    record_model_calls(limit=Limit("model", tokens="10000/m"))
+    responses = []
+    transport = httpx.MockTransport(lambda _: httpx.Response(429, headers={"retry-after": "30"}, json={}))
+
+    class Asker(Agent, kind="asker"):
+        @handler
+        async def on_say(self, ctx: Context, say: Say) -> None:
+            body = {"model": "any", "messages": [{"role": "user", "content": say.text}]}
+            async with httpx.AsyncClient(transport=transport) as client:
+                responses.append(await client.post("http://127.0.0.1/v1/chat/completions", json=body))
+
+    async with Cluster(hosts=[Asker]) as cluster:
+        for text in ("word " * 10_000, "first", "second"):
+            await cluster.send("asker/ann", Say(text))
+        await cluster.advance(29)
+        assert [response.status_code for response in responses] == [400, 429]
+        assert "needs about 12500 tokens" in responses[0].text
+        await cluster.advance(2)
+        assert len(responses) == 3
