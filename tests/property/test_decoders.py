@@ -19,6 +19,7 @@ from protocol.channels.frames import FrameCodec
 from protocol.channels.items import encode_marker_item, encode_message_item, split_items, split_messages
 from protocol.control import messages
 from protocol.control.operator_requests import AnswerQuestion
+from protocol.control.permits import parse_rate
 from protocol.envelope import Envelope
 from protocol.epochs import contents, documents, json_form, layers, outlines, signatures, stored
 from protocol.epochs.digests import check_digest, digest, epoch_of_key, snapshot_key
@@ -242,9 +243,17 @@ def test_a_task_query_is_parsed_or_refused_with_a_printable_error(query):
         assert str(error).isprintable()  # noqa: PT017 - both outcomes are right
 
 
+@given(st.text() | st.from_regex(r"\d{0,14}/\d{0,5}[smhdw]", fullmatch=True))
+def test_a_rate_is_positive_or_refused_with_a_printable_error(text):
+    try:
+        assert min(parse_rate(text)) > 0
+    except ValueError as error:
+        assert str(error).isprintable()  # noqa: PT017 - both outcomes are right
+
+
 def test_every_decoder_of_the_package_is_listed_here():
     listed = {name.rpartition(".")[2] for name in DECODERS} | {name.rpartition(".")[2] for name in TEXT_DECODERS}
-    listed |= {decode_text.__name__, parse_task_query.__name__}
+    listed |= {decode_text.__name__, parse_task_query.__name__, parse_rate.__name__}
     for module in pkgutil.walk_packages(protocol.__path__, "protocol."):
         loaded = importlib.import_module(module.name)
         for name, member in vars(loaded).items():
