@@ -10,6 +10,7 @@ from collections.abc import Mapping
 from typing import Final, TypeAlias
 
 from protocol.errors import LimitExceeded
+from protocol.ids import is_visible_text
 from protocol.limits import HEADERS_BYTES_MAX, HEADERS_MAX, LABEL_BYTES_MAX, LABELS_MAX, TRACE_STATE_CHARS_MAX
 
 Headers: TypeAlias = tuple[tuple[str, str], ...]
@@ -51,7 +52,9 @@ def checked_headers(given: object, labels: object = None) -> Headers:
             raise LimitExceeded(
                 f"the name of a header must be 1 to 64 characters of a-z, 0-9, '.', '_' and '-', not {name!a:.80}"
             )
-        if not isinstance(value, str) or not value.isprintable():
+        # A client sends its labels as headers, and a program may pass on `ctx.headers`.
+        is_valid = is_visible_text if name.lower().startswith(LABEL) else str.isprintable
+        if not isinstance(value, str) or not is_valid(value):
             raise LimitExceeded(f"the header {name} must be a string of printable characters, not {value!a:.40}")
         if name.lower() in TRACE and len(value) > TRACE_STATE_CHARS_MAX:
             raise LimitExceeded(
@@ -81,7 +84,7 @@ def label_headers(labels: object) -> dict[str, str]:
             raise LimitExceeded(
                 f"the name of a label must be 1 to 40 characters of a-z, 0-9, '.', '_' and '-', not {name!a:.80}"
             )
-        if not isinstance(value, str) or not value.isprintable() or len(value.encode()) > LABEL_BYTES_MAX:
+        if not isinstance(value, str) or not is_visible_text(value) or len(value.encode()) > LABEL_BYTES_MAX:
             raise LimitExceeded(
                 f"the label {name} must be a printable text of at most {LABEL_BYTES_MAX} bytes, not {value!a:.40}"
             )

@@ -161,6 +161,11 @@ def has_free_name(agent: str) -> bool:
     return _SIMPLE_AGENT.fullmatch(agent) is None
 
 
+def is_visible_text(text: str) -> bool:
+    """Whether a text has only characters that an agent's name may have, and slashes."""
+    return text.isprintable() or re.search(f"(?!/)[{_NOT_IN_NAMES}]", text) is None
+
+
 def channel_id(source: ParticipantId, target: ParticipantId) -> ChannelId:
     """A checked channel.
 

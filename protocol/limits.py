@@ -21,8 +21,8 @@ HEADERS_MAX: Final = 32
 HEADERS_BYTES_MAX: Final = 4 * KIB
 """Total size of one message's header names and values. Derived messages inherit them."""
 LABELS_MAX: Final = 16
-LABEL_BYTES_MAX: Final = 200
-"""Labels are sent as headers, and `LABELS_MAX` labels of this size fit in `HEADERS_BYTES_MAX`."""
+LABEL_BYTES_MAX: Final = 254
+"""Any agent's name fits. Labels are sent as headers, so together they must also fit in `HEADERS_BYTES_MAX`."""
 TRACE_STATE_CHARS_MAX: Final = 512
 """The header ``tracestate``, which does not count among the others."""
 CONTROL_BYTES_MAX: Final = 50 * MIB

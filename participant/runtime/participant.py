@@ -520,7 +520,7 @@ class Participant(Lifecycle, UndoMethods):
                 current turn and all inputs that wait are cancelled first. ``refuse``: this input is refused.
             headers: Strings that this turn and all turns caused by it see as `Context.headers`: at most 32, 4 KiB in
                 total. The current OpenTelemetry span is added as ``traceparent``. A duplicate's headers are ignored.
-            labels: Search terms for ``cleancut task list --label customer=ann``: at most 16, of 200 bytes each.
+            labels: Search terms for ``cleancut task list --label customer=ann``: at most 16, of 254 bytes each.
             call: The agent keeps its reply and its stream: `call` or `stream` with the same token gets them later.
             timeout: Seconds; None: no limit.
 

@@ -102,6 +102,8 @@ class ReadRecords(msgspec.Struct, frozen=True, kw_only=True, tag="read-records")
     limit: int = 2_000
     tasks: bool = False
     """Instead, return all such records and the unhandled messages."""
+    finished_only: bool = False
+    """Leave out the open turns of the origin."""
 
 
 class RetryPhase(msgspec.Struct, frozen=True):

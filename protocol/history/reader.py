@@ -15,10 +15,11 @@ from protocol.errors import ObjectCorrupt, ObjectMissing
 from protocol.history.names import TOMBSTONES, TURNS, ListedSegment, segments_in
 from protocol.history.records import FORGOTTEN, NOTES, Lineage, Links, Turn
 from protocol.history.segments import Edges, Segment, hash_of
+from protocol.history.totals import Tally, stored_tally, tally_of
 from protocol.ports import ObjectStore, map_parallel
 
 TASK_TURNS_MAX: Final = 2_000
-"""Larger tasks are truncated to this many turns."""
+"""The largest page of a task's turns."""
 _READ_BATCH: Final = 32
 """Number of segments or blocks read in parallel before checking whether there are enough results."""
 _ATTEMPTS: Final = 5
@@ -66,18 +67,50 @@ class HistoryReader:
         """An agent's newest turns below a number (0: any), the oldest first, and whether there are older ones."""
         before = before or 1 << 63
         turns = self._retried(
-            lambda: self._find(agent, lambda turn: turn.message.target == agent, before, limit + 1, newest=True)
+            lambda: self._find(agent, lambda turn: turn.message.target == agent, range(before), limit + 1, newest=True)
         )
         return turns[:limit][::-1], len(turns) > limit
 
-    def of_task(self, origin: str) -> tuple[list[Turn], bool]:
-        """Return the turns caused by one input, oldest first, and whether there are more."""
+    def of_task(self, origin: str, *, after: int = 0, limit: int = TASK_TURNS_MAX) -> tuple[list[Turn], bool]:
+        """Return a task's turns with a number above `after`, oldest first, and whether there are more."""
+        numbers = range(after + 1, 1 << 63)
         turns = self._retried(
-            lambda: self._find(
-                origin, lambda turn: turn.message.origin == origin, 1 << 63, TASK_TURNS_MAX + 1, newest=False
-            )
+            lambda: self._find(origin, lambda turn: turn.message.origin == origin, numbers, limit + 1, newest=False)
         )
-        return turns[:TASK_TURNS_MAX], len(turns) > TASK_TURNS_MAX
+        if len(turns) <= limit:
+            return turns, False
+        # Two participants may use the same number. The next page would skip the rest of such a tie.
+        page = [turn for turn in turns if turn.number < turns[limit].number]
+        return (page, True) if page else self.of_task(origin, after=after, limit=2 * limit)
+
+    def tallies(self, origin: str) -> list[Tally]:
+        """Return tallies that cover all records of a task. Only blocks without a usable stored one are decoded."""
+        return self._retried(lambda: self._tallies(origin))
+
+    def _tallies(self, origin: str) -> list[Tally]:
+        listed, tombstone_segments = self._list()
+        tombstones = [*self._tombstones, *self._read_parallel(self._all_of, tombstone_segments)]
+        segments = self._read_parallel(lambda entry: [self._open(entry)], listed)
+        self.line = Lineage(self._links)
+        hidden = hidden_by(tombstones, self.line)
+
+        def tally(turns: Iterable[Turn]) -> Tally:
+            return tally_of(turn for turn in turns if turn.message.origin == origin and not is_hidden(turn, hidden))
+
+        def stored(segment: Segment) -> list[tuple[Tally | None, Segment, int]]:
+            blocks = sorted(segment.blocks_with((hash_of(origin),)))
+            # A stored tally may include the turns of an agent that has been forgotten since.
+            stale = segment.blocks_with(map(hash_of, hidden)) if blocks else set()
+            results = []
+            for block in blocks:
+                summary = None if block in stale else segment.summary(block)
+                results.append((None if summary is None else stored_tally(summary.tallies, origin), segment, block))
+            return results
+
+        found = self._read_parallel(stored, segments)
+        missing = [partial(segment.turns, block) for known, segment, block in found if known is None]
+        decoded = self._read_parallel(lambda read: [tally(read())], missing)
+        return [*(known for known, _, _ in found if known is not None), *decoded, tally(self._unstored)]
 
     def edges(self) -> Edges:
         """Count messages by sender kind and receiver kind, over all segments."""
@@ -118,7 +151,9 @@ class HistoryReader:
             result for results in map_parallel(self._store, partial(self._guarded, read), items) for result in results
         ]
 
-    def _find(self, name: str, wanted: Callable[[Turn], bool], before: int, most: int, *, newest: bool) -> list[Turn]:
+    def _find(
+        self, name: str, wanted: Callable[[Turn], bool], numbers: range, most: int, *, newest: bool
+    ) -> list[Turn]:
         """Return up to `most` matching turns, starting from the newest or the oldest."""
         sign = -1 if newest else 1
 
@@ -128,11 +163,15 @@ class HistoryReader:
         def blocks_of(listed: ListedSegment) -> list[tuple[int, Segment, int]]:
             segment = self._open(listed)
             spans = [(block, *segment.spans[block]) for block in sorted(segment.blocks_with((hash_of(name),)))]
-            return [(nearest(first, last), segment, block) for block, first, last in spans if first < before]
+            return [
+                (nearest(first, last), segment, block)
+                for block, first, last in spans
+                if first < numbers.stop and last >= numbers.start
+            ]
 
         listed, tombstone_segments = self._list()
         tombstones = [*self._tombstones, *self._read_parallel(self._all_of, tombstone_segments)]
-        # Those above `before` are opened, too: they know which rollbacks came later.
+        # Those above `numbers` are opened, too: they know which rollbacks came later.
         listed.sort(key=lambda segment: nearest(segment.first, segment.last))
         blocks: list[tuple[int, Segment, int]] = []
         # A record may be there twice: after a crash, the log of turns gives it again.
@@ -142,7 +181,12 @@ class HistoryReader:
             self.line = Lineage(self._links)
             hidden = hidden_by(tombstones, self.line)
             for turn in turns:
-                if wanted(turn) and turn.number < before and turn.outcome not in NOTES and not is_hidden(turn, hidden):
+                if (
+                    wanted(turn)
+                    and turn.number in numbers
+                    and turn.outcome not in NOTES
+                    and not is_hidden(turn, hidden)
+                ):
                     matches[sign * turn.number, turn.message.target] = turn
             best = sorted(matches)[:most]
             turns = []

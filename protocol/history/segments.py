@@ -27,7 +27,8 @@ from protocol.epochs.layers import zstd  # type: ignore[attr-defined]  # the one
 from protocol.errors import ObjectConflict, ObjectCorrupt, UnsupportedVersion
 from protocol.history.names import ListedSegment, key_of
 from protocol.history.records import DROPPED, FILES, NOTES, REDONE, RETRIED, UNDONE, Links, Turn, decode_turns
-from protocol.history.summaries import Summary, decode_summary, summary_of
+from protocol.history.summaries import ANY_STATE, Summary, decode_summary, summary_of
+from protocol.history.totals import encode_tallies
 from protocol.limits import KIB, MIB
 from protocol.ports import ObjectStore
 
@@ -43,6 +44,10 @@ _MAGIC: Final = b"CLHS"
 _PAGE_ENTRIES: Final = 1024
 _READ_AT_ONCE: Final = 64 * KIB
 """A smaller segment is read whole. Of a larger one, half of this is read in the hope that it has the head."""
+_TALLIED_BYTES: Final = 8 * KIB
+"""A smaller block is as quick to decode as its tallies would be."""
+_SINGLE_SUMMARIES: Final = 6
+"""A reader that needs more summaries of a segment than this fetches all of them in one request."""
 _OPTIONS: Final[dict[int, int]] = {
     zstd.CompressionParameter.compression_level: 1,
     zstd.CompressionParameter.checksum_flag: 1,
@@ -66,6 +71,8 @@ class Block(NamedTuple):
     edges: Edges
     summary: bytes
     """Compressed; empty: it has none."""
+    states: int = ANY_STATE
+    """See `Summary.states`."""
 
 
 class _Head(msgspec.Struct):
@@ -77,6 +84,8 @@ class _Head(msgspec.Struct):
     edges: list[tuple[str, str, int]]
     summaries: list[int] = []
     """Size in bytes of each block's summary."""
+    states: list[int] = []
+    """Each block's `Summary.states`, so that a search for one state can skip most summaries."""
 
 
 _encode: Final = msgspec.msgpack.Encoder().encode
@@ -120,8 +129,18 @@ class OpenBlock:
         numbers = [turn.number for turn in self.turns]
         names = {*map(attrgetter("message.target"), turns), *map(attrgetter("message.origin"), turns)} - {""}
         data = _frame(b"".join((struct.pack(">BI", 0xDD, len(self.records)), *self.records)))  # a msgpack array
-        summary = _frame(_encode(summary_of(turns)))
-        return Block(data, min(numbers), max(numbers), sorted(map(hash_of, names)), edges_of(turns), summary)
+        summary = summary_of(turns)
+        if self.bytes >= _TALLIED_BYTES:
+            summary.tallies = encode_tallies(turns)
+        return Block(
+            data,
+            min(numbers),
+            max(numbers),
+            sorted(map(hash_of, names)),
+            edges_of(turns),
+            _frame(_encode(summary)),
+            summary.states,
+        )
 
 
 def read_whole(store: ObjectStore, key: str) -> bytes:
@@ -161,6 +180,7 @@ def encode_segment(prefix: str, blocks: Sequence[Block], links: Links) -> tuple[
         dict(sorted(links.items())),
         [(*edge, count) for edge, count in sorted(edges.items()) if count > 0],
         [len(block.summary) for block in blocks],
+        [block.states for block in blocks],
     )
     start = _frame(_encode(head))
     parts = *pages.values(), *(block.data for block in blocks), *(block.summary for block in blocks)
@@ -208,9 +228,11 @@ class Segment:
         self._firsts = [first for _, first in head.pages]
         self._offsets = list(accumulate((part[0] for part in (*head.pages, *head.blocks)), initial=_START.size + size))
         self._summary_at = list(accumulate(head.summaries or [0] * len(self.spans), initial=0))
-        if len(self._summary_at) != len(self.spans) + 1:
+        self.states = head.states or [ANY_STATE] * len(self.spans)
+        if not len(self._summary_at) - 1 == len(self.states) == len(self.spans):
             raise ObjectCorrupt("get", self.key, "its summaries do not match its blocks")
         self._summaries = b""
+        self._summaries_read = 0
 
     def _read(self, offset: int, length: int) -> bytes:
         if offset + length <= len(self._start):
@@ -243,12 +265,16 @@ class Segment:
         return turns_in(self._part(len(self._firsts) + block), self.key)
 
     def _summary(self, block: int) -> bytes:
-        if self._summary_at[-1] and not self._summaries:
+        start, end = self._summary_at[block : block + 2]
+        if start < end and not self._summaries:
+            self._summaries_read += 1
+            if self._summaries_read <= _SINGLE_SUMMARIES:
+                return self._read(self._offsets[-1] + start, end - start)
             self._summaries = self._read(self._offsets[-1], self._summary_at[-1])
-        return self._summaries[self._summary_at[block] : self._summary_at[block + 1]]
+        return self._summaries[start:end]
 
     def summary(self, block: int) -> Summary | None:
-        """Return a block's summary, or None. The first call fetches all summaries in one request."""
+        """Return a block's summary, or None."""
         data = self._summary(block)
         return _decoded(decode_summary, data, self.key) if data else None
 
@@ -259,7 +285,15 @@ class Segment:
             for entry in self.entries(page):
                 hashes[entry & 0xFFFFFFFF].append(entry >> 32)
         return [
-            Block(self._part(len(self._firsts) + number), first, last, hashes[number], Edges(), self._summary(number))
+            Block(
+                self._part(len(self._firsts) + number),
+                first,
+                last,
+                hashes[number],
+                Edges(),
+                self._summary(number),
+                self.states[number],
+            )
             for number, (first, last) in enumerate(self.spans)
         ]
 

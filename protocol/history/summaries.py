@@ -19,7 +19,7 @@ from protocol.calls import CANCELLED, REJECTED
 from protocol.envelope import OUTSIDE
 from protocol.epochs.course import SETTLED
 from protocol.headers import LABEL
-from protocol.history.records import COMMITTED, FILES, REDONE, RETRIED, RUNNING, UNDONE, WAITING, Turn, as_note
+from protocol.history.records import COMMITTED, FILES, REDONE, RETRIED, RUNNING, UNDONE, WAITING, Turn
 
 FAILED: Final = "failed"
 DONE: Final = "done"
@@ -27,6 +27,8 @@ STATES: Final = (FAILED, WAITING, RUNNING, CANCELLED, UNDONE, DONE)
 """In priority order: a task in several states is shown with the first."""
 INPUT: Final = ""
 """The facet of the tasks whose input has a record in the block."""
+ANY_STATE: Final = -1
+"""`Summary.states` of a block from a release that did not store them."""
 
 Order: TypeAlias = tuple[int, int, int]
 """See `Turn.order`."""
@@ -56,6 +58,10 @@ class Summary(msgspec.Struct, array_like=True, gc=False):
     """By `turn_key`."""
     done: bytes
     """The keys of the other turns."""
+    states: int = ANY_STATE
+    """A bit for each index of `STATES` that an uncommitted record has, even if a later one replaces its mark."""
+    tallies: bytes = b""
+    """See `protocol.history.totals`."""
 
 
 encode: Final = msgspec.msgpack.Encoder().encode
@@ -86,30 +92,20 @@ def state_of(turn: Turn) -> str:
     return outcome if outcome in STATES else FAILED
 
 
-def state_of_task(turns: Iterable[Turn]) -> str:
-    """Derive a task's state from its records that were not rolled back, including those of open turns."""
-    states: dict[int, str] = {}
-    for turn in sorted(turns, key=lambda record: (record.outcome == "open", record.order)):
-        if turn.outcome == FILES:
-            continue
-        if turn.outcome != "open":
-            states[turn_key(turn)] = state_of(turn)
-        elif states.get(turn_key(turn)) != FAILED:
-            states[turn_key(turn)] = as_note(turn).outcome
-    return min(states.values(), key=STATES.index, default=RUNNING)
-
-
 def summary_of(turns: Iterable[Turn]) -> Summary:
     """Summarize records, ignoring those that belong to no task."""
     newest: dict[int, Turn] = {}
     tasks: dict[str, int] = {}
     facets: defaultdict[str, set[str]] = defaultdict(set)
     last: dict[int, Turn] = {}
+    states = 0
     for turn in sorted(turns, key=_order):
         message = turn.message
         if not (task := message.origin) or turn.outcome == FILES:
             continue
         newest[turn.incarnation] = last[turn_key(turn)] = turn
+        if turn.outcome != COMMITTED:
+            states |= 1 << STATES.index(state_of(turn))
         if turn.number > tasks.get(task, 0):
             tasks[task] = turn.number
         facets[message.target.partition("/")[0]].add(task)
@@ -130,4 +126,5 @@ def summary_of(turns: Iterable[Turn]) -> Summary:
         encode({name: sorted(map(index.__getitem__, having)) for name, having in facets.items()}),
         encode(marks),
         encode([key for key in last if key not in marks]),
+        states,
     )

@@ -83,6 +83,10 @@ class HistoryRoutes:
     async def task(self, request: web.Request) -> web.Response:
         """Show all turns caused by one input, across agents. The token is the input's, or a turn's ``origin``.
 
+        Query:
+            limit: Page size, up to 2,000, which is the default. The totals always cover the whole task.
+            after: The cursor from the previous page.
+
         Returns:
             `protocol.offline.history.Task`.
 
@@ -90,13 +94,17 @@ class HistoryRoutes:
             no-history: The cluster keeps no history.
             no-task: The history has no turn of this input.
         """
+        from protocol.history.reader import TASK_TURNS_MAX
+
         token = request.match_info["token"]
+        limit = max(1, query_number(request, "limit", TASK_TURNS_MAX, TASK_TURNS_MAX))
+        after = query_number(request, "after", 0, 1 << 62)
         if (passed := await self._of_leader(request)) is not None:
             return passed
         if not self._service.ledger.policy.keep_history_ns:
             raise ApiError(409, "no-history", "this cluster keeps no history", _TURN_ON)
-        task = await self._read(ReadRecords(origin=token), lambda lookup: lookup.task(token))
-        if not task.turns:
+        task = await self._read(ReadRecords(origin=token), lambda lookup: lookup.task(token, after=after, limit=limit))
+        if not (task.turns or task.turn_count):
             raise ApiError(404, "no-task", *task.why_empty())
         return json_answer(msgspec.to_builtins(task))
 

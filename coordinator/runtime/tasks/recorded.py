@@ -2,23 +2,19 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
 from coordinator.runtime.tasks.members import ask_members
-from protocol.calls import CALL
 from protocol.control.operator_requests import ReadRecords
 from protocol.control.tasks import TaskCounts, TaskUsage
-from protocol.envelope import OUTSIDE
 from protocol.errors import SnapshotError, describe
 from protocol.offline.history import Lookup
 from protocol.storage.listing import list_sizes
 
 if TYPE_CHECKING:
     from coordinator.runtime.tasks.members import Coordinator
-    from protocol.offline.history import Task
     from protocol.ports import ObjectStore
 
 _READ_SECONDS: Final = 20.0
@@ -49,13 +45,13 @@ async def read_recorded(coordinator: Coordinator, store: ObjectStore, token: str
     if not ledger.policy.keep_history_ns:
         return Recorded()
     # The members come first, or a record that is uploaded in between would be missed in both places.
-    answers = await ask_members(coordinator, ReadRecords(origin=token), dict[str, Any])
+    answers = await ask_members(coordinator, ReadRecords(origin=token, finished_only=True), dict[str, Any])
     lookup = Lookup(store, list_sizes, ledger.lineage.ancestry.links())
 
     def read() -> Recorded:
         for report in answers.reports:
             lookup.take(report)
-        return _summarize(lookup.task(token))
+        return _summarize(lookup, token)
 
     try:
         recorded = await coordinator.in_thread(read, _READ_SECONDS)
@@ -65,34 +61,26 @@ async def read_recorded(coordinator: Coordinator, store: ObjectStore, token: str
     return recorded
 
 
-def _summarize(task: Task) -> Recorded:
-    unanswered = [f"{source.participant}: {source.why}" for source in task.unanswered]
-    turns = [
-        turn for turn in task.turns if turn.outcome not in {"open", "files"} and (turn.taken_back or not turn.undone)
-    ]
-    if not turns:
+def _summarize(lookup: Lookup, token: str) -> Recorded:
+    totals, missing = lookup.totals(token)
+    unanswered = [f"{source.participant}: {source.why}" for source in missing]
+    if not totals.turns:
         return Recorded(unanswered=unanswered)
-    last = {(turn.agent, turn.message.id): turn.outcome for turn in sorted(turns, key=lambda turn: turn.number)}
-    outcomes = Counter(last.values())
-    inputs = [turn.agent for turn in turns if turn.message.source == OUTSIDE]
-    spread = any(
-        turn.sends or turn.timers or turn.left_out or any(step.kind == CALL for step in turn.steps) for turn in turns
-    )
-    parts = {turn.part for turn in turns}
+    outcomes = totals.outcomes
     return Recorded(
-        turns=len(turns),
-        state=task.state or "",
-        roots=task.roots,
-        labels=task.labels,
+        turns=totals.turns,
+        state=totals.state or "",
+        roots=totals.roots,
+        labels=totals.labels,
         counts=TaskCounts(
             done=outcomes["committed"],
             cancelled=outcomes["cancelled"],
             failed=sum(outcomes[outcome] for outcome in ("dead-letter", "dropped", "rejected", "stopped")),
         ),
-        usage=TaskUsage(task.usage.input_tokens, task.usage.output_tokens, task.usage.cost),
-        began_ms=task.began_ms,
-        ended_ms=task.ended_ms,
-        last_epoch=None if task.more else max(turn.epoch for turn in turns),
-        local=len(last) == 1 and bool(inputs) and len(parts) == max(parts) and not (spread or task.more),
+        usage=TaskUsage(totals.usage.input_tokens, totals.usage.output_tokens, totals.usage.cost),
+        began_ms=totals.began_ms,
+        ended_ms=totals.ended_ms,
+        last_epoch=None if lookup.truncated else totals.last_epoch,
+        local=totals.local and not lookup.truncated,
         unanswered=unanswered,
     )

@@ -84,6 +84,7 @@ PUT_SECONDS = 10.0
 """The initial upload timeout. It doubles on each expiry, since every hung upload may hold a thread forever."""
 _CLOSE_SECONDS: Final = 5.0
 _LIST_SECONDS: Final = 3.0
+_NOT_UPLOADED: Final = "its newest turns are not in the store yet, and are too many to be sent"
 _ALERT_NS: Final = 86_400 * 10**9
 _TOMBSTONES_RETURNED_MAX: Final = 1_000
 _LISTED_AT_ONCE: Final = 20_000
@@ -575,11 +576,24 @@ class Recorder(Part):
         """
         if query.tasks:
             return await self._for_tasks()
+        response = await self._matching(query)
+        if query.origin and response["cut_at"]:
+            # The totals of a task need all its records, so those that do not fit go through the store.
+            self._write_soon()
+            uploaded = await self._wait_uploaded(self._due, _LIST_SECONDS)
+            response = await self._matching(query)
+            # After an upload, only turns that have ended since the request can be left out.
+            if response["cut_at"] and not uploaded:
+                response["missing"] = [(self._core.id, _NOT_UPLOADED)]
+        return response
+
+    async def _matching(self, query: ReadRecords) -> dict[str, Any]:
         agent = query.agent
         origin = query.origin
         before = query.before
         limit = query.limit
-        asleep = await self.asleep(origin) if origin and self.on and self.asleep is not None else []
+        with_open = origin and not query.finished_only
+        asleep = await self.asleep(origin) if with_open and self.on and self.asleep is not None else []
         self.added(asleep)
         blocks = self._turns.all()
         tombstones = self._tombstones.all()
@@ -589,12 +603,12 @@ class Recorder(Part):
             }
         records = []
         open_budget = CONSULT_BYTES_MAX // 8
-        for record in self._unfinished(origin, asleep) if origin else ():
+        for record in self._unfinished(origin, asleep) if with_open else ():
             open_budget -= len(record)
             if open_budget < 0:
                 break
             records.append(record)
-        missing = [(self._core.id, "it has more open turns of this task than are shown")] * (open_budget < 0)
+        more_open = self._core.id if open_budget < 0 else ""
         name_hash = hash_of(agent or origin)
         before = before or 1 << 63
         direction = -1 if agent else 1
@@ -608,10 +622,10 @@ class Recorder(Part):
             budget = CONSULT_BYTES_MAX // 5
             cut_at = 0
             turns = (turn for block in candidates for turn in turns_in(block.data)[::direction])
-            for turn in islice(filter(wanted, turns), limit + 1):
+            for count, turn in enumerate(islice(filter(wanted, turns), limit + 1)):
                 records.append(encode_turn(turn))
                 budget -= len(records[-1])
-                if budget < 0:
+                if budget < 0 or (origin and count == limit):
                     cut_at = turn.number
                     break
             # A task can involve any agent. Beyond the limit, deleted agents stay visible until the next epoch.
@@ -622,7 +636,7 @@ class Recorder(Part):
                 for tombstone in turns_in(block.data)
             )
             records.extend(map(encode_turn, islice(deletions, _TOMBSTONES_RETURNED_MAX)))
-            return {"records": [data.hex() for data in records], "cut_at": cut_at, "missing": missing}
+            return {"records": [data.hex() for data in records], "cut_at": cut_at, "more_open": more_open}
 
         return await in_thread(answer)
 
@@ -640,7 +654,7 @@ class Recorder(Part):
         blocks = [*self._tombstones.all(), *self._turns.all(), *running]
         included = [block.data.hex() for block in blocks if (budget := budget - len(block.data)) >= 0]
         if len(included) < len(blocks):
-            missing.append("its newest turns are not in the store yet, and are too many to be sent")
+            missing.append(_NOT_UPLOADED)
         if not self._running:
             missing.append("its agents do not run at the moment, so tasks that are not done may be shown as done")
         return {"blocks": included, "missing": [(self._core.id, reason) for reason in missing]}
