@@ -130,6 +130,7 @@ class Cluster(UndoMethods):
             undoes the work of an input also loses the input.
         durability: ``epoch``, or ``turn``, which needs `local`. With ``turn``, `resume` brings crashed participants
             back, and the others notice nothing.
+        history: Record turns, for the list of tasks and their counts. Default: yes, unless you give a `store`.
         now: The time of day at which the clock begins, for ``ctx.now``, ``ctx.at`` and ``ctx.every``. Default: the real
             one.
         raise_errors: Raise a handler's error from the `call`, `idle` or `advance` that is waiting, or else at the end
@@ -152,6 +153,7 @@ class Cluster(UndoMethods):
         durability: Literal["epoch", "turn"] = "epoch",
         now: datetime | None = None,
         raise_errors: bool = False,
+        history: bool | None = None,
     ) -> None:
         self._hosted = hosted_classes(hosts)
         if not agents and not self._hosted:
@@ -174,7 +176,10 @@ class Cluster(UndoMethods):
         self.clock = ManualClock(now)
         self.hub = MemoryHub(faults=faults)
         self.store: ObjectStore = MemoryStore(self._name) if store is None else store
-        self.coordinator = coordinator_in_memory(self._name, self.store, ClusterKeys.from_secret(SECRET), self.clock)
+        self._history = store is None if history is None else history
+        self.coordinator = coordinator_in_memory(
+            self._name, self.store, ClusterKeys.from_secret(SECRET), self.clock, history=self._history
+        )
         self.effects = MemoryEffects()
         """The effect ledger. All participants share it, and it survives their crashes."""
         self.client: Client = client_with(ClusterBackend(self))
@@ -219,7 +224,9 @@ class Cluster(UndoMethods):
         keys = ClusterKeys.from_secret(SECRET)
         identity = moment.identity or mint_identity()
         fork = moment.fork(cluster.store, cluster._name, keys, identity)
-        cluster.coordinator = coordinator_in_memory(cluster._name, cluster.store, keys, cluster.clock, identity, fork)
+        cluster.coordinator = coordinator_in_memory(
+            cluster._name, cluster.store, keys, cluster.clock, identity, fork, history=cluster._history
+        )
         cluster._stand_ins = StandIns(stand_ins or {}, moment)
         cluster._hooks = [*cluster._hooks, cast("Hook", cluster._stand_ins)]
         return cluster

@@ -75,12 +75,14 @@ def coordinator_in_memory(
     clock: Clock,
     identity: str = "",
     fork: Fork | None = None,
+    *,
+    history: bool,
 ) -> Coordinator:
     """A new coordinator with an empty ledger. Its time of day and its limits follow `clock`."""
     require_package("coordinator", "certificate_expiry")
     module = import_quickly("coordinator.runtime.embedded.in_memory")
     made = module.InMemoryCoordinator(
-        cluster=cluster, store=store, keys=keys, identity=identity, fork=fork, history=True
+        cluster=cluster, store=store, keys=keys, identity=identity, fork=fork, history=history
     )
     made.follow(clock.now, clock.call_at)
     return cast("Coordinator", made)
