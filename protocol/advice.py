@@ -19,6 +19,8 @@ LOCATION_COMMANDS: Final = (
 """The commands that accept ``--dir`` and the other location options."""
 _WORD: Final = r"""(?:'[^']*'|"[^"]*"|[^`'" ])+"""
 _COMMAND: Final = rf"`(cleancut (?:{'|'.join(LOCATION_COMMANDS)})(?: (?!-- ){_WORD})*+)((?: {_WORD})*)`"
+_FREE_TEXT: Final = frozenset(("--label", "--prefix", "--search", "--task"))
+"""Options whose values are never connection strings, even if they look like one."""
 _COMPLETE: Final = frozenset(("--dir", "--database", "--coordinators", "--local", "--store", "--help"))
 
 
@@ -28,15 +30,18 @@ def shell_words(words: Sequence[str]) -> str:
     A database URL with a password is replaced by an environment variable that holds it. If there is none, the password
     is removed.
     """
-    from protocol.postgres_url import names_table, without_secrets
+    from protocol.postgres_url import has_secrets, names_table, without_secrets
 
-    def quoted(word: str) -> str:
-        if not names_table(bare := word.strip().strip("'\"")) or without_secrets(bare) == bare:
+    def quoted(previous: str, word: str) -> str:
+        if previous in _FREE_TEXT:
+            return shlex.quote(word)
+        bare = word.strip().strip("'\"")
+        if not (names_table(bare) and has_secrets(bare)):
             return shlex.quote(word)
         name = min((name for name, value in os.environ.items() if value == word and name.isidentifier()), default="")
         return f'"${name}"' if name else shlex.quote(without_secrets(bare))
 
-    return " ".join(map(quoted, words))
+    return " ".join(map(quoted, ("", *words), words))
 
 
 def with_location(text: str, options: Sequence[str]) -> str:

@@ -75,6 +75,13 @@ def parse_connection_string(text: str) -> ConnectionString:
     return ConnectionString(f"postgresql://{match[1]}{'?' if kept else ''}{'&'.join(kept)}", schema, pooled)
 
 
+def has_secrets(text: str) -> bool:
+    """Whether `without_secrets` would remove a password. It also reformats the keyword form, which does not count."""
+    if _SCHEME.match(text):
+        return without_secrets(text) != text
+    return re.search(rf"\b(?:{_SECRET})\s*=", text) is not None
+
+
 def without_secrets(text: str) -> str:
     """Remove passwords from a connection string, even an invalid one, so that it can be shown or stored."""
     if (scheme := _SCHEME.match(text)) is None:

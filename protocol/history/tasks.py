@@ -3,6 +3,9 @@
 A stored summary is used if all records of its block still apply. Otherwise it is rebuilt from those that do: after a
 rollback, for a deleted agent, and at the end of the requested time range. A summary has a *mark* for every turn that is
 not done.
+
+Most pages come from a *window* of the newest blocks. Older segments are opened only for the tasks that may have started
+before it. A search for a state other than done reads only the summaries that the segments' heads list for that state.
 """
 
 from __future__ import annotations
@@ -15,11 +18,14 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from protocol.envelope import OUTSIDE
+from protocol.envelope import OUTSIDE, starts_task
+from protocol.headers import RETRY_OF
+from protocol.history.names import ListedSegment
 from protocol.history.reader import HistoryReader, hidden_by, is_hidden
-from protocol.history.records import WAITING, Lineage, Turn
+from protocol.history.records import COMMITTED, WAITING, Lineage, Turn
 from protocol.history.segments import Segment, hash_of
 from protocol.history.summaries import (
+    ANY_STATE,
     DONE,
     FAILED,
     INPUT,
@@ -33,10 +39,17 @@ from protocol.history.summaries import (
     encode,
     summary_of,
 )
+from protocol.history.totals import spreads
 
 NO_END: Final = 1 << 63
 _LOOKED_UP_MAX: Final = 1_000
 """Above this many tasks, an index lookup would read the whole index and match most blocks anyway."""
+_WINDOWS: Final = (2, 8, 32, 128)
+"""The window sizes that are tried, in blocks. After that, the whole history is searched."""
+_OVERSAMPLING: Final = 3
+"""With filters, a window supplies this many candidates for each row."""
+_SKEW_US: Final = 300_000_000
+"""A host's clock may be this far behind, so that a turn seems to precede the one that has caused it."""
 
 
 class TaskQuery(msgspec.Struct, frozen=True, kw_only=True):
@@ -72,11 +85,16 @@ class _Block:
     """Lazy access to a block's live records and their summary."""
 
     def __init__(
-        self, span: tuple[int, int], turns: Callable[[], list[Turn]], stored: Callable[[], Summary | None] | None = None
+        self,
+        span: tuple[int, int],
+        turns: Callable[[], list[Turn]],
+        stored: Callable[[], Summary | None] | None = None,
+        states: int = ANY_STATE,
     ) -> None:
         self.first, self.last = span
         self.turns = turns
         self._stored = stored
+        self.states = states
 
     @cached_property
     def summary(self) -> Summary:
@@ -88,6 +106,14 @@ class _Block:
         tasks = list(decode_tasks(self.summary.tasks))
         return [tasks[at] for at in decode_facets(self.summary.facets).get(facet, ())]
 
+    def contradicting(self, labels: dict[str, str]) -> Iterator[str]:
+        """Yield the tasks that have another value for one of these labels."""
+        tasks = list(decode_tasks(self.summary.tasks))
+        for facet, indexes in decode_facets(self.summary.facets).items():
+            name, is_label, value = facet.partition("=")
+            if is_label and labels.get(name, value) != value:
+                yield from map(tasks.__getitem__, indexes)
+
 
 def _block_of(turns: list[Turn]) -> _Block:
     numbers = [turn.number for turn in turns] or [0]
@@ -95,6 +121,13 @@ def _block_of(turns: list[Turn]) -> _Block:
 
 
 class TaskReader(HistoryReader):
+    """Runs one query for a page of tasks. It opens segments from the newest to the oldest, as far as needed."""
+
+    _unopened: list[ListedSegment]
+    _opened: dict[Segment, list[_Block]]
+    _all_tombstones: list[Turn]
+    _hidden: dict[str, tuple[int, int, int]]
+
     def page(self, wanted: TaskQuery, present: Sequence[Turn] = ()) -> tuple[list[TaskMatch], bool]:
         """Tasks, the one with the newest record first, and whether there are more.
 
@@ -105,24 +138,92 @@ class TaskReader(HistoryReader):
         return self._retried(lambda: self._page(wanted, _block_of([*present])))
 
     def _page(self, wanted: TaskQuery, present: _Block) -> tuple[list[TaskMatch], bool]:
-        stored, unstored = self._blocks()
-        everything = [unstored, *(block for blocks in stored.values() for block in blocks)]
+        self._unopened, tombstone_segments = self._list()
+        self._all_tombstones = [*self._tombstones, *self._read_parallel(self._all_of, tombstone_segments)]
+        self._opened = {}
+        self._open_next(1)
+        unstored = _block_of(self._live(self._unstored))
+        if wanted.state in {"", DONE}:
+            rows = self._recent(wanted, unstored, present)
+            if len(rows) > wanted.limit:
+                return rows[: wanted.limit], True
+        self._open_next(len(self._unopened))
+        return self._search(wanted, unstored, present)
+
+    def _recent(self, wanted: TaskQuery, unstored: _Block, present: _Block) -> list[TaskMatch]:
+        """Return the first matches, as far as a window has them."""
+        filtered = wanted.state or wanted.kind or wanted.labels
+        count = wanted.limit * (_OVERSAMPLING if filtered else 1) + 1
+        for size in _WINDOWS:
+            window, floor = self._window(size)
+            if not floor:
+                break
+            blocks = [unstored, *window]
+            excluded = {task for block in blocks if wanted.labels for task in block.contradicting(wanted.labels)}
+            candidates = islice(_newest_first([present, *blocks], wanted, None, excluded), count)
+            # Below the floor, a task outside the window could come first.
+            sort_keys = {task: key for task, key in candidates if key[0] > floor}
+            if len(sort_keys) == count:
+                return self._matching(wanted, sort_keys, blocks, present, floor)
+        return []
+
+    def _window(self, size: int) -> tuple[list[_Block], int]:
+        """Return the newest blocks, and their floor: the highest record number in any other block, or 0."""
+        while True:
+            blocks = sorted(chain.from_iterable(self._opened.values()), key=lambda block: -block.last)
+            floor = blocks[size].last if len(blocks) > size else 0
+            if not self._unopened or self._unopened[0].last <= floor:
+                return blocks[:size], floor
+            self._open_next(len(self._opened) or 1)
+
+    def _matching(
+        self,
+        wanted: TaskQuery,
+        sort_keys: dict[str, tuple[int, int]],
+        window: list[_Block],
+        present: _Block,
+        floor: int,
+    ) -> list[TaskMatch]:
+        """Complete the tasks of a window with their older records, and apply the filters."""
+        rows = self._rows(sort_keys, _marks(window, present), [*window, present])
+        starts = {row.token: _earliest_record(row.first) for row in rows}
+        earlier = self._blocks_since({task: start for task, start in starts.items() if start <= floor})
+        blocks = list(dict.fromkeys((*window, *earlier)))
+        if len(blocks) > len(window):
+            rows = self._rows(sort_keys, _marks(blocks, present), [*blocks, present])
+        for facet in _facets(wanted):
+            having = {task for block in (present, *blocks) for task in block.having(facet)}
+            rows = [row for row in rows if row.token in having]
+        return [row for row in rows if wanted.state in {"", wanted.overrides.get(row.token, row.state)}]
+
+    def _blocks_since(self, starts: dict[str, int]) -> list[_Block]:
+        """Look up the blocks of these tasks, each in the segments that end at or after its record number."""
+        oldest = min(starts.values(), default=NO_END)
+        self._open_next(sum(listed.last >= oldest for listed in self._unopened))
+
+        def look_up(segment: Segment) -> list[_Block]:
+            end = max(last for _, last in segment.spans)
+            hashes = (hash_of(task) for task, start in starts.items() if start <= end)
+            return [self._opened[segment][at] for at in segment.blocks_with(hashes)]
+
+        return self._read_parallel(look_up, self._opened)
+
+    def _search(self, wanted: TaskQuery, unstored: _Block, present: _Block) -> tuple[list[TaskMatch], bool]:
+        """Find a page in all segments."""
+        everything = [unstored, *chain.from_iterable(self._opened.values())]
 
         def blocks_of(tasks: Collection[str] | None) -> list[_Block]:
             """Return a superset of the blocks that contain any of these tasks."""
             if tasks is None or len(tasks) > _LOOKED_UP_MAX:
                 return everything
-            hashes = set(map(hash_of, tasks))
-            return [
-                unstored,
-                *self._read_parallel(
-                    lambda segment: [stored[segment][at] for at in segment.blocks_with(hashes)], stored
-                ),
-            ]
+            return [unstored, *self._blocks_since(dict.fromkeys(tasks, 0))]
 
         only: set[str] | None = None
         never: set[str] = set()
-        marks = _marks(everything, present) if wanted.state else []
+        marks = _marks(everything, present) if wanted.state == DONE else []
+        if wanted.state not in {"", DONE}:
+            possible = _ever_in_state([present, *everything], wanted.state)
+            marks = [mark for mark in _marks(blocks_of(possible), present) if mark.task in possible]
         # A task that has failed in one place may still need a person in another.
         if wanted.state in STATES and wanted.state != WAITING:
             rank = STATES.index(wanted.state)
@@ -134,7 +235,7 @@ class TaskReader(HistoryReader):
             never = never.union(wanted.overrides) - overridden
             only = None if only is None else only | overridden
         candidates = blocks_of(only)
-        for facet in filter(None, (*(f"{name}={value}" for name, value in wanted.labels.items()), wanted.kind)):
+        for facet in _facets(wanted):
             having = chain.from_iterable(block.having(facet) for block in (present, *candidates))
             only = set(having) if only is None else only.intersection(having)
             candidates = blocks_of(only) if candidates is everything else candidates
@@ -148,19 +249,19 @@ class TaskReader(HistoryReader):
         marks = [mark for mark in marks if wanted.state in {"", STATES[mark.state]}]
         return self._rows(sort_keys, marks, [*candidates, present]), len(matches) > wanted.limit
 
-    def _blocks(self) -> tuple[dict[Segment, list[_Block]], _Block]:
-        listed, tombstone_segments = self._list()
-        tombstones = [*self._tombstones, *self._read_parallel(self._all_of, tombstone_segments)]
-        segments = self._read_parallel(lambda entry: [self._open(entry)], listed)
-        self.line = line = Lineage(self._links)
-        hidden = hidden_by(tombstones, line)
-        hashes = set(map(hash_of, hidden))
+    def _live(self, turns: Iterable[Turn]) -> list[Turn]:
+        return [turn for turn in turns if not (self.line.undone(turn) or is_hidden(turn, self._hidden))]
 
-        def counting(turns: Iterable[Turn]) -> list[Turn]:
-            return [turn for turn in turns if not (line.undone(turn) or is_hidden(turn, hidden))]
+    def _open_next(self, count: int) -> None:
+        """Open the newest remaining segments. Older ones are not needed to tell which of their records are undone."""
+        segments = self._read_parallel(lambda entry: [self._open(entry)], self._unopened[:count])
+        del self._unopened[:count]
+        self.line = line = Lineage(self._links)
+        self._hidden = hidden_by(self._all_tombstones, line)
+        hashes = set(map(hash_of, self._hidden))
 
         def turns(segment: Segment, block: int) -> list[Turn]:
-            return counting(self._guarded(segment.turns, block))
+            return self._live(self._guarded(segment.turns, block))
 
         def summary(segment: Segment, block: int) -> Summary | None:
             found = next(iter(self._guarded(lambda at: [segment.summary(at)], block)), None)
@@ -169,12 +270,17 @@ class TaskReader(HistoryReader):
         def blocks(segment: Segment) -> list[tuple[Segment, list[_Block]]]:
             stale = segment.blocks_with(hashes)
             views = [
-                _Block(span, partial(turns, segment, at), None if at in stale else partial(summary, segment, at))
+                _Block(
+                    span,
+                    partial(turns, segment, at),
+                    None if at in stale else partial(summary, segment, at),
+                    segment.states[at],
+                )
                 for at, span in enumerate(segment.spans)
             ]
             return [(segment, views)]
 
-        return dict(self._read_parallel(blocks, segments)), _block_of(counting(self._unstored))
+        self._opened.update(self._read_parallel(blocks, segments))
 
     def _rows(
         self, sort_keys: dict[str, tuple[int, int]], marks: list[Mark], candidates: list[_Block]
@@ -204,6 +310,31 @@ class TaskReader(HistoryReader):
                 cause = next((record for record in turns if mark and record.number == mark.number), None)
                 rows.append(TaskMatch(task, sort_keys[task], STATES[mark.state] if mark else DONE, first, cause))
         return rows
+
+
+def _facets(wanted: TaskQuery) -> list[str]:
+    labels = [f"{name}={value}" for name, value in wanted.labels.items()]
+    return [*labels, wanted.kind] if wanted.kind else labels
+
+
+def _earliest_record(first: Turn) -> int:
+    """Return a lower bound for the record numbers of a task, given the oldest record found so far."""
+    message = first.message
+    repeated = first.attempt > 1 or message.commits or RETRY_OF in dict(message.headers)
+    # A question leaves an earlier note, and a called agent finishes before its caller.
+    waited = first.left_out or any(step.kind != "step" for step in first.steps)
+    if first.outcome != COMMITTED or repeated or waited or not starts_task(message):
+        return 0
+    return first.began // 1000 - (_SKEW_US if spreads(first) else 0)
+
+
+def _ever_in_state(blocks: list[_Block], state: str) -> set[str]:
+    """Return the tasks with a mark of this state, whether or not it is still in effect."""
+    if state not in STATES:
+        return set()
+    rank = STATES.index(state)
+    marked = (block for block in blocks if block.states >> rank & 1)
+    return {mark.task for block in marked for mark in decode_marks(block.summary.marks).values() if mark.state == rank}
 
 
 def _marks(blocks: list[_Block], present: _Block) -> list[Mark]:

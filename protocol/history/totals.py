@@ -137,7 +137,7 @@ def tally_of(turns: Iterable[Turn]) -> Tally:
         if message.source == OUTSIDE and message.target not in tally.inputs:
             tally.inputs.append(message.target)
         if not tally.spreads:
-            tally.spreads = _spreads(turn)
+            tally.spreads = spreads(turn)
         if turn.steps:
             _add_usage(tally, turn)
         if outcome not in _NOT_COUNTED:
@@ -147,7 +147,8 @@ def tally_of(turns: Iterable[Turn]) -> Tally:
     return tally
 
 
-def _spreads(turn: Turn) -> bool:
+def spreads(turn: Turn) -> bool:
+    """Whether a turn may have sent a message, made a call or set a timer."""
     sends = any(sent.type != ANSWER_TYPE for sent in turn.sends)
     return sends or bool(turn.timers or turn.left_out) or any(step.kind == CALL for step in turn.steps)
 

@@ -235,7 +235,7 @@ class Task(msgspec.Struct, kw_only=True):
     turn_count: int = 0
     """The number of finished turns, without those that were rolled back."""
     outcomes: dict[str, int] = {}
-    """How many of its messages have each ``outcome`` as their latest."""
+    """How many of its messages have each ``outcome`` as their latest. An undo or redo counts separately."""
     turns: list[Turn]
     """One page. Each turn is followed by those of the page that it has caused. Open turns are on the last page."""
     more: bool

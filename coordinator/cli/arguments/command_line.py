@@ -19,10 +19,10 @@ def with_connection_flags(text: object) -> str:
 
 def without_passwords(text: str) -> str:
     """Remove passwords from database URLs that were given as arguments and are quoted in `text`."""
-    from protocol.postgres_url import names_table, without_secrets
+    from protocol.postgres_url import has_secrets, names_table, without_secrets
 
     values = (argument.partition("=")[2] if argument.startswith("--") else argument for argument in ARGUMENTS.get())
-    for url in filter(names_table, values):
+    for url in filter(has_secrets, filter(names_table, values)):
         text = text.replace(url, without_secrets(url))
     return text
 

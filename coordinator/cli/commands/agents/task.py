@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 import re
-import shlex
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 import click
 
-from coordinator.cli.arguments.command_line import with_connection_flags
+from coordinator.cli.arguments.command_line import command_with
 from coordinator.cli.arguments.settings import pass_session
 from coordinator.cli.commands.agents.history import HISTORY_SECONDS
 from coordinator.cli.commands.agents.steps import print_next_page, warn_unanswered
+from coordinator.cli.commands.agents.task_control import COMMANDS
 from coordinator.cli.display.output import (
     format_duration,
     format_time,
@@ -23,6 +23,7 @@ from coordinator.cli.display.output import (
     print_table,
     say,
 )
+from coordinator.cli.display.task_status import format_labels
 from coordinator.cli.display.turns import details, headline, stopped_lookup, usage
 from coordinator.cli.exits import Exit, Failure
 from protocol.errors import ConfigError
@@ -36,15 +37,15 @@ _INDENTS_MAX = 20
 """A chain of a thousand messages would otherwise leave the screen."""
 
 
-@click.group()
+@click.group(commands=COMMANDS)
 def task() -> None:
-    """Inspect tasks. A task is all the work that one input caused."""
+    """Inspect, wait for and control tasks. A task is all the work that one input caused."""
 
 
 @task.command(name="list")
 @click.option(
     "--state",
-    type=click.Choice(("running", "waiting", "failed", "cancelled", "undone", "done")),
+    type=click.Choice(("running", "waiting", "paused", "failed", "cancelled", "undone", "done")),
     help="Only tasks in this state. `waiting` means that it needs an answer or a decision.",
 )
 @click.option("--kind", metavar="KIND", help="Only tasks that have reached an agent of this kind.")
@@ -119,17 +120,15 @@ def _row(task: Any) -> tuple[str, ...]:  # noqa: ANN401 - JSON
     elsewhere = "" if task["at"] in {"", task["agent"]} else f"at {task['at']}"
     why = ": ".join(filter(None, (elsewhere, task["reason"])))
     changed = format_time(int(task["changed_ms"]))
-    return task["token"], task["state"], changed, task["agent"], task["type"], _labels(task["labels"]), why
-
-
-def _labels(labels: dict[str, str]) -> str:
-    return ", ".join(f"{name}={value}" for name, value in labels.items())
+    return task["token"], task["state"], changed, task["agent"], task["type"], format_labels(task["labels"]), why
 
 
 @task.command()
 @click.argument("token")
+@click.option("--limit", type=click.IntRange(1, 2000), default=2000, show_default=True, help="Turns per page.")
+@click.option("--after", type=click.IntRange(0, 1 << 62), default=0, metavar="CURSOR", help="Show the next page.")
 @pass_session
-def show(session: Session, *, token: str) -> None:
+def show(session: Session, *, token: str, limit: int, after: int) -> None:
     """The turns that one input has led to, over all agents, as a tree with times, tokens and costs.
 
     TOKEN is the one that the input was sent with. For input without one, `cleancut agent history` shows an id.
@@ -139,34 +138,38 @@ def show(session: Session, *, token: str) -> None:
     if (lookup := stopped_lookup(session, token, task=True)) is not None:
         import msgspec
 
-        result = lookup.task(token)
-        if not result.turns:
+        result = lookup.task(token, after=after, limit=limit)
+        if not (result.turns or result.turn_count):
             raise Failure(Exit.NOT_FOUND, *result.why_empty(), code="no-task")
         document = msgspec.to_builtins(result)
     else:
-        document = session.client.call("GET", "tasks", token, timeout=session.given.timeout or HISTORY_SECONDS)
+        document = session.client.call(
+            "GET",
+            "tasks",
+            token,
+            query={"limit": limit, "after": after},
+            timeout=session.given.timeout or HISTORY_SECONDS,
+        )
     if session.as_json:
         print_json(document)
         return
     turns = items(document, "turns")
     began = document["began_ms"]
-    agents = plural(len({turn["agent"] for turn in turns}), "agent")
+    if document["more"] or after:
+        extent = f"{document['turn_count']:,} turns"
+    else:
+        extent = f"{plural(len(turns), 'turn')} of {plural(len({turn['agent'] for turn in turns}), 'agent')}"
     took = format_duration(max(0.1, document["ended_ms"] - began))
     used = usage(document["usage"])
-    say(f"task {token}: {plural(len(turns), 'turn')} of {agents} in {took}, from {format_time(int(began))}")
+    say(f"task {token}: {extent} in {took}, from {format_time(int(began))}")
     if labels := document.get("labels"):
-        say(f"labels: {_labels(labels)}")
+        say(f"labels: {format_labels(labels)}")
     if used:
         say(f"used: {used}")
     for line in tree_lines(turns, began):
         say(line)
-    if document["more"]:
-        say(
-            with_connection_flags(
-                "later turns are left out; each agent has its own: "
-                f"`cleancut agent history {shlex.quote(turns[-1]['agent'])}`"
-            )
-        )
+    if document["after"]:
+        say(f"later turns: {command_with(after=document['after'])}")
     warn_unanswered(document)
 
 

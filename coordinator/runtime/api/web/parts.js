@@ -35,7 +35,7 @@ export const Task = ({ token }) => token && html`<a href=${to(["tasks", token])}
 const TONES = {
   good: "committed done member up matched added answered resolved settled",
   busy: "started sealed running fencing restoring joining leaving open migrated",
-  warn: "in-doubt diverged cancelled expired undone missing changed waiting superseded",
+  warn: "in-doubt diverged cancelled expired undone missing changed waiting paused superseded",
   bad: "aborted failed lost down stopped dead-letter rejected refused unclaimed removed dropped",
 };
 export const toneOf = (word) => Object.keys(TONES).find((tone) => TONES[tone].split(" ").includes(word)) ?? "plain";

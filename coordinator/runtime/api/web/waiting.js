@@ -137,8 +137,8 @@ function Rows({ kind: { route, Row }, rows, next }) {
     <${Pages} name=${route} next=${shown.current.next} /></div>`;
 }
 
-/** One card per non-empty category, or `none`. `only` filters the rows, and `totals` are keyed by route. */
-export function Waiting({ agent, only, totals = {}, none }) {
+/** One card per non-empty category, or `none`. `only` filters the rows, `size` pages them, and `totals` are keyed by route. */
+export function Waiting({ agent, only, totals = {}, none, size = Infinity }) {
   const lists = KINDS.map(({ route, query }) => useApi(v1(route, { ...query, agent, limit: only ? SEARCHED : PAGE, before: here().query[route] })));
   const cards = KINDS.map((kind, at) => {
     const { data, error } = lists[at], all = data?.[kind.rows] ?? [], found = only ? all.filter(only) : all, before = here().query[kind.route];
@@ -146,7 +146,7 @@ export function Waiting({ agent, only, totals = {}, none }) {
     const count = totals[kind.route] ? number(totals[kind.route]) : (only || !(before || data?.more)) && found.length;
     return html`<${Card} key=${kind.route} title=${kind.title} count=${count}><${Loaded} from=${lists[at]}>${() => html`
       ${only && data.more && !found.length && html`<${Note}>None of these ${number(all.length)} fits. Older ones have not been searched.<//>`}
-      <${Rows} key=${before} kind=${kind} rows=${found} next=${data.before} />`}<//><//>`;
+      <${Rows} key=${before} kind=${kind} rows=${found.slice(0, size)} next=${found.length > size ? found[size - 1].cursor : data.before} />`}<//><//>`;
   });
   return cards.some(Boolean) ? cards : lists.every((each) => each.data) && none;
 }

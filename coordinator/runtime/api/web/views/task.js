@@ -1,6 +1,7 @@
-// A task (all turns caused by one input), as a tree on a time axis.
-import { useApi, v1 } from "../api.js";
-import { Agent, Badge, Card, changed, Empty, Facts, Heading, html, isOperator, Loaded, Note, Said, Time, to, toneOf } from "../parts.js";
+// A task (all turns caused by one input): its progress, what needs a person, and its turns on a time axis.
+import { known, useApi, v1 } from "../api.js";
+import { Agent, Badge, Card, changed, Empty, Facts, Heading, html, isOperator, Loaded, Pages, Problem, Said, Time, to, toneOf } from "../parts.js";
+import { Controls, Progress, recordedCounts } from "../progress.js";
 import { End, endOf, Outcome, stepName, TurnDetail } from "../turns.js";
 import { Waiting } from "../waiting.js";
 import { number, plural, sentence, span } from "../words.js";
@@ -8,7 +9,7 @@ import { Labels } from "./tasks.js";
 
 export const path = "tasks/:token", under = "tasks";
 
-const STEPS = 20, AGENTS = 5, INDENT_MAX = 10, PAUSES = 4, PAUSE_MS = 60_000;
+const TURNS = 100, ITEMS = 5, STEPS = 20, AGENTS = 5, INDENT_MAX = 10, PAUSES = 4, PAUSE_MS = 60_000;
 
 /** Round tick marks for an axis of this length. */
 function ticks(ms) {
@@ -65,33 +66,77 @@ function Tree({ task, chosen }) {
 
 const LEGEND = [["accent", "turn"], ["good", "step"], ["plain", "call or record"], ["warn", "question or doubt"], ["bad", "failure"]];
 
+/** The task's steps in doubt, dead letters and questions. */
+function Attention({ token, task, status, paged }) {
+  const isTroubled = (turn) =>
+    ["open", "dead-letter"].includes(turn.outcome) || turn.steps.some((step) => step.how === "in-doubt");
+  const troubled = task?.turns.filter(isTroubled) ?? [];
+  function ours(row) {
+    if (row.task ?? row.input_token) return (row.task ?? row.input_token) === token;
+    // Rows from older data name no task.
+    const isItsTurn = (turn) => turn.agent === row.agent && (turn.outcome === "open" || turn.message.id === row.message);
+    return !row.id && troubled.some(isItsTurn);
+  }
+  const rows = [...status?.failures ?? [], ...status?.questions ?? [], ...troubled];
+  const agents = [...new Set(rows.map((row) => row.agent))];
+  // Asking by agent finds old rows too, but costs three requests for each agent.
+  if (agents.length > AGENTS || (paged && status?.state !== "done")) return html`<${Waiting} only=${ours} size=${ITEMS} />`;
+  return agents.map((agent) => html`<${Waiting} key=${agent} agent=${agent} only=${ours} size=${ITEMS} />`);
+}
+
+function Totals({ task, running, paged }) {
+  const { input_tokens: read, output_tokens: written, cost } = task.usage;
+  const steps = task.turns.filter((turn) => !turn.undone).flatMap((turn) => turn.steps);
+  const agents = new Set(task.turns.map((turn) => turn.agent));
+  return html`<${Facts} tiles of=${[
+    [running ? "So far" : "Took", span(task.ended_ms - task.began_ms), !paged && plural(steps.length, "step")],
+    ["Turns", number(paged ? task.turn_count : task.turns.length), !paged && `of ${plural(agents.size, "agent")}`],
+    ["Model tokens", number(read + written), `${number(read)} in, ${number(written)} out`],
+    ["Cost", cost >= 100 ? number(+cost.toFixed(2)) : String(+cost.toPrecision(4)), "as its steps report it"],
+  ]} />`;
+}
+
+function Turns({ task: { turns, after }, chosen }) {
+  // The axis covers this page. On that of a whole batch, each turn would be a dot.
+  const page = {
+    turns,
+    began_ms: Math.min(...turns.map((turn) => turn.began_ms)),
+    ended_ms: Math.max(...turns.map((turn) => turn.began_ms + turn.took_ms)),
+  };
+  const legend = html`<div class="legend">${LEGEND.map(([tone, word]) => html`
+    <span class=${tone}><i class="dot" />${word}</span>`)}</div>`;
+  return html`<${Card} title="What came of it" tools=${legend}>
+    ${turns.length ? html`<${Tree} task=${page} chosen=${chosen} />` : html`<${Empty} title="No later turns" />`}
+    <${Pages} name="after" next=${after} words=${["First turns", "Later turns"]} /><//>`;
+}
+
 export function View({ token, query }) {
-  const found = useApi(v1(["tasks", token])), first = found.data?.turns[0], undone = found.data?.state === "undone";
-  const troubled = found.data?.turns.filter((each) => ["open", "dead-letter"].includes(each.outcome) || each.steps.some((step) => step.how === "in-doubt")) ?? [];
-  // Those who need a person come first: the others may only wait for them.
-  const needs = (turn) => Number(turn.outcome !== "open" || Boolean(turn.reason) || turn.steps.some((step) => step.kind === "question" && step.state === "open"));
-  const agents = [...new Set(troubled.toSorted((a, b) => needs(b) - needs(a)).map((each) => each.agent))];
-  // An agent may have work of other tasks, too. Rows from older data name no task.
-  const ours = (row) => (row.task ?? row.input_token) ? (row.task ?? row.input_token) === token
-    : troubled.some((each) => each.agent === row.agent && (each.outcome === "open" || each.message.id === row.message)) && !row.id;
-  const about = first && html`${first.message.type} to <${Agent} id=${first.agent} />, <${Time} ms=${found.data.began_ms} exact />`;
-  return html`<${Heading} title="Task ${token}" up=${["Tasks", to("tasks")]} about=${about}
-      badges=${found.data?.state && html`<${Badge} word=${found.data.state} /><${Labels} of=${found.data.labels} />`}>
-      ${first && isOperator() && html`<a class="button" href=${to(["tasks", token, "undo"], undone ? { redo: 1 } : {})}>${undone ? "Redo" : "Undo"}…</a>`}<//>
-    ${found.error?.status === 404 ? html`<${Card}><${Empty} title="This task was not found"><${Said} text="${sentence(found.error.message)}. ${sentence(found.error.hint)}." /><//><//>`
-    : html`<${Loaded} from=${found}>${(task) => {
-      const { input_tokens: read = 0, output_tokens: written = 0, cost = 0 } = task.usage ?? {};
-      const failed = task.turns.filter((each) => ["dead-letter", "rejected", "stopped", "cancelled"].includes(each.outcome) && !each.undone).length, steps = task.turns.filter((each) => !each.undone).flatMap((each) => each.steps);
-      return html`<${Facts} tiles of=${[
-        [task.turns.some((each) => each.outcome === "open") ? "So far" : "Took", span(task.ended_ms - task.began_ms), plural(steps.length, "step")],
-        ["Turns", number(task.turns.length), `of ${plural(new Set(task.turns.map((each) => each.agent)).size, "agent")}${failed ? `, ${failed} failed or cancelled` : ""}`],
-        ["Model tokens", number(read + written), `${number(read)} in, ${number(written)} out`],
-        ["Cost", String(+cost.toPrecision(4)), "as its steps report it"],
-      ]} />
-      ${agents.slice(0, AGENTS).map((agent) => html`<${Waiting} key=${agent} agent=${agent} only=${ours} />`)}
-      ${agents.length > AGENTS && html`<${Note}>More may wait at ${agents.slice(AGENTS).map((agent, at) => html`${at > 0 && ", "}<${Agent} id=${agent} />`)}.<//>`}
-      ${task.more && html`<${Note} tone="warn">The task has more turns than these ${number(task.turns.length)}.<//>`}
-      <${Card} title="What came of it" tools=${html`<div class="legend">${LEGEND.map(([tone, word]) => html`<span class=${tone}><i class="dot" />${word}</span>`)}</div>`}>
-        <${Tree} task=${task} chosen=${query.turn} /><//>`;
-    }}<//>`}`;
+  const history = useApi(v1(["tasks", token], { limit: TURNS, after: query.after }));
+  const live = useApi(!known.status.stopped && v1(["task-status", token]));
+  const task = history.data;
+  const status = live.data;
+  const paged = Boolean(task?.more || query.after);
+  const { state, labels } = status ?? task ?? {};
+  const counts = status?.counts ?? (task && recordedCounts(task));
+  const running = status ? !status.finished : counts?.queued > 0;
+  const first = !query.after && task?.turns[0];
+  const about = first && html`${first.message.type} to <${Agent} id=${first.agent} />, <${Time} ms=${task.began_ms} exact />`;
+  const undone = state === "undone";
+  const heading = html`<${Heading} title="Task ${token}" up=${["Tasks", to("tasks")]} about=${about}
+      badges=${state && html`<${Badge} word=${state} /><${Labels} of=${labels} />`}>
+    ${status && html`<${Controls} status=${status} />`}
+    ${task && isOperator() && html`
+      <a class="button" href=${to(["tasks", token, "undo"], undone ? { redo: 1 } : {})}>${undone ? "Redo" : "Undo"}…</a>`}<//>`;
+  // A task that has not had a turn yet has a status, but no history.
+  const unrecorded = history.error?.status === 404;
+  if (unrecorded && !status) {
+    const reason = `${sentence(history.error.message)}. ${sentence(history.error.hint)}.`;
+    return html`${heading}<${Card}><${Empty} title="This task was not found"><${Said} text=${reason} /><//><//>`;
+  }
+  return html`${heading}
+    ${live.error && live.error.status !== 404 && !history.error && html`<${Problem} error=${live.error} />`}
+    ${counts && html`<${Progress} counts=${counts} status=${status} />`}
+    ${task && html`<${Totals} task=${task} running=${running} paged=${paged} />`}
+    <${Attention} token=${token} task=${task} status=${status} paged=${paged} />
+    ${!unrecorded && html`<${Loaded} from=${history}>${() => html`<${Turns} task=${task} chosen=${query.turn} />`}<//>`}`;
 }

@@ -7,7 +7,7 @@ import { KindChoice } from "./agents.js";
 
 export const path = "tasks", title = "Tasks", icon = "M10 6h10M10 12h10M10 18h10M3.5 6l1.2 1.2L7 5M3.5 12l1.2 1.2L7 11M4 18h2";
 
-const STATES = { "": "All", waiting: "Waiting for a person", running: "Running", failed: "Failed", cancelled: "Cancelled", done: "Done", undone: "Undone" };
+const STATES = { "": "All", waiting: "Waiting for a person", running: "Running", paused: "Paused", failed: "Failed", cancelled: "Cancelled", done: "Done", undone: "Undone" };
 const DAYS = { today: ["Today", 0], yesterday: ["Yesterday", -1, 0], week: ["Last 7 days", -6], month: ["Last 30 days", -29] };
 const LABEL = "label.";
 

@@ -1,0 +1,101 @@
+"""Prints the JSON form of a `protocol.control.tasks.TaskStatus`: in full, or as the progress of a wait."""
+
+# ruff: noqa: ANN401 - JSON
+
+from __future__ import annotations
+
+import sys
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any, Final
+
+from coordinator.cli.display.output import format_duration, format_time, note, print_pairs, print_table, safe, say
+from coordinator.cli.display.turns import usage, value
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+_ROWS_MAX: Final = 10
+_COUNTS: Final = {
+    "failed": "failed",
+    "cancelled": "cancelled",
+    "running": "running",
+    "queued": "queued",
+    "timers": "in timers",
+}
+
+
+def format_labels(labels: dict[str, str]) -> str:
+    """``customer=ann, region=north``."""
+    return ", ".join(f"{name}={text}" for name, text in labels.items())
+
+
+def _total(counts: dict[str, int]) -> int:
+    return counts["done"] + sum(counts[name] for name in _COUNTS)
+
+
+def progress_text(status: Any) -> str:
+    """``1,200 of 2,001 messages done, 3 failed, 798 queued``. The total grows as turns send more."""
+    counts = status["counts"]
+    others = (f"{counts[name]:,} {text}" for name, text in _COUNTS.items() if counts[name])
+    return ", ".join((f"{counts['done']:,} of {_total(counts):,} messages done", *others))
+
+
+def print_status(status: Any) -> None:
+    """Print the state and totals, then the first failures and questions."""
+    state = status["state"] + (f" by {status['by']}" if status["by"] else "")
+    if status["state"] in {"failed", "cancelled"} and not status["finished"]:
+        state += ", not finished yet"
+    say(f"task {status['token']}: {state}")
+    pairs = {
+        "progress": progress_text(status),
+        "labels": format_labels(status["labels"]),
+        "started": status["began_ms"] and format_time(int(status["began_ms"])),
+        "duration": status["began_ms"] and format_duration(max(0.1, status["duration_ms"])),
+        "used": usage(status["usage"]),
+    }
+    print_pairs((name, text) for name, text in pairs.items() if text)
+    failures = [(row["agent"], row["type"], row["reason"]) for row in status["failures"]]
+    _print_first(("FAILED AT", "MESSAGE", "REASON"), failures, "dead-letters")
+    questions = [(row["agent"], row["token"], value(row["question"])) for row in status["questions"]]
+    _print_first(("ASKED BY", "TOKEN", "QUESTION"), questions, "questions")
+    for source in status["unanswered"]:
+        note(f"cleancut: this may be incomplete: {source}")
+
+
+def _print_first(headings: tuple[str, ...], rows: list[tuple[str, str, str]], command: str) -> None:
+    if rows:
+        say()
+        print_table(headings, rows[:_ROWS_MAX])
+    if len(rows) > _ROWS_MAX:
+        note(f"there are more: `cleancut {command} list`")
+
+
+@contextmanager
+def progress_display() -> Iterator[Callable[[Any], None]]:
+    """Yield a function that shows a status on standard error: as a bar on a terminal, or as a line per change."""
+    last_line = ""
+
+    def print_change(status: Any) -> None:
+        nonlocal last_line
+        line = f"{status['state']}: {progress_text(status)}"
+        if line != last_line:
+            note(line)
+        last_line = line
+
+    if not sys.stderr.isatty():
+        yield print_change
+        return
+    from rich.console import Console
+    from rich.progress import BarColumn, Progress, TextColumn
+
+    columns = BarColumn(bar_width=20), TextColumn("{task.description}", markup=False)
+    with Progress(*columns, console=Console(stderr=True), transient=True, auto_refresh=False) as progress:
+        bar = progress.add_task("")
+
+        def update_bar(status: Any) -> None:
+            counts = status["counts"]
+            ended = counts["done"] + counts["failed"] + counts["cancelled"]
+            text = safe(f"{status['state']}: {progress_text(status)}")
+            progress.update(bar, completed=ended, total=_total(counts), description=text, refresh=True)
+
+        yield update_bar

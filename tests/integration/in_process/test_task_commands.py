@@ -1,0 +1,102 @@
+"""``cleancut task`` on large tasks, its commands that wait and control, and labels in any script."""
+
+import shlex
+
+import pytest
+
+from cleancut import Client, LimitExceeded, Participant
+from coordinator.cli.display.task_status import progress_display
+from protocol.advice import shell_words
+from tests.e2e.page_batch import Batch, Document, Start, Work
+from tests.integration.in_process.test_history import cleancut, folder  # noqa: F401 - fixtures
+from tests.integration.in_process.test_one_client import open_question
+
+# ruff: noqa: F811 - the tests take the imported fixtures
+
+
+@pytest.fixture
+async def team(folder):
+    async with Participant(hosts=[Batch, Document], folder=folder) as participant:
+        yield participant.client
+
+
+async def test_a_large_task_is_counted_completely_before_any_epoch_has_it(team, cleancut):
+    await team.wait_quiet()
+    await team.call("batch/1", Start(plain=2500), token="big")
+    await team.call("document/plain", Work())
+
+    shown = await cleancut("task", "show", "big", "--limit", 2)
+    assert "task big: 2,501 turns in" in shown
+    following = shlex.split(shown.partition("later turns: cleancut")[2])
+    assert [turn["agent"] for turn in (await cleancut(*following, "--json"))["turns"]] == ["document/plain"] * 2
+    assert "2,501 of 2,501 messages done" in await cleancut("task", "wait", "big")
+
+
+async def test_wait_reports_a_failure_and_succeeds_after_a_retry(team, cleancut):
+    await team.ingest("batch/1", Start(plain=1, failing=2), token="a/b c")
+    failed = await cleancut("task", "wait", "a/b c", code=1)
+    assert "2 of 4 messages done, 2 failed" in failed
+    assert "LookupError: no such template" in failed
+    assert "cleancut task retry 'a/b c'" in failed
+    assert "retried 2 messages" in await cleancut("task", "retry", "a/b c")
+    assert (await cleancut("task", "wait", "a/b c", "--json"))["counts"]["done"] == 4
+    await cleancut("task", "wait", "misspelled", code=3)
+
+
+async def test_a_task_is_paused_resumed_and_cancelled(team, cleancut):
+    await team.call("batch/1", Start(asking=1), token="job")
+    await open_question(team, "document/asking-0")
+    waited = await cleancut("task", "wait", "job", "--timeout", 0.5, code=1)
+    assert "has not finished within 0.5 s: 1 of 2 messages done, 1 running" in waited
+    assert "Publish it?" in await cleancut("task", "status", "job")
+    assert "paused by operator" in await cleancut("task", "pause", "job")
+    assert [row["token"] for row in (await cleancut("task", "list", "--state", "paused", "--json"))["tasks"]] == ["job"]
+    assert [job.token async for job in team.tasks(state="paused")] == ["job"]
+    assert "paused" not in await cleancut("task", "resume", "job")
+    await cleancut("task", "cancel", "job")
+    assert "has finished as cancelled" in await cleancut("task", "wait", "job", code=1)
+
+
+async def test_a_stopped_program_is_named_as_the_reason(folder, cleancut):
+    async with Participant(hosts=[Batch, Document], folder=folder) as participant:
+        await participant.call("batch/1", Start(), token="job")
+    assert "not running" in await cleancut("task", "status", "job", code=5)
+
+
+@pytest.mark.parametrize("terminal", [False, True])
+def test_progress_is_a_bar_on_a_terminal_and_a_line_for_each_change_elsewhere(terminal, capsys, monkeypatch):
+    monkeypatch.setattr("sys.stderr.isatty", lambda: terminal)
+    monkeypatch.setenv("TERM", "xterm")
+    with progress_display() as show:
+        for done in (1, 1, 2):
+            counts = {"done": done, "failed": 0, "cancelled": 0, "running": 0, "queued": 3 - done, "timers": 0}
+            show({"state": "running", "counts": counts})
+    shown = capsys.readouterr().err
+    assert "running: 2 of 3 messages done, 1 queued" in shown
+    assert "━" in shown if terminal else len(shown.splitlines()) == 2
+
+
+async def test_a_label_takes_any_text_that_a_name_takes(team, folder):
+    names = [
+        "山田\u3000太郎",
+        "Acme\u00a0GmbH",
+        "\U0001f469\u200d\U0001f4bb",
+        "soft\u00adhyphen \uf8ff",
+        "a+b&c=%20",
+        "x" * 254,
+    ]
+    async with Client(folder=folder) as remote:
+        for number, name in enumerate(names):
+            await remote.call(f"batch/{name}", Start(), token=f"t{number}", labels={"customer": name})
+            assert [job.token async for job in remote.tasks(labels={"customer": name})] == [f"t{number}"]
+    for hostile in ("a\nb", "\u202eab", "\ud800", "x" * 255):
+        with pytest.raises(LimitExceeded):
+            await team.ingest("batch/1", Start(), labels={"customer": hostile})
+
+
+@pytest.mark.parametrize(
+    "words",
+    [["--label", "user=cn=Ann Smith, ou=Sales"], ["--label", "topic=reset password=yes"], ["host=a  port=1 of 2"]],
+)
+def test_a_printed_command_keeps_text_that_only_looks_like_a_database(words):
+    assert shlex.split(shell_words(words)) == words
