@@ -19,6 +19,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
+from collections import Counter
 from contextlib import suppress
 from itertools import chain, islice
 from typing import TYPE_CHECKING, Any, Final
@@ -87,6 +88,7 @@ _LIST_SECONDS: Final = 3.0
 _NOT_UPLOADED: Final = "its newest turns are not in the store yet, and are too many to be sent"
 _ALERT_NS: Final = 86_400 * 10**9
 _TOMBSTONES_RETURNED_MAX: Final = 1_000
+_QUEUED_PER_TASK: Final = 10
 _LISTED_AT_ONCE: Final = 20_000
 """Agents scanned for a task listing between yields. Large, because each yield to a busy loop is slow."""
 _SECOND: Final = 1_000_000_000
@@ -662,18 +664,30 @@ class Recorder(Part):
     async def _running_blocks(self) -> tuple[list[Block], bool]:
         """Return blocks of notes for the running messages, and whether the list is complete."""
         hosts = [*self._core.roster.hosts] if self._running else []
-        held = chain(
-            (message for message, _ in self._core.machine.router.unrouted), self._core.roster.backlog.envelopes()
-        )
-        unrouted = (message for message in held if message.version and message.origin)
-        running = [(message, "", "", 0) for message in islice(unrouted, RUNNING_LISTED_MAX + 1)]
+        unrouted = [message for message, _ in self._core.machine.router.unrouted]
+        seen: Counter[tuple[str, str]] = Counter()
+
+        def is_needed(message: Envelope) -> bool:
+            """A few queued messages show that a task is running. All those of a batch would crowd out other tasks."""
+            key = message.origin, message.target.partition("/")[0]
+            seen[key] += 1
+            return seen[key] <= _QUEUED_PER_TASK
+
+        running = []
+        for count, message in enumerate(chain(unrouted, self._core.roster.backlog.envelopes()), 1):
+            if message.version and message.origin and is_needed(message):
+                running.append((message, "", "", 0))
+                if len(running) > RUNNING_LISTED_MAX:
+                    break
+            if count % _LISTED_AT_ONCE == 0:
+                await asyncio.sleep(0)
         for at in range(0, len(hosts), _LISTED_AT_ONCE):
             if at:
                 await asyncio.sleep(0)
             for host in hosts[at : at + _LISTED_AT_ONCE]:
                 # Most agents have no message, or only one that already has a note.
                 if (len(host.mailbox) > bool(host.questions or host.away) or host.retries) and host.history:
-                    running += islice(self._running_with(host), RUNNING_LISTED_MAX + 1 - len(running))
+                    running += islice(self._running_with(host, is_needed), RUNNING_LISTED_MAX + 1 - len(running))
         now = self._next_number(self._now())
         before = self._listed
 
@@ -690,11 +704,16 @@ class Recorder(Part):
         blocks, self._listed = await in_thread(encoded)
         return blocks, len(running) <= RUNNING_LISTED_MAX
 
-    def _running_with(self, host: AgentHost) -> Iterator[tuple[Envelope, str, str, int]]:
+    def _running_with(
+        self, host: AgentHost, is_needed: Callable[[Envelope], bool]
+    ) -> Iterator[tuple[Envelope, str, str, int]]:
         """Yield each running message with its agent's original name, its last error, and its turn's elapsed time."""
         failed = {retry.message.id: retry.reason for retry in host.retrying()}
         turn = host.turn
         for message in _running_at(host):
+            # The record of a started turn is always needed, because it overrides a stored note that the turn waits.
+            if message.turn_id not in host.journals and not is_needed(message):
+                continue
             if reason := failed.get(message.id, ""):
                 reason = self._encoded(host, replace(self._note(message, "open", 0), reason=reason))[0].reason
             took = self._now() - turn.began if turn is not None and turn.envelope.id == message.id else 0

@@ -100,3 +100,12 @@ async def test_a_label_takes_any_text_that_a_name_takes(team, folder):
 )
 def test_a_printed_command_keeps_text_that_only_looks_like_a_database(words):
     assert shlex.split(shell_words(words)) == words
+
+
+async def test_the_queue_of_a_batch_does_not_make_the_list_incomplete(team, monkeypatch):
+    monkeypatch.setattr("participant.runtime.execution.history.RUNNING_LISTED_MAX", 30)
+    await team.ingest("document/plain", Work("asking"), token="blocker")
+    await open_question(team, "document/plain")
+    for token in ("first", "second"):
+        await team.call("batch/1", Start(plain=100), token=token)
+    assert {job.token async for job in team.tasks(state="running", timeout=1)} == {"first", "second"}
