@@ -22,6 +22,7 @@ from participant.runtime.api.calling.retry_queue import new_backoff
 from participant.runtime.base.threads import in_thread
 from protocol.control.messages import Consult, Consulted
 from protocol.control.operator_requests import AnswerQuestion, ListQuestions, Page, ReadRecords, merged
+from protocol.control.tasks import controlled_states
 from protocol.errors import Overloaded, Refused
 from protocol.limits import CONSULT_ROWS_MAX
 
@@ -155,6 +156,8 @@ class InProcessBackend(ABC):
             advice = "`cleancut policy set --keep-history 30d` turns it on"
             raise Refused("no-history", f"this cluster keeps no history; {advice}")
         lookup = Lookup(*driver.history.source())
+        if driver.scheduler.controls is not None:
+            lookup.overrides = controlled_states(dict(driver.scheduler.controls.table))
         lookup.unanswered += [Unanswered(**source) for source in self._unanswered("")]
 
         def read() -> dict[str, Any]:

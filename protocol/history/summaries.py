@@ -16,7 +16,7 @@ from zlib import crc32
 import msgspec
 
 from protocol.calls import CANCELLED, REJECTED
-from protocol.envelope import OUTSIDE
+from protocol.envelope import OUTSIDE, starts_task
 from protocol.epochs.course import SETTLED
 from protocol.headers import LABEL
 from protocol.history.records import COMMITTED, FILES, REDONE, RETRIED, RUNNING, UNDONE, WAITING, Turn
@@ -109,7 +109,7 @@ def summary_of(turns: Iterable[Turn]) -> Summary:
         if turn.number > tasks.get(task, 0):
             tasks[task] = turn.number
         facets[message.target.partition("/")[0]].add(task)
-        if message.source == OUTSIDE:
+        if starts_task(message):
             facets[INPUT].add(task)
         for name, value in message.headers:
             if name.startswith(LABEL):

@@ -306,7 +306,7 @@ class TaskReader(HistoryReader):
         for task, turns in records.items():
             mark = shown.get(task)
             if turns:  # else its block is damaged, and the answer says so
-                first = min(turns, key=lambda record: (record.message.source != OUTSIDE, record.number))
+                first = min(turns, key=lambda record: (not starts_task(record.message), record.number))
                 cause = next((record for record in turns if mark and record.number == mark.number), None)
                 rows.append(TaskMatch(task, sort_keys[task], STATES[mark.state] if mark else DONE, first, cause))
         return rows
@@ -323,7 +323,9 @@ def _earliest_record(first: Turn) -> int:
     repeated = first.attempt > 1 or message.commits or RETRY_OF in dict(message.headers)
     # A question leaves an earlier note, and a called agent finishes before its caller.
     waited = first.left_out or any(step.kind != "step" for step in first.steps)
-    if first.outcome != COMMITTED or repeated or waited or not starts_task(message):
+    # Agents may add to a task that they have named, so such a message need not be its first.
+    is_first = message.source == OUTSIDE or message.origin == message.id.hex()
+    if first.outcome != COMMITTED or repeated or waited or not is_first:
         return 0
     return first.began // 1000 - (_SKEW_US if spreads(first) else 0)
 

@@ -19,7 +19,7 @@ from zlib import crc32
 import msgspec
 
 from protocol.calls import ANSWER_TYPE, CALL
-from protocol.envelope import OUTSIDE
+from protocol.envelope import OUTSIDE, starts_task
 from protocol.epochs.journal import INCLUDES, USED, note_in
 from protocol.headers import labels_in
 from protocol.history.records import COMMITTED, FILES, NOTES, REDONE, UNDONE, Lineage, Turn, as_note
@@ -27,6 +27,7 @@ from protocol.history.summaries import DONE, FAILED, STATES, state_of
 
 _TALLIES_MAX: Final = 32
 """A task gets a stored tally if it has several records in a block, and at least one in this many."""
+_NEVER: Final = 1 << 63
 _NOT_COUNTED: Final = NOTES | {FILES, "open"}
 
 
@@ -60,15 +61,13 @@ class Tally(msgspec.Struct, array_like=True, gc=False):
     """The records of one task in one block. Fields may only be appended."""
 
     rows: list[Row] = []
-    began: int = 0
+    began: int = _NEVER
     """The start of the earliest turn, in nanoseconds since 1970."""
-    first_agent: str = ""
-    """The agent of that turn."""
     labels: dict[str, str] = {}
-    inputs: list[str] = []
-    """The agents that received external input."""
+    roots: list[str] = []
+    """The agents at which the task started."""
     spreads: bool = False
-    """Whether any turn may have sent a message, made a call or set a timer."""
+    """Whether the task may have any message besides external input."""
     usage: dict[str, dict[int, str]] = {}
     """The enclosing step, or "" -> the hash of a step -> its `Usage` as JSON."""
     included: list[str] = []
@@ -85,7 +84,7 @@ class Totals(msgspec.Struct, kw_only=True):
     state: str | None
     labels: dict[str, str]
     roots: list[str]
-    """The agents that received its input, or else the agent of its first turn."""
+    """The agents at which it started."""
     began_ms: float
     ended_ms: float
     usage: Usage
@@ -130,14 +129,13 @@ def tally_of(turns: Iterable[Turn]) -> Tally:
         if outcome in NOTES:
             continue
         began = turn.began if turn.steps else turn.number * 1000 - turn.took
-        if not tally.first_agent or began < tally.began:
+        if began < tally.began:
             tally.began = began
-            tally.first_agent = message.target
             tally.labels |= labels_in(message.headers)
-        if message.source == OUTSIDE and message.target not in tally.inputs:
-            tally.inputs.append(message.target)
+        if starts_task(message) and message.target not in tally.roots:
+            tally.roots.append(message.target)
         if not tally.spreads:
-            tally.spreads = spreads(turn)
+            tally.spreads = message.source != OUTSIDE or spreads(turn)
         if turn.steps:
             _add_usage(tally, turn)
         if outcome not in _NOT_COUNTED:
@@ -185,7 +183,7 @@ def usage_of(tallies: Sequence[Tally]) -> Usage:
 
 def totals_of(finished: Sequence[Tally], unfinished: Sequence[Turn], lineage: Lineage) -> Totals:
     """Combine the tallies of a task with the records of its unfinished turns."""
-    tallies = [tally for tally in (*finished, tally_of(unfinished)) if tally.first_agent]
+    tallies = [tally for tally in (*finished, tally_of(unfinished)) if tally.began != _NEVER]
     tallies.sort(key=attrgetter("began"))
     # Unlike a set, a dict keeps the rows almost sorted while it removes duplicates.
     rows = sorted(dict.fromkeys(chain.from_iterable(tally.rows for tally in tallies)))
@@ -193,14 +191,14 @@ def totals_of(finished: Sequence[Tally], unfinished: Sequence[Turn], lineage: Li
     if rows and rows[0].incarnation < lineage.newest:
         rows = [row for row in rows if not lineage.has_undone(row.incarnation, row.after)]
     latest = {row.message: row for row in rows}
-    inputs = list(dict.fromkeys(agent for tally in tallies for agent in tally.inputs))
-    one_input = len(latest) == 1 and bool(inputs) and not any(tally.spreads for tally in tallies)
+    roots = list(dict.fromkeys(agent for tally in tallies for agent in tally.roots))
+    one_input = len(latest) == 1 and not any(tally.spreads for tally in tallies)
     return Totals(
         turns=len(rows),
         outcomes=Counter(map(attrgetter("outcome"), latest.values())),
         state=_state(latest, [turn for turn in unfinished if not lineage.undone(turn)]),
         labels={name: value for tally in tallies for name, value in tally.labels.items()},
-        roots=inputs or [tally.first_agent for tally in tallies[:1]],
+        roots=roots,
         began_ms=tallies[0].began / 1_000_000 if tallies else 0,
         ended_ms=ended / 1000,
         usage=usage_of(tallies),

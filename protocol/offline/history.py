@@ -11,7 +11,7 @@ import msgspec
 from msgspec import UNSET, UnsetType
 
 from protocol.calls import ANSWER_TYPE, CALL, UNDO_FIELD, decode_answer
-from protocol.envelope import Envelope, starts_task
+from protocol.envelope import Envelope
 from protocol.epochs.contents import decode_value
 from protocol.epochs.course import IN_DOUBT, RECORDED, RESOLVED, SETTLED, Course
 from protocol.epochs.journal import ANSWERED_BY, USED, note_in
@@ -330,7 +330,8 @@ class Lookup:
                 missing.append(Unanswered(self._more_open or token, "it has more open turns than are shown"))
         return Task(
             token=token,
-            state=totals.state,
+            state=self.overrides.get(token, totals.state),
+            roots=totals.roots,
             labels=totals.labels,
             began_ms=totals.began_ms,
             ended_ms=totals.ended_ms,

@@ -35,7 +35,6 @@ def test_a_batch_shows_its_progress_and_is_paused_retried_and_cancelled(shop, ta
     tab.expect(tab.page.locator(".lane")).to_have_count(100)
     tab.follow("Later turns")
     tab.expect(tab.page.locator(".lane")).to_have_count(50)
-    tab.page.screenshot(path="/tmp/cl/shot.png", full_page=True)
 
     tab.press("Pause")
     tab.shows("paused", heading)

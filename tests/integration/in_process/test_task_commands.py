@@ -1,5 +1,6 @@
 """``cleancut task`` on large tasks, its commands that wait and control, and labels in any script."""
 
+import asyncio
 import shlex
 
 import pytest
@@ -10,6 +11,7 @@ from protocol.advice import shell_words
 from tests.e2e.page_batch import Batch, Document, Start, Work
 from tests.integration.in_process.test_history import cleancut, folder  # noqa: F401 - fixtures
 from tests.integration.in_process.test_one_client import open_question
+from tests.waiting import until
 
 # ruff: noqa: F811 - the tests take the imported fixtures
 
@@ -57,10 +59,20 @@ async def test_a_task_is_paused_resumed_and_cancelled(team, cleancut):
     assert "has finished as cancelled" in await cleancut("task", "wait", "job", code=1)
 
 
-async def test_a_stopped_program_is_named_as_the_reason(folder, cleancut):
+async def test_wait_continues_through_a_restart(folder, cleancut, monkeypatch):
+    notes = []
+    monkeypatch.setattr("coordinator.cli.display.task_status.note", notes.append)
+    monkeypatch.setattr("coordinator.cli.commands.agents.task_control.note", notes.append)
     async with Participant(hosts=[Batch, Document], folder=folder) as participant:
-        await participant.call("batch/1", Start(), token="job")
-    assert "not running" in await cleancut("task", "status", "job", code=5)
+        await participant.call("batch/1", Start(asking=1), token="job")
+        waiting = asyncio.create_task(cleancut("task", "wait", "job", "--timeout", 60))
+        await until(lambda: notes)
+    await until(lambda: waiting.done() or "still waiting" in notes[-1])
+    async with Participant(hosts=[Batch, Document], folder=folder) as participant:
+        question = await open_question(participant.client, "document/asking-0")
+        await participant.client.answer(question.token, True)
+        assert "task job: done" in await waiting
+    assert "does not run" in await cleancut("task", "status", "job", code=6)
 
 
 @pytest.mark.parametrize("terminal", [False, True])

@@ -178,7 +178,7 @@ async def test_invalid_labels_and_filters_are_refused_with_the_cause(folder, cle
             {"a b": "c"},
             {"a": 7},
             {"a": "\udc80"},
-            {"a": "ü" * 101},
+            {"a": "ü" * 128},
             dict.fromkeys("abcdefghijklmnopq", ""),
         ):
             with pytest.raises(LimitExceeded, match="label"):

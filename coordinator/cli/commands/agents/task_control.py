@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import secrets
 import shlex
 import time
 from typing import TYPE_CHECKING, Any, Final
@@ -65,12 +66,13 @@ def _follow(session: Session, token: str) -> Any:  # noqa: ANN401 - JSON
     deadline = time.monotonic() + (session.given.timeout or math.inf)
     # The first request is not retried, so that a wrong address or token is an error.
     document = session.client.call("GET", "task-status", token, timeout=HISTORY_SECONDS)
+    wait_id = secrets.token_hex(8)
     reachable = True
     with progress_display() as show:
         while not document["finished"] and time.monotonic() < deadline:
             show(document)
             seconds = max(0.001, min(_POLL_SECONDS, deadline - time.monotonic()))
-            query: dict[str, object] = {"wait": f"{seconds * 1000:.0f}ms"}
+            query: dict[str, object] = {"wait": f"{seconds * 1000:.0f}ms", "wait_id": wait_id}
             try:
                 document = session.client.call("GET", "task-status", token, query=query, timeout=HISTORY_SECONDS)
                 reachable = True
