@@ -100,3 +100,16 @@ async def test_a_pause_outlasts_the_program_and_delays_no_shutdown(mode, tmp_pat
         await team.ingest("doc/alone", Job("publish"), token="alone")
         status = await client.task("alone").wait(20)
         assert (status.state, status.epoch) == ("done", 0)
+
+
+async def test_a_participants_client_reaches_the_questions_and_tasks_of_other_participants(tmp_path):
+    async with shop(tmp_path, durability="turn") as running:
+        await running.call("PUT", "/v1/policy", {"keep_history_ms": 86_400_000})
+        await running.join("p1", hosts=[Doc], durability="turn")
+        team = (await running.join("p2", hosts=[Batch], durability="turn")).client
+        await team.ingest("doc/1", Job("ask"), token="job")
+        await running.open_questions(1)
+        (job,) = [job async for job in team.tasks(state="waiting")]
+        (question,) = await team.questions()
+        await team.answer(question.token, True)
+        assert (await job.wait(30)).state == "done"
