@@ -560,8 +560,14 @@ class Driver:
             TimeoutError: It took longer than `seconds` (default: `STORE_SECONDS_MAX`). Running work continues. Queued
                 work is dropped, so that a hanging store cannot build an unbounded backlog.
         """
+        try:
+            submitted = (threads or self._threads).submit(work)
+        except RuntimeError:
+            if not self._dead:
+                raise
+            # A long poll can outlive the driver and its threads.
+            raise TimeoutError("the coordinator is shutting down") from None
         self.store_threads_busy += 1
-        submitted = (threads or self._threads).submit(work)
         future = asyncio.wrap_future(submitted)
         future.add_done_callback(self._thread_free)
         try:
