@@ -15,7 +15,7 @@ import struct
 from collections.abc import Callable, Iterator, Sequence
 from functools import lru_cache
 from itertools import starmap
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, TypeVar
 
 import msgspec
 from blake3 import blake3
@@ -75,7 +75,7 @@ class Header(msgspec.Struct, frozen=True, omit_defaults=True):
     """Owners whose replies in *older* runs do not count."""
 
 
-class StoredRun(NamedTuple):
+class StoredRun(msgspec.Struct, frozen=True):
     """A run's header and chunks."""
 
     header: Header

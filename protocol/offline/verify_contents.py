@@ -217,7 +217,7 @@ class _SnapshotCheck:
             self._unit((ref,), decoders.get(ref), place)
         # A damaged chunk is already reported above. Intact chunks may still not form a table.
         if unreadable is not None and all(self._verifier.is_good((ref,)) for ref in refs):
-            self._into.add("content", f"{place}: {unreadable}", participant=self._participant)
+            self._findings.add("content", f"{place}: {unreadable}", participant=self._participant)
 
     def recording(self, incoming: IncomingCut) -> None:
         channel = f"{incoming.source}->{self._participant}"

@@ -40,6 +40,7 @@ from participant.machine.events import (
 from participant.runtime.persistence.disk.turn_base import read_base
 from participant.runtime.persistence.epochs.loader import Loaded
 from participant.snapshots.filed import SleeperIndex
+from participant.snapshots.keys.table import KeyTable
 from simulations.cluster.loop import Killed
 from simulations.oracles.recovery.sleep import with_backlog
 from simulations.world.violations import Violation
@@ -177,7 +178,15 @@ class ParticipantObserver:
             sleep.asleep.clear()
             sleep.adopted(map(driver.sleepers.record, driver.sleepers.asleep))
             loaded = Loaded(
-                sleep.hosts(), event.state, event.unrouted, None, (), ShardNotes(), {}, SleeperIndex(), Backlog()
+                sleep.hosts(),
+                event.state,
+                event.unrouted,
+                None,
+                KeyTable(),
+                ShardNotes(),
+                {},
+                SleeperIndex(),
+                Backlog(),
             )
             self._report(self._life.ghost.restored, command, loaded)
 

@@ -58,8 +58,8 @@ if TYPE_CHECKING:
 SEGMENT_BYTES: Final = LOG_SEGMENT_BYTES
 _DRAFT: Final = ".draft"
 """File name suffix of a rewritten segment until it replaces the original."""
-_COPIED_TURN_BYTES_MAX: Final = 256 * KIB
-"""Dropping effects does not rewrite a segment that has more live turn records than this."""
+_COPIED_BYTES_MAX: Final = 512 * KIB
+"""A segment with more live turns and effects than this is compacted only once they are dropped, too."""
 _RESCANS_MAX: Final = 100
 """Maximum number of times that a reader retries because the writer replaced a segment."""
 
@@ -495,8 +495,8 @@ class LogFiles:
             self._remove_leftovers()
             damage = None
             for spans in self._compaction_groups(sealed, starts):
-                if part is PartName.EFFECTS and any(self._has_many_turns(span, starts) for span in spans):
-                    continue  # The next epoch drops these turns and compacts the segment, so do not copy them now.
+                if any(self._can_wait(span, starts) for span in spans):
+                    continue
                 try:
                     self._compact(spans, starts)
                 except CorruptLog as error:
@@ -506,9 +506,10 @@ class LogFiles:
                 raise damage
 
     @staticmethod
-    def _has_many_turns(span: _Span, starts: list[int]) -> bool:
-        is_retained = span.segment.header.ordinal >= starts[PartName.TURNS]
-        return is_retained and span.size(PartName.TURNS) > _COPIED_TURN_BYTES_MAX
+    def _can_wait(span: _Span, starts: list[int]) -> bool:
+        """Whether compacting now would copy many records that the next epoch or the archiver will drop anyway."""
+        retained = (part for part in (PartName.TURNS, PartName.EFFECTS) if span.segment.header.ordinal >= starts[part])
+        return sum(map(span.size, retained)) > _COPIED_BYTES_MAX
 
     def _remove_leftovers(self) -> None:
         if self._leftovers:

@@ -17,7 +17,7 @@ from participant.snapshots.keys.table import KeyTable
 from participant.snapshots.packing import ChunkWriter, EncodingLimits, run_to_completion
 from protocol.calls import Answer, encode
 from protocol.epochs import key_runs
-from protocol.epochs.key_runs import NO_DIGEST, owner_of
+from protocol.epochs.key_runs import NO_DIGEST, Header, owner_of
 from protocol.epochs.layers import decode_token_refs
 from protocol.epochs.manifest import AgentSnapshot, LocalSnapshot
 from protocol.epochs.packs import ChunkReader
@@ -277,3 +277,13 @@ def test_a_damaged_local_copy_is_an_error_instead_of_an_unknown_key():
     host.table.segments[0].run._scratch._buffer[12] ^= 1
     with pytest.raises(ObjectCorrupt, match="checksum mismatch"):
         host.table.digest(key(1))
+
+
+@pytest.mark.parametrize("header", [b"", b"\x81", encode(Header(index=5)), encode(Header(index=1))])
+def test_a_malformed_table_is_reported_as_corrupt(header):
+    host = Host()
+    writer = ChunkWriter()
+    chunks = [writer.put(data, {}) for data in (header, b"not a whole row")]
+    host.upload(writer)
+    with pytest.raises(ObjectCorrupt, match="idempotency keys"):
+        host.loader(host.snapshot(tuple(chunk.ref() for chunk in chunks))).load()
