@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections import Counter
 from itertools import chain, groupby
-from typing import TYPE_CHECKING, Final, Protocol, TypeAlias
+from typing import TYPE_CHECKING, Final, TypeAlias
 
 import msgspec
 
@@ -32,8 +32,9 @@ from protocol.ports import distant, map_parallel
 from protocol.shards import shard_of
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Generator, Iterable
+    from collections.abc import Generator, Iterable
 
+    from participant.snapshots.scratch import NewScratch, Scratch
     from protocol.epochs.manifest import AgentSnapshot, ChunkRef, SleeperFileRef
     from protocol.epochs.sleeper_files import Keys
     from protocol.ports import ObjectStore
@@ -46,23 +47,6 @@ _SAMPLES_MIN: Final = 8
 _RECORDS_PER_STEP: Final = 16
 _PACKS_AT_ONCE: Final = 4
 _TURNS_PER_PAGE: Final = 256
-
-
-class Scratch(Protocol):
-    """A temporary local file that is deleted with this object."""
-
-    size: int
-
-    def append(self, data: bytes) -> None:
-        """Add bytes at the end."""
-        ...
-
-    def read(self, start: int, end: int) -> bytes:
-        """The bytes from one offset up to another."""
-        ...
-
-
-NewScratch: TypeAlias = "Callable[[], Scratch]"
 
 
 class LocalFile(SleeperFile):

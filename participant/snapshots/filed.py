@@ -35,8 +35,9 @@ from protocol.shards import Shards
 if TYPE_CHECKING:
     from collections.abc import Callable, Container, Generator, Iterable, Iterator, Sequence
 
-    from participant.snapshots.file_writer import Growth, NewScratch
+    from participant.snapshots.file_writer import Growth
     from participant.snapshots.packing import Chunk, ChunkWriter
+    from participant.snapshots.scratch import NewScratch
     from protocol.epochs.manifest import AgentSnapshot, ChunkRef
     from protocol.epochs.sleeper_files import FiledAgent, SleeperFile
     from protocol.ports import ObjectStore

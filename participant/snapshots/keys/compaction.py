@@ -20,10 +20,10 @@ from protocol.limits import KEY_RUN_ROWS_MAX
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator, Iterator, Sequence
 
-    from participant.snapshots.file_writer import NewScratch
     from participant.snapshots.keys.runs import Block, Run
     from participant.snapshots.keys.table import KeyTable
     from participant.snapshots.packing import EncodingLimits
+    from participant.snapshots.scratch import NewScratch
     from protocol.epochs.key_runs import Row
 
 Steps: TypeAlias = "Generator[Block | None, bytes | None, None]"

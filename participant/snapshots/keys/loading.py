@@ -25,8 +25,8 @@ from protocol.shards import NO_SHARDS
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Mapping, Sequence
 
-    from participant.snapshots.file_writer import NewScratch
     from participant.snapshots.packing import EncodingLimits
+    from participant.snapshots.scratch import NewScratch
     from protocol.epochs.key_runs import StoredRun
     from protocol.epochs.manifest import AgentSnapshot, ChunkRef, LocalSnapshot
     from protocol.epochs.packs import ChunkReader

@@ -20,8 +20,8 @@ from protocol.errors import ObjectCorrupt
 if TYPE_CHECKING:
     from collections.abc import Generator, Iterator
 
-    from participant.snapshots.file_writer import NewScratch, Scratch
     from participant.snapshots.packing import EncodingLimits
+    from participant.snapshots.scratch import NewScratch, Scratch
     from protocol.calls import Answer
     from protocol.epochs.manifest import ChunkRef
 

@@ -14,10 +14,10 @@ from protocol.epochs.key_runs import Header
 if TYPE_CHECKING:
     from collections.abc import Generator, Sequence
 
-    from participant.snapshots.file_writer import NewScratch
     from participant.snapshots.keys.runs import Run
     from participant.snapshots.keys.table import Segment
     from participant.snapshots.packing import ChunkWriter, EncodingLimits
+    from participant.snapshots.scratch import NewScratch
     from protocol.epochs.manifest import ChunkRef
 
 _PAGES_PER_CHUNK: Final = 64

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
     from participant.runtime.persistence.epochs.writer import EpochWriter
     from participant.runtime.shared.core import Core
-    from participant.snapshots.file_writer import NewScratch
+    from participant.snapshots.scratch import NewScratch
     from protocol.epochs.sleeper_files import View
     from protocol.epochs.sleeping_turns import SleepingTurn
 

@@ -37,8 +37,8 @@ if TYPE_CHECKING:
     from participant.runtime.shared.core import Core
     from participant.runtime.shared.observer import Observer
     from participant.runtime.shared.program import Program
-    from participant.snapshots.file_writer import NewScratch
     from participant.snapshots.filed import SleeperIndex
+    from participant.snapshots.scratch import NewScratch
     from protocol.envelope import Envelope
     from protocol.epochs.manifest import AgentSnapshot
     from protocol.epochs.sleeping_turns import SleepingTurn

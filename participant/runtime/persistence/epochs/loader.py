@@ -32,7 +32,6 @@ from participant.runtime.base.python_gc import collector_off
 from participant.runtime.base.scratch import ScratchFile
 from participant.runtime.base.threads import in_thread
 from participant.runtime.persistence.epochs.sources import SourceReader, Sources, joined, read_backlog
-from participant.snapshots.file_writer import NewScratch
 from participant.snapshots.filed import SleeperIndex
 from participant.snapshots.keys.loading import Share
 from participant.snapshots.keys.table import KeyTable
@@ -62,6 +61,7 @@ if TYPE_CHECKING:
     from participant.machine.events import Delivery
     from participant.runtime.base.clock import Clock
     from participant.snapshots.loading import SavedAgent
+    from participant.snapshots.scratch import NewScratch
     from participant.state.encoding.serializers import PickleAllowed
     from protocol.control.messages import Resume
     from protocol.epochs.journal import OpenQuestion

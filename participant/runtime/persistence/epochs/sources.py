@@ -15,7 +15,6 @@ import msgspec
 
 from participant.agents.admission.backlog import Backlog
 from participant.logs.inputs import came_with_token, message_digest
-from participant.snapshots.file_writer import NewScratch
 from participant.snapshots.filed import SleeperIndex
 from participant.snapshots.keys.loading import KeyLoader, Share
 from participant.snapshots.keys.table import KeyTable
@@ -52,6 +51,7 @@ if TYPE_CHECKING:
     from participant.logs.inputs import InputDigests
     from participant.machine.events import Delivery
     from participant.snapshots.packing import EncodingLimits
+    from participant.snapshots.scratch import NewScratch
     from participant.state.encoding.serializers import PickleAllowed
     from protocol.control.messages import Resume
     from protocol.epochs.manifest import ChunkRef, LocalSnapshot, Manifest, ManifestMember

@@ -46,8 +46,8 @@ if TYPE_CHECKING:
     from participant.runtime.base.clock import Clock
     from participant.runtime.base.tasks import TaskSet
     from participant.snapshots.capture import Frozen
-    from participant.snapshots.file_writer import NewScratch
     from participant.snapshots.packing import Pack
+    from participant.snapshots.scratch import NewScratch
     from participant.state.fields import CutClock
     from protocol.ids import ClusterName, Epoch, ParticipantId
     from protocol.ports import ObjectStore
