@@ -291,8 +291,9 @@ class LogFiles:
             return lambda: known
         data = self._fetch(segment)
         size = self._end.size
-        cacheable = following is not None and len(data) <= self._verified_capacity
-        self._verified_capacity -= cacheable * len(data)
+        plain_size = max(len(data), sum(map(span.size, PartName)))  # records may be compressed
+        cacheable = following is not None and plain_size <= self._verified_capacity
+        self._verified_capacity -= cacheable * plain_size
 
         def decode() -> Contents:
             contents = contents_of(data, segment, size, following, f"{self.where}/{segment.name}")
