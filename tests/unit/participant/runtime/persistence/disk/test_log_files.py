@@ -4,6 +4,7 @@ import errno
 import os
 from contextlib import suppress
 from itertools import count
+from unittest.mock import patch
 
 import pytest
 
@@ -575,7 +576,8 @@ def long_log(folder):
     """Its segment has zeros at its end. The last records were written in turns through both of its handles."""
     log = LogFiles(FolderFiles(folder), IDENTITY, tidying=FolderFiles(folder))
     log.begin(WriterId(1, 1))
-    written(log, 1, size=70_000)
+    with patch("participant.logs.recovery.stored_run", lambda _, run: run.data):  # compressed, it would not be long
+        written(log, 1, size=70_000)
     sizes = set()
     for number in range(2, 80, 2):
         assert log.write_at_once({TURNS: RecordRun(number, 1, record(number, 700))})
