@@ -134,7 +134,7 @@ class OperatorAnswers:
         listed = tuple(
             WaitingAgent(agent=turn.agent, step=turn.step, token=turn.token, cause=turn.cause) for turn in parked[:most]
         )
-        return listed, len(parked), sum(len(host.questions) for host in hosts)
+        return listed, len(parked), sum(len(host.questions) for host in hosts if host.questions)
 
     async def answer(self, asked: Consult) -> Consulted:
         """Answer a request. Errors become a part of the answer; only the end of the participant raises."""

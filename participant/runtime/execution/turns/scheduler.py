@@ -266,7 +266,12 @@ class TurnScheduler(Part):
         """Return the agents that may have failed messages or open questions. Heartbeats scan only these."""
         if not self._running:
             return [runner.host for runner in self._runners.values()]
-        self._flagged = {host: None for host in self._flagged if _needs_attention(host)}
+        # A previously failed or parked message may be anywhere in the mailbox.
+        self._flagged = {
+            host: None
+            for host in self._flagged
+            if host.mailbox or host.retries or host.letters or host.dead or host.questions
+        }
         return [*(self._flagged | dict.fromkeys(self._busy.values()))]
 
     def flag(self, host: AgentHost) -> None:
@@ -302,7 +307,7 @@ class TurnScheduler(Part):
         self.admission.regroup()
         # Hosts may already have messages: those for `on_start`, or a restored mailbox.
         self.mailbox_bytes = sum(len(data) for runner in self._runners.values() for _, data in runner.host.unhandled())
-        self._flagged = {runner.host: None for runner in self._runners.values() if _needs_attention(runner.host)}
+        self._flagged = {runner.host: None for runner in self._runners.values()}
         for runner in self._runners.values():
             self._take_signals(runner.host)
             self._schedule_wake(runner)
@@ -1234,11 +1239,6 @@ class TurnScheduler(Part):
         if runner.host.timers or runner.host.retries:
             self._schedule_wake(runner)
         self._listener.wake()
-
-
-def _needs_attention(host: AgentHost) -> bool:
-    # A previously failed or parked message may be anywhere in the mailbox.
-    return bool(host.mailbox or host.retries or host.letters or host.dead or host.questions)
 
 
 class _Worker:
