@@ -26,7 +26,7 @@ def impatient(patcher: Patcher) -> None:
 
 def pauses_stay_short(patcher: Patcher) -> None:
     """The retry backoff does not grow."""
-    patcher.method(Backoff, "wait_ns", lambda wait: lambda self, attempt: wait(self, 1))
+    patcher.method(Backoff, "wait_ns", lambda wait: lambda self, attempt, seed=b"": wait(self, 1, seed))
 
 
 def retry_overtaken(patcher: Patcher) -> None:

@@ -95,12 +95,10 @@ class FailureOracle:
         self._attempts[key] = process.now
         if ctx.attempt == 1:
             return
+        shortest = backoff.first * (1 - backoff.jitter) * backoff.factor ** (ctx.attempt - 2)
         if before is None:
             process.cluster.probes.hit("retry.after_restart")
-        elif (
-            process.now - before + 1
-            < min(backoff.first * backoff.factor ** (ctx.attempt - 2), backoff.maximum) * SECOND
-        ):
+        elif process.now - before + 1 < min(shortest, backoff.maximum) * SECOND:
             self._deferred.append(
                 Violation("I41", f"{ctx.self_id}: attempt {ctx.attempt} after {process.now - before} ns")
             )
