@@ -143,15 +143,30 @@ def show(session: Session, *, token: str, limit: int, after: int) -> None:
             raise Failure(Exit.NOT_FOUND, *result.why_empty(), code="no-task")
         document = msgspec.to_builtins(result)
     else:
-        document = session.client.call(
-            "GET",
-            "tasks",
-            token,
-            query={"limit": limit, "after": after},
-            timeout=session.given.timeout or HISTORY_SECONDS,
-        )
+        try:
+            document = session.client.call(
+                "GET",
+                "tasks",
+                token,
+                query={"limit": limit, "after": after},
+                timeout=session.given.timeout or HISTORY_SECONDS,
+            )
+        except Failure as failure:
+            # A task in a limit's backlog has no turn in the history yet.
+            waits = _limit_waits(session, token) if failure.code == "no-task" else []
+            if not waits:
+                raise
+            document = {"token": token, "state": "running", "turns": [], "limits": waits}
+        else:
+            if document.get("state") != "done" and (waits := _limit_waits(session, token)):
+                document["limits"] = waits
     if session.as_json:
         print_json(document)
+        return
+    for wait in document.get("limits", ()):
+        queued = f"{plural(wait['steps'], 'step')}, for up to {format_duration(wait['oldest_wait_ms'])}"
+        say(f"waits for limit {wait['limit']} ({wait['blocked_by']}): {queued if wait['steps'] else 'in its backlog'}")
+    if "began_ms" not in document:
         return
     turns = items(document, "turns")
     began = document["began_ms"]
@@ -171,6 +186,17 @@ def show(session: Session, *, token: str, limit: int, after: int) -> None:
     if document["after"]:
         say(f"later turns: {command_with(after=document['after'])}")
     warn_unanswered(document)
+
+
+def _limit_waits(session: Session, token: str) -> list[Any]:
+    """Return the limits for which a task waits. The history is still shown if no leader can tell."""
+    try:
+        if any(status["use"] and status["use"]["waiting"] for status in items(session.client.get("limits"), "limits")):
+            return list(session.client.get("task-status", token)["limits"])
+    except Failure as failure:
+        if failure.code != "no-task":
+            note(f"cleancut: cannot tell whether the task waits for a limit: {failure}")
+    return []
 
 
 def tree_lines(turns: list[Any], began: float) -> Iterator[str]:

@@ -5,6 +5,7 @@ import { Controls, Progress, recordedCounts } from "../progress.js";
 import { End, endOf, Outcome, stepName, TurnDetail } from "../turns.js";
 import { Waiting } from "../waiting.js";
 import { number, plural, sentence, span } from "../words.js";
+import { LimitWaits } from "./limits.js";
 import { Labels } from "./tasks.js";
 
 export const path = "tasks/:token", under = "tasks";
@@ -137,6 +138,7 @@ export function View({ token, query }) {
     ${live.error && live.error.status !== 404 && !history.error && html`<${Problem} error=${live.error} />`}
     ${counts && html`<${Progress} counts=${counts} status=${status} />`}
     ${task && html`<${Totals} task=${task} running=${running} paged=${paged} />`}
+    <${LimitWaits} waits=${status?.limits} />
     <${Attention} token=${token} task=${task} status=${status} paged=${paged} />
     ${!unrecorded && html`<${Loaded} from=${history}>${() => html`<${Turns} task=${task} chosen=${query.turn} />`}<//>`}`;
 }
