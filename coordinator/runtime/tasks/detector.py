@@ -17,7 +17,7 @@ from coordinator.runtime.tasks.members import has_pending, probe
 from protocol.control.operator_requests import ProbeTasks
 from protocol.control.tasks import CANCELLED
 from protocol.epochs.stored import read_outline
-from protocol.errors import Refused, SnapshotError, describe
+from protocol.errors import Refused, describe
 from protocol.limits import TASKS_PER_PROBE_MAX
 from protocol.offline.task_census import Remaining, TaskCensus
 
@@ -120,7 +120,7 @@ class Detector:
         try:
             async with self._census_lock:
                 remaining = await self._coordinator.in_thread(read, _CENSUS_SECONDS)
-        except (SnapshotError, TimeoutError) as error:
+        except Exception as error:  # noqa: BLE001 - a user's store may raise anything
             if not self.read_failure:
                 log.warning("cannot tell from epoch %d whether tasks have finished: %s", epoch.epoch, describe(error))
             self.read_failure = f"epoch {epoch.epoch} cannot be read: {describe(error)}"

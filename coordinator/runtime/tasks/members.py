@@ -73,8 +73,6 @@ async def ask_members(coordinator: Coordinator, query: ConsultRequest, response:
     slots = asyncio.Semaphore(_AT_ONCE)
     if not state.incarnation_begun:
         answers.unanswered.append("the cluster is rolling back")
-    elif not state.topology.members:
-        answers.unanswered.append("no participant is running")
 
     async def ask(member: Member) -> None:
         def message(number: int) -> Consult:

@@ -7,6 +7,7 @@ participants, which apply it to each message of the task when they meet it.
 from __future__ import annotations
 
 import asyncio
+import logging
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
@@ -15,14 +16,14 @@ import msgspec
 from coordinator.leader.events import CommandRequested
 from coordinator.ledger.commands import ControlTaskCommand, TaskEndedCommand, sentence
 from coordinator.runtime.tasks.detector import Detector, Verdict
-from coordinator.runtime.tasks.members import probe
+from coordinator.runtime.tasks.members import has_pending, probe
 from coordinator.runtime.tasks.recorded import read_recorded
 from coordinator.runtime.tasks.view import TaskView
 from protocol.control.messages import TaskAnswered
 from protocol.control.operator_requests import ProbeTasks, RetryPhase
 from protocol.control.tasks import CANCELLED, PAUSED, RESUMED
 from protocol.epochs.course import PROGRAM
-from protocol.errors import Refused
+from protocol.errors import Refused, describe
 from protocol.limits import TASK_REQUESTS_MAX, TOKEN_CHARS_MAX
 from protocol.offline.task_census import Remaining
 
@@ -34,12 +35,15 @@ if TYPE_CHECKING:
     from protocol.control.tasks import TaskAction, TaskControl, TaskMode, TaskRequest, TaskStatus
     from protocol.ports import ObjectStore
 
+log = logging.getLogger("cleancut.tasks")
+
 _MODES: Final[dict[str, TaskMode]] = {"pause": PAUSED, "resume": RESUMED, "cancel": CANCELLED}
 _CONFIRM_SECONDS: Final = 5.0
 """How long a request other than ``wait`` waits for an epoch. Without one, the task counts as running."""
 _COMMAND_SECONDS: Final = 15.0
 _RETRY_SECONDS: Final = 0.5
 _VIEWS_AT_ONCE: Final = 8
+_NO_MEMBERS: Final = "no participant is running"
 
 
 class TaskService:
@@ -95,6 +99,10 @@ class TaskService:
             raise Refused("busy", f"{TASK_REQUESTS_MAX} requests about tasks are open; try again")
         self._open += 1
         try:
+            # Counting a large task takes time, during which it would keep running. One message is evidence enough.
+            if action in _MODES and authorize is None and await self._has_work(token):
+                await self._set_mode(token, _MODES[action], by)
+                return self._status(await self._view(token))
             view = await self._view(token)
             if action != "wait" or (authorize is not None and not view.exists):
                 view = await self._confirm(view)
@@ -109,12 +117,10 @@ class TaskService:
                 was_seen = first.exists and first.answers.incarnation == view.answers.incarnation
                 if not (exists or was_seen):
                     self._require_task(view)
-            elif action in _MODES:
-                view = await self._control(view, _MODES[action], by)
-            status = view.status(self._ledger.state.tasks.get(token))
-            behind = [limit for part in view.parts for limit in part.limits]
-            status.limits = self._coordinator.leader.limit_waits(token, self._coordinator.now(), behind)
-            return status
+            elif action in _MODES and (not view.finished or token in self._ledger.state.tasks):
+                await self._set_mode(token, _MODES[action], by)
+                view = await self._view(token, view.verdict)
+            return self._status(view)
         finally:
             self._open -= 1
 
@@ -128,9 +134,20 @@ class TaskService:
             raise Refused("not-leader", "the leader has changed; try again")
         if answers.incarnation != self._ledger.state.incarnation:
             view.verdict = None
+        if not self._ledger.state.topology.members:
+            # All have left, so the last epoch has everything, and no further one can be taken.
+            await self._confirm_by_last_epoch(view)
+            if not view.finished:
+                view.unanswered.append(_NO_MEMBERS)
         if self._detector.read_failure and not view.finished:
             view.unanswered.append(self._detector.read_failure)
         return view
+
+    def _status(self, view: TaskView) -> TaskStatus:
+        status = view.status(self._ledger.state.tasks.get(view.token))
+        behind = [limit for part in view.parts for limit in part.limits]
+        status.limits = self._coordinator.leader.limit_waits(view.token, self._coordinator.now(), behind)
+        return status
 
     def _require_task(self, view: TaskView) -> None:
         if not view.finished or view.exists or view.token in self._ledger.state.tasks:
@@ -162,7 +179,7 @@ class TaskService:
         """If no member has work of a task, find out whether it has finished, in the cheapest way."""
         view = await self._confirm_locally(view)
         await self._confirm_by_last_epoch(view)
-        if view.quiet and not view.finished:
+        if view.quiet and view.answers.reports and not view.finished:
             with suppress(TimeoutError):
                 async with asyncio.timeout(_CONFIRM_SECONDS):
                     verdict = await self._detector.wait(view.token, until="answer")
@@ -193,19 +210,19 @@ class TaskService:
             return
         counts = await self._detector.count(epoch, [view.token])
         # Dead letters that have disappeared since the cut may have been retried.
-        if counts is not None and counts[view.token].dead_letters == view.retryable:
+        if counts is not None and (counts[view.token].dead_letters == view.retryable or not view.answers.reports):
             view.verdict = Verdict(self._ledger.state.incarnation, epoch.epoch, counts[view.token])
 
     # --- controlling --------------------------------------------------------------------------------------------------
 
-    async def _control(self, view: TaskView, mode: TaskMode, by: str) -> TaskView:
-        if view.finished and view.token not in self._ledger.state.tasks:
-            return view
-        await self._propose(ControlTaskCommand(task=view.token, mode=mode, by=sentence(by)))
+    async def _has_work(self, token: str) -> bool:
+        return has_pending(await probe(self._coordinator, ProbeTasks(tokens=(token,))), token)
+
+    async def _set_mode(self, token: str, mode: TaskMode, by: str) -> None:
+        """Commit a control. Any later probe follows it on each connection, so a member that answers has applied it."""
+        await self._propose(ControlTaskCommand(task=token, mode=mode, by=sentence(by)))
         if self._coordinator.flush_ledger_copy is not None:
             await self._coordinator.flush_ledger_copy()
-        # This probe follows the new entry on each connection, so every member that answers has applied it.
-        return await self._view(view.token, view.verdict)
 
     async def _retry(self, token: str, by: str) -> TaskStatus:
         control = self._ledger.state.tasks.get(token)
@@ -216,11 +233,15 @@ class TaskService:
             await probe(self._coordinator, ProbeTasks(tokens=(token,), retry=RetryPhase("reopen", requests)))
         answers = await probe(self._coordinator, ProbeTasks(tokens=(token,), retry=RetryPhase("retry", by=by)))
         retried = sum(report.retried for report in answers.reports)
+        if not answers.reports:
+            answers.unanswered.append(_NO_MEMBERS)
         if answers.unanswered and not retried:
             raise Refused("not-found-yet", f"nothing was retried: {answers.unanswered[0]}; try again")
         status = (await self._view(token)).status(control)
         status.retried = retried
         status.unanswered = list(dict.fromkeys((*status.unanswered, *answers.unanswered)))
+        if self._ledger.state.suspended:
+            status.unanswered.append("some agents have no host at the moment, and their messages were not retried")
         if not all(report.durable for report in answers.reports):
             status.unanswered.append("no epoch has the retry yet, so a crash would bring the dead letters back")
         return status
@@ -284,6 +305,10 @@ class TaskService:
             answer = TaskAnswered(session=session, request=request.number, status=msgspec.json.encode(status))
         except Refused as error:
             answer = TaskAnswered(session=session, request=request.number, code=error.code, sentence=str(error))
+        except Exception as error:
+            # The request is repeated at the next leader, so a crash here would end every coordinator in turn.
+            log.exception("the %s request for task %a has failed", request.action, request.token[:200])
+            answer = TaskAnswered(session=session, request=request.number, code="internal", sentence=describe(error))
         self._requests.get(connection, {}).pop(request.number, None)
         self._coordinator.hub.answer_task(connection, answer)
 

@@ -49,6 +49,12 @@ async def test_an_access_token_acts_only_on_tasks_that_started_at_its_kinds(tmp_
                 (name, state, "") for name in listed
             ]
 
+        await host.leave()
+        _, finished = await running.call("GET", "/v1/task-status/parent")
+        assert (finished["state"], finished["finished"]) == ("done", True)
+        _, status = await running.call("POST", "/v1/tasks/a%2Fb%20c/cancel", {})
+        assert (status["state"], status["finished"]) == ("cancelled", False)
+
 
 @pytest.mark.thorough
 async def test_a_pause_and_open_waits_survive_the_death_of_the_leader(tmp_path):
@@ -72,6 +78,7 @@ async def test_a_pause_and_open_waits_survive_the_death_of_the_leader(tmp_path):
             assert world.done["publish"] == DOCS
 
 
+@pytest.mark.thorough(but=["folder"])
 @pytest.mark.parametrize("mode", ["folder", "database"])
 async def test_a_pause_outlasts_the_program_and_delays_no_shutdown(mode, tmp_path, request):
     home = {mode: str(tmp_path / "data") if mode == "folder" else request.getfixturevalue("workers").url}

@@ -41,6 +41,8 @@ if TYPE_CHECKING:
 
 _AGENTS_PER_SLICE: Final = 1_000
 """A probe yields to the event loop after this many agents."""
+_MESSAGES_PER_SLICE: Final = 10_000
+"""Turns run between the slices, so many small ones would let the probe of a busy participant time out."""
 _SWEPT_MAX: Final = 5_000
 """Messages and timers of one agent that a probe cancels. The next probe continues."""
 _WOKEN_MAX: Final = 500
@@ -131,7 +133,7 @@ class LocalTasks:
                 self._sweep(host)
             if number % _AGENTS_PER_SLICE == 0:
                 await asyncio.sleep(0)
-        while tally.wanted and (messages := list(islice(backlog, _AGENTS_PER_SLICE))):
+        while tally.wanted and (messages := list(islice(backlog, _MESSAGES_PER_SLICE))):
             tally.add_messages(messages)
             await asyncio.sleep(0)
         for token in list(tally.wanted):

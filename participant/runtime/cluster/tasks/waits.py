@@ -108,7 +108,7 @@ class TaskWaits:
             status = await self._requests.send(token, "wait", None, exists=exists)
         except SnapshotError as error:
             # Any other error means that the participant is ending. The turn is then abandoned, and must not fail.
-            if isinstance(error, Refused) and error.code == "no-task":
+            if isinstance(error, Refused) and error.code in {"no-task", "internal"}:
                 _fail(future, error)
         else:
             if not future.done():
