@@ -35,7 +35,7 @@ def _in_an_open_folder(monkeypatch):
 @pytest.mark.thorough(but=["call-http"])
 @pytest.mark.parametrize("name", NAMES)
 async def test_each_benchmark_runs_tiny_and_gives_rows_with_their_samples(name, request):
-    if name in {"call-postgres", "one-url"}:
+    if name in {"batch", "batch-chat", "call-postgres", "one-url"}:
         program("initdb")
         request.getfixturevalue("_in_an_open_folder")
     if name == "syncs":
@@ -49,7 +49,9 @@ async def test_each_benchmark_runs_tiny_and_gives_rows_with_their_samples(name, 
         assert row.unit
         assert row.samples
         assert row.low <= row.ratio <= row.high
-        assert all(math.isfinite(value) and value > 0 for sample in row.samples for value in sample)
+        assert all(
+            math.isfinite(value) and (value > 0 or value == row.bar) for sample in row.samples for value in sample
+        )
 
 
 @pytest.mark.thorough(but=["call-http"])

@@ -14,6 +14,7 @@ if TYPE_CHECKING:
 NAMES: Final = (
     *("call-http", "call-folder", "call-postgres", "solo-start", "load", "syncs", "bucket", "sleepers", "workspace"),
     *("backlog", "one-url", "turn-path", "path-overhead", "latency-in-epoch"),
+    *("batch", "batch-chat"),
     *("capture-stall", "capture-memory", "incremental", "idle-epoch", "epoch-bulk"),
     "age",
     *("kill-to-work", "recover-all", "recover-one"),
@@ -24,6 +25,8 @@ PEERS_OF: Final = {
     "call-postgres": ("DBOS",),
     "solo-start": ("DBOS",),
     "load": ("Bytewax",),
+    "batch": ("DBOS",),
+    "batch-chat": ("DBOS",),
 }
 GROUPS: Final = {"peers": tuple(PEERS_OF), "one-folder": ("call-folder", "solo-start")}
 RETIRED: Final = {

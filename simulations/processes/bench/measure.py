@@ -98,6 +98,8 @@ class Row(msgspec.Struct, kw_only=True):
         """How far the ratio is on the wrong side of the bar, as a share of the bar."""
         if self.bar is None:
             return 0.0
+        if self.bar == 0:
+            return float(self.high > 0)  # a count that must be zero has no share to miss by
         if self.at_least:
             return 1 - (self.low if self.always else self.ratio) / self.bar
         return (self.high if self.always else self.ratio) / self.bar - 1
