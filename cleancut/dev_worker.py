@@ -100,7 +100,7 @@ def participant_for(app: object, folder: str, http: str) -> Participant:
     program.has_all_kinds = True
     program.on_error = _print_error
     for cls in program.classes:
-        cls.failure = DeadLetter()
+        cls.failure = DeadLetter()  # type: ignore[method-assign, assignment]  # declared as a property
     return participant
 
 

@@ -527,6 +527,7 @@ class Cluster(UndoMethods):
                 await asyncio.sleep(_TASK_POLL_SECONDS)
             else:
                 await self.advance(min(max(passed, 0.1), seconds - passed))
+        self._raise_handler_error()
         return status
 
     async def _end_task_waits(self) -> bool:

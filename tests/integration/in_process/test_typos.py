@@ -289,3 +289,10 @@ async def test_rejections_and_cancellations_are_not_errors():
         await cluster.advance(61)
         counts = cluster.statistics()
         assert (counts["turns_cancelled"], counts["turns_rejected"]) == (1, 1)
+
+
+async def test_waiting_for_a_task_raises_its_handlers_error(tmp_path):
+    async with Cluster(hosts=[Editor], local=str(tmp_path), raise_errors=True) as cluster:
+        await cluster.client.ingest("editor/1", Say("go"), token="job")
+        with pytest.raises(AttributeError, match="script"):
+            await cluster.client.task("job").wait()
