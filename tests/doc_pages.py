@@ -81,7 +81,7 @@ def program(page: Path) -> str:
         if block.file:
             continue
         if block.marker == "example":
-            assert any(path.read_text().endswith(block.text) for path in (ROOT / "examples").glob("*.py")), page
+            assert any(path.read_text().endswith(block.text) for path in (ROOT / "examples").rglob("*.py")), page
             continue
         lines += [""] * (block.line - 1 - len(lines))
         lines += block.text.splitlines()
