@@ -161,6 +161,7 @@ COMMAND_BYTES_MAX: Final = 24 * KIB
 CLIENTS_REMEMBERED_MAX: Final = 1_024
 """Clients in the ledger's table of applied command ids; the longest unused goes first."""
 PARTICIPANTS_MAX: Final = 10_000
+"""Bounds the memory and sockets of a coordinator. It is no promise: docs/performance.md has the measured sizes."""
 AGENTS_PER_PARTICIPANT_MAX: Final = 20_000
 """With ids of 100 characters this is 2 MB of the topology that every member is sent."""
 AGENT_NAME_BYTES_MAX: Final = 254
@@ -304,6 +305,14 @@ KINDS_MAX: Final = 256
 """Kinds of agents that one participant can take from others."""
 HOSTED_KINDS_MAX: Final = 32
 """Kinds that one participant hosts on demand. A set of shards of all of them fits half a ledger command."""
+REBALANCE_WAIT_NS: Final = 250_000_000
+"""How long stopped shards wait for those of other hosts. An idle host needs a round trip; a busy one may take long."""
+MOVED_WAIT_NS: Final = 5_000_000_000
+"""How long the epoch after a move waits for further moves. Until then a rollback needs the old host's effect ledger."""
+NEIGHBOURS: Final = 4
+"""Peers on each side, in id order, that a participant connects to without traffic, so that a bad address is noticed."""
+OPEN_CHANNELS_LISTED: Final = 16
+"""Above this many open channels, a progress report may list the closed ones instead."""
 SHARD_STAYS_MAX: Final = 128
 """Moves of shards whose former host the ledger knows by name. Older ones count as from an unknown host."""
 UNDECLARED_NS: Final = 3_000_000_000

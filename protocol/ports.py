@@ -133,7 +133,7 @@ class Transport(Protocol):
         ...
 
     def set_peers(self, peers: dict[str, str]) -> None:
-        """Connect to these participants (id -> address), and drop all others.
+        """Connect to these participants (id -> address), now or on first use, and drop all others.
 
         Connections that break come back by themselves.
         """

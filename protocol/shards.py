@@ -7,7 +7,7 @@ and never these agents.
 from __future__ import annotations
 
 from functools import cached_property, lru_cache
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import TYPE_CHECKING, Annotated, Final, Protocol
 from zlib import crc32
 
 import msgspec
@@ -15,7 +15,7 @@ import msgspec
 from protocol.ids import NAME_PATTERN
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
+    from collections.abc import Iterable, Mapping, Sequence
 
 SHARDS: Final = 1024
 """Shards per kind. Stored epochs depend on this number and on `shard_of`."""
@@ -29,11 +29,6 @@ def shard_of(agent: str) -> int:
     """The number of an agent's shard, among those of its kind."""
     # A CRC alone is linear: customers 0 to 7 would all be in one half. Fibonacci hashing spreads them.
     return (crc32(agent.encode("utf-8", "replace")) * 0x9E3779B1 & 0xFFFFFFFF) * SHARDS >> 32
-
-
-def fair_share(hosts: int) -> int:
-    """Return the most shards of one kind that a host should have, given the number of hosts."""
-    return -(-SHARDS // hosts)
 
 
 def whole_kind(kind: str) -> str:
@@ -111,7 +106,13 @@ class Shards(msgspec.Struct, frozen=True, omit_defaults=True, dict=True):
 
     def first(self, kind: str, count: int) -> Shards:
         """Return the lowest `count` shards of a kind."""
-        return _from_bits({kind: sum(1 << number for number in self.numbers(kind)[: max(0, count)])}, self.named)
+        if count <= 0:
+            return NO_SHARDS
+        return _from_bits({kind: sum(1 << number for number in self.numbers(kind)[:count])}, self.named)
+
+    def overlaps(self, other: Shards) -> bool:
+        """Whether the two sets have a shard in common. Cheaper than ``&``."""
+        return any(mask & other.bits.get(kind, 0) for kind, mask in self.bits.items())
 
     def naming(self, agents: Iterable[str]) -> Shards:
         """The same shards, with these agents as `named`."""
@@ -149,6 +150,60 @@ class Stay(msgspec.Struct, frozen=True, array_like=True):
     epoch: int
     """They may have run there after the cut of this epoch, and of no later one."""
     shards: Shards
+
+
+class ShardHost(Protocol):
+    """A topology's member, or the ledger's record of one."""
+
+    @property
+    def id(self) -> str:
+        """The participant's id."""
+
+    @property
+    def hosts(self) -> tuple[str, ...]:
+        """The kinds that it hosts on demand."""
+
+    @property
+    def shards(self) -> Shards:
+        """The shards that it has now."""
+
+
+class EvenShares:
+    """How many shards of each kind each host should have. The shares of a kind differ by at most one.
+
+    The larger shares go first to hosts that already have that many, so as few shards as possible move. Moving shards
+    towards these shares does not change them. The leader and the hosts therefore agree throughout a rebalancing.
+    """
+
+    def __init__(self, hosts: Iterable[ShardHost]) -> None:
+        by_kind: dict[str, list[ShardHost]] = {}
+        for host in hosts:
+            for kind in host.hosts:
+                by_kind.setdefault(kind, []).append(host)
+        self._shares: dict[str, dict[str, int]] = {}
+        for kind, group in by_kind.items():
+            least, remainder = divmod(SHARDS, len(group))
+            ranked = sorted([(host.shards.count(kind) <= least, host.id) for host in group])
+            self._shares[kind] = {name: least + (rank < remainder) for rank, (_, name) in enumerate(ranked)}
+
+    def share(self, host: str, kind: str) -> int:
+        """Return how many shards of a kind a host should have."""
+        return self._shares.get(kind, {}).get(host, 0)
+
+    def has_surplus(self, host: ShardHost) -> bool:
+        """Whether a host has more than its share of any kind."""
+        return any(host.shards.count(kind) > self.share(host.id, kind) for kind in host.hosts)
+
+    def top_up(self, host: ShardHost, free: Shards) -> Shards:
+        """Return those of the `free` shards that a host needs to reach its shares."""
+        return Shards.union(
+            free.first(kind, self.share(host.id, kind) - host.shards.count(kind)) for kind in free.kinds
+        )
+
+
+def is_balanced(hosts: Sequence[ShardHost]) -> bool:
+    """Whether no host has more than its even share."""
+    return not any(map(EvenShares(hosts).has_surplus, hosts))
 
 
 def _covers(bits: Mapping[str, int], agent: str) -> bool:

@@ -176,6 +176,8 @@ class Epochs:
         member = record.members.get(lease.participant)
         if member is not None and member.session == lease.session:
             sources = tuple(filter(record.members.__contains__, message.open_channels))
+            if isinstance(message.open_except, tuple):
+                sources = tuple(record.members.keys() - message.open_except)
             notes = self._notes_of(record, now)
             notes.record_phase(lease.participant, message.phase, sources, now)
             markers.reported(self._context, record, notes, lease.participant, message.marked)

@@ -23,7 +23,7 @@ from coordinator.leader.leases import Lease
 from coordinator.leader.probing import has_port
 from protocol.channels.addresses import without_key
 from protocol.control.alerts import DATABASE_AWAY, UNREACHABLE_PEER
-from protocol.limits import HEARTBEAT_NS, SEAT_NS, SUSPECT_NS
+from protocol.limits import HEARTBEAT_NS, NEIGHBOURS, SEAT_NS, SUSPECT_NS
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -186,8 +186,10 @@ class Fitness:
 
     def _watch_own(self, own: _Worker, now: Instant) -> None:
         name = own.lease.participant
-        # Of two workers, the one whose id sorts first dials.
-        dialers = [worker for worker in self._workers.values() if worker.lease.participant < name and worker.is_fit]
+        # Of two workers, the one whose id sorts first dials. Only neighbours do so without traffic.
+        earlier = [worker for worker in self._workers.values() if worker.lease.participant < name]
+        earlier.sort(key=lambda worker: worker.lease.participant)
+        dialers = [worker for worker in earlier[-NEIGHBOURS:] if worker.is_fit]
         if not dialers or any(name not in worker.unheard_peers for worker in dialers):
             own.unreachable_since = None
         elif own.unreachable_since is None:

@@ -5,7 +5,7 @@ A departing member leaves a *part* (`SuspendedPart`): its suspended agents, shar
 Named agents go immediately to a member that declares them, or back to the participant that had adopted them. After
 `takeover_after` they go to the least loaded member that takes their kind. Agents from a recovery worker (`stands_in`)
 have already waited. Shards (groups of on-demand agents) go immediately to members that host their kind and have less
-than their fair share. Shards tied to their former host (`SuspendedPart.bound`) wait like named agents.
+than their even share. Shards tied to their former host (`SuspendedPart.bound`) wait like named agents.
 
 The member loads the agents first, and only then does the ledger place them. Incompatible code therefore loses
 nothing: the agents stay suspended, and the status shows why.
@@ -25,9 +25,10 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from coordinator.leader.ages import epoch_started
+from coordinator.leader.rebalancing import Rebalancing
 from coordinator.ledger.commands import (
     BeginCommand,
-    ReleaseCommand,
+    ReleaseNote,
     ResumeCommand,
     SuspendCommand,
     agents_that_fit,
@@ -36,13 +37,12 @@ from coordinator.ledger.commands import (
 )
 from coordinator.ledger.handovers import share_of, undeclared
 from coordinator.ledger.records import MEMBER
-from coordinator.ledger.shards import share_of_shards
 from protocol.control.alerts import MISSING_AGENT
 from protocol.control.messages import Resume
 from protocol.epochs.suspension import SuspendedPart
 from protocol.ids import AGENT_PATTERN, Instant
-from protocol.limits import ALERTS_LISTED_MAX, COMMAND_BYTES_MAX, RESUME_RETRY_NS, UNDECLARED_NS
-from protocol.shards import NO_SHARDS, Shards
+from protocol.limits import ALERTS_LISTED_MAX, COMMAND_BYTES_MAX, MOVED_WAIT_NS, RESUME_RETRY_NS, UNDECLARED_NS
+from protocol.shards import NO_SHARDS, EvenShares, Shards
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -74,8 +74,9 @@ class Handovers:
         """Reset for a new term, once this leader's `LeadCommand` is applied."""
         self._suspend_requests: dict[int, Suspend] = {}
         """By session: requests to leave that are not proposed yet."""
-        self._released: dict[int, Release] = {}
-        """By session: requests to release shards that are not proposed yet."""
+        self._rebalancing = Rebalancing(self._context)
+        self._epoch_by: Instant | None = None
+        """If agents have moved since the last epoch started: the latest time to ask for the next one."""
         self._undeclared = Undeclared(self._context)
         self._attempts: dict[int, _Attempt] = {}
         """By the member's session. A member has one at a time, and so has a part, unless it `_is_divisible`."""
@@ -100,14 +101,27 @@ class Handovers:
         """Agents are loaded, and wait for the end of open epochs. No further epoch starts meanwhile."""
         return bool(self._attempts) and any(attempt.loaded for attempt in self._attempts.values())
 
+    @property
+    def is_placing(self) -> bool:
+        """Whether commands that place loaded agents are on their way to the ledger."""
+        return bool(self._attempts) and any(map(self._proposed, self._attempts))
+
+    def wants_epoch(self, now: Instant) -> bool:
+        """Whether agents have moved, and no further moves are in progress that the same epoch could cover."""
+        if self._epoch_by is None:
+            return False
+        more_follow = self._attempts or (self._awaited and self._context.ledger.state.suspended)
+        return not more_follow or now >= self._epoch_by
+
     def trouble(self, part: SuspendedPart) -> str:
         """Why a member could not load agents of this part; "" if none has failed."""
         return next((cause for (key, _), (_, cause) in self._failures.items() if key == part.key), "")
 
     def next_instant(self) -> Iterator[Instant]:
         """Yield the instants at which this component needs a timer."""
-        if self._plan_at is not None:
-            yield self._plan_at
+        for instant in (self._plan_at, self._rebalancing.due, self._epoch_by):
+            if instant is not None:
+                yield instant
 
     # --- messages and results -----------------------------------------------------------------------------------------
 
@@ -116,10 +130,21 @@ class Handovers:
         if message.incarnation == self._context.ledger.state.incarnation:
             self._suspend_requests[lease.session] = message
 
-    def release(self, lease: Lease, message: Release) -> None:
+    def release(self, lease: Lease, message: Release, now: Instant) -> None:
         """A member has stopped shards that are more than its share."""
         if message.topology == self._context.ledger.state.topology.version:
-            self._released[lease.session] = message
+            shards = self._own(lease.session, message.shards)
+            note = ReleaseNote(session=lease.session, shards=shards, shared_ledger=message.shared_ledger)
+            self._rebalancing.requested(note, now)
+
+    def moved(self, now: Instant) -> None:
+        """Agents have a new host. Until the next epoch, a rollback would need the effect ledger of their former one."""
+        if self._epoch_by is None:
+            self._epoch_by = Instant(now + MOVED_WAIT_NS)
+
+    def epoch_starts(self) -> None:
+        """An epoch is being started, which covers all moves so far."""
+        self._epoch_by = None
 
     def missing(self, alerts: Alerts, now: Instant) -> None:
         """Create undeclared agents that a member holds messages for, by resuming a part without a snapshot."""
@@ -183,15 +208,15 @@ class Handovers:
         state = context.ledger.state
         if self._suspend_requests:
             self._propose_suspensions()
-        if self._released:
-            self._propose_releases()
-        if not (state.suspended or self._attempts) or any(self._proposed(session) for session in self._attempts):
+        self._rebalancing.reconcile(now)
+        if not (state.suspended or self._attempts) or self.is_placing:
             return
+        between_epochs = not context.ledger.epochs.open() and not context.proposals.busy("start")
         for session, attempt in list(self._attempts.items()):
             resume = attempt.order
             if resume.incarnation != state.incarnation or self._eligible(session) is None:
                 self.ended(session)
-            elif attempt.loaded and not context.ledger.epochs.open() and not context.proposals.busy("start"):
+            elif attempt.loaded and between_epochs and not context.proposals.full:
                 command: BeginCommand | ResumeCommand = ResumeCommand(
                     session=session,
                     incarnation=resume.incarnation,
@@ -228,17 +253,6 @@ class Handovers:
             )
             context.propose(("suspend", str(session)), command)
 
-    def _propose_releases(self) -> None:
-        context = self._context
-        for session, request in list(self._released.items()):
-            if not context.proposals.busy("release", str(session)) and not context.proposals.full:
-                del self._released[session]
-                shards = self._own(session, request.shards)
-                command = ReleaseCommand(
-                    session=session, topology=request.topology, shards=shards, shared_ledger=request.shared_ledger
-                )
-                context.propose(("release", str(session)), command)
-
     def _own(self, session: int, shards: Shards) -> Shards:
         """Restrict shards to the kinds that a session hosts, which also bounds the ledger entry's size."""
         record = self._context.ledger.participants.by_session(session)
@@ -274,7 +288,8 @@ class Handovers:
             if host[0].session in not_ready:
                 self._awaited.add(host[0].session)  # its own agents may not have begun yet
             else:
-                self._send_resume(part, host[0], self._shards(part, host[0], members, now), now, adopt=host[1])
+                shares = EvenShares(self._not_failed(part, members, now))
+                self._send_resume(part, host[0], self._shards(part, host[0], shares, now), now, adopt=host[1])
         takeover_ns = state.policy_in_force.takeover_after_ns
         instants = [Instant(since + takeover_ns) for since in self._since.values()]
         instants += [at for at, _ in self._failures.values()]
@@ -287,15 +302,16 @@ class Handovers:
         The first shards must be resumed alone: they take all messages whose senders are not in the part (`kept_with`).
         """
         opened = bool(part.release) or part != self._first[part.key]
-        return self._context.in_database and opened and not part.agents and not part.bound
+        return opened and not part.agents and not part.bound
 
     def _divide(
         self, part: SuspendedPart, members: list[ParticipantRecord], not_ready: frozenset[int], now: Instant
     ) -> None:
         candidates = self._not_failed(part, members, now)
         free = part.shards - Shards.union(attempt.order.shards for attempt in self._attempts.values())
+        shares = EvenShares(candidates)
         for record in candidates:
-            if record.session not in self._attempts and (share := share_of_shards(free, record, candidates)):
+            if free and record.session not in self._attempts and (share := shares.top_up(record, free)):
                 free -= share
                 if record.session in not_ready:
                     self._awaited.add(record.session)
@@ -308,6 +324,7 @@ class Handovers:
         """Members that can have agents of a part now, best first, and whether they adopt them."""
         candidates = self._not_failed(part, members, now)
         yield from ((record, False) for record in candidates if share_of(part, record, adopt=False))
+        shares = EvenShares(candidates)
         for record in sorted(candidates, key=lambda record: record.id != part.participant):
             own = record.id == part.participant
             if not part.agents and not part.shards:
@@ -317,7 +334,7 @@ class Handovers:
                     yield record, True
             elif (own or self._waited(part, record, now)) and share_of(part, record, adopt=True):
                 yield record, True
-            elif part.shards and self._shards(part, record, members, now):
+            elif part.shards and self._shards(part, record, shares, now):
                 yield record, False
 
     def _not_failed(
@@ -345,12 +362,10 @@ class Handovers:
         takeover_ns = self._context.ledger.policy.takeover_after_ns
         return bool(takeover_ns) and now >= self._since[part.key, record.session] + takeover_ns
 
-    def _shards(
-        self, part: SuspendedPart, record: ParticipantRecord, members: list[ParticipantRecord], now: Instant
-    ) -> Shards:
+    def _shards(self, part: SuspendedPart, record: ParticipantRecord, shares: EvenShares, now: Instant) -> Shards:
         """The shards of a part that a member can have now."""
         free = part.shards if self._waited(part, record, now) else part.shards - part.bound
-        share = share_of_shards(free, record, self._not_failed(part, members, now))
+        share = shares.top_up(record, free)
         if record.id == part.participant:
             share |= part.shards & self._own(record.session, part.bound)
         return share

@@ -534,11 +534,8 @@ class Leader:
                 self._handovers.replan()
             case ("resume", session):
                 self._handovers.ended(int(session))
-                # An epoch now would delay the remaining agents, and can wait since workers share one effect ledger.
-                more_follow = self._context.in_database and bool(self._ledger.state.suspended)
-                if result["ok"] and result["former"] != result["participant"] and not more_follow:
-                    # A rollback to an earlier epoch would need the effect ledger of their former host.
-                    self._requested = self._requested or "agents have moved"
+                if result["ok"] and result["former"] != result["participant"]:
+                    self._handovers.moved(now)
             case ("reports", *_):
                 self._epochs.reports_applied(result)
             case ("start",):
@@ -628,7 +625,7 @@ class Leader:
             case Suspend():
                 self._handovers.suspend(lease, message)
             case Release():
-                self._handovers.release(lease, message)
+                self._handovers.release(lease, message, now)
             case ResumeReady():
                 self._handovers.ready(lease, message, now)
             case StandInFailed():
@@ -782,8 +779,11 @@ class Leader:
         self._stand_ins.reconcile(now)
         self._rollbacks.reconcile(now)
         self.collector.reconcile(now)
-        self._members.reconcile_topology(now)
+        if not self._handovers.is_placing:  # one announcement covers a whole batch of placements
+            self._members.reconcile_topology(now)
         self._handovers.reconcile(now)  # after the members have been sent the topology
+        if self._requested is None and self._handovers.wants_epoch(now):
+            self._requested = "agents have moved"
         if self.limits is not None:
             self.limits.reconcile(self._limits_time(now), is_sure=self._effect_leases.surely_leads(now))
         self._process_triggers(now)
@@ -848,6 +848,7 @@ class Leader:
     def _start(self, reason: str, trigger: EpochTriggered | None = None) -> None:
         self._requested = None
         self._caller_waits = False
+        self._handovers.epoch_starts()
         self._context.propose(
             ("start",),
             StartCommand(

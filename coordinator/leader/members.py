@@ -68,7 +68,7 @@ from protocol.limits import (
 from protocol.snapshot.topology import check_targets
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable, Iterable, Iterator
 
     from coordinator.leader.context import LeaderContext
     from coordinator.leader.effect_leases import EffectLeases
@@ -487,7 +487,7 @@ class Members:
             ),
         )
         if self._members.get(participant) == session and context.ledger.state.incarnation_begun:
-            self._send_topology(session)
+            self._send_topology([session])
         yield session
 
     def broadcast_catalogs(self) -> None:
@@ -673,7 +673,9 @@ class Members:
             return
         if now >= self._settled_at:
             version = context.ledger.state.topology.version + 1
-            context.propose(("topology",), TopologyCommand(version=version))
+            context.propose(
+                ("topology",), TopologyCommand(version=version, even=ledger.state.has_shards or msgspec.UNSET)
+            )
 
     def topology_changed(self, left: list[int], now: Instant) -> None:
         """Announce a new topology to its members, and confirm the sessions that left."""
@@ -685,8 +687,7 @@ class Members:
         self._announced_version = topology.version
         self._settled_at = None
         context.leases.topology_set(topology, newcomers, now)
-        for member in topology.members:
-            self._send_topology(member.session)
+        self._send_topology(sessions.values())
         for session in left:
             self.left(session)
 
@@ -700,24 +701,23 @@ class Members:
             self._kinds = state.topology.version, tuple(sorted(kinds))
         return self._kinds[1]
 
-    def _send_topology(self, session: int) -> None:
+    def _send_topology(self, sessions: Iterable[int]) -> None:
         context = self._context
         state = context.ledger.state
-        context.send(
-            session,
-            TopologyChanged(
-                term=context.term,
-                session=session,
-                incarnation=state.incarnation,
-                version=state.topology.version,
-                members=state.topology.members,
-                kinds=self._known_kinds(),
-                suspended=state.suspended_agents(),
-                suspended_shards=state.suspended_shards(),
-                renewed=state.renewed,
-                state_versions=newest_versions(state.participants.values()),
-            ),
+        message = TopologyChanged(
+            term=context.term,
+            session=0,
+            incarnation=state.incarnation,
+            version=state.topology.version,
+            members=state.topology.members,
+            kinds=self._known_kinds(),
+            suspended=state.suspended_agents(),
+            suspended_shards=state.suspended_shards(),
+            renewed=state.renewed,
+            state_versions=newest_versions(state.participants.values()),
         )
+        for session in sessions:
+            context.send(session, msgspec.structs.replace(message, session=session))
 
     @property
     def ready(self) -> bool:

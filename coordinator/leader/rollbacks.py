@@ -524,6 +524,7 @@ class Rollbacks:
         context.propose(
             ("rollback",),
             RollbackCommand(
+                even=self._context.ledger.state.has_shards or UNSET,
                 incarnation=state.next_incarnation,
                 epoch=epoch,
                 membership=state.membership,

@@ -65,6 +65,8 @@ LEAVES_OUT: Final = 5
 """Version of a rollback that leaves input out, or is deferred."""
 SHARES: Final = 6
 """Version of a registration whose agents others may declare, too."""
+EVEN_SHARES: Final = 7
+"""Version of a topology or rollback that spreads unassigned shards evenly."""
 SENTENCE_CHARS_MAX: Final = 400
 """Length limit of a cause or reason. An escaped character takes up to 12 bytes, and two texts must fit a command."""
 WAITING_NOTES_MAX: Final = 16
@@ -279,7 +281,7 @@ class SuspendCommand(CommandBase, frozen=True, kw_only=True, tag="suspend"):
 
 
 class ReleaseCommand(CommandBase, frozen=True, kw_only=True, tag="release"):
-    """A member has stopped some of its shards. See `protocol.control.messages.Release`."""
+    """A `RebalanceCommand` for a single member. Only stored journals contain it."""
 
     kind: ClassVar[str] = "release"
     command_version: ClassVar[int] = LATER_KINDS
@@ -288,6 +290,24 @@ class ReleaseCommand(CommandBase, frozen=True, kw_only=True, tag="release"):
     topology: Positive
     shards: Shards
     shared_ledger: bool
+
+
+class ReleaseNote(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """A member has stopped some of its shards. See `protocol.control.messages.Release`."""
+
+    session: Positive
+    shards: Shards
+    shared_ledger: bool
+
+
+class RebalanceCommand(CommandBase, frozen=True, kw_only=True, tag="rebalance"):
+    """Start to hand over the surplus shards of several members, so that they all share the same two epochs."""
+
+    kind: ClassVar[str] = "rebalance"
+    command_version: ClassVar[int] = LATER_KINDS
+    v: int = LATER_KINDS
+    topology: Positive
+    releases: Annotated[tuple[ReleaseNote, ...], msgspec.Meta(min_length=1)]
 
 
 class ResumeCommand(CommandBase, frozen=True, kw_only=True, tag="resume"):
@@ -332,6 +352,8 @@ class TopologyCommand(CommandBase, frozen=True, kw_only=True, tag="topology"):
     kind: ClassVar[str] = "topology"
     version: Positive
     """Must be the current version plus one: two proposals of one change make one change."""
+    even: bool | msgspec.UnsetType = msgspec.UNSET
+    """Spread unassigned shards by `protocol.shards.EvenShares`. Stored entries without it keep their placement."""
 
 
 class StartCommand(CommandBase, frozen=True, kw_only=True, tag="start"):
@@ -465,6 +487,8 @@ class RollbackCommand(CommandBase, frozen=True, kw_only=True, tag="rollback"):
     """Inputs to skip after the restore (`protocol.restore.ancestry.LeftOut.named`)."""
     deferred: bool | msgspec.UnsetType = msgspec.UNSET
     """No participant is running. The incarnation ends now, and the restore happens once participants start."""
+    even: bool | msgspec.UnsetType = msgspec.UNSET
+    """See `TopologyCommand.even`."""
 
 
 class FenceCommand(CommandBase, frozen=True, kw_only=True, tag="fence"):
@@ -690,6 +714,7 @@ Command: TypeAlias = (
     | LeaveCommand
     | SuspendCommand
     | ReleaseCommand
+    | RebalanceCommand
     | BeginCommand
     | ResumeCommand
     | TopologyCommand
@@ -743,6 +768,8 @@ def version_of(command: Command) -> int:
     """What a command's ``v`` must be in the log."""
     if isinstance(command, SealCommand) and command.reports:
         return SEAL_WITH_REPORTS
+    if isinstance(command, TopologyCommand | RollbackCommand) and command.even:
+        return EVEN_SHARES
     if isinstance(command, RollbackCommand) and (command.deferred or command.leave_out is not msgspec.UNSET):
         return LEAVES_OUT
     if isinstance(command, RegisterCommand) and command.shares:

@@ -30,7 +30,15 @@ from protocol.shards import Shards, whole_kind
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from coordinator.ledger.commands import BeginCommand, ReleaseCommand, ResumeCommand, RollbackCommand, SuspendCommand
+    from coordinator.ledger.commands import (
+        BeginCommand,
+        RebalanceCommand,
+        ReleaseCommand,
+        ReleaseNote,
+        ResumeCommand,
+        RollbackCommand,
+        SuspendCommand,
+    )
     from coordinator.ledger.lineage import Lineage
     from coordinator.ledger.participants import Participants
     from coordinator.ledger.records import EpochRecord, LedgerState, ParticipantRecord
@@ -78,13 +86,18 @@ class Handovers:
         self._participants.membership_changed()
         return yes(participant=record.id)
 
-    def release(self, command: ReleaseCommand) -> Result:
+    def rebalance(self, command: RebalanceCommand) -> Result:
+        """Apply each release that is still valid. The result names its member, or has "" for one that is not."""
+        results = [self.release(note, command.topology) for note in command.releases]
+        return yes(participants=[result.get("participant", "") for result in results])
+
+    def release(self, command: ReleaseCommand | ReleaseNote, topology: int) -> Result:
         """Mark shards of a member as stopped."""
         state = self._state
         record = self._member(command.session, state.incarnation)
         if isinstance(record, dict):
             return record
-        if command.topology != state.topology.version or record.hands_over or record.releasing:
+        if topology != state.topology.version or record.hands_over or record.releasing:
             return no("topology-changed", f"{record.id} has a different topology now, or a change is pending")
         # Some shards must stay: `kept_with` infers from them that the member has kept other senders' messages.
         if command.shards - record.shards or not record.shards - command.shards:

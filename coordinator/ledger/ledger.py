@@ -99,6 +99,7 @@ from coordinator.ledger.commands import (
     MarkLostCommand,
     PinCommand,
     ReadmitCommand,
+    RebalanceCommand,
     RegisterCommand,
     ReleaseCommand,
     ReportsCommand,
@@ -358,7 +359,9 @@ class Ledger:
             case SuspendCommand():
                 return self.handovers.suspend(command)
             case ReleaseCommand():
-                return self.handovers.release(command)
+                return self.handovers.release(command, command.topology)
+            case RebalanceCommand():
+                return self.handovers.rebalance(command)
             case BeginCommand():
                 return self.epochs.refuse_while_open() or self.handovers.begin(command)
             case ResumeCommand():

@@ -181,7 +181,7 @@ class Participants:
         if not self.topology_is_stale:
             return no("topology-unchanged", f"topology {state.topology.version} already has all expected members")
         self._join_without_a_rollback()
-        assign_new(state)
+        assign_new(state, even=bool(command.even))
         self._forget_derived()
         members = self.wanted_members()
         leavers = [record for record in self.all() if record.state == LEAVING]

@@ -155,7 +155,7 @@ class Rollbacks:
     def _place(self, command: RollbackCommand) -> Sequence[Member]:
         self._participants.adoptions.apply(command.renames)
         self._handovers.roll_back(command)
-        reassign(self._state)
+        reassign(self._state, even=bool(command.even))
         self._reseed_freed_names(command)
         self._reseed_ended_agents(command.epoch)
         return self._participants.all_become_members()

@@ -6,13 +6,14 @@ while the cluster runs.
 
 from __future__ import annotations
 
+from math import ceil
 from typing import TYPE_CHECKING
 
 import msgspec
 
 from coordinator.ledger.records import JOINING, LEFT, MEMBER
 from protocol.limits import SHARD_STAYS_MAX
-from protocol.shards import NO_SHARDS, Shards, Stay, fair_share
+from protocol.shards import NO_SHARDS, SHARDS, EvenShares, Shards, Stay
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -25,29 +26,30 @@ def placed_shards(state: LedgerState) -> Shards:
     return Shards.union(member.shards for member in state.topology.members) | state.suspended_shards()
 
 
-def share_of_shards(free: Shards, record: ParticipantRecord, hosts: Sequence[ParticipantRecord]) -> Shards:
-    """Return the free shards that `record` needs to reach its fair share among `hosts`."""
+def _rounded_up_share(free: Shards, record: ParticipantRecord, hosts: Sequence[ParticipantRecord]) -> Shards:
+    """The rule for commands without `even`, which stored journals contain. It can leave the last hosts with nothing."""
     return Shards.union(
-        free.first(kind, fair_share(sum(kind in host.hosts for host in hosts)) - record.shards.count(kind))
+        free.first(kind, ceil(SHARDS / sum(kind in host.hosts for host in hosts)) - record.shards.count(kind))
         for kind in free.kinds
         if kind in record.hosts
     )
 
 
-def assign_new(state: LedgerState) -> None:
+def assign_new(state: LedgerState, *, even: bool) -> None:
     """Give the shards that nobody has to the members of the next topology. These shards hold no agents."""
     hosts = [
         record for _, record in sorted(state.participants.items()) if record.hosts and record.state in (JOINING, MEMBER)
     ]
     known = Shards.all_of(state.sharded)
-    state.renewed |= known & _assign(state, hosts)
+    state.renewed |= known & _assign(state, hosts, even=even)
 
 
-def reassign(state: LedgerState) -> None:
+def reassign(state: LedgerState, *, even: bool) -> None:
     """Place all shards for a rollback. A live host keeps its own.
 
     Args:
         state: Has the topology from before the rollback, but the agents and suspended parts from after it.
+        even: See `TopologyCommand.even`.
     """
     if not state.has_shards:
         return
@@ -57,7 +59,8 @@ def reassign(state: LedgerState) -> None:
         kept = before.get(record.id, NO_SHARDS) & Shards.all_of(record.hosts if record.live else ())
         record.shards = kept.naming(named) if kept else kept
         record.cancel_release()
-    _assign(state, [record for _, record in sorted(state.participants.items()) if record.hosts and record.live])
+    hosts = [record for _, record in sorted(state.participants.items()) if record.hosts and record.live]
+    _assign(state, hosts, even=even)
     # Record former hosts even if the ending incarnation never ran: they may have had the shards in an earlier one.
     for name, shards in before.items():
         current = state.participants[name].shards if name in state.participants else NO_SHARDS
@@ -80,15 +83,16 @@ def record_former_host(state: LedgerState, host: str, shards: Shards, epoch: int
     state.shard_stays = tuple(stays)
 
 
-def _assign(state: LedgerState, hosts: Sequence[ParticipantRecord]) -> Shards:
+def _assign(state: LedgerState, hosts: Sequence[ParticipantRecord], *, even: bool) -> Shards:
     """Spread the shards that neither these hosts nor suspended parts have, and return them."""
     wanted = Shards.all_of(kind for record in hosts for kind in record.hosts)
     free = wanted - Shards.union(record.shards for record in hosts) - state.suspended_shards()
     if free:
         state.sharded = tuple(sorted({*state.sharded, *free.kinds}))
         remaining = free.naming(_named(state))
+        shares = EvenShares(hosts)
         for record in hosts:
-            share = share_of_shards(remaining, record, hosts)
+            share = shares.top_up(record, remaining) if even else _rounded_up_share(remaining, record, hosts)
             record.shards |= share
             remaining -= share
     return free

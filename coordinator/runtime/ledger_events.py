@@ -48,6 +48,7 @@ from coordinator.ledger.commands import (
     GrantCommand,
     LetGoCommand,
     ReadmitCommand,
+    RebalanceCommand,
     ReleaseCommand,
     ResumeCommand,
     RetainCommand,
@@ -159,6 +160,10 @@ class LedgerEvents:
                 yield "participant-forgotten", {"participant": command.participant}
             case ResumeCommand():
                 yield "agents-resumed", {key: result[key] for key in ("participant", "agents", "former")}
+            case RebalanceCommand():
+                for name, release in zip(result["participants"], command.releases, strict=True):
+                    if name:
+                        yield "shards-released", {"participant": name, "shards": release.shards.counts()}
             case ReleaseCommand():
                 yield "shards-released", {"participant": result.get("participant"), "shards": command.shards.counts()}
             case LeaveCommand() | SuspendCommand():

@@ -18,7 +18,7 @@ from participant.machine.positions import ChannelPositions
 from protocol.channels.items import encode_marker_item
 from protocol.control.messages import EpochFailed, EpochProgress, LocalReport
 from protocol.ids import Epoch
-from protocol.limits import EPOCH_DEADLINE_NS
+from protocol.limits import EPOCH_DEADLINE_NS, OPEN_CHANNELS_LISTED
 from protocol.snapshot.chandy_lamport import (
     ChannelClosed,
     ChannelOpened,
@@ -280,9 +280,15 @@ class Cuts:
     def _progress(self, epoch: Epoch, marked: tuple[str, ...] | None = None) -> EpochProgress:
         waiting = tuple([channel.source for channel in self._snapshot.open_channels(epoch)])
         phase = self._epochs.phase(epoch)
-        return EpochProgress(
+        progress = EpochProgress(
             session=self._streams.session, epoch=epoch, phase=phase, open_channels=waiting, marked=marked
         )
+        topology = self._streams.topology
+        if topology is None or len(waiting) <= max(OPEN_CHANNELS_LISTED, len(topology.members) // 2):
+            return progress
+        # At a cut nearly all channels are open. Listing them would make an epoch's control traffic quadratic.
+        others = set[str](topology.participants()).difference(waiting)
+        return replace(progress, open_channels=(), open_except=tuple(sorted(others)))
 
     # --- the snapshot machine -----------------------------------------------------------------------------------------
 

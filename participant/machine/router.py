@@ -124,10 +124,13 @@ class Router:
                 departing = member.releasing if member.drained else NO_SHARDS
                 self.shards = member.shards
                 self.closed = departing
-            moving.append(departing)
-            routable = member.shards - departing
+            if departing.masks:
+                moving.append(departing)
+            if route is _NOWHERE:
+                continue
+            routable = member.shards - departing if departing else member.shards
             for kind in routable.kinds:
-                table = by_shard.setdefault(kind, [_NOWHERE] * SHARDS)
+                table = by_shard.get(kind) or by_shard.setdefault(kind, [_NOWHERE] * SHARDS)
                 for number in routable.numbers(kind):
                     table[number] = route
         named = frozenset(agent for member in topology.members for agent in member.shards.named)

@@ -28,7 +28,7 @@ from protocol.restore.renames import renamed_envelope, renamed_ids
 from protocol.shards import NO_SHARDS, Shards
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
+    from collections.abc import Collection, Iterable, Mapping
 
     from participant.machine.events import Delivery
     from protocol.epochs.manifest import AgentSnapshot, IncomingCut, Manifest
@@ -92,12 +92,12 @@ def plan(
         renames: Agent's name in the epoch -> its new name. The plan uses the names of the epoch.
     """
     placed: dict[str, str] = {}
-    names: list[str] = []
+    names: set[str] = set()
     mine: tuple[str, ...] = ()
     own = NO_SHARDS
     hosting = set()
     for member in members:
-        names.append(member.id)
+        names.add(member.id)
         placed.update(dict.fromkeys(member.agents, member.id))
         if member.agents or member.hosts:
             hosting.add(member.id)
@@ -110,6 +110,8 @@ def plan(
     inherits = []
     in_epoch: set[str] = set()
     for old in manifest.members:
+        if not old.agents and old.participant != me and old.participant in names:
+            continue  # it is its own heir
         in_epoch.update(renames.get(agent, agent) for agent in old.agents)
         here = tuple(agent for agent in sorted(old.agents) if placed.get(renames.get(agent, agent)) == me)
         if here:
@@ -120,17 +122,16 @@ def plan(
         candidates = hosting if prefer_hosts else names
         if heir_of(old.participant, renamed_ids(old.agents, renames), candidates, placed) == me:
             inherits.append(old.participant)
-    shards = {old.participant: old.shards & own for old in manifest.members if old.shards and old.shards & own}
+    shards = {old.participant: old.shards & own for old in manifest.members if old.shards and own.overlaps(old.shards)}
     fresh = tuple(agent for agent in sorted(mine) if agent not in in_epoch)
     return Plan(agents, fresh, tuple(inherits), shards, own - Shards.union(shards.values()))
 
 
-def heir_of(participant: str, agents: Iterable[str], members: Iterable[str], placed: Mapping[str, str]) -> str:
+def heir_of(participant: str, agents: Iterable[str], members: Collection[str], placed: Mapping[str, str]) -> str:
     """Return the member that forwards an old participant's messages when their sender is unknown."""
-    names = sorted(members)
-    if participant in names:
+    if participant in members:
         return participant
-    return next((placed[agent] for agent in agents if agent in placed), names[0])
+    return next((placed[agent] for agent in agents if agent in placed), min(members))
 
 
 def messages_to_forward(held: Iterable[Delivery], me: str, senders: Mapping[str, str], *, heir: bool) -> list[Delivery]:

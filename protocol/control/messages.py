@@ -178,6 +178,8 @@ class EpochProgress(Control, frozen=True, kw_only=True, tag="epoch-progress"):
     """Sources of the channels whose marker has not come."""
     marked: tuple[str, ...] | None = None
     """In an epoch's first report: the targets that got a marker at the cut (the rest were idle). None means all."""
+    open_except: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
+    """Replaces a long `open_channels`: the channels from all members but these are open."""
 
 
 class LocalReport(Control, frozen=True, kw_only=True, tag="local-report"):
@@ -554,8 +556,16 @@ class RegisterRefused(Control, frozen=True, kw_only=True, tag="register-refused"
     """``http://host:port`` of the leader, with ``not-leader``."""
 
 
+class MemberDelta(msgspec.Struct, frozen=True, array_like=True):
+    """Marks a command whose `members` are only the new and changed ones (`protocol.control.member_deltas`)."""
+
+    base: int
+    """The topology version of the previous member list on this connection."""
+    removed: tuple[str, ...]
+
+
 class TopologyChanged(Control, frozen=True, kw_only=True, tag="topology-changed"):
-    """The whole topology, between epochs; answered by `TopologyAccepted`."""
+    """A new topology, between epochs; answered by `TopologyAccepted`."""
 
     term: int
     session: int
@@ -571,6 +581,8 @@ class TopologyChanged(Control, frozen=True, kw_only=True, tag="topology-changed"
     """Shards whose agents were once abandoned. A new agent there may reuse an earlier agent's name."""
     state_versions: dict[str, int] = {}
     """Kind -> the highest state version among the members that stay, if it is above 1."""
+    delta: MemberDelta | msgspec.UnsetType = msgspec.UNSET
+    """Set only on the wire."""
 
 
 class Restore(Control, frozen=True, kw_only=True, tag="restore"):
@@ -610,6 +622,8 @@ class Restore(Control, frozen=True, kw_only=True, tag="restore"):
     """Former hosts on which shards have run since the epoch."""
     note: bool | msgspec.UnsetType = msgspec.UNSET
     """Persist this command next to the log before answering it (see `NewMember`)."""
+    delta: MemberDelta | msgspec.UnsetType = msgspec.UNSET
+    """Set only on the wire."""
 
 
 class Resume(Control, frozen=True, kw_only=True, tag="resume"):

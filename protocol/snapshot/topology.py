@@ -14,13 +14,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass, field
-from operator import countOf
+from operator import attrgetter, countOf
 from typing import TYPE_CHECKING, Any, Literal, TypeAlias
 
 from protocol.errors import ConfigError, IllegalName
 from protocol.ids import AgentId, ChannelId, ParticipantId, TopologyVersion
 from protocol.members import Member
-from protocol.shards import NO_SHARDS
 
 if TYPE_CHECKING:
     from networkx import DiGraph
@@ -50,8 +49,8 @@ class Topology:
     version: TopologyVersion
     members: tuple[Member, ...]
     _by_id: dict[ParticipantId, Member] = field(init=False, repr=False, compare=False)
-    _targets: dict[ParticipantId, frozenset[str] | None] = field(init=False, repr=False, compare=False)
-    """Targets that are members; None: all the others."""
+    _targets: dict[ParticipantId, tuple[str, ...] | None] = field(init=False, repr=False, compare=False)
+    """Declared targets, which need not be members; None: all the others."""
     _hosts: dict[AgentId, ParticipantId] = field(init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
@@ -62,25 +61,23 @@ class Topology:
         """
         by_id: dict[ParticipantId, Member] = {}
         hosts: dict[AgentId, ParticipantId] = {}
-        shards = NO_SHARDS
-        for member in sorted(self.members, key=_member_id):
+        taken: dict[str, int] = {}  # plain bit masks, because every member runs this loop for every topology
+        for member in sorted(self.members, key=attrgetter("id")):
             participant = ParticipantId(member.id)
             if participant in by_id:
                 raise ConfigError("topology", f"two members are called {member.id!a}")
             check_targets(member.id, member.targets)
             by_id[participant] = member
-            if member.shards:
-                if twice := member.shards & shards:
-                    raise ConfigError("topology", f"{twice} are hosted by {participant} and by another member")
-                shards |= member.shards
+            for kind, mask in member.shards.bits.items():
+                others = taken.get(kind, 0)
+                if mask & others:
+                    raise ConfigError("topology", f"shards of {kind} are hosted by {participant} and by another member")
+                taken[kind] = others | mask
             for agent in member.agents:
                 host = hosts.setdefault(AgentId(agent), participant)
                 if host != participant:
                     raise ConfigError("topology", f"agent {agent!a} is hosted by {host} and by {participant}")
-        targets = {
-            participant: None if member.targets is None else frozenset(t for t in member.targets if t in by_id)
-            for participant, member in by_id.items()
-        }
+        targets = {participant: member.targets for participant, member in by_id.items()}
         # A frozen dataclass is set up once, here; nothing writes to it later.
         object.__setattr__(self, "_by_id", by_id)
         object.__setattr__(self, "_targets", targets)
@@ -113,7 +110,7 @@ class Topology:
         targets = self._targets[participant]
         if targets is None:
             return self._others(participant)
-        return tuple(map(ParticipantId, sorted(targets)))
+        return tuple(sorted(self._by_id.keys() & targets))
 
     def sources_of(self, participant: ParticipantId) -> tuple[ParticipantId, ...]:
         """Members that have a channel to a member, sorted; none for a non-member."""
@@ -210,7 +207,3 @@ class Topology:
     def _is_full(self) -> bool:
         """Whether every member sends to every other. It is known without a look at each channel."""
         return countOf(self._targets.values(), None) == len(self._targets)
-
-
-def _member_id(member: Member) -> str:
-    return member.id

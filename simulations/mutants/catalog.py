@@ -1380,6 +1380,7 @@ MUTANTS: Final[dict[str, Mutant]] = {
     "shard-never-released": Mutant(
         what="a host that joins gets no shards", patch=at_shards.never_released, **_SHARDS, world=_SLOW
     ),
+    "uneven-shares": Mutant(what="the last host gets too few shards", patch=at_shards.uneven, **_SHARDS, world=_SLOW),
     "older-copy-unnoticed": Mutant(
         what="an outdated copy of a participant's disk is accepted as current",
         patch=at_outside.older_copy_unnoticed,

@@ -334,6 +334,7 @@ EXPECTED_INVARIANTS: Final = {
     "shard-sent-by-both": "I1 I50 I6",
     "shard-unlogged": "I17 I31",
     "shard-never-released": "I50",
+    "uneven-shares": "I50",
     "older-copy-unnoticed": "I29",
     "begins-without-doubt": "I29",
     "begins-without-undone": "I29",

@@ -22,6 +22,7 @@ from blake3 import blake3
 
 from coordinator.certificates import make_certificates
 from protocol.channels.fifo import digest_text
+from protocol.control.member_deltas import DeltaDecoder
 from protocol.control.messages import (
     AbortEpoch,
     Consult,
@@ -392,10 +393,11 @@ class Scripted:
                 )
             )
             beat = asyncio.create_task(self._beat())
+            deltas = DeltaDecoder()
             try:
                 async for received in socket:
                     if received.type is aiohttp.WSMsgType.BINARY:
-                        message = decode_from_coordinator(received.data)
+                        message = deltas.expand(decode_from_coordinator(received.data))
                         if isinstance(message, Consult) and isinstance(message.what, SaveOutsideEdits):
                             body = b'{"failures":[]}'
                             await self.send(Consulted(session=message.session, request=message.request, body=body))

@@ -29,7 +29,7 @@ from protocol.errors import Refused
 from protocol.ids import ClusterIdentity
 from protocol.limits import CONCURRENT_EPOCHS_MAX
 from protocol.offline.reader import EpochReader
-from protocol.shards import fair_share
+from protocol.shards import is_balanced
 from protocol.storage import mint_identity
 
 if TYPE_CHECKING:
@@ -150,16 +150,11 @@ class InMemoryCoordinator(EmbeddedCoordinator):
         """Wait until no member has more than its fair share of shards, and none are on their way."""
 
         def balanced() -> bool:
-            members = self.ledger.state.topology.members
-            hosted = [kind for member in members for kind in member.hosts]
-            return not self.ledger.state.suspended_shards() and all(
-                member.shards.count(kind) <= fair_share(hosted.count(kind))
-                for member in members
-                for kind in member.hosts
-            )
+            state = self.ledger.state
+            return not state.suspended_shards() and is_balanced(state.topology.members)
 
         await self._wait(
-            lambda: balanced() and not self.leader.waits_for(self.clock.now()) and not self.ledger.epochs.open()
+            lambda: not self.ledger.epochs.open() and not self.leader.waits_for(self.clock.now()) and balanced()
         )
 
     # --- epochs -------------------------------------------------------------------------------------------------------

@@ -287,7 +287,7 @@ class ParticipantHub:
                     older.close(CLOSE_REPLACED, "the session continues on a newer connection")
                 link.session = session
                 self._by_session[session] = link
-                link.put(self._encoder.encode(message))
+                link.put(self._encoder.encode(connection, message))
                 if self._coordinators.urls:
                     link.put(encode_control(self._coordinators))
             case RegisterRefused(code=code):
@@ -296,10 +296,10 @@ class ParticipantHub:
                     refusals.warning(
                         "registration of %a: refused %s: %s", link.participant[:64], code, message.sentence
                     )
-                link.put(self._encoder.encode(message))
+                link.put(self._encoder.encode(connection, message))
                 link.close(CLOSE_NOT_LEADER if code == "not-leader" else CLOSE_REFUSED, code)
             case _:
-                link.put(self._encoder.encode(message))
+                link.put(self._encoder.encode(connection, message))
         return True
 
     def answer_task(self, connection: int, answer: TaskAnswered) -> None:
@@ -501,6 +501,7 @@ class ParticipantHub:
 
     def _forget(self, connection: Connection) -> None:
         del self._connections[connection.id]
+        self._encoder.forget(connection.id)
         if self._by_session.get(connection.session) is connection:
             del self._by_session[connection.session]
             self.asks.session_lost(connection.session)

@@ -50,6 +50,13 @@ def never_released(patcher: Patcher) -> None:
     patcher.method(ShardRelease, "entered", lambda _: lambda _self, _effect: None)
 
 
+def uneven(patcher: Patcher) -> None:
+    """Each host may keep two shards more than its share, which the last host then lacks."""
+    from protocol.shards import EvenShares
+
+    patcher.method(EvenShares, "share", lambda share: lambda self, host, kind: share(self, host, kind) + 2)
+
+
 def begins_without_doubt(patcher: Patcher) -> None:
     """An agent that is recreated with another effect ledger repeats its steps."""
     from participant.agents.persistence.shard_notes import ShardNotes

@@ -95,7 +95,7 @@ def _unsettled(cluster: SimulatedCluster) -> str:
     processes = cluster.lives.values()
     for cls in cluster.workload.hosted:
         counts = [process.ghost.shards.count(cls.kind) for process in processes]
-        if sum(counts) != SHARDS or max(counts) - min(counts) >= len(counts):
+        if sum(counts) != SHARDS or max(counts) - min(counts) > 1:
             return f"the hosts have {counts} shards of {cls.kind}"
     waiting = [
         " ".join((host.id, *(retry.reason for retry in host.retrying())))

@@ -17,7 +17,7 @@ NAMES: Final = (
     *("batch", "batch-chat"),
     *("capture-stall", "capture-memory", "incremental", "idle-epoch", "epoch-bulk"),
     "age",
-    *("kill-to-work", "recover-all", "recover-one"),
+    *("kill-to-work", "recover-all", "recover-one", "width"),
 )
 PEERS_OF: Final = {
     "call-http": ("Restate", "Temporal"),

@@ -156,8 +156,7 @@ def _measure(names: list[str], settings: Settings, to_write: list[str]) -> dict[
             rows = msgspec.json.decode(out.read_bytes(), type=list[Row])
             _print_rows(name, rows, took)
             if rows and name in to_write:
-                table.write(name, table.table(rows, document["machine"]))
-                click.echo(f"  Written into {table.PERFORMANCE}.")
+                _write(name, rows, document["machine"], settings)
             document["benchmarks"].append(
                 {
                     "name": name,
@@ -166,6 +165,19 @@ def _measure(names: list[str], settings: Settings, to_write: list[str]) -> dict[
                 }
             )
     return document
+
+
+def _write(name: str, rows: list[Row], machine: dict[str, Any], settings: Settings) -> None:
+    from simulations.processes.bench import table, width_report
+
+    if name != "width":
+        table.write(name, table.table(rows, machine))
+    elif settings.size == "full":
+        width_report.write(rows, machine)
+    else:
+        click.echo("  Not written: the page shows the sizes of --full.")
+        return
+    click.echo(f"  Written into {table.PERFORMANCE}.")
 
 
 def _run(command: list[str], variables: dict[str, str]) -> int:

@@ -345,9 +345,14 @@ async def test_an_interrupted_step_stays_in_doubt_at_a_host_with_another_effect_
     assert BANK.calls == {1: 1}
 
 
+class AllOrNothing(release.EvenShares):
+    def share(self, host, kind):
+        return SHARDS if super().share(host, kind) == SHARDS else 0
+
+
 async def test_a_joining_host_gets_a_busy_shard_between_two_steps(world, monkeypatch):
     # Idle shards go first, so all have to go for the busy one to be chosen.
-    monkeypatch.setattr(release, "fair_share", lambda hosts: SHARDS if hosts == 1 else 0)
+    monkeypatch.setattr(release, "EvenShares", AllOrNothing)
     monkeypatch.setattr(release.ShardRelease, "_bound", lambda self: only_ann_may_move(self._core.id))
     monkeypatch.setattr(release, "_ROUND_SECONDS", 0.01)
 

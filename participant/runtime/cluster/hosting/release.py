@@ -20,7 +20,7 @@ from participant.runtime.base.part import Part
 from participant.runtime.execution.steps.gate import Drain
 from protocol.errors import SnapshotError
 from protocol.limits import LEAVE_SECONDS
-from protocol.shards import NO_SHARDS, Shards, fair_share
+from protocol.shards import NO_SHARDS, EvenShares, Shards
 
 if TYPE_CHECKING:
     from participant.agents.hosting.host import AgentHost
@@ -148,8 +148,12 @@ class ShardRelease(Part):
         misplaced = among & Shards.around(host.id for host in self._core.roster.hosts if self._runs_elsewhere(host))
         if misplaced and mine - misplaced:  # the ledger lets no member release all of its shards
             return misplaced
-        hosted = [kind for member in machine.topology.members if not member.leaving for kind in member.hosts]
-        return Shards.union(among.first(kind, mine.count(kind) - fair_share(hosted.count(kind))) for kind in mine.kinds)
+        if all(count == 1 for count in mine.counts().values()):
+            return NO_SHARDS  # a last shard is never surplus
+        shares = EvenShares(member for member in machine.topology.members if not member.leaving)
+        return Shards.union(
+            among.first(kind, mine.count(kind) - shares.share(self._core.id, kind)) for kind in mine.kinds
+        )
 
     async def _run(self) -> None:
         try:

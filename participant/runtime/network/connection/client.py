@@ -28,6 +28,7 @@ from participant.runtime.base.backoff import Backoff
 from participant.runtime.base.tasks import TaskSet
 from participant.runtime.network.connection.silence import wait_for_pong_or_leader
 from participant.runtime.network.transports.websocket.framing import Closed
+from protocol.control.member_deltas import DeltaDecoder
 from protocol.control.messages import (
     Consulted,
     Coordinators,
@@ -417,6 +418,7 @@ class ControlClient:
         writer = self._tasks.spawn(self._write(socket), name="control write")
         beats = self._tasks.spawn(self._send_heartbeats(listener, answer.lease_ns), name="control heartbeat")
         try:
+            deltas = DeltaDecoder()
             message: FromCoordinator = answer
             while True:
                 if isinstance(message, Coordinators):
@@ -430,7 +432,7 @@ class ControlClient:
                     listener.control_received(message)
                 if isinstance(message, Fenced):
                     raise FencedError(f"session {message.session} has ended: {message.reason}")
-                message = await self._receive(socket)
+                message = deltas.expand(await self._receive(socket))
         finally:
             self._registered = False
             self.leader = ""

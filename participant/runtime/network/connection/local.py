@@ -6,6 +6,7 @@ import asyncio
 from functools import partial
 from typing import TYPE_CHECKING
 
+from protocol.control.member_deltas import DeltaDecoder
 from protocol.control.messages import Registered, RegisterRefused, decode_from_coordinator, encode_control
 from protocol.errors import Refused
 from protocol.limits import HEARTBEAT_NS
@@ -26,6 +27,7 @@ class LocalControl:
         self._coordinator = coordinator
         self._listener: ControlListener | None = None
         self._connection: LocalConnection | None = None
+        self._deltas = DeltaDecoder()
         self._number = 0
         """Connection counter, used to drop in-flight messages from earlier connections."""
         self._next_beat: asyncio.TimerHandle | None = None
@@ -75,7 +77,7 @@ class LocalControl:
     def _received(self, number: int, data: bytes) -> None:
         if self._listener is None or number != self._number:
             return
-        message = decode_from_coordinator(data)
+        message = self._deltas.expand(decode_from_coordinator(data))
         if isinstance(message, RegisterRefused):
             self._closed(number, Refused(message.code, message.sentence))
             return

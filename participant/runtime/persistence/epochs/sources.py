@@ -104,11 +104,17 @@ def _placement_for(me: str, stored: StoredEpoch, order: Restore) -> Manifest:
     members = {member.id: member for member in order.members}
     sought = set(members[me].agents if me in members else ())
     likely = {str(name): member.agents for name, member in members.items()}
-    concerned = [name for name, row in stored.rows.items() if name == me or name not in members or row.shards]
-    for row in stored.placements(concerned, likely):
-        sought.difference_update(renames.get(agent, agent) for agent in row.agents)
-    if sought:
-        stored.placements(stored.rows, likely)
+    departed = [name for name in stored.rows if name not in members]
+    # The manifest says where shards were. Named agents must be searched for, starting with the likeliest snapshots.
+    for names in (stored.rows.keys() & {me}, departed, list(stored.rows)):
+        for row in stored.placements(names, likely):
+            sought.difference_update(renames.get(agent, agent) for agent in row.agents)
+        if not sought:
+            break
+    # The first member, or the first that hosts anything, is the heir of those whose agents have no new host (`plan`).
+    hosting = (member.id for member in order.members if member.agents or member.hosts)
+    if me in {min(members, default=""), min(hosting, default="")}:
+        stored.placements(departed, likely)
     return msgspec.structs.replace(stored.outline, members=tuple(stored.rows.values()))
 
 

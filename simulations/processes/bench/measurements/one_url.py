@@ -25,7 +25,7 @@ from coordinator.runtime.database.worker import SILENCE_VARIABLE
 from participant import Client
 from protocol.postgres.cluster import DEFAULT_NAME
 from protocol.postgres.pool import Pool
-from protocol.shards import fair_share
+from protocol.shards import is_balanced
 from simulations.processes.bench.installed import server_of
 from simulations.processes.bench.measure import Row, Settings, interleave, row_alone, row_of
 from simulations.processes.bench.programs.counter import Add
@@ -150,8 +150,8 @@ class _Fleet:
 
     def _is_spread(self) -> bool:
         state = read_ledger(self._pool, DEFAULT_NAME).state
-        shares = [member.shards.count("counter") for member in state.topology.members]
-        return len(shares) == len(self._workers) and max(shares) <= fair_share(len(shares)) and not state.suspended
+        members = state.topology.members
+        return len(members) == len(self._workers) and is_balanced(members) and not state.suspended
 
     async def _call(self, seconds: float) -> None:
         """Call all agents concurrently for this long, each at least once."""

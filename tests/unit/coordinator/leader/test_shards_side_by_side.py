@@ -13,8 +13,8 @@ from protocol.limits import LEASE_NS
 from protocol.shards import SHARDS, Shards
 
 
-@pytest.mark.parametrize(("in_database", "at_once"), [(True, 3), (False, 1)])
-def test_the_first_member_loads_alone_and_no_shard_is_ordered_twice(in_database, at_once):
+@pytest.mark.parametrize("in_database", [True, False])
+def test_the_first_member_loads_alone_and_no_shard_is_ordered_twice(in_database):
     ledger = Ledger("shop")
     context, state = LeaderContext(ledger, client="c1.1", lease_ns=LEASE_NS, in_database=in_database), ledger.state
     for n in range(1, 5):
@@ -38,7 +38,7 @@ def test_the_first_member_loads_alone_and_no_shard_is_ordered_twice(in_database,
     state.suspended, state.participants["p1"].shards = (part.without((), first.shards),), first.shards
     handovers.ended(first.session)
     others = orders()
-    assert (len(others), orders()) == (at_once, [])
-    assert Shards.union(each.shards for each in (first, *others)).count("cart") == (1 + at_once) * SHARDS // 4
+    assert (len(others), orders()) == (3, [])
+    assert Shards.union(each.shards for each in (first, *others)).count("cart") == SHARDS
     handovers.ended(others[-1].session)
     assert [each.shards for each in orders()] == [others[-1].shards]

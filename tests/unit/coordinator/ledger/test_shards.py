@@ -2,8 +2,8 @@
 
 import pytest
 
-from coordinator.ledger import Ledger, MarkLostCommand, RegisterCommand, RollbackCommand
-from coordinator.ledger.commands import ReleaseCommand, encode_command
+from coordinator.ledger import Ledger, MarkLostCommand, RegisterCommand, RollbackCommand, TopologyCommand
+from coordinator.ledger.commands import EVEN_SHARES, RebalanceCommand, ReleaseCommand, ReleaseNote, encode_command
 from coordinator.ledger.shards import record_former_host
 from protocol.limits import SHARD_STAYS_MAX
 from protocol.shards import Shards
@@ -90,3 +90,29 @@ def test_old_stays_lose_their_hosts_name_and_keep_their_shards():
 def test_an_older_coordinator_stops_only_at_a_registration_with_hosts():
     assert "hosts" not in encode_command(RegisterCommand(participant="a", boot_id="a"), at=0)
     assert '"v":3' in encode_command(RegisterCommand(participant="a", boot_id="a", hosts=("c",)), at=0)
+
+
+@pytest.mark.parametrize("by_rollback", [False, True])
+@pytest.mark.parametrize(("fields", "shares"), [({}, [32] * 32 + [0]), ({"even": True}, [32] + [31] * 32)])
+def test_33_hosts_get_even_shares_but_stored_entries_keep_their_placement(fields, shares, by_rollback):
+    log = cluster("door", recovery="auto")
+    for number in range(33):
+        assert log.do(RegisterCommand, participant=f"h{number:02}", boot_id="b", hosts=("c",))["ok"]
+    state = log.ledger.state
+    if by_rollback:
+        log.do(RollbackCommand, incarnation=2, epoch=0, membership=state.membership, cause="", **fields)
+    else:
+        log.do(TopologyCommand, version=state.topology.version + 1, **fields)
+    assert list(counts(log).values()) == shares
+
+
+def test_an_older_build_stops_before_an_even_topology():
+    assert f'"v":{EVEN_SHARES},' in encode_command(TopologyCommand(version=1, even=True), at=0)
+
+
+def test_an_invalid_release_does_not_fail_the_others_of_its_entry():
+    log = hosts("a", "b")
+    notes = tuple(ReleaseNote(session=session, shards=SOME, shared_ledger=True) for session in (3, 99, 2))
+    result = log.do(RebalanceCommand, topology=log.ledger.state.topology.version, releases=notes)
+    assert result["participants"] == ["", "", "a"]
+    assert [record.id for record in log.ledger.participants.all() if record.releasing] == ["a"]

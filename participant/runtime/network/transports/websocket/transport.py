@@ -4,6 +4,11 @@ The participant whose id sorts first dials, so a pair never makes two connection
 after the handshake (`handshake.py`). A newer connection of the same peer replaces the older one: the peer has
 restarted, or its network came back before we noticed the loss.
 
+Peers connect on first use. Only the `NEIGHBOURS` on each side, in id order, connect at once, so that an unreachable
+address is noticed without traffic. The others are *unused*: they are reported as connected, and the first frame for one
+is dropped, reports it as disconnected and starts the dialing. The channel machine then resends, as after any outage.
+The end that does not dial asks for a *callback*, by completing a handshake and hanging up.
+
 Frames may get lost, since the channel machine sends items again. So nothing here waits: if the send buffer of a
 connection is full, frames are dropped and counted.
 
@@ -26,6 +31,7 @@ import contextlib
 import errno
 import logging
 import secrets
+from bisect import bisect_left
 from collections import deque
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import urlsplit
@@ -49,7 +55,7 @@ from participant.runtime.network.transports.websocket.framing import ABNORMAL, P
 from participant.runtime.network.transports.websocket.opening import NotUpgraded, accept, connect
 from protocol.errors import ConfigError, ForgedFrame, WireError
 from protocol.ids import ChannelId, ClusterName, ParticipantId
-from protocol.limits import HANDSHAKES_MAX, MIB, PARTICIPANTS_MAX, SEND_BUFFER_BYTES
+from protocol.limits import HANDSHAKES_MAX, MIB, NEIGHBOURS, PARTICIPANTS_MAX, PEER_SILENT_CHECKS, SEND_BUFFER_BYTES
 from protocol.settings import address_text
 from protocol.system.descriptors import keep_from_children
 from protocol.system.loopback import is_loopback
@@ -66,6 +72,8 @@ PATH: Final = "/cleancut/channel"
 HANDSHAKE_SECONDS: Final = 5.0
 PING_SECONDS: Final = 2.0
 """Time between two pings. A broken connection is noticed after about 1.5 times this."""
+_CALLBACK_SECONDS: Final = 0.25
+"""How long a peer gets to dial before it is asked to, or asked again."""
 _MESSAGE_BYTES_MAX: Final = 4 * MIB
 _FILES_KEPT: Final = 512
 """File descriptors reserved for logs, the store and user code. At most half of the limit is reserved."""
@@ -74,7 +82,18 @@ _FILES_KEPT: Final = 512
 class _Connection:
     """One connection after its handshake, with its outbox and the task that empties it."""
 
-    __slots__ = ("announced", "bytes_waiting", "drained", "outbox", "peer", "repeats", "socket", "stream", "wake")
+    __slots__ = (
+        "announced",
+        "bytes_waiting",
+        "drained",
+        "outbox",
+        "peer",
+        "repeats",
+        "silent_polls",
+        "socket",
+        "stream",
+        "wake",
+    )
 
     def __init__(self, peer: str, socket: WebSocket) -> None:
         assert socket.stream is not None, "the handshake has used it"
@@ -86,6 +105,7 @@ class _Connection:
         self.bytes_waiting = 0
         self.repeats = RetransmitThrottle()
         self.announced = False
+        self.silent_polls = 0
         self.wake = asyncio.Event()
         self.drained = asyncio.Event()
         self.drained.set()
@@ -158,7 +178,9 @@ class WebSocketTransport:
         self._coordinators = coordinators
         self._sink: FrameSink | None = None
         self._peers: dict[str, str] = {}
+        self._unused: set[str] = set()
         self._dialing: dict[str, asyncio.Task[Any]] = {}
+        """Peer -> the task that dials it, or that asks it for a callback."""
         self._connections: dict[str, _Connection] = {}
         self._problems: dict[str, str] = {}
         """Peer -> why it was not reached when it was last dialed."""
@@ -187,7 +209,7 @@ class WebSocketTransport:
         """
         self._sink = sink
         raise_limit(PARTICIPANTS_MAX + HANDSHAKES_MAX + _FILES_KEPT)
-        loop = asyncio.get_running_loop()
+        loop = self._loop = asyncio.get_running_loop()
         self._shortage = DescriptorShortage.of(loop)
         if self._beside is not None:
             self._advertised = self._beside._advertised  # noqa: SLF001 - same class
@@ -219,7 +241,7 @@ class WebSocketTransport:
             )
 
     def set_peers(self, peers: dict[str, str]) -> None:
-        """Connect to new peers that are ours to dial, and end connections to those that have left."""
+        """Connect to new neighbours, and end connections to peers that have left."""
         before = self._peers
         self._peers = dict(peers)
         for peer, task in list(self._dialing.items()):
@@ -230,12 +252,36 @@ class WebSocketTransport:
         for peer in list(self._connections):
             if peer not in peers or (peer in before and peers[peer] != before[peer]):
                 self._drop(self._connections[peer], "not a peer at this address any more")
-        for peer, address in peers.items():
-            if address and self._me < peer and peer not in self._dialing:
-                self._dialing[peer] = self._tasks.spawn(self._dial(peer, address), name=f"dial {peer}")
+        for peer in sorted(self._unused.difference(peers)):
+            self._unused.remove(peer)
+            self._report_unconnected(peer)
+        names = sorted(peers)
+        position = bisect_left(names, self._me)
+        neighbours = names[max(0, position - NEIGHBOURS) : position + NEIGHBOURS]
+        for peer in peers:
             if peer in self._connections:
                 # The peer may have connected before our topology had it.
                 self._announce(self._connections[peer])
+            elif peer in neighbours or (peer in before and peer not in self._unused):
+                self._connect(peer, delay=_CALLBACK_SECONDS)
+            elif peer not in before and self._sink is not None:
+                self._unused.add(peer)
+                self._sink.peer_connected(peer)
+
+    def _connect(self, peer: str, *, delay: float = 0.0) -> None:
+        """Keep a peer connected from now on. If it is the one to dial, ask it to after `delay` seconds."""
+        address = self._peers.get(peer)
+        if peer in self._unused:
+            self._unused.remove(peer)
+            # Deferred, because the caller may be in the middle of sending the machine's frames.
+            self._loop.call_soon(self._report_unconnected, peer)
+        if address and peer not in self._dialing and self._sink is not None:
+            work = self._dial(peer, address) if self._me < peer else self._request_callback(peer, address, delay)
+            self._dialing[peer] = self._tasks.spawn(work, name=f"dial {peer}")
+
+    def _report_unconnected(self, peer: str) -> None:
+        if self._sink is not None and peer not in self._connections and peer not in self._unused:
+            self._sink.peer_disconnected(peer, "none was needed so far")
 
     def send(self, peer: str, frame: bytes) -> bool:
         """Send a frame. Returns False if there is no connection, its buffer is full, or a copy is on its way."""
@@ -246,6 +292,8 @@ class WebSocketTransport:
             or (len(frame) > LARGE_BYTES and not connection.repeats.admit(frame))
         ):
             self._counts["frames_dropped"] += 1
+            if peer in self._unused:
+                self._connect(peer)
             return False
         try:
             if (
@@ -288,12 +336,18 @@ class WebSocketTransport:
         """See `peer_watch.Watched`. The dialer's pings and their answers keep an idle connection from being silent."""
         silent = {}
         for peer in self._peers:
+            if peer in self._unused:
+                continue
             if (connection := self._connections.get(peer)) is None:
-                silent[peer] = self._problems.get(peer, "no answer") if peer in self._dialing else "it does not connect"
+                silent[peer] = self._problems.get(peer, "no answer") if self._me < peer else "it does not connect"
             elif connection.socket.heard:
                 connection.socket.heard = False
+                connection.silent_polls = 0
             else:
                 silent[peer] = "their connection is silent"
+                connection.silent_polls += 1
+                if peer not in self._dialing and self._lacks_connection(peer):
+                    self._loop.call_soon(self._connect, peer)
         return silent
 
     def statistics(self) -> dict[str, int]:
@@ -345,7 +399,9 @@ class WebSocketTransport:
             identified = await self._identify(socket) if await self._opens(socket) else None
             if identified is not None:
                 target, peer = identified
-                if target._sink is not None:  # noqa: SLF001 - the same class
+                if target._me < peer:  # noqa: SLF001 - the same class
+                    target._connect(peer)  # noqa: SLF001 - the same class
+                elif target._sink is not None:  # noqa: SLF001 - the same class
                     await target._carry(_Connection(peer, socket))  # noqa: SLF001 - the same class
             await socket.close()
         finally:
@@ -395,6 +451,22 @@ class WebSocketTransport:
         socket.parser.bytes_max = _MESSAGE_BYTES_MAX
         await socket.send_bytes(handshake.WELCOME)
         return source
+
+    async def _request_callback(self, peer: str, address: str, delay: float) -> None:
+        """Ask until the peer has dialed. It ignores the request while its topology lacks this participant."""
+        backoff = Backoff(first=_CALLBACK_SECONDS, most=2.0, later=5.0)
+        await asyncio.sleep(delay)
+        while self._lacks_connection(peer):
+            with contextlib.suppress(WireError, OSError, ValueError):  # `PeerWatch` reports a lasting failure
+                async with asyncio.timeout(HANDSHAKE_SECONDS):
+                    (await self._introduce(peer, address)).abort()
+            await asyncio.sleep(backoff.next())
+        del self._dialing[peer]
+
+    def _lacks_connection(self, peer: str) -> bool:
+        """A silent connection does not count: it may be from a process whose successor has no reason to dial."""
+        connection = self._connections.get(peer)
+        return connection is None or connection.silent_polls >= PEER_SILENT_CHECKS
 
     # --- the dialing side
 
@@ -469,6 +541,7 @@ class WebSocketTransport:
         if older is not None:
             self._drop(older, "replaced by a newer connection")
         self._connections[peer] = connection
+        self._unused.discard(peer)
         self._counts["connections"] += 1
         writer = self._tasks.spawn(self._write(connection), name=f"write to {peer}")
         if peer in self._peers:
@@ -515,6 +588,7 @@ class WebSocketTransport:
             connection.drained.set()
             if self._sink is not None and connection.announced:
                 self._sink.peer_disconnected(connection.peer, reason)
+            self._connect(connection.peer, delay=_CALLBACK_SECONDS)
 
     def _task_failed(self, error: BaseException) -> None:
         log.error("a transport task failed", exc_info=error)
