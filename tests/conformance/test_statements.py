@@ -324,7 +324,7 @@ def gone_hosts(rig):
     rig.folder("back")
     waiting.take_over(WriterId(1, 2))
     for horizon, kept in ((5, {"gone", "back", "taken"}), (6, {"back", "taken"})):
-        waiting.delete_gone_logs(horizon, Ancestry(incarnation=1))
+        waiting.delete_obsolete_logs(horizon, Ancestry(incarnation=1))
         logs = {name: rig.tables.logs[f"shop/{name}"] for name in folders}
         assert {name for name, log in logs.items() if log.head and log.records and "base" in log.files} == kept
         rig.beside.compare(rig.tables)

@@ -103,7 +103,7 @@ class Retention(Part):
             if self._steps is not None:
                 self._steps.expire(horizon, keys=self._expire_keys)
             if self._shared_log is not None and (self._deleting is None or self._deleting.done()):
-                deleting = _delete_gone_logs(self._shared_log, horizon, ancestry)
+                deleting = _delete_obsolete_logs(self._shared_log, horizon, ancestry)
                 self._deleting = self._core.tasks.spawn(deleting, name="delete the logs of hosts that have gone")
 
     async def left(self) -> None:
@@ -117,8 +117,8 @@ class Retention(Part):
                 log.warning("%s has left, and its rows will stay in the database: %s", self._core.id, error)
 
 
-async def _delete_gone_logs(folder: DatabaseFolder, horizon: int, ancestry: Ancestry) -> None:
+async def _delete_obsolete_logs(folder: DatabaseFolder, horizon: int, ancestry: Ancestry) -> None:
     try:
-        await asyncio.to_thread(folder.delete_gone_logs, horizon, ancestry)
+        await asyncio.to_thread(folder.delete_obsolete_logs, horizon, ancestry)
     except StoreError as error:
         log.warning("could not delete the log rows of departed hosts; retrying when more epochs expire: %s", error)

@@ -982,6 +982,7 @@ class Run:
         self.persist_soon(durable=any(event.error or event.of[0] in {LIMIT, CALL, CANCEL} for event in events))
 
     def persist_soon(self, *, durable: bool) -> None:
+        """Schedule a write of the replay history, without waiting for it."""
         if self._ledger is not None and self.sequencer.history is not None:
             self._ledger.keep_soon(self._context, self.sequencer.history, durable=durable)
 
