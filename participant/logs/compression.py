@@ -23,13 +23,13 @@ if TYPE_CHECKING:
     from participant.logs.parts import RecordRun
 
 _PREFIX: Final = b"\xc1"
-_RECORD_BYTES_MIN: Final = 2 * KIB
+RECORD_BYTES_MIN: Final = 2 * KIB
 """Records with a smaller mean size stay plain, so that ordinary messages pay nothing for compression."""
 
 
 def compressed(data: bytes, records: int = 1) -> bytes:
     """Return the stored form of consecutive msgpack records."""
-    if len(data) < records * _RECORD_BYTES_MIN:
+    if len(data) < records * RECORD_BYTES_MIN:
         return data
     frame = zstd.compress(data, level=1)
     return _PREFIX + frame if len(frame) < len(data) else data

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 
-from participant.logs.compression import decompressed, stored_run
+from participant.logs.compression import RECORD_BYTES_MIN, decompressed, stored_run
 from participant.logs.parts import PartName, RecordRun
 from participant.logs.segment import (
     Batch,
@@ -80,7 +80,7 @@ def encode_runs(runs: Mapping[PartName, RecordRun]) -> list[bytes]:
     """The items of a batch."""
     items = [*_NO_RUNS]
     for part, run in runs.items():
-        data = stored_run(part, run)
+        data = run.data if len(run.data) < RECORD_BYTES_MIN else stored_run(part, run)  # saves a step two calls
         items[part] = _encode((run.first, run.records_count, _checksum(run.first, run.records_count, data), data))
     return items
 
