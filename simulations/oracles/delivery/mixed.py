@@ -11,9 +11,6 @@ Users submit jobs to desk agents, whose handlers pay through a bank and refund a
 * I45: the reply that a user received is the one that the desk stores.
 
 Violations of one kind start with the same words, which the shrinker uses to tell them apart.
-
-The I47 check is stricter than `docs/reference/long-turns.md`, which lets a turn start at its agent's new host before
-the cancellation arrives there. If a seed fails for that reason, save its run and exempt exactly that case.
 """
 
 from __future__ import annotations
@@ -137,6 +134,13 @@ class MixedOracle(ReplayOracle):
         super().effect(what, token)
 
     # --- users --------------------------------------------------------------------------------------------------------
+
+    def cancellation_may_be_late(self, process: ParticipantProcess, job: str) -> bool:
+        """Whether the job's agent is not at the process that acknowledged the cancellation.
+
+        The request then follows the agent, whose next host may start the turn first (`docs/reference/long-turns.md`).
+        """
+        return not process.machine.router.is_here(self.cancels.jobs[job].agent)
 
     def question_listed(self, text: str, token: str) -> None:
         """Check that a listed question has kept its id."""

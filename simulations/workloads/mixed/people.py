@@ -66,7 +66,7 @@ class Users:
             self.asking.add(life)
             with suppress(SnapshotError):  # the participant leaves or ends
                 if cancels and waiting_jobs:
-                    await self._cancel(driver, desk, random.pick([waiting_jobs[0], *waiting_jobs]))
+                    await self._cancel(life, driver, desk, random.pick([waiting_jobs[0], *waiting_jobs]))
                 elif len(waiting) < _WAITING_MAX:
                     await self._submit(life, driver, desk)
             self.asking.discard(life)
@@ -90,12 +90,12 @@ class Users:
             if outcome.answer is not None:
                 self._oracle.replied(life, job, outcome.answer.value)
 
-    async def _cancel(self, driver: Driver, desk: str, job: str) -> None:
+    async def _cancel(self, life: ParticipantProcess, driver: Driver, desk: str, job: str) -> None:
         cancels = self._oracle.cancels
         # Mark the job before the request: the cancellation may take effect even if its response is lost.
         cancels.jobs[job].targeted = True
         cancels.note("Cancels", job)
-        if await driver.input.cancel(desk, job):
+        if await driver.input.cancel(desk, job) and not self._oracle.cancellation_may_be_late(life, job):
             cancels.hit(job)
 
     # --- readers ------------------------------------------------------------------------------------------------------
