@@ -95,7 +95,9 @@ def participant_for(app: object, folder: str, http: str) -> Participant:
     if not agents and not hosts:
         raise ConfigError("MODULE:AGENTS", "it holds no agents: name a list of agents, or of their classes")
     # `database=""` ignores CLEANCUT_DATABASE, which may point at production.
-    participant = Participant(*agents, hosts=hosts, sinks=sinks, rules=rules, folder=folder, database="", http=http)
+    participant = Participant(
+        *agents, hosts=hosts, sinks=sinks, rules=rules, folder=folder, database="", http=http, strict_await=True
+    )
     program = participant._program  # noqa: SLF001 - internal API
     program.has_all_kinds = True
     program.on_error = _print_error

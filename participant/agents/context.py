@@ -152,6 +152,9 @@ class Caller(Protocol):
 class Steps(Protocol):
     """What a context needs of its participant to make steps and questions."""
 
+    strict_await: bool
+    """The participant's setting of this name."""
+
     @property
     def histories(self) -> object:
         """Stores replay histories in the effect ledger (`participant.runtime.execution.replay.run.HistoryLedger`)."""

@@ -135,6 +135,7 @@ class Cluster(UndoMethods):
             one.
         raise_errors: Raise a handler's error from the `call`, `idle` or `advance` that is waiting, or else at the end
             of the cluster. Its failure policy still applies. Without this, the error is only logged.
+            It also turns on the participants' ``strict_await``.
     """
 
     def __init__(
@@ -272,6 +273,7 @@ class Cluster(UndoMethods):
             hosts=self._hosted,
             idle_after=self._idle_after,
             max_steps=self._max_steps,
+            strict_await=self._raise_errors,
             sinks=self._sinks,
             hooks=self._hooks,
             rules=self._rules,

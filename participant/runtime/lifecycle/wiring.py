@@ -318,6 +318,7 @@ class Wiring(ABC):
                 input_durable=self.log.inputs.wait_durable if self.log is not None and waits else None,
                 before_open=self._check_folder,
                 max_steps=self.config.max_steps,
+                strict_await=self.config.strict_await,
             )
             self.steps.extras.follow(lambda: self.machine.topology is not None)
             self.gaps = GapWatch(

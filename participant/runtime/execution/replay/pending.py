@@ -4,10 +4,11 @@ The truth test itself cannot raise, because ``if pending: await pending`` is val
 the tested coroutine is awaited or closed, the turn fails if it tries to:
 
 * commit, or reject its message;
-* run a step, question or call that the testing task, or a child of it, created after the test;
-* run any step, question or call, if the tested coroutine is no longer referenced and so can never be awaited.
+* run any step, question or call, if the tested coroutine is no longer referenced and so can never be awaited;
+* with ``strict_await``, run one that the testing task, or a child of it, created after the test.
 
-The failure stands even if the handler catches the error.
+The last case is only a warning by default, because a valid program may await the tested coroutine later.
+A failure stands even if the handler catches the error.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from participant.agents.steps.rules import StepCall, TruthTest, TurnSteps
 from participant.effects.entries import plain_name
+from participant.state.warn_once import warn_once
 
 if TYPE_CHECKING:
     from collections.abc import Generator
@@ -99,24 +101,41 @@ class PendingResult(Coroutine[Any, Any, Any]):
         if calls.broken is None:  # otherwise the tests must stay, so that later operations are refused too
             calls.truth_tests = tuple(test for test in calls.truth_tests if test.coroutine is not self._coroutine)
         earlier = [test.coroutine for test in self._earlier_tests]
-        self._coroutine = _guarded(self._context.self_id, calls, self._coroutine, earlier)
+        self._coroutine = _guarded(self._context, calls, self._coroutine, earlier)
 
 
-async def _guarded(agent: str, calls: TurnSteps, coroutine: Coroutine[Any, Any, Any], earlier: list[Any]) -> object:
+async def _guarded(
+    context: Context, calls: TurnSteps, coroutine: Coroutine[Any, Any, Any], earlier: list[Any]
+) -> object:
     """Run an operation, unless it may depend on a truth test. `earlier` has the coroutines tested before it."""
+    suspects: list[TruthTest] = []
     try:
         for _ in range(_START_ITERATIONS):
             open_tests = (test for test in calls.truth_tests if test.is_open)
-            if not any(test.coroutine in earlier or test.proxy() is None for test in open_tests):
+            suspects = [test for test in open_tests if test.coroutine in earlier or test.proxy() is None]
+            if not suspects:
                 break
             await asyncio.sleep(0)
         else:
-            calls.fail_if_not_awaited(agent)
+            _fail_or_warn(context, calls, suspects)
         if calls.broken is not None:
             raise calls.broken
         return await coroutine
     finally:
         coroutine.close()
+
+
+def _fail_or_warn(context: Context, calls: TurnSteps, suspects: list[TruthTest]) -> None:
+    steps = context.host.steps
+    is_strict = steps is not None and steps.strict_await
+    if is_strict or any(test.proxy() is None for test in suspects):
+        calls.fail_if_not_awaited(context.self_id)
+        return
+    kind = context.self_id.partition("/")[0]
+    warn_once(
+        f"kind {kind}: {suspects[0].description} was used as a condition without `await`, and counted as true. "
+        "Await it first, or test `is not None`. Participant(strict_await=True) makes this an error"
+    )
 
 
 def _others_open(tests: tuple[TruthTest, ...], new: TruthTest) -> list[TruthTest]:

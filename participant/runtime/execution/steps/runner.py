@@ -127,6 +127,7 @@ class StepRunner(Part):
         input_durable: Callable[[], Awaitable[None]] | None = None,
         before_open: Callable[[], Awaitable[None]] | None = None,
         max_steps: int = STEPS_MAX,
+        strict_await: bool = False,
     ) -> None:
         self.backend = backend
         self._hosts = hosts
@@ -144,6 +145,7 @@ class StepRunner(Part):
         self._tokens = TokenLookup(self._ledger, hosts)
         self._running = RunningSteps(self._ledger, self, StepSlots(max_steps))
         self.stay = self._running.stay
+        self.strict_await = strict_await
         self.gate = StepGate(self._running, self, max_steps)
         self._caller = StepCaller(self._ledger, self._tokens, self.gate, self._running, hooks, lease)
         self.times = self._caller.times
