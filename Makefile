@@ -15,7 +15,7 @@ STAMP := $(VENV)/.cleancut-installed
 PYTEST_ARGS ?=
 WITH_UV ?=
 # PROGRAM:PACKAGE where their names differ.
-DEBIAN_PACKAGES := curl git nginx haproxy mosquitto redis-server strace faketime spin gcc chromium mariadbd:mariadb-server-core pg_createcluster:postgresql pgbouncer ip:iproute2 nft:nftables
+DEBIAN_PACKAGES := curl git nginx haproxy mosquitto redis-server strace faketime spin gcc chromium mariadbd:mariadb-server-core pg_createcluster:postgresql pgbouncer ip:iproute2 nft:nftables node:nodejs npm
 # Debian keeps daemons such as mosquitto off a normal user's PATH, but the tests start them.
 export PATH := $(PATH):/usr/local/sbin:/usr/sbin:/sbin
 # The tests start hundreds of processes. Without bytecode each one would compile the project again.
@@ -76,11 +76,11 @@ test: $(STAMP) ## quick tests: about 6.5 minutes including the first install (a 
 	$(PY) -m pytest -q -n 3 -o testpaths="$(QUICK)" $(PYTEST_ARGS)
 
 .PHONY: test-all
-test-all: $(STAMP) debian seaweedfs ## all tests, with clusters and real servers; as root it installs the servers
+test-all: $(STAMP) debian seaweedfs frontends ## all tests, with clusters and real servers; as root it installs the servers
 	$(PY) -m pytest -q -n 4 $(PYTEST_ARGS)
 
 .PHONY: test-long
-test-long: $(STAMP) debian seaweedfs ## all tests except the quick ones
+test-long: $(STAMP) debian seaweedfs frontends ## all tests except the quick ones
 	$(PY) -m pytest -q -n 4 $(addprefix --ignore=,$(QUICK)) $(PYTEST_ARGS)
 
 # Uses a separate environment with every dependency at its lower bound, and only the test tools it needs.
@@ -195,6 +195,14 @@ seaweedfs: $(STAMP) # The S3 server of the tests. Debian has none.
 	if command -v micromamba >/dev/null; then \
 	  echo "installing seaweedfs"; micromamba create -q -y -p "$(CURDIR)/$(VENV)/seaweedfs" -c conda-forge 'seaweedfs=4.18' >/dev/null; \
 	else echo "not installed: SeaweedFS. The tests of S3 are skipped; install micromamba, or put weed on the PATH" >&2; fi
+
+FRONTENDS := tests/frameworks/frontends
+.PHONY: frontends
+frontends: debian # The npm clients with which the chat endpoints are tested.
+	@if [ $(FRONTENDS)/node_modules/.package-lock.json -nt $(FRONTENDS)/package-lock.json ]; then exit 0; fi; \
+	if command -v npm >/dev/null; then \
+	  echo "installing the npm clients"; cd $(FRONTENDS) && npm ci --ignore-scripts --no-audit --no-fund --loglevel=error; \
+	else echo "not installed: npm. The tests of chat front ends are skipped" >&2; fi
 
 .PHONY: bench
 bench: $(STAMP) ## run laptop-sized benchmarks, with results as JSON and a table

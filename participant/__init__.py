@@ -52,6 +52,7 @@ if TYPE_CHECKING:
     from participant.runtime.api.calling.stream import Stream as Stream
     from participant.runtime.api.calling.task_handle import TaskHandle as TaskHandle
     from protocol.control.tasks import TaskStatus as TaskStatus
+    from protocol.following import TranscriptItem as TranscriptItem, TranscriptUpdate as TranscriptUpdate
     from participant.config import ParticipantConfig as ParticipantConfig
     from participant.effects.backend import EffectBackend as EffectBackend
     from participant.effects.entries import State as State
@@ -175,6 +176,7 @@ else:
             "participant.runtime.api.calling.stream": ("Stream",),
             "participant.runtime.api.calling.task_handle": ("TaskHandle",),
             "protocol.control.tasks": ("TaskStatus",),
+            "protocol.following": ("TranscriptItem", "TranscriptUpdate"),
             "participant.runtime.participant": ("Participant",),
             "participant.runtime.execution.steps.settlement": ("AnswerResult", "Happened", "Question", "TakeRecorded"),
             "participant.state.fields": ("keyed", "value"),

@@ -27,6 +27,10 @@ UNDO_PREFIX: Final = "cleancut:"
 """Prefix of the message types in `protocol.undo.orders`. Unlike hooks and signals, these are ordinary calls."""
 LOOK_TYPE: Final = UNDO_PREFIX + "look"
 MOVE_TYPE: Final = UNDO_PREFIX + "move"
+REWIND_TYPE: Final = UNDO_PREFIX + "rewind"
+FOLLOW_TYPE: Final = UNDO_PREFIX + "follow"
+CHAT_PREFIX: Final = "cleancut-chat:"
+"""Starts the idempotency key of each message that a chat endpoint sends."""
 ONCE: Final = "cleancut-once-"
 """Prefix of a generated idempotency key. The program never sees it, so a delivered reply is never requested again."""
 UNDO_FIELD: Final = "_cc_undo"
@@ -95,3 +99,8 @@ class CallNote(msgspec.Struct, frozen=True, omit_defaults=True):
 encode: Final = msgspec.msgpack.Encoder().encode
 decode_answer: Final = msgspec.msgpack.Decoder(Answer).decode
 decode_note: Final = msgspec.msgpack.Decoder(CallNote).decode
+
+
+def chat_message_id(token: str) -> str:
+    """The browser's message id in an idempotency key of the form ``cleancut-chat:DIGEST:ID``, or ""."""
+    return token.removeprefix(CHAT_PREFIX).partition(":")[2] if token.startswith(CHAT_PREFIX) else ""

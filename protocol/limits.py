@@ -490,6 +490,16 @@ WAKE_READERS_MAX: Final = 8
 """Threads that read waking agents. They leave half of the store's threads to epochs."""
 WAKE_PAUSE_NS_MAX: Final = 5_000_000_000
 """Maximum backoff between attempts to wake an agent, so that work resumes soon after the store recovers."""
+FOLLOW_WAIT_SECONDS: Final = 4
+"""How long a follower's read waits for a change. It must stay below the time limit of a read."""
+FOLLOW_PAGE_CHARS: Final = 2 * MIB
+"""Saved text in one update of a transcript. In UTF-8 it stays well below the size limit of an answer."""
+FOLLOW_PENDING_MAX: Final = 100
+"""Unfinished inputs that an update names. A conversation rarely has more than two."""
+CHAT_BODY_BYTES_MAX: Final = 8 * MIB
+"""The default size limit of a request to a chat endpoint. It holds a photo in base64."""
+CHAT_BODY_SECONDS: Final = 60
+"""The time in which a browser must upload that request."""
 READ_SECONDS: Final = 5
 """Timeout of a read-only handler. Including store access, it stays within a coordinator's input timeout."""
 READS_MAX: Final = 10_000

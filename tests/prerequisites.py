@@ -27,6 +27,7 @@ DEBIAN_PACKAGES = {
     "initdb": "postgresql",
     "pg_basebackup": "postgresql",
     "ip": "iproute2",
+    "node": "nodejs",
     "nft": "nftables",
     "nsenter": "util-linux",
     "unshare": "util-linux",

@@ -9,6 +9,7 @@ and executed by the `Runner` agent of its A2A context (conversation).
 from __future__ import annotations
 
 import asyncio
+import copy
 import hashlib
 import json
 import logging
@@ -21,9 +22,9 @@ from datetime import UTC, datetime
 from typing import Any, Final, NoReturn
 from urllib.parse import quote
 
-from cleancut.a2a.tasks import OPEN, Add, Find, Get, Move, Note, Open, Record, Run, ending
+from cleancut.a2a.tasks import OPEN, Add, Find, Get, Move, Note, Open, Record, Run, RunWithFiles, ending
 from cleancut.adapters import tried_with
-from participant import CallFailed, CallTimeout, Client, Missed, Question, Rejected, Restarted
+from participant import CallFailed, CallTimeout, Client, Question, Rejected, TranscriptItem
 from protocol import ConfigError, Overloaded, Refused, Unsavable
 from protocol.ids import agent_id
 
@@ -49,13 +50,10 @@ log = logging.getLogger("cleancut.a2a")
 _MESSAGE_BYTES_MAX: Final = 1 << 20
 _NAME_MAX: Final = 190
 """Maximum length of a context's agent name. The runner's name adds the kind, and must stay within the name limit."""
-_POLL_SECONDS: Final = (0.05, 1.0)
-"""The initial and the maximum interval at which a waiting request polls for its task's questions."""
-_POLLS_PER_SECOND: Final = 50
-"""The polling budget of this process. Each poll is a request to the coordinator leader."""
+_FILE_MODES: Final = ("image/png", "image/jpeg", "image/gif", "image/webp", "application/pdf")
+_RETRY_SECONDS: Final = 1
 _RESTART_SECONDS: Final = 30
 _WORDS: Final = {"yes": True, "no": False, "true": True, "false": False}
-_listening: set[asyncio.Task[None]] = set()
 
 
 def app(
@@ -67,6 +65,8 @@ def app(
     card: Mapping[str, Any] | None = None,
     may_answer: Callable[[Question], bool] = lambda _: True,
     v0_3: bool = False,
+    inner: bool = False,
+    allow_url: Callable[[str], bool] = lambda _: False,
 ) -> Starlette:
     """Return an ASGI app that serves a kind over A2A. It does no authentication, so add your own middleware.
 
@@ -78,6 +78,8 @@ def app(
         card: Fields of the agent card as JSON, such as ``skills`` or ``securitySchemes``. They replace the defaults.
         may_answer: Whether the caller may answer a question. While any other question is open, the task is ``working``.
         v0_3: Also serve JSON-RPC clients of version 0.3. The card then has fields that 1.0 does not define.
+        inner: Also stream the text of agents that run inside tools, or that the agent calls.
+        allow_url: Whether to accept a file with this URL. A framework may download it from inside your network.
 
     Raises:
         ConfigError: `url` or `card` is invalid.
@@ -97,7 +99,7 @@ def app(
             for binding, path, version in interfaces
         ],
         "capabilities": {"streaming": True},
-        "defaultInputModes": modes,
+        "defaultInputModes": [*modes, *_FILE_MODES],
         "defaultOutputModes": modes,
         "skills": [{"id": kind, **about, "tags": [kind]}],
         **(card or {}),
@@ -106,7 +108,7 @@ def app(
         agent_card = ParseDict(fields, types.AgentCard())
     except ParseError as error:
         raise ConfigError("card", str(error)) from None
-    handler = _Handler(kind, client, agent_card, may_answer)
+    handler = _Handler(kind, client, agent_card, may_answer, allow_url, inner=inner)
     return Starlette(
         routes=[
             *routes.create_agent_card_routes(agent_card, cache_control="max-age=300"),
@@ -154,7 +156,8 @@ def _whole(number: str) -> float:
 
 
 def _values(note: Note) -> list[Any]:
-    return [part.get("text", part.get("data")) for part in json.loads(note.parts, parse_float=_whole)]
+    parts = json.loads(note.parts, parse_float=_whole)
+    return [part.get("text", part.get("data")) for part in parts if "raw" not in part and "url" not in part]
 
 
 def _text(values: list[Any]) -> str:
@@ -216,7 +219,8 @@ class _Job:
 
     @property
     def _run(self) -> Run:
-        return Run(self.keeper, self.record.id, self.record.agent)
+        cls = RunWithFiles if self.record.files() else Run
+        return cls(self.keeper, self.record.id, self.record.agent)
 
     async def read(self) -> None:
         self.record = await self.client.call(self.keeper, Get(self.record.id), answer=Record | None) or self.record
@@ -258,15 +262,10 @@ class _Job:
         return _task(self.record, open_notes[-1] if open_notes else None)
 
     async def answer(self, note: Note) -> None:
-        for _ in range(_RESTART_SECONDS * 5):
+        asked = await self._asked()
+        if not all(pending.input_token for pending in asked.values()):
+            await self._await_replay()
             asked = await self._asked()
-            if all(pending.input_token for pending in asked.values()):
-                break
-            await asyncio.sleep(0.2)  # the expected answer type is known only while the turn is waiting
-        else:
-            raise Refused(
-                "not-reached", f"no turn of {self.record.agent} waits for its question: see `cleancut status`"
-            )
         question = await self.client.call(self.keeper, Add(self.record.id, note, list(asked)))
         if not question and note.id != self.record.notes[0].id:
             raise errors.UnsupportedOperationError("this task has no open question. Omit taskId to start a new task")
@@ -283,65 +282,104 @@ class _Job:
                     raise errors.InvalidParamsError(f"this does not answer the question: {error}") from None
         await self.read()
 
-    async def follow(self, task: types.Task, *, past_questions: bool = False) -> AsyncGenerator[Event, None]:
+    async def _await_replay(self) -> None:
+        """Wait until a restarted turn asks again. Only then is the type of the answer known."""
+        try:
+            async with asyncio.timeout(_RESTART_SECONDS), aclosing(self.client.follow(self.record.agent)) as updates:
+                async for update in updates:
+                    if self._token not in update.pending or any(item.role == "question" for _, item in update.added):
+                        return
+        except TimeoutError:
+            why = f"no turn of {self.record.agent} waits for its question: see `cleancut status`"
+            raise Refused("not-reached", why) from None
+
+    async def finish(self) -> types.Task:
+        """Wait for the task to end, and return it."""
+        await self._end(lambda: self.client.call(self._runner, self._run, token=self._token, timeout=None))
+        await self.read()
+        if self.record.state in OPEN:  # the record expired, and its message was sent again
+            await self.client.call(self.keeper, Move(self.record.id, "failed", "Its result is not kept any more."))
+            await self.read()
+        return _task(self.record)
+
+    async def progress(self, changes: asyncio.Queue[str | types.Task], *, inner: bool) -> NoReturn:
+        """Follow the agent's transcript. Queue the task's text so far, and the task when its questions change."""
+        while True:
+            items: list[TranscriptItem] = []
+            questions = None
+            try:
+                async for update in self.client.follow(self.record.agent, inner=inner, timeout=None):
+                    update.apply(items)
+                    if update.more or self._token not in update.pending:
+                        continue
+                    own = [item for item in items if item.input == self._token]
+                    # Other items, such as tool calls, must not reach external callers.
+                    await changes.put("".join(item.text for item in own if item.role in {"assistant", "progress"}))
+                    asked = [item.id for item in own if item.role == "question"]
+                    if asked != questions:
+                        questions = asked
+                        await self.read()
+                        await changes.put(await self.show())
+            except (Refused, Overloaded, CallTimeout):
+                await asyncio.sleep(_RETRY_SECONDS)  # the agents are unavailable, and the stream keeps waiting
+
+    async def follow(
+        self, task: types.Task, *, inner: bool, past_questions: bool = False
+    ) -> AsyncGenerator[Event, None]:
         """Yield the streamed text and the state changes that follow `task`."""
         ids: dict[str, Any] = {"task_id": task.id, "context_id": task.context_id}
-        items: asyncio.Queue[object] = asyncio.Queue(64)
-
-        async def listen() -> None:
-            async for item in self.client.stream(self._runner, self._run, token=self._token, item=Any):
-                await items.put(item)
-
-        clock = asyncio.get_running_loop().time
-        pause = _POLL_SECONDS[0]
-        next_poll = 0.0
-        append = False
-        listening = asyncio.create_task(self._end(listen))
-        item = asyncio.create_task(items.get())
-        _listening.add(listening)
+        changes: asyncio.Queue[str | types.Task] = asyncio.Queue(1)
+        # Each has its own copy of the record, so that a slow read cannot replace the final state.
+        final = copy.copy(self)
+        watcher = copy.copy(self)
+        finish = asyncio.create_task(final.finish())
+        progress = asyncio.create_task(watcher.progress(changes, inner=inner))
+        change = asyncio.create_task(changes.get())
+        sent = ""
         try:
             while self.record.state in OPEN and (past_questions or not task.status.HasField("message")):
-                await asyncio.wait({listening, item}, timeout=next_poll - clock(), return_when=asyncio.FIRST_COMPLETED)
-                if item.done():
-                    received = item.result()
-                    item = asyncio.create_task(items.get())
-                    # Other items, such as tool calls, must not reach external callers.
-                    if (words := {Restarted: "", Missed: " [...] ", str: received}.get(type(received))) is not None:
-                        artifact = ParseDict({"artifactId": "reply", "parts": _parts(words)}, types.Artifact())
-                        append &= not isinstance(received, Restarted)
+                await asyncio.wait({finish, progress, change}, return_when=asyncio.FIRST_COMPLETED)
+                if change.done():
+                    latest = change.result()
+                    change = asyncio.create_task(changes.get())
+                    if watcher.record.state not in OPEN:
+                        continue
+                    self.record = watcher.record
+                else:
+                    latest = finish.result() if finish.done() else progress.result()
+                    self.record = final.record
+                if isinstance(latest, str):
+                    if latest != sent:
+                        append = bool(sent) and latest.startswith(sent)
+                        parts = _parts(latest.removeprefix(sent))
+                        artifact = ParseDict({"artifactId": "reply", "parts": parts}, types.Artifact())
                         yield types.TaskArtifactUpdateEvent(**ids, artifact=artifact, append=append)
-                        append = True
+                    sent = latest
                     continue
-                ended = listening.done()
                 before = task.status
-                if ended:
-                    listening.result()
-                try:
-                    if ended or self.record.state == "submitted":
-                        await self.read()
-                    if ended and self.record.state in OPEN:  # the record expired, and its message was sent again
-                        await self.client.call(self.keeper, Move(task.id, "failed", "Its result is not kept any more."))
-                        await self.read()
-                    task = await self.show()
-                except (Refused, CallTimeout):
-                    if ended:
-                        raise  # otherwise the agents are unavailable, and the stream keeps waiting
-                pause = min(pause * 1.5, _POLL_SECONDS[1])
-                next_poll = clock() + max(pause, len(_listening) / _POLLS_PER_SECOND)
+                task = latest
                 for artifact in task.artifacts:
                     yield types.TaskArtifactUpdateEvent(**ids, artifact=artifact, last_chunk=True)
                 if (task.status.state, task.status.message) != (before.state, before.message):
                     yield types.TaskStatusUpdateEvent(**ids, status=task.status)
         finally:
-            _listening.discard(listening)
-            listening.cancel()
-            item.cancel()
+            for running in (finish, progress, change):
+                running.cancel()
 
 
 class _Handler(RequestHandler):
     def __init__(
-        self, kind: str, client: Client, card: types.AgentCard, may_answer: Callable[[Question], bool]
+        self,
+        kind: str,
+        client: Client,
+        card: types.AgentCard,
+        may_answer: Callable[[Question], bool],
+        allow_url: Callable[[str], bool],
+        *,
+        inner: bool,
     ) -> None:
+        self._allow_url = allow_url
+        self._inner = inner
         self._kind = kind
         self._client = client
         self._card = card
@@ -365,8 +403,13 @@ class _Handler(RequestHandler):
         validate_input_modes(message, self._card)
         if params.configuration.HasField("task_push_notification_config"):
             raise errors.PushNotificationNotSupportedError
-        if any(part.WhichOneof("content") not in {"text", "data"} for part in message.parts):
-            raise errors.ContentTypeNotSupportedError("this agent takes parts with text or data, and no files")
+        for part in message.parts:
+            if part.WhichOneof("content") in {"text", "data"}:
+                continue
+            if message.task_id:
+                raise errors.ContentTypeNotSupportedError("an answer takes parts with text or data, and no files")
+            if not part.media_type or not (part.raw or (part.url and self._allow_url(part.url))):
+                raise errors.ContentTypeNotSupportedError("send a file as raw bytes, with its mediaType")
         if message.ByteSize() > _MESSAGE_BYTES_MAX:
             raise errors.InvalidParamsError(f"a message has at most {_MESSAGE_BYTES_MAX} bytes")
         note = Note(message.message_id, json.dumps(MessageToDict(message)["parts"], sort_keys=True))
@@ -395,7 +438,7 @@ class _Handler(RequestHandler):
             job = await self._take(params, context)
             task = await job.show()
             if not params.configuration.return_immediately:
-                async for event in job.follow(task):
+                async for event in job.follow(task, inner=self._inner):
                     if isinstance(event, types.TaskStatusUpdateEvent):
                         task = _task(job.record)
                         task.status.CopyFrom(event.status)
@@ -408,7 +451,7 @@ class _Handler(RequestHandler):
         with _as_protocol_errors():
             job = await self._take(params, context)
             yield apply_history_length(task := await job.show(), params.configuration)
-            async with aclosing(job.follow(task)) as events:
+            async with aclosing(job.follow(task, inner=self._inner)) as events:
                 async for event in events:
                     yield event
 
@@ -421,7 +464,7 @@ class _Handler(RequestHandler):
             if job.record.state not in OPEN:
                 raise errors.UnsupportedOperationError(f"this task is {job.record.state}: GetTask has its result")
             yield (task := await job.show())
-            async with aclosing(job.follow(task, past_questions=True)) as events:
+            async with aclosing(job.follow(task, inner=self._inner, past_questions=True)) as events:
                 async for event in events:
                     yield event
 

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 import msgspec
 
-from cleancut.adapters import Say
+from cleancut.adapters import Attachment, Say
 from participant import Agent, CallCancelled, CallFailed, Context, Rejected, handler, keyed, message
 
 OPEN: Final = ("submitted", "working")
@@ -47,6 +47,18 @@ class Record:
     result: str = ""
     """The reply as JSON, or why there is none."""
     updated: float = 0.0
+
+    def files(self) -> list[Attachment]:
+        """The files of the task's first message."""
+        files = []
+        for part in msgspec.json.decode(self.notes[0].parts) if self.notes else ():
+            name = part.get("filename", "")
+            media_type = part.get("mediaType", "")
+            if "raw" in part:
+                files.append(Attachment(f"data:{media_type};base64,{part['raw']}", media_type, name))
+            elif "url" in part:
+                files.append(Attachment(part["url"], media_type, name))
+        return files
 
 
 @message("a2a.Open")
@@ -110,6 +122,12 @@ class Run:
     agent: str
 
 
+@message("a2a.RunWithFiles")
+@dataclass(frozen=True)
+class RunWithFiles(Run):
+    """A `Run` whose task has files. A new field would make a `Run` of an older release conflict with its repetition."""
+
+
 class Tasks(Agent, kind="a2a-tasks"):
     """The tasks of one authenticated caller, or of one context without authentication."""
 
@@ -122,7 +140,7 @@ class Tasks(Agent, kind="a2a-tasks"):
     def _on_open(self, ctx: Context, order: Open) -> None:
         if (known := self.tasks.get(order.task.id)) is None:
             self._save(ctx, order.task)
-        elif known.text != order.task.text:
+        elif known.text != order.task.text or known.files() != order.task.files():
             raise Rejected("this messageId was already used with other parts: give each message an id of its own")
         if len(self.tasks) > KEPT * 1.1:
             ended = sorted((task.updated, task.id) for task in self.tasks.values() if task.state not in OPEN)
@@ -193,8 +211,11 @@ class Runner(Agent, kind="a2a-runner"):
         try:
             if (text := await ctx.call(run.keeper, Move(run.task, "working"), timeout=None)) is None:
                 return
+            files = []
+            if isinstance(run, RunWithFiles):
+                files = (await ctx.call(run.keeper, Get(run.task), answer=Record | None, timeout=None)).files()
             try:
-                reply = await ctx.call(run.agent, Say(text), answer=Any, timeout=None)
+                reply = await ctx.call(run.agent, Say(text, files), answer=Any, timeout=None)
                 end = Move(run.task, "completed", msgspec.json.encode(reply).decode())
             except (Rejected, CallFailed) as error:
                 end = ending(run.task, error)

@@ -9,17 +9,22 @@ import asyncio
 import copy
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
-from typing import Any, TypeAlias
+from typing import Any, ClassVar, TypeAlias
 
 from msgspec import Struct
 from msgspec.structs import replace
 
-from cleancut.adapters.messages import History, Line, Say
-from cleancut.adapters.transcript import Answer, Transcript, writing_into
-from participant import Agent, Context, DeadLetter, Rejected, Retry, handler, value
+from cleancut.adapters.following import LineDetails, RunningExchange, items_of, urls_in
+from cleancut.adapters.messages import Attachment, History, Line, Say
+from cleancut.adapters.transcript import Answer, Transcript, wake_followers, writing_into
+from participant import Agent, Context, DeadLetter, Rejected, Retry, handler, keyed, value
 from participant.agents.steps.errors import decode_error, encode_error
+from participant.agents.steps.nested import top_of
 from participant.agents.steps.rules import Parking
+from participant.state.fields import TURN_CONTEXT
+from protocol.calls import CHAT_PREFIX
 from protocol.errors import FencedError, NoHost
+from protocol.following import TranscriptItem, item_id
 
 Remember: TypeAlias = Callable[[list[Answer] | None], Awaitable[None]]
 """Updates the framework's memory from `Transcript.closed`. With None, it must drop the message."""
@@ -34,24 +39,49 @@ class _Unfinished(Struct):
     rejection: bytes = b""
 
 
+def _turn_of(ctx: Context) -> Context:
+    """The turn's own context. A handler may have been given a wrapper."""
+    context = TURN_CONTEXT.get()
+    return top_of(context) if isinstance(context, Context) else ctx
+
+
 class Conversation(Agent, sleeps_while_waiting=True):
     """Subclass this, and run the framework inside `exchange`. It handles `History`."""
 
     __cleancut_retry_points__ = True
+    _streams: ClassVar[bool] = True
 
     lines = value(list[Line], default=[])
     """The append-only transcript. A subclass may declare it as ``keyed(int, Line)``."""
     unfinished = value(_Unfinished | None, default=None)
     failure_of_tool = value(list[str], default=[])
     """A rejection as older releases stored it: the message id, the tool, and the text."""
+    line_details = keyed(str, LineDetails)
+    """Files and unfinished endings, by line id."""
 
     @handler(read_only=True)
     def on_history(self, ctx: Context, history: History) -> list[Line]:
         """The conversation so far."""
-        stored: Any = self.lines
-        lines = stored if isinstance(stored, list) else [stored[index] for index in range(len(stored))]
         rest = self.unfinished and self.unfinished.transcript
-        return [*lines, *(rest.lines() if rest else ())]
+        return [*self._saved_lines(), *(rest.lines() if rest else ())]
+
+    def _saved_lines(self) -> list[Line]:
+        stored: Any = self.lines
+        return stored if isinstance(stored, list) else [stored[index] for index in range(len(stored))]
+
+    def __cleancut_transcript__(self) -> list[TranscriptItem]:
+        return items_of(self._saved_lines(), self.line_details)
+
+    def __cleancut_unfinished__(self) -> list[TranscriptItem]:
+        rest = self.unfinished and self.unfinished.transcript
+        if not rest or not rest.key:
+            return []
+        committed = RunningExchange(rest, streams=self._streams)
+        committed.details = {line.id: self.line_details.get(line.id, LineDetails()) for line in rest.lines()}
+        return committed.items()
+
+    def __cleancut_urls_of__(self, item: str) -> list[str]:
+        return urls_in(self.line_details, item)
 
     @asynccontextmanager
     async def exchange(self, ctx: Context, said: Say | None, remember: Remember) -> AsyncIterator[Transcript]:
@@ -77,22 +107,23 @@ class Conversation(Agent, sleeps_while_waiting=True):
             transcript = copy.deepcopy(unfinished.transcript)
         else:
             if unfinished and unfinished.transcript:
-                await self._close(unfinished.transcript, remember)
+                await self._close(ctx, unfinished.transcript, remember)
             self.unfinished = None
             transcript = Transcript()
             if said is not None:
                 transcript.said(said)
+        self._publish(ctx, transcript, said)
         try:
             with writing_into(transcript):
                 yield transcript
         except asyncio.CancelledError:
             if ctx.cancelled:
-                await self._close(transcript, remember, stopped=True)
+                await self._close(ctx, transcript, remember, stopped=True)
                 await ctx.commit()
             raise
         except Rejected as rejection:
             if transcript.led_to_something or ctx.committed:
-                await self._close(transcript, remember)
+                await self._close(ctx, transcript, remember)
                 self.unfinished = _Unfinished(message, rejection=encode_error(rejection))
                 await ctx.commit()
             raise
@@ -103,12 +134,29 @@ class Conversation(Agent, sleeps_while_waiting=True):
             if transcript.done() != (kept.done() if kept else []):
                 await self._protect_uncommitted_calls(ctx, transcript, remember)
             raise
-        self._add(transcript.lines())
+        self._add(ctx, transcript.lines(), last=True)
         self.unfinished = None
+
+    def _publish(self, ctx: Context, transcript: Transcript, said: Say | None) -> None:
+        """Give the transcript its ids, and show it to followers."""
+        # The number of lines distinguishes several exchanges of one message.
+        transcript.key = transcript.key or item_id(ctx.message_id.hex(), len(self.lines))
+        transcript.input = ctx.origin
+        transcript.top = True
+        running = RunningExchange(transcript, streams=self._streams)
+        if ctx.origin.startswith(CHAT_PREFIX):
+            # A page needs the files again, to show them after a reload and to regenerate the reply.
+            first = item_id(transcript.key, "user", 1)
+            if said and (files := tuple(part for part in said.parts if isinstance(part, Attachment))):
+                self.line_details[first] = LineDetails(said.text, files)
+            if first in self.line_details:
+                running.details[first] = self.line_details[first]
+        _turn_of(ctx).transcript = running
+        wake_followers()
 
     def keep(self, ctx: Context, written: Transcript) -> None:
         """Put the open transcript into the state. Call it before each commit inside `exchange`."""
-        self._add(written.take_settled())
+        self._add(ctx, written.take_settled())
         self.unfinished = _Unfinished(ctx.message_id.hex(), copy.deepcopy(written))
 
     async def _protect_uncommitted_calls(self, ctx: Context, transcript: Transcript, remember: Remember) -> None:
@@ -117,19 +165,28 @@ class Conversation(Agent, sleeps_while_waiting=True):
         if isinstance(policy, Retry) and ctx.attempt < policy.attempts:
             vars(self)["failure"] = replace(policy, order="agent")
         elif isinstance(policy.then if isinstance(policy, Retry) else policy, DeadLetter):
-            await self._close(transcript, remember)
+            await self._close(ctx, transcript, remember)
             await ctx.commit()
             vars(self)["failure"] = DeadLetter()  # the commit has reset the message's attempt count
 
-    async def _close(self, transcript: Transcript, remember: Remember, *, stopped: bool = False) -> None:
+    async def _close(self, ctx: Context, transcript: Transcript, remember: Remember, *, stopped: bool = False) -> None:
         keep_message = stopped or transcript.led_to_something
         answers = transcript.closed()
         lines = transcript.lines(closed=True)
         await remember(answers if keep_message else None)
-        self._add(lines if keep_message else [])
+        self._add(ctx, lines if keep_message else [], last=True)
+        if keep_message and lines:
+            details = self.line_details.get(lines[-1].id, LineDetails())
+            self.line_details[lines[-1].id] = replace(details, ending="stopped" if stopped else "failed")
+        elif lines:
+            self.line_details.pop(lines[0].id, None)
         self.unfinished = None
 
-    def _add(self, new: list[Line]) -> None:
+    def _add(self, ctx: Context, new: list[Line], *, last: bool = False) -> None:
+        if (running := getattr(_turn_of(ctx), "transcript", None)) is not None:
+            running.written += new
+            if last:
+                running.transcript = None
         lines: Any = self.lines
         if isinstance(lines, list):
             lines.extend(new)

@@ -146,5 +146,15 @@ class Line:
     """For a call, its arguments as JSON. An attached file appears as ``[name]``."""
     tool: str = ""
     """The tool's name, for a call and a result."""
+    id: str = field(default="", compare=False, repr=False, kw_only=True)
+    """Stable, and unique in the conversation. This field and the next ones are empty in lines saved before 0.4.0."""
+    input: str = field(default="", compare=False, repr=False, kw_only=True)
+    """The token of the input that caused it, as ``undo`` and ``copy`` take it."""
+    call_id: str = field(default="", compare=False, repr=False, kw_only=True)
+    """For a call and its result, the `id` of the call."""
+    speaker: str = field(default="", compare=False, repr=False, kw_only=True)
+    """See `Words.speaker`."""
+    inner: bool = field(default=False, compare=False, repr=False, kw_only=True)
+    """A call or result of a nested run or of a node's own code, and not of the conversation's model."""
 
     __cleancut_unchanging__ = True  # change detection can skip the lines of a long transcript

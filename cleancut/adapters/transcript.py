@@ -16,7 +16,7 @@ import asyncio
 from collections.abc import Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar, copy_context
-from typing import Final
+from typing import Final, Literal, cast
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -24,7 +24,9 @@ from msgspec.structs import replace
 from cleancut.adapters.messages import Attachment, Line, Say
 from cleancut.adapters.tools import UNKNOWN
 from cleancut.adapters.turns import setting
-from participant import NotDone, Restarted, Words, current
+from participant import Context, NotDone, Restarted, Words, current
+from participant.state.fields import TURN_CONTEXT
+from protocol.following import item_id
 
 NOT_MADE: Final = "The call was not made, because the turn ended before it."
 """The result that the model receives for a tool call that certainly had no effect."""
@@ -48,6 +50,8 @@ class Call(Struct):
     """The transcript of the agents that run inside the tool."""
     reworded: bool = False
     """`Transcript.closed` replaced the result, so the framework's memory must be updated."""
+    reported: bool = False
+    """The result is the one that the model receives. Until then a hook may still redact it."""
 
     @property
     def acted(self) -> bool:
@@ -73,11 +77,13 @@ class Answer(Struct):
     id: str = ""
     shown_only: bool = False
     """The text was streamed to listeners, but the framework never received it."""
+    speaker: str = ""
 
 
 class _Shown(Struct, eq=False):
     pieces: list[str] = []
     whole: bool = False
+    speaker: str = ""
 
 
 def _short(text: str, limit: int = _RESULT_CHARS_MIN) -> str:
@@ -93,6 +99,14 @@ class Transcript(Struct):
     shown: list[_Shown] = []
     earlier: bool = False
     """`take_settled` has removed earlier entries."""
+    key: str = ""
+    """The ids of its lines derive from this and their numbers, so they are the same after a crash."""
+    input: str = ""
+    """See `Line.input`."""
+    top: bool = False
+    """It is the conversation's own transcript, and not that of a nested run."""
+    taken: dict[str, int] = {}
+    """How many lines of each role `take_settled` has removed."""
 
     def said(self, message: Say | str) -> None:
         """Add a message of the user."""
@@ -102,17 +116,26 @@ class Transcript(Struct):
         )
         self.entries.append(Line("user", " ".join(names)))
 
-    def answered(self, text: str, calls: Iterable[tuple[str, str, str]] = (), *, answer_id: str = "") -> None:
+    def answered(
+        self, text: str, calls: Iterable[tuple[str, str, str]] = (), *, answer_id: str = "", speaker: str = ""
+    ) -> None:
         """Add a complete model response, whether live or replayed.
 
         Args:
             text: The response's text.
             calls: The id, tool name and JSON arguments of each tool call.
             answer_id: If a response with this id is already present, nothing is added.
+            speaker: By default, that of the request that has just streamed this text.
         """
+        speaker = speaker or self.speaker_of(text)
         self.forget_whole_words()
         if not answer_id or all(answer.id != answer_id for answer in self._answers()):
-            self.entries.append(Answer(text, [Call(*call) for call in calls], answer_id))
+            self.entries.append(Answer(text, [Call(*call) for call in calls], answer_id, speaker=speaker))
+        wake_followers()
+
+    def speaker_of(self, text: str) -> str:
+        """The speaker of the request that has just streamed this text, or ""."""
+        return next((stream.speaker for stream in self.shown if "".join(stream.pieces) == text), "")
 
     def forget_whole_words(self) -> None:
         """Drop the streamed text of finished requests, since the framework now has those responses."""
@@ -122,8 +145,10 @@ class Transcript(Struct):
         """Set a call's result as the model receives it, which may be a refusal. A later result replaces it."""
         if (call := self.find(call_id)) is not None:
             call.result = result
+            call.reported = True
         else:
             self.entries.append(Line("result", result, tool))
+        wake_followers()
 
     def find(self, call_id: str) -> Call | None:
         """The newest call with this id. Some models number their calls from 0 in each answer."""
@@ -144,22 +169,57 @@ class Transcript(Struct):
             return True
         return any(stream.pieces for stream in self.shown) or any(answer.text for answer in self._answers())
 
-    def lines(self, *, closed: bool = False) -> list[Line]:
-        """Return the readable lines. With `closed`, every call has a result, and streamed text is appended."""
+    def lines(self, *, closed: bool = False, live: bool = False) -> list[Line]:
+        """Return the readable lines.
+
+        Args:
+            closed: Give every call a result, and append the streamed text.
+            live: Append the streamed text, and omit results that the framework has not reported yet.
+        """
+        entries = [*self.entries, *self._last_words()] if closed or live else self.entries
+        return self._lines(entries, dict(self.taken), closed=closed, live=live)
+
+    def _lines(
+        self, entries: list[Line | Answer], counts: dict[str, int], *, closed: bool = False, live: bool = False
+    ) -> list[Line]:
+        def next_id(role: str) -> str:
+            counts[role] = counts.get(role, 0) + 1
+            return item_id(self.key, role, counts[role])
+
         lines: list[Line] = []
-        for entry in [*self.entries, *self._last_words()] if closed else self.entries:
+        for entry in entries:
             if isinstance(entry, Line):
-                lines.append(entry)
+                lines.append(Line(entry.role, entry.text, entry.tool, id=next_id(entry.role), input=self.input))
                 continue
-            lines += [Line("assistant", entry.text)] if entry.text else []
-            lines += [Line("call", call.arguments, call.tool) for call in entry.calls]
-            lines += [
-                Line("result", call.outcome(), call.tool) for call in entry.calls if closed or call.result is not None
-            ]
+            if entry.text:
+                name = next_id("assistant")
+                lines.append(Line("assistant", entry.text, id=name, input=self.input, speaker=entry.speaker))
+            calls = [(call, next_id("call")) for call in entry.calls]
+            lines += [self._tool_line("call", call, name, call.arguments) for call, name in calls]
+            for call, name in calls:
+                if closed or (call.reported if live else call.result is not None):
+                    lines.append(self._tool_line("result", call, name, call.outcome()))
         return lines
 
+    def _tool_line(self, role: Literal["call", "result"], call: Call, call_id: str, text: str) -> Line:
+        name = call_id if role == "call" else item_id(call_id, role)
+        # An id that starts with "~" marks a call that the model has not requested.
+        inner = call.id.startswith("~") or (not self.top and _is_nested())
+        return Line(role, text, call.tool, id=name, input=self.input, call_id=call_id, inner=inner)
+
+    def line_for(self, role: Literal["call", "result"], call_id: str, tool: str, text: str) -> Line:
+        """Return the line to stream for a call or its result, with the ids that it will have in the history."""
+        name = item_id(self.key, call_id)
+        if self.top:
+            calls = (call for answer in self._answers() for call in answer.calls)
+            numbers = [number for number, call in enumerate(calls, 1) if call.id == call_id]
+            if numbers:
+                name = item_id(self.key, "call", self.taken.get("call", 0) + numbers[-1])
+        return self._tool_line(role, Call(call_id, tool, ""), name, text)
+
     def _last_words(self) -> list[Answer]:
-        return [Answer("".join(stream.pieces), shown_only=True) for stream in self.shown if stream.pieces]
+        streams = (stream for stream in self.shown if stream.pieces)
+        return [Answer("".join(stream.pieces), shown_only=True, speaker=stream.speaker) for stream in streams]
 
     def take_settled(self) -> list[Line]:
         """Remove and return the lines that closing cannot change: those before the last response and any open call."""
@@ -175,7 +235,7 @@ class Transcript(Struct):
         settled = self.entries[:end]
         del self.entries[:end]
         self.earlier = True
-        return Transcript(settled).lines()
+        return self._lines(settled, self.taken)
 
     def closed(self) -> list[Answer]:
         """Return the responses for the model's memory, with a result for every call."""
@@ -200,6 +260,19 @@ def current_transcript() -> Transcript:
     return _CURRENT.get() or Transcript()
 
 
+def _is_nested() -> bool:
+    transcript = _CURRENT.get()
+    return transcript is not None and not transcript.top
+
+
+def wake_followers() -> None:
+    """Report that the current turn's transcript has changed."""
+    ctx = TURN_CONTEXT.get()
+    caller = ctx.host.caller if isinstance(ctx, Context) else None
+    if caller is not None and caller.streams is not None and caller.streams.followed:
+        caller.streams.changed(cast("Context", ctx).self_id)
+
+
 def writing_into(target: Transcript) -> AbstractContextManager[None]:
     """Make `target` the current transcript within the block."""
     return setting(_CURRENT, target)
@@ -211,7 +284,8 @@ def calling(call_id: str, tool: str, arguments: str) -> Iterator[Call]:
     transcript = current_transcript()
     if (call := transcript.find(call_id)) is None:
         transcript.entries.append(Answer("", [call := Call(call_id, tool, arguments)]))
-    call.begun, call.inner = True, call.inner or Transcript()
+    call.begun = True
+    call.inner = call.inner or Transcript(key=item_id(transcript.key, call_id), input=transcript.input)
     try:
         with writing_into(call.inner):
             yield call
@@ -236,13 +310,15 @@ class Shown:
         self._ctx = current()
         self._step = copy_context()
         self._speaker = speaker
-        self.noted = _Shown()
+        self._inner = _is_nested()
+        self.noted = _Shown(speaker=speaker)
 
     def __call__(self, words: str) -> None:
         """Stream a chunk as `Words` from the speaker."""
         if words:
             self.noted.pieces.append(words)
-            self._ctx.stream(Words(words, self._speaker))
+            self._ctx.stream(Words(words, self._speaker, inner=self._inner))
+            wake_followers()
 
     def take_back(self) -> None:
         """Retract the text by sending `Restarted`. This also works after the step, as for a rejected response."""

@@ -272,7 +272,6 @@ class GraphAgent(Conversation):
     graph: ClassVar[Pregel[Any, Any, Any, Any]]
     cut_off: ClassVar[CutOff | Mapping[str, CutOff] | None] = None
     _shared_context: ClassVar[object] = None
-    _streams: ClassVar[bool] = True
     _make_question: ClassVar[Any] = None
     _app: ClassVar[Pregel[Any, Any, Any, Any]]
     __cleancut_not_previewed__ = ("begun", "runs_digest", "checkpoints", "writes", "blobs")

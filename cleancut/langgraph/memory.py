@@ -20,7 +20,7 @@ from langchain_core.messages import AIMessage, BaseMessage, HumanMessage, ToolMe
 from langgraph.types import Overwrite
 
 from cleancut.adapters import UNKNOWN, Attachment, Say, current_transcript
-from cleancut.adapters.transcript import Answer, Call, Transcript
+from cleancut.adapters.transcript import Answer, Call, Transcript, wake_followers
 from cleancut.langgraph.recent import Recent
 from cleancut.langgraph.tuples import with_lists
 
@@ -153,6 +153,7 @@ def notes_of(writes: Writes, channels: Mapping[str, Any], state: str, recent: Re
                 )
             elif isinstance(message, HumanMessage) and users and adds and "lc_source" not in message.additional_kwargs:
                 notes.append(["user", "", str(message.text)])
+    wake_followers()
     return notes
 
 
@@ -186,9 +187,10 @@ def add_notes(notes: Notes) -> Notes:
 
     def answered(key: str, text: str, calls: list[Any]) -> None:
         """Like `Transcript.answered`, but without a linear search for each message of a long input."""
+        speaker = transcript.speaker_of(text)
         transcript.forget_whole_words()
         if key not in answers:
-            answers[key] = Answer(text, [Call(*fields) for fields in calls], key)
+            answers[key] = Answer(text, [Call(*fields) for fields in calls], key, speaker=speaker)
             transcript.entries.append(answers[key])
 
     for note_type, key, text, *more in notes:

@@ -87,7 +87,8 @@ class Run:
         """Add the tool outputs among these items to the transcript."""
         for item in items:
             if isinstance(item, dict) and item.get("type", "").endswith("_output") and item.get("call_id") in self.open:
-                line = Line("result", text_of(item), self.open.pop(item["call_id"]))
+                tool = self.open.pop(item["call_id"])
+                line = current_transcript().line_for("result", item["call_id"], tool, text_of(item))
                 current_transcript().ended(item["call_id"], line.text)
                 self.show(line)
 
@@ -320,7 +321,7 @@ class _Model:
         transcript.answered(text, [call for _, call in calls], answer_id=str(len(run.answers)) if run.top else "")
         run.answers.append((items, response.output_text))
         for item, (call_id, tool, arguments) in calls:
-            run.show(Line("call", arguments, tool))
+            run.show(transcript.line_for("call", call_id, tool, arguments))
             if waits(item, items):
                 run.open[call_id] = tool
             else:

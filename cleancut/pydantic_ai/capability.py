@@ -38,7 +38,6 @@ from pydantic_core import to_jsonable_python
 
 from cleancut.adapters import (
     CutOff,
-    Line,
     ToolRules,
     approval,
     aside,
@@ -183,16 +182,18 @@ class Cleancut(pinned.InProcessDurability):
             for part in message.parts
             if isinstance(part, messages.BaseToolCallPart)
         ]
-        lines = [Line("call", arguments, tool) for _, tool, arguments in calls]
         if isinstance(message, messages.ModelResponse):
-            transcript.answered(message.text or "", calls)
+            run = RUN.get()
+            agent = run.ctx.agent if run else None
+            transcript.answered(message.text or "", calls, speaker=(agent and agent.name) or "")
+        lines = [transcript.line_for("call", *call) for call in calls]
         for part in message.parts:
             if isinstance(part, messages.BaseToolReturnPart | messages.RetryPromptPart) and part.tool_name:
                 text = (
                     part.model_response() if isinstance(part, messages.RetryPromptPart) else part.model_response_str()
                 )
                 transcript.ended(part.tool_call_id, text, part.tool_name)
-                lines.append(Line("result", text, part.tool_name))
+                lines.append(transcript.line_for("result", part.tool_call_id, part.tool_name, text))
         for line in lines if self._streams else ():
             current().stream(line)
 

@@ -140,6 +140,7 @@ def kind(
         """The model's messages as pydantic-ai's JSON. A history processor may have shortened the list."""
         changed = keyed(str, bytes)
         """What tools have changed in the conversation's own ``deps``."""
+        _streams = (own or durability[0])._streams  # noqa: SLF001 - this adapter's class
         _memory: Memory | None = None
         """A cache of the decoded `messages`, kept between turns."""
 

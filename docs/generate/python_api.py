@@ -32,7 +32,7 @@ SECTIONS: Final = {
     "Steps and questions": ("participant.agents.steps", "participant.runtime.execution.steps", "participant.effects"),
     "Failure policies": ("participant.agents.failures",),
     "Participants": ("participant",),
-    "Clients": ("participant.clients.client", "participant.clients.blocking_client"),
+    "Clients": ("participant.clients.client", "participant.clients.blocking_client", "protocol.following"),
     "Events": ("participant.events",),
     "Errors": ("protocol.errors", "participant.agents.calls.errors"),
     "Stores and stored epochs": ("protocol.offline", "protocol.storage", "protocol.ports.ObjectStore"),

@@ -1,47 +1,30 @@
 """The web server: uvicorn web:app --workers 4. A worker keeps nothing, so any of them can take any request."""
 
+import hashlib
 import os
-from collections.abc import AsyncIterable
+import secrets
 from pathlib import Path
-from typing import Annotated
-from uuid import UUID
 
-from fastapi import Body, FastAPI
-from fastapi.responses import FileResponse, PlainTextResponse
+from fastapi import FastAPI, Request
+from fastapi.responses import FileResponse
 
-from cleancut import CallFailed, CallTimeout, Client, History, Say, SnapshotError
-
-app, team = FastAPI(), Client(folder=os.environ.get("CLEANCUT_DIR", "data"))
-for trouble in (SnapshotError, CallTimeout):  # the agents are away, for instance; the page tries again
-    app.add_exception_handler(trouble, lambda *_: PlainTextResponse("The agents do not answer.", 503))
-app.add_route("/", lambda _: FileResponse(Path(__file__).with_name("index.html")))
+from cleancut import Client
+from cleancut.chat import ag_ui
 
 
-@app.get("/chats/{chat}")
-async def read(chat: UUID) -> dict:
-    exchanges = await team.call(f"chat/{chat}", History(), answer=list[dict], timeout=5)
-    questions = await team.questions(f"chat/{chat}")
-    return {"exchanges": exchanges, "questions": [{"token": each.token, **each.question} for each in questions]}
+def conversation(request: Request, chat_id: str) -> str | None:
+    """A random cookie replaces a login here. It is hashed, since agents' names appear in logs."""
+    visitor = request.cookies.get("visitor")
+    return visitor and f"{hashlib.sha256(visitor.encode()).hexdigest()[:32]}:{chat_id}"
 
 
-@app.post("/chats/{chat}/messages/{token}")
-async def say(
-    chat: UUID, token: UUID, text: Annotated[str, Body(embed=True, max_length=10_000)]
-) -> AsyncIterable[dict]:
-    try:  # the same token again only listens to its turn
-        async for item in team.stream(f"chat/{chat}", Say(text), token=token.hex):
-            yield {"word": item} if isinstance(item, str) else {}
-        yield {"end": True}
-    except CallFailed:  # an error's own words may name the server's folders; the agents' log has them
-        yield {"end": True, "error": "This message could not be answered."}
+app = FastAPI()
+app.mount("/chat", ag_ui("chat", Client(folder=os.environ.get("CLEANCUT_DIR", "data")), conversation=conversation))
 
 
-@app.post("/chats/{chat}/messages/{token}/stop")
-async def stop(chat: UUID, token: UUID) -> None:
-    await team.cancel(f"chat/{chat}", token.hex)
-
-
-@app.post("/chats/{chat}/answers/{token}")
-async def answer(chat: UUID, token: str, *, allow: Annotated[bool, Body(embed=True)]) -> None:
-    if any(each.token == token for each in await team.questions(f"chat/{chat}")):  # only this chat's questions
-        await team.answer(token, allow)
+@app.get("/")
+def page(request: Request) -> FileResponse:
+    response = FileResponse(Path(__file__).with_name("index.html"), headers={"Cache-Control": "no-store"})
+    visitor = request.cookies.get("visitor") or secrets.token_hex(16)
+    response.set_cookie("visitor", visitor, max_age=365 * 24 * 3600, httponly=True)
+    return response

@@ -329,8 +329,12 @@ class Context:
         "streamed",
         "taken_in",
         "timers",
+        "transcript",
         "turn_id",
     )
+
+    transcript: Any
+    """Internal: a conversation's live items (`cleancut.adapters.following`). It is unset in other turns."""
 
     within = ""
     """The id of the step that owns this context (`participant.agents.steps.nested`), or "" for a handler's context."""

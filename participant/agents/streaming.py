@@ -30,6 +30,7 @@ _TURNS_MAX: Final = 4_096
 _TYPES_MAX: Final = 1_024
 WORDS: Final = "words of "
 """The prefix of a `Words` item's type name. The speaker follows it."""
+INNER_WORDS: Final = "inner " + WORDS
 _LOST: Final = "the agent has been restored or moved"
 
 
@@ -48,11 +49,15 @@ class Words(str):  # noqa: SLOT000 - a text cannot have further slots
 
     speaker: str
     """Such as the name of an agent of a framework, or the path of a graph's node."""
+    inner: bool = False
+    """It comes from an agent inside a tool, or from one that the called agent has called. It may be private."""
 
-    def __new__(cls, text: str, speaker: str = "") -> Self:
+    def __new__(cls, text: str, speaker: str = "", *, inner: bool = False) -> Self:
         """Create a string that is attributed to `speaker`."""
         words = super().__new__(cls, text)
         words.speaker = speaker
+        if inner:
+            words.inner = True
         return words
 
 
@@ -78,6 +83,14 @@ class Record(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """Empty: the item was too large."""
     by: str = ""
     """A human-readable reason why earlier items are invalid."""
+    inner: bool = False
+    """It comes from an agent further down the call chain."""
+
+    def event_data(self) -> tuple[str, bytes]:
+        """See `Event.data`."""
+        if self.inner and self.type.startswith(WORDS):
+            return INNER_WORDS + self.type.removeprefix(WORDS), self.value
+        return self.type, self.value
 
 
 class Event(NamedTuple):
@@ -142,6 +155,12 @@ class Streamer(Protocol):
 
     turns: OrderedDict[bytes, None]
     """The newest turns that have streamed. Only these need `turn_begins`."""
+    followed: dict[str, Any]
+    """The agents whose transcripts are followed. Only these need `changed`."""
+
+    def changed(self, agent: str, *, saved: bool = False) -> None:
+        """Wake an agent's followers, from any thread. `saved`: its committed state may have changed, too."""
+        ...
 
     def stream(self, context: Any, item: object) -> None:  # noqa: ANN401 - see the class
         ...
@@ -167,7 +186,8 @@ def encode_item(item: object, agent: str) -> tuple[str, bytes]:
     """
     if isinstance(item, Words):
         value = schema_of(str).encode(str(item), agent, "streamed item")
-        return WORDS + item.speaker, value if len(value) <= STREAM_ITEM_BYTES_MAX else b""
+        prefix = INNER_WORDS if item.inner else WORDS
+        return prefix + item.speaker, value if len(value) <= STREAM_ITEM_BYTES_MAX else b""
     try:
         name, value = encode_answer(item, str if type(item) is str else Any, agent)
     except Unsavable as error:
@@ -251,6 +271,10 @@ class Buffer:
             self._edition = f"{self._name}.{self._restarts}"
             self._reason = by
 
+    def records(self) -> list[Record]:
+        """The items that are still valid."""
+        return [entry for entry in self._kept if not isinstance(entry, int)]
+
     def empty(self) -> None:
         """Free the memory. The numbers stay, so a listener learns what it has missed."""
         self._dropped += len(self._kept)
@@ -278,7 +302,7 @@ class Buffer:
                 break
             size = size + _cost(entry)
             number = number + 1
-            name, data = (MISSED, {"count": entry}) if isinstance(entry, int) else (ITEM, (entry.type, entry.value))
+            name, data = (MISSED, {"count": entry}) if isinstance(entry, int) else (ITEM, entry.event_data())
             events.append(Event(event_id(self._edition, number), name, data))
         return events
 

@@ -27,6 +27,7 @@ from participant.runtime.api.ingress.input_log import Taken
 from participant.runtime.execution.steps.settlement import AnswerResult, Question
 from protocol.control.tasks import TaskStatus
 from protocol.errors import Refused
+from protocol.following import TranscriptUpdate
 from protocol.undo.report import UndoReport
 
 _JOIN_SECONDS: Final = 5.0
@@ -352,6 +353,19 @@ class BlockingClient:
         options = InputOptions(token=token, timeout=timeout, when_busy=when_busy, headers=headers, labels=labels)
         stream = self._client.stream(agent, message, answer=answer, item=item, after=after, **options)
         return BlockingStream(stream, self._thread)
+
+    def follow(
+        self, agent: str, *, after: str = "", inner: bool = False, timeout: float | None = 30
+    ) -> Generator[TranscriptUpdate, None, None]:
+        """See `Client.follow`."""
+        thread = self._thread()
+        updates = self._client.follow(agent, after=after, inner=inner, timeout=timeout)
+
+        async def fetch() -> TranscriptUpdate:
+            return await anext(updates)
+
+        while True:
+            yield thread.run(fetch())
 
     def cancel(self, agent: str, token: str | None = None, *, timeout: float | None = 30) -> bool:
         """See `Client.cancel`."""

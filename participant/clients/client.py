@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence
 from typing import Any, Final, Self, Unpack, overload
 
 import msgspec
@@ -26,6 +26,7 @@ from participant.runtime.api.ingress.reply_json import model_json
 from participant.runtime.execution.steps.settlement import AnswerResult, Question
 from participant.state.encoding.schema import type_name
 from protocol.errors import Refused, Unsavable, describe
+from protocol.following import TranscriptUpdate
 from protocol.ids import agent_id
 from protocol.limits import CONSULT_ROWS_MAX
 from protocol.settings import read_bool
@@ -250,6 +251,25 @@ class Client(UndoMethods):
         agent, message = addressed(agent, message, typed)
         options = InputOptions(token=token, timeout=timeout, when_busy=when_busy, headers=headers, labels=labels)
         return self._backend.stream(agent, message, options, answer=answer, item=item, after=after)
+
+    def follow(
+        self, agent: str, *, after: str = "", inner: bool = False, timeout: float | None = 30
+    ) -> AsyncGenerator[TranscriptUpdate, None]:
+        """Yield an agent's transcript and then each change to it, without sending a message. It never ends by itself.
+
+        Args:
+            agent: ``kind/name``. One that is not a conversation has only its turn's streamed text and questions.
+            after: The position of the last update that was applied. By default, start with the first item.
+            inner: Include the text of agents that run inside tools, or that this agent calls.
+            timeout: Seconds for the first update, which comes even if nothing is new. Later outages are waited out.
+
+        Raises:
+            ValueError: `after` is not a position.
+            CallTimeout: The first update did not arrive in time.
+        """
+        from participant.clients.following import updates
+
+        return updates(self.call, agent, after, timeout, inner=inner)
 
     async def cancel(self, agent: str, token: str | None = None, *, timeout: float | None = 30) -> bool:
         """Cancel an agent's current turn, or the input with this token, as `Participant.cancel` does."""

@@ -4,7 +4,7 @@ from typing import Any
 
 import msgspec
 
-from protocol.calls import LOOK_TYPE, MOVE_TYPE, UNDO_PREFIX
+from protocol.calls import LOOK_TYPE, MOVE_TYPE, REWIND_TYPE, UNDO_PREFIX
 from protocol.errors import Refused
 from protocol.undo.records import Handled, Timers
 
@@ -16,6 +16,16 @@ class Undo(msgspec.Struct, frozen=True):
     before: str = ""
     alone: bool = False
     overwrite: bool = False
+
+
+class Rewind(msgspec.Struct, frozen=True):
+    """The undo behind a chat's edit and regenerate. The role ``client`` may send it.
+
+    It reverts only messages of chat endpoints, affects no other agent, and reports no state.
+    """
+
+    __cleancut_message__ = (REWIND_TYPE, 1, ())
+    before: str
 
 
 class Redo(msgspec.Struct, frozen=True):

@@ -15,6 +15,7 @@ from pathlib import Path
 
 import pytest
 
+from cleancut.adapters import NOT_MADE
 from cleancut.testing import StandInModel
 from tests.doc_pages import ROOT
 from tests.prerequisites import program
@@ -180,27 +181,21 @@ def test_an_answer_streams_through_a_reload_and_a_stop_keeps_its_words(site, ope
 
 
 @pytest.mark.thorough
-def test_text_stays_text_and_no_trouble_with_the_model_locks_the_user_out(site, open_tab):
+def test_text_stays_text_and_a_refused_prompt_does_not_lock_the_user_out(site, open_tab):
     tab, text = open_tab(), "<img src=x onerror=alert(1)> </p><b>Zoë</b> 🎂 \"'\\\nline"
     tab.say("please refuse")
-    refused = ("please refuse", re.compile(r"^No answer: the model has refused or is away.$"))
+    refused = ("please refuse", "This message could not be answered.")
     tab.shows(*refused)
 
-    script, site.model.script = site.model.script, lambda call: 503
-    tab.say("anybody?")
-    away = ("anybody?", re.compile(r"^No answer: the model has refused or is away.$"))
-    tab.shows(*refused, *away)
-
-    site.model.script = script
     tab.say(text)
-    tab.shows(*refused, *away, text, f"You said: {text}")
+    tab.shows(text, f"You said: {text}")
     assert tab.page.locator("main img, main b").count() == 0
-    assert [call.said for call in site.model.calls] == ["please refuse", *["anybody?"] * 4, text]
+    assert [call.said for call in site.model.calls] == ["please refuse", text]
 
 
 @pytest.mark.thorough
-def test_an_answer_that_breaks_off_is_replaced_and_a_handler_that_fails_locks_nobody_out(site, open_tab):
-    tab, script = open_tab(), site.model.script
+def test_an_answer_that_breaks_off_is_replaced(site, open_tab):
+    tab = open_tab()
     tab.say("slowly")
     tab.has_draft("You")
     site.model.script = lambda call: "Another answer"
@@ -208,13 +203,6 @@ def test_an_answer_that_breaks_off_is_replaced_and_a_handler_that_fails_locks_no
     tab.has_draft("Another")
     site.release()
     tab.shows("slowly", "Another answer")
-
-    site.model.script = lambda call: "half a character: \ud800"
-    tab.say("fail")
-    tab.shows("slowly", "Another answer", "fail", "This message could not be answered.")
-    site.model.script = script
-    tab.say("hello")
-    tab.shows("slowly", "Another answer", "fail", "hello", "You said: hello")
 
 
 @pytest.mark.thorough
@@ -224,22 +212,37 @@ def test_a_declined_or_stopped_approval_sends_nothing_and_another_chat_cannot_gi
     token = tab.question()
     stranger.say("hello")
     stranger.shows("hello", "You said: hello")
-    answered = stranger.page.request.post(
-        f"{stranger.page.url.replace('#', 'chats/')}/answers/{token}", data={"allow": True}
-    )
+    url, chat = stranger.page.url.split("#")
+    resume = [{"interruptId": token, "status": "resolved", "payload": True}]
+    request = {"threadId": chat, "runId": "1", "messages": [], "resume": resume}
+    answered = stranger.page.request.post(f"{url}chat/", data=request)
     assert answered.ok
     tab.press("Decline")
-    first = ("mail 1", "I will write to Ann.", "The call was declined.", "I have heard back. The call was declined.")
+    first = (
+        "mail 1",
+        "I will write to Ann.",
+        "The tool call was denied.",
+        "I have heard back. The tool call was denied.",
+    )
     tab.shows(*first)
 
     tab.say("mail 2")
     tab.question()
     tab.press("Stop")
     tab.say("thanks")
-    tab.shows(*first, "mail 2", "I will write to Ann.", "Stopped.", "thanks", "You said: thanks")
+    tab.shows(*first, "mail 2", "I will write to Ann.", NOT_MADE, "thanks", "You said: thanks")
     assert tab.page.locator(".question").count() == site.mails("mail 1") == site.mails("mail 2") == 0
     # Servers refuse a history in which a tool call has no result.
-    assert [role for role, _ in site.model.calls[-1].messages] == ["user", "assistant", "tool", "assistant", "user"]
+    assert [role for role, _ in site.model.calls[-1].messages] == [
+        "user",
+        "assistant",
+        "tool",
+        "assistant",
+        "user",
+        "assistant",
+        "tool",
+        "user",
+    ]
 
 
 @pytest.mark.thorough
@@ -247,7 +250,7 @@ def test_a_killed_web_worker_costs_the_turn_nothing(site, open_tab):
     tab = open_tab()
     tab.say("slowly")
     tab.has_draft("You")
-    with tab.page.expect_response(re.compile("/messages/")):
+    with tab.page.expect_response(re.compile("/chat/")):
         for worker in site.connected_workers():
             os.kill(worker, signal.SIGKILL)
     tab.has_draft("You")
@@ -277,6 +280,12 @@ def test_an_answer_and_an_approval_continue_after_a_kill_of_the_agents(site, ope
     assert site.mails("mail 3") == 1
     assert [call.said for call in site.model.calls] == ["mail 3", "slowly", "slowly", "mail 3"]
 
+    site.model.script = site.script
+    asked.press("Regenerate")
+    asked.press("Allow")
+    asked.shows("mail 3", "I will write to Ann.", "The mail is sent.", "I have heard back. The mail is sent.")
+    assert site.mails("mail 3") == 1
+
 
 @pytest.mark.thorough
 def test_the_fake_model_answers_a_message_sent_while_the_agents_were_down(site, open_tab):
@@ -293,15 +302,17 @@ def test_the_fake_model_answers_a_message_sent_while_the_agents_were_down(site, 
     site.kill(agents)
 
 
-def test_a_visitor_sees_no_path_of_the_server(tmp_path, monkeypatch):
-    from fastapi.testclient import TestClient
-
-    monkeypatch.setenv("CLEANCUT_DIR", str(tmp_path / "data"))
-    web = runpy.run_path(str(EXAMPLE / "web.py"))
-    with TestClient(web["app"]) as visitor:
-        answer = visitor.get(f"/chats/{'0' * 32}")
-    assert (answer.status_code, answer.text) == (503, "The agents do not answer.")
+def test_a_chat_belongs_to_the_browser_with_its_cookie(site, open_tab):
+    tab = open_tab()
+    tab.say("hello")
+    tab.shows("hello", "You said: hello")
+    history = tab.page.url.replace("#", "chat/") + "/messages"
+    assert len(tab.page.request.get(history).json()) == 2
+    tab.page.context.clear_cookies()
+    assert tab.page.request.get(history).status == 403
+    tab.page.reload()
+    assert tab.page.request.get(history).json() == []
 
 
 def test_the_back_end_is_as_short_as_its_readme_says():
-    assert sum(len((EXAMPLE / name).read_text().splitlines()) for name in ("agents.py", "web.py")) < 150
+    assert sum(len((EXAMPLE / name).read_text().splitlines()) for name in ("agents.py", "web.py")) < 70

@@ -137,7 +137,7 @@ def test_a_rollback_repeats_nothing(rig):
     text = "DO buy(tea) pay(5) | ask_research(prices)"
     first, second = rig.run(P + "rolled_back", text)
     assert first == second
-    assert first[2] == {"role": "user", "text": text, "tool": ""}
+    assert [first[2][key] for key in ("role", "text", "tool")] == ["user", text, ""]
     assert rig.model_calls() == rounds(text, 3) | {"hello #0": 1, "prices #0": 1}
     assert rig.tool_calls() == {"buy tea for ann": 1, "pay 5": 1}
 

@@ -15,7 +15,7 @@ from langgraph.errors import ParentCommand
 from langgraph.types import Command
 
 from cleancut import adapters
-from cleancut.adapters import Line, calling, tool_step, tool_step_blocking
+from cleancut.adapters import calling, tool_step, tool_step_blocking
 from cleancut.adapters.inputs import Naming
 from cleancut.adapters.tools import ANSWERS, is_plain
 from cleancut.adapters.turns import setting
@@ -130,7 +130,7 @@ async def run_tool(
 
     asked = adapters.current_transcript().find(transcript_id)
     notes = add_notes([] if asked and asked.arguments == text else [["call", transcript_id, text, tool.name]])
-    show(Line("call", text, tool.name))
+    show(adapters.current_transcript().line_for("call", transcript_id, tool.name, text))
     with caller.ctx.lane(lane):
         interrupts = Interrupts(caller, config, part)
         while True:
@@ -158,7 +158,7 @@ async def run_tool(
     if status == "parent":
         raise ParentCommand(payload)
     if isinstance(payload, ToolMessage):
-        show(Line("result", str(payload.text), tool.name))
+        show(adapters.current_transcript().line_for("result", transcript_id, tool.name, str(payload.text)))
     return payload
 
 

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Final
 
 from coordinator.runtime.http.errors import ApiError
 from coordinator.runtime.participants.requests import Unanswered
+from protocol.calls import FOLLOW_TYPE
 from protocol.control.messages import Ingest, Ingested
 from protocol.limits import MIB
 from protocol.system.slow_links import seconds_for
@@ -20,6 +21,7 @@ ANSWER_SECONDS_MAX: Final = 15.0
 WAITING_MAX: Final = 1_024
 """Inputs that wait for their participant's answer."""
 WAITING_BYTES_MAX: Final = 64 * MIB
+FOLLOWERS_MAX: Final = 4_096
 TRY_AGAIN: Final = "try again later, with the same token"
 
 
@@ -30,6 +32,7 @@ class Inputs:
         self._asks = asks
         self._waiting = 0
         self._waiting_bytes = 0
+        self._following_bytes = 0
         self.counts: dict[str, int] = {"taken": 0, "refused": 0, "unanswered": 0}
 
     async def hand_over(self, hub: Connections, session: int, make: Callable[[int], Ingest], size: int) -> Ingested:
@@ -44,6 +47,8 @@ class Inputs:
         Raises:
             ApiError: It could not be asked, or did not answer.
         """
+        if make(0).name == FOLLOW_TYPE:
+            return await self._follow(hub, session, make, size)
         if self._waiting >= WAITING_MAX:
             raise self._overloaded(f"too many inputs wait for their participants: the limit is {WAITING_MAX}")
         if self._waiting_bytes + size > WAITING_BYTES_MAX:
@@ -63,6 +68,20 @@ class Inputs:
         if not isinstance(answer, Ingested):
             raise Unanswered("it sent an unexpected response")
         self.counts["refused" if answer.code else "taken"] += 1
+        return answer
+
+    async def _follow(self, hub: Connections, session: int, make: Callable[[int], Ingest], size: int) -> Ingested:
+        """Followers wait for seconds, so they have a budget of their own and cannot crowd out input."""
+        cost = max(size, WAITING_BYTES_MAX // FOLLOWERS_MAX)
+        if self._following_bytes + cost > WAITING_BYTES_MAX:
+            raise self._overloaded(f"too many followers wait for transcripts: the limit is {FOLLOWERS_MAX}")
+        self._following_bytes += cost
+        try:
+            answer = await self._asks.ask(hub, session, make, ANSWER_SECONDS_MAX)
+        finally:
+            self._following_bytes -= cost
+        if not isinstance(answer, Ingested):
+            raise Unanswered("it sent an unexpected response")
         return answer
 
     def _overloaded(self, message: str) -> ApiError:

@@ -104,6 +104,11 @@ def reading(function: Callable[..., Any], *, waits: bool, blocking: bool) -> Cal
     return awaited if blocking or inspect.iscoroutinefunction(function) else at_once
 
 
+def committed_view(agent: Any) -> Any:  # noqa: ANN401 - an `Agent`
+    """Return a proxy for the runtime's own reads. It is valid until the caller awaits."""
+    return _create_proxy(agent, CommittedState(agent._cc_state, type(agent).__name__, lasting=False))  # noqa: SLF001
+
+
 def _create_proxy(agent: Any, state: CommittedState) -> Any:  # noqa: ANN401 - an `Agent`
     proxy: Any = object.__new__(type(agent))
     attributes = object.__getstate__(agent)

@@ -4,7 +4,8 @@ A *task* is all the turns that one input causes. An undo reverts state, but not 
 task are kept, and offered to its *heirs*:
 
 * that task itself, if one of its timers fires again;
-* the tasks that replace it. If N tasks from one sender were undone, these are the sender's next N.
+* the tasks that replace it. If N tasks from one sender were undone, these are the sender's next N;
+* another attempt at the same chat message, after an heir has failed and left nothing that a user could undo.
 
 Each result is given once. It then belongs to the record of the turn that took it, which may be undone in its turn.
 """
@@ -18,6 +19,7 @@ from participant.agents.failures.failed_steps import DONE_BUT, round_of
 from participant.agents.steps.interrupted import resumable_tools
 from participant.agents.steps.owners import is_another
 from participant.effects.entries import UNKNOWN_ARGUMENTS, Kind, State, plain_name, same_objects
+from protocol.calls import chat_message_id
 from protocol.epochs.journal import WROTE, note_in
 from protocol.undo.records import Effect, UndoneTask
 
@@ -131,8 +133,12 @@ class UndoneTasks:
             task.openings = 0  # a timer has caused it again, so no other task replaces it
         if returning:
             return
+        chat_message = chat_message_id(origin)
         for task in self.tasks:
-            if task.openings and task.sender == sender:
+            if chat_message and chat_message in map(chat_message_id, task.heirs):
+                task.heirs = [origin if chat_message_id(heir) == chat_message else heir for heir in task.heirs]
+                task.at = at
+            elif task.openings and task.sender == sender:
                 task.openings -= 1
                 task.heirs.append(origin)
                 task.at = at

@@ -26,13 +26,13 @@ from participant.agents.scheduling.schedules import CANCEL_TIMER_TYPE
 from participant.agents.undo.queries import add_conflicts, summary, timer_rows, without_declared
 from participant.agents.undo.stack import messages_in
 from participant.agents.undo.values import StateOverlay
-from protocol.calls import encode
+from protocol.calls import CHAT_PREFIX, encode
 from protocol.envelope import OUTSIDE, Timer
 from protocol.errors import Refused, describe
 from protocol.history.records import REDONE, UNDONE
 from protocol.limits import UNDO_PAUSES, UNDO_QUERY_SECONDS, UNDO_ROWS_MAX
-from protocol.undo.cascade import Cascade, require_undo
-from protocol.undo.orders import Copy, Look, Move, Redo, Undo, Whole, read_answer, refusal
+from protocol.undo.cascade import Cascade, require_undo, start_of
+from protocol.undo.orders import Copy, Look, Move, Redo, Rewind, Undo, Whole, read_answer, refusal
 from protocol.undo.records import Trees
 from protocol.undo.report import AgentChange, UndoReport
 
@@ -45,7 +45,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("cleancut.participant.turns")
 
-_COMMANDS: Final = {cls.__cleancut_message__[0]: cls for cls in (Undo, Redo, Copy, Move)}
+_COMMANDS: Final = {cls.__cleancut_message__[0]: cls for cls in (Undo, Redo, Rewind, Copy, Move)}
 _OUTDATED: Final = "outdated"
 _COPY_SECONDS: Final = 600
 """A copy of files waits for an epoch."""
@@ -60,7 +60,7 @@ def handler_of(name: str) -> tuple[Callable[[bytes], Any], Handler] | None:
     )
 
 
-async def _handle_command(_agent: object, ctx: Context, command: Undo | Redo | Copy | Move) -> Any:  # noqa: ANN401 - plain data
+async def _handle_command(_agent: object, ctx: Context, command: Undo | Redo | Rewind | Copy | Move) -> Any:  # noqa: ANN401 - plain data
     host = cast("UndoHost", ctx.host)
     if isinstance(command, Move) == (ctx.source == OUTSIDE):
         return refusal(Refused("bad-message", f"{ctx.source} is not allowed to send this command"))
@@ -69,6 +69,9 @@ async def _handle_command(_agent: object, ctx: Context, command: Undo | Redo | C
         turn = _CommandTurn(host, ctx)
         if isinstance(command, Copy):
             changes = await turn.copy(command)
+        elif isinstance(command, Rewind):
+            await turn.rewind(command)
+            changes = []
         else:
             changes = await (turn.move(command) if isinstance(command, Move) else turn.lead(command))
     except Refused as error:
@@ -109,6 +112,25 @@ class _CommandTurn:
                 break
             await self._ctx.sleep(delay)
         raise Refused("tied", f"nothing has changed: {why}. To change only {self._host.id}, give alone=True")
+
+    async def rewind(self, command: Rewind) -> None:
+        """Undo a chat's messages at this agent alone."""
+        agent = self._host.id
+        view = self._stack.view()
+        start = start_of(agent, view, Undo(command.before))
+        for turn in view.handled:
+            if turn.number < (start.first or 0):
+                continue
+            if not turn.origin.startswith(CHAT_PREFIX) or turn.source not in {OUTSIDE, agent}:
+                raise Refused("tied", f"{agent} has handled a message that is not from a chat endpoint. Use undo")
+            # The other agent would get the message a second time, and repeat its steps.
+            if any(sent.target != agent for sent in turn.sent):
+                raise Refused("tied", f"{agent} has passed work to another agent. Use undo, which reverts both")
+        with self._or_refused():
+            records = self._stack.goal(start.first).records
+        if any(effect.kind == "output" for record in records for effect in record.world):
+            raise Refused("tied", f"{agent} has emitted an output, which a new reply would emit again")
+        await self.move(Move(bytes(self._ctx.message_id), [start]))
 
     def _is_outdated(self, stamp: bytes) -> bool:
         # The stamp does not reflect everything that can delay a move: `on_restored` leaves it unchanged, and after a

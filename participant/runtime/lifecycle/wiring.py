@@ -597,7 +597,13 @@ class Wiring(ABC):
         scheduler.loading = self.waker.queued
         scheduler.forget_agent = self.forgetting.after_turn
         self.reads = gate.reads = Reads(
-            core, program, scheduler, sleepers, store, allow_cloudpickle=config.allow_cloudpickle
+            core,
+            program,
+            scheduler,
+            sleepers,
+            store,
+            sleeping=self.sleeping,
+            allow_cloudpickle=config.allow_cloudpickle,
         )
         scheduler.calls.environment = CallSurroundings(core, replies=self.replies, reads=self.reads, turn_log=turn_log)
 

@@ -329,3 +329,23 @@ async def test_the_audit_log_cannot_be_flooded_or_bypassed(tmp_path):
         assert orders[0]["outcome"].startswith("refused 409 no-members")
         assert [each["what"] for each in await entries(made, "who=viewer")] == ["POST /v1/epochs"]
         assert len(list((tmp_path / "store" / CLUSTER / "audit").glob("*/*-*"))) <= 4 + 2
+
+
+@pytest.mark.parametrize("direct", [True, False])
+async def test_a_bound_client_serves_a_chat_with_edits_and_approvals(tmp_path, direct):
+    from tests.chat_desk import Desk, last_event, visitor
+
+    async with shop(tmp_path, durability="turn") as world:
+        await world.join("p1", Buyer("x"), hosts=[Desk], durability="turn")
+        token = await issue(world.made, "ann", "client", agent="chat-desk/ann:c")
+        async with Client(coordinators=world.made.c1.url, token=token, direct=direct) as team:
+            http = visitor(team)
+            await last_event(http, "hello")
+            (question,) = (await last_event(http, "ask", "r2"))["outcome"]["interrupts"]
+            await last_event(http, resume=[{"interruptId": question["id"], "status": "resolved", "payload": True}])
+            history = (await http.get("/c/messages")).json()
+            assert [message.get("content") for message in history] == ["ask", None, "True", "Done."]
+            with pytest.raises(Refused, match="only for"):
+                await anext(team.follow("chat-desk/bob:c"))
+            with pytest.raises(Refused, match="may not undo"):
+                await team.undo("chat-desk/ann:c")

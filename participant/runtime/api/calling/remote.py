@@ -15,7 +15,7 @@ from participant.runtime.api.calling.retry_queue import new_backoff
 from participant.runtime.api.ingress.input_log import Taken, TakenInVain
 from participant.runtime.api.ingress.replies import Outcome
 from participant.runtime.base.notifier import Notifier
-from protocol.calls import ANSWERED, CANCELLED, FAILED, NO_REPLY, PENDING, decode_answer
+from protocol.calls import ANSWERED, CANCELLED, FAILED, FOLLOW_TYPE, NO_REPLY, PENDING, decode_answer
 from protocol.errors import Overloaded, Refused, SnapshotError
 from protocol.ids import MessageId
 from protocol.streams import ITEM, take_complete_events
@@ -84,7 +84,7 @@ class Remote:
                 first_query=query,
                 body=document,
                 repeatable=repeatable,
-                brief=repeatable,
+                brief=repeatable and name != FOLLOW_TYPE,
                 seconds=seconds,
             )
         except Refused as error:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, cast
 from participant.agents.calls.answer_types import as_defined_now, schema_of
 from participant.agents.calls.answers import value_of
 from participant.agents.calls.errors import CallTimeout
-from participant.agents.streaming import STREAMED_TYPES, WORDS, Event, Missed, Restarted, Words
+from participant.agents.streaming import INNER_WORDS, STREAMED_TYPES, WORDS, Event, Missed, Restarted, Words
 from participant.runtime.base.notifier import Notifier
 from participant.state.warn_once import warn_once
 from protocol.calls import Answer
@@ -132,8 +132,8 @@ class Stream(Generic[Reply_co]):
         if event.name != ITEM:
             return {RESTARTED: Restarted, MISSED: Missed}[event.name](**event.data)
         name, value = event.data
-        if name.startswith(WORDS) and self._item in (None, Words):
-            return Words(schema_of(str).decode(value), name.removeprefix(WORDS))
+        if name.startswith((WORDS, INNER_WORDS)) and self._item in (None, Words):
+            return Words(schema_of(str).decode(value), name.partition(WORDS)[2], inner=name.startswith(INNER_WORDS))
         answer = Answer(b"", type=name, value=value)
         wanted = self._item or as_defined_now(STREAMED_TYPES.get(name))
         try:

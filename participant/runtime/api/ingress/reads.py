@@ -17,7 +17,7 @@ import logging
 import os
 from contextlib import suppress
 from datetime import UTC, datetime
-from functools import lru_cache, partial
+from functools import cached_property, lru_cache, partial
 from typing import TYPE_CHECKING, Any, Final, cast
 
 import msgspec
@@ -39,7 +39,7 @@ from participant.runtime.shared.program import make_agent
 from participant.snapshots.loading import read_agent
 from participant.state.encoding.serializers import allow_own_pickle
 from participant.state.fields import CutClock
-from protocol.calls import ANSWER_TYPE, FAILED, LOOK_TYPE, READ_TYPE, UNDO_PREFIX, Answer
+from protocol.calls import ANSWER_TYPE, FAILED, FOLLOW_TYPE, LOOK_TYPE, READ_TYPE, UNDO_PREFIX, Answer
 from protocol.control.alerts import one_line
 from protocol.envelope import OUTSIDE, Envelope
 from protocol.epochs.documents import loaded_refs
@@ -70,7 +70,10 @@ if TYPE_CHECKING:
     from participant.agents.agent import Handler
     from participant.agents.hosting.host import AgentHost
     from participant.machine.events import EnterTopology
+    from participant.runtime.api.ingress.followers import Followers
+    from participant.runtime.api.ingress.streams import Streams
     from participant.runtime.execution.sleep.sleepers import Sleepers
+    from participant.runtime.execution.sleep.sleeping_turns import SleepingTurns
     from participant.runtime.execution.turns.scheduler import TurnScheduler
     from participant.runtime.shared.core import Core
     from participant.runtime.shared.program import Program
@@ -109,12 +112,14 @@ class Reads(Part):
         sleepers: Sleepers,
         store: ObjectStore,
         *,
+        sleeping: SleepingTurns,
         allow_cloudpickle: bool,
     ) -> None:
         self._core = core
         self._program = program
         self._scheduler = scheduler
         self._sleepers = sleepers
+        self._sleeping = sleeping
         self._store = store
         self._allowed = allow_own_pickle() if allow_cloudpickle else None
         self._context = contextvars.copy_context()
@@ -179,12 +184,12 @@ class Reads(Part):
         cls = self.class_of(agent_id(agent))
         if cls is None:
             return _is_read_by_classes(agent.partition("/")[0], message, redefinition.definitions) is not False
-        return _has_reads(cls) or message.__module__ == "protocol.undo.orders"
+        return _has_reads(cls) or message.__module__ in {"protocol.undo.orders", "protocol.following"}
 
     def is_read(self, agent: str, name: str, version: int, message: type | None = None) -> bool | None:
         """Whether a message goes to a read-only handler. None: only the agent's host knows."""
         if name.startswith(UNDO_PREFIX):
-            return name == LOOK_TYPE
+            return name in {LOOK_TYPE, FOLLOW_TYPE}
         if (cls := self.class_of(agent)) is not None:
             return _has_reads(cls) and self._handler(cls, name, version) is not None
         kind = agent.partition("/")[0]
@@ -211,6 +216,7 @@ class Reads(Part):
         to = "" if request.source == OUTSIDE else request.type
         if (host := core.roster.get(agent)) is not None and host.beginning and host.turn is None:
             await asyncio.sleep(_PAUSE_SECONDS)  # its `on_start` or `on_restored` is about to run
+        began = core.clock.now() if request.type == FOLLOW_TYPE else 0
         while not core.lifetime.ended.is_set():
             if self._scheduler.running and not self._may_come(agent):
                 if not core.machine.router.is_here(agent):
@@ -225,6 +231,9 @@ class Reads(Part):
                     if request.type == LOOK_TYPE:
                         if (seen := await self._query_undo(agent, request.body)) is not None:
                             return Answer(request.id, to, *_encoded(seen, Any, agent), read=True)
+                    elif request.type == FOLLOW_TYPE:
+                        if (update := await self._followers.answer(agent, request.body, began)) is not None:
+                            return Answer(request.id, to, *_encoded(update, bytes, agent), read=True)
                     elif (instance := await self._agent(agent)) is not None:
                         self._count += 1
                         return Answer(request.id, to, *await self._run_with_files(instance, request), read=True)
@@ -238,6 +247,13 @@ class Reads(Part):
                     return Answer(request.id, to, reason=one_line(describe(error), REASON_CHARS_MAX), read=True)
             await asyncio.sleep(_PAUSE_SECONDS)
         return None
+
+    @cached_property
+    def _followers(self) -> Followers:
+        from participant.runtime.api.ingress.followers import Followers
+
+        streams = cast("Streams", self._scheduler.calls.streams)
+        return Followers(self._core, self._sleepers, self._sleeping, streams, self._agent)
 
     async def _query_undo(self, agent: str, body: bytes) -> object:
         """Answer an undo preview query. This wakes the agent for its timers and files. Returns None to retry."""
@@ -353,7 +369,7 @@ class Reads(Part):
         agent = request.agent
         if cls is None:
             raise self._has_left(agent)
-        is_read = name == LOOK_TYPE or (_has_reads(cls) and self._handler(cls, name, version))
+        is_read = name in {LOOK_TYPE, FOLLOW_TYPE} or (_has_reads(cls) and self._handler(cls, name, version))
         if is_read or request.read:
             mismatch = self._program.versions.mismatch(agent, name, version, body)
             if mismatch is not None and mismatch.in_rollout:

@@ -85,6 +85,7 @@ class Streams(Part):
         self._boot_id = boot_id[:12]
         self._names = 0
         self.turns: OrderedDict[bytes, None] = OrderedDict()
+        self.followed: dict[str, Any] = {}
         self._buffers: OrderedDict[bytes, Buffer] = OrderedDict()
         self._filled: OrderedDict[bytes, Buffer] = OrderedDict()
         """The non-empty buffers, least recently written first."""
@@ -148,6 +149,20 @@ class Streams(Part):
         self._items += bool(name)
         self._pass_up(turn.envelope, source.record(step, name, value, restart_reason))
 
+    def changed(self, agent: str, *, saved: bool = False) -> None:
+        if (notify := self.followed.get(agent)) is None:
+            return
+        if threading.get_ident() == self._thread:
+            notify(saved=saved)
+        else:
+            with suppress(RuntimeError):  # the loop is closed
+                self._loop.call_soon_threadsafe(lambda: notify(saved=saved), context=self._outside)
+
+    def records_of(self, call: bytes) -> list[Record]:
+        """What has been streamed for a call that an agent here handles."""
+        buffer = self._buffers.get(call)
+        return [] if buffer is None else buffer.records()
+
     def _new_name(self) -> str:
         self._names += 1
         return f"{self._boot_id}x{self._names:x}"
@@ -160,6 +175,10 @@ class Streams(Part):
             if message.source == OUTSIDE:
                 self._keep(message, record)
                 return
+            if message.type == "Say":  # followers may come at any time, also if an agent has relayed the message
+                self._keep(message, record)
+            if not record.inner:
+                record = msgspec.structs.replace(record, inner=True)
             if self._core.roster.get(message.source) is None and message.source not in self._sleepers.asleep:
                 self._send(message, record)
                 return
@@ -238,6 +257,8 @@ class Streams(Part):
             self._empty(next(iter(self._filled)))
         for news in self._listeners.get(call.id, ()):
             news.notify()
+        if self.followed:
+            self.changed(call.target)
 
     def _empty(self, call: bytes) -> None:
         if (buffer := self._filled.pop(call, None)) is not None:
@@ -262,7 +283,23 @@ class Streams(Part):
         del epoch
         self._expire()
 
+    def added(self, hosts: Sequence[AgentHost]) -> None:
+        for host in hosts if self.followed else ():
+            self.changed(host.id, saved=True)
+
+    removed = added
+
+    def entered(self, effect: object) -> None:
+        del effect
+        self.stop()
+
+    def stop(self) -> None:
+        """Make all followers check where their agents are, and read them again."""
+        for agent in self.followed:
+            self.changed(agent, saved=True)
+
     def halt(self) -> None:
+        self.stop()
         for collection in (self.turns, self._buffers, self._filled, self._leaving):
             collection.clear()
         self._size = 0

@@ -252,11 +252,13 @@ class Questions:
             self._runner.start_polling()
             if question.deadline is not None:
                 timer = self._clock.call_at(question.deadline, partial(self._on_deadline, token))
+            _wake_followers(host)
             calls.waiting += 1
             self._runner.update_waiting(context, calls)
             try:
                 return await future
             finally:
+                _wake_followers(host)
                 calls.waiting -= 1
                 self._runner.update_waiting(context, calls)
         finally:
@@ -353,6 +355,11 @@ class Questions:
                 lambda: ledger.backend.end(token, ledger.fence(), b"", State.EXPIRED, reason=WITHDRAWN)
             )
             await self.resting.release(ended.entry)
+
+
+def _wake_followers(host: AgentHost) -> None:
+    if host.caller is not None and host.caller.streams is not None:
+        host.caller.streams.changed(host.id)
 
 
 def _unlist(host: AgentHost, token: str) -> None:

@@ -856,6 +856,8 @@ class TurnScheduler(Part):
             return True
         if (streams := self.calls.streams) is not None and streams.turns:
             streams.turn_begins(turn.context)
+        if streams is not None and streams.followed:
+            streams.changed(host.id, saved=True)  # a plain handler may commit below without `_committed`
         variables = self._context.copy()
         # Tasks that the user's code starts inherit this, and so belong to this turn.
         variables.run(_set_turn, turn.context)
@@ -947,6 +949,8 @@ class TurnScheduler(Part):
         self._listener.wake()
 
     def _committed(self, runner: _Runner, turn: Turn, result: TurnResult, *, so_far: bool = False) -> None:
+        if (streams := self.calls.streams) is not None and streams.followed:
+            streams.changed(runner.host.id, saved=True)
         if runner.host.history is not None:
             runner.host.history.turn_committed(runner.host, turn, result)
         if self.log_turns is not None:
@@ -969,6 +973,8 @@ class TurnScheduler(Part):
             self.forget_agent(runner.host)
 
     def _failed(self, runner: _Runner, turn: Turn, error: BaseException) -> None:
+        if (streams := self.calls.streams) is not None and streams.followed:
+            streams.changed(runner.host.id, saved=True)
         if turn.context.run is not None and turn.context.run.too_early and self._postpone(runner, turn):
             return
         if turn.context.run is not None and self._cancelling.end_if_cancelled(turn, error):

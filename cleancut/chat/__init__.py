@@ -1,0 +1,22 @@
+"""Serves conversations to chat front ends, over AG-UI (CopilotKit) or the AI SDK's message stream (``useChat``).
+
+::
+
+    app.mount("/chat", cleancut.chat.ag_ui("desk", Client(folder="./desk"), conversation=chat_of_user))
+
+Both need ``starlette``, and `ag_ui` also needs ``ag-ui-protocol``.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from protocol.lazy import lazy_exports
+
+if TYPE_CHECKING:
+    from cleancut.chat.ag_ui_app import ag_ui as ag_ui
+    from cleancut.chat.ai_sdk_app import ai_sdk as ai_sdk
+else:
+    __getattr__, __dir__, __all__ = lazy_exports(
+        __name__, {"cleancut.chat.ag_ui_app": ("ag_ui",), "cleancut.chat.ai_sdk_app": ("ai_sdk",)}
+    )

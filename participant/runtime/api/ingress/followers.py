@@ -1,0 +1,214 @@
+"""Answers the `Follow` reads of an agent's followers (`protocol.following`). It is loaded by the first such read.
+
+A conversation supplies its saved items through ``__cleancut_transcript__``, and its running turn supplies the live ones
+through `Context.transcript`. Any agent has the text that its turn has streamed, and its open questions.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from contextlib import suppress
+from itertools import islice
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+from msgspec.structs import replace
+
+from participant.agents.calls.answer_types import schema_of
+from participant.agents.hosting.cancelling import cancellable_messages
+from participant.agents.hosting.reading import committed_view
+from participant.agents.streaming import INNER_WORDS, WORDS, encode_item
+from participant.runtime.base.notifier import Notifier
+from participant.state.encoding.json_schema import json_schema
+from protocol.epochs.contents import decode_value
+from protocol.errors import Refused
+from protocol.following import Follow, SavedItems, TranscriptItem, item_id, update_after
+from protocol.limits import FOLLOW_PENDING_MAX, FOLLOW_WAIT_SECONDS
+from protocol.offline.reader import shown
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Iterator
+
+    from participant.agents.agent import Agent
+    from participant.runtime.api.ingress.streams import Streams
+    from participant.runtime.execution.sleep.sleepers import Sleepers
+    from participant.runtime.execution.sleep.sleeping_turns import SleepingTurns
+    from participant.runtime.shared.core import Core
+    from protocol.envelope import Envelope
+
+_TEXT: Final = encode_item("", "")[0]
+_BATCH_SECONDS: Final = 0.02
+"""Changes within this time go into one update."""
+
+
+class _Followed:
+    """An agent that has had a follower recently: its waiting reads, and a cache of its saved items."""
+
+    def __init__(self) -> None:
+        self.waiting: set[Notifier] = set()
+        self.expiry: asyncio.TimerHandle | None = None
+        self.commits = 0
+        self.loaded_at = -1
+        """The value of `commits` for which `saved` is valid."""
+        self.saved: dict[bool, SavedItems] = {}
+        """With and without inner items."""
+        self.unfinished: list[TranscriptItem] = []
+        """The committed items of a message that has not finished. They are live items while no turn has newer ones."""
+        self.is_conversation = False
+
+    def __call__(self, *, saved: bool) -> None:
+        self.commits += saved
+        for news in self.waiting:
+            news.notify()
+
+
+class Followers:
+    """Computes updates. `load` returns an agent with its committed state, or None if that is not possible yet."""
+
+    def __init__(
+        self,
+        core: Core,
+        sleepers: Sleepers,
+        sleeping: SleepingTurns,
+        streams: Streams,
+        load: Callable[[str], Awaitable[Agent | None]],
+    ) -> None:
+        self._core = core
+        self._sleepers = sleepers
+        self._sleeping = sleeping
+        self._streams = streams
+        self._load = load
+
+    async def answer(self, agent: str, body: bytes, began: int) -> bytes | None:
+        """Answer a read that arrived at `began`. After None, check that the agent is still here, and call again."""
+        follow = msgspec.msgpack.decode(body, type=Follow)
+        asleep = self._sleeping.of(agent)
+        if asleep is not None and asleep.questions and asleep.questions[0].token not in follow.after:
+            # A sleeping turn has no live items. Only a follower that lacks them makes it replay.
+            with suppress(Refused, TimeoutError):
+                async with asyncio.timeout(FOLLOW_WAIT_SECONDS):
+                    await self._sleeping.ask_again(asleep.questions[0].token)
+        if follow.files_of:
+            return await self._files(agent, follow.files_of)
+        followed = self._watch(agent)
+        if followed.loaded_at != followed.commits and not await self._refresh(agent, followed):
+            return None
+        # Nothing is awaited from here to `news.wait`, so the update is consistent and no change is missed.
+        messages = cancellable_messages(self._core.roster.get(agent), asleep=self._sleepers.messages_of(agent))
+        pending = tuple(message.origin for message in islice(messages, FOLLOW_PENDING_MAX))
+        live = self._live(agent, messages[0], followed, follow) if messages else _abandoned(followed.unfinished)
+        update = update_after(follow.after, followed.saved[follow.inner], live, pending)
+        seconds_left = FOLLOW_WAIT_SECONDS - (self._core.clock.now() - began) / 1e9
+        if update.position != follow.after or not follow.wait or seconds_left <= 0:
+            return msgspec.msgpack.encode(update)
+        news = Notifier()
+        followed.waiting.add(news)
+        try:
+            await news.wait(seconds_left)
+        finally:
+            followed.waiting.discard(news)
+        await asyncio.sleep(_BATCH_SECONDS)
+        return None
+
+    def _watch(self, agent: str) -> _Followed:
+        registry = self._streams.followed
+        followed = registry.get(agent)
+        if not isinstance(followed, _Followed):
+            followed = registry[agent] = _Followed()
+        if followed.expiry is not None:
+            followed.expiry.cancel()
+        followed.expiry = asyncio.get_running_loop().call_later(3 * FOLLOW_WAIT_SECONDS, registry.pop, agent, None)
+        return followed
+
+    async def _refresh(self, agent: str, followed: _Followed) -> bool:
+        commits = followed.commits
+        instance = await self._load(agent)
+        if instance is None or commits != followed.commits:
+            return False
+        followed.is_conversation = hasattr(instance, "__cleancut_transcript__")
+        items = []
+        if followed.is_conversation:
+            view = committed_view(instance)
+            items = view.__cleancut_transcript__()
+            followed.unfinished = [item for item in view.__cleancut_unfinished__() if not item.inner]
+        followed.saved = {True: SavedItems(items), False: SavedItems([item for item in items if not item.inner])}
+        followed.loaded_at = commits
+        return True
+
+    def _running(self, agent: str) -> Any:  # noqa: ANN401 - see `Context.transcript`
+        host = self._core.roster.get(agent)
+        return None if host is None or host.turn is None else getattr(host.turn.context, "transcript", None)
+
+    async def _files(self, agent: str, item: str) -> bytes | None:
+        if (instance := await self._load(agent)) is None:
+            return None
+        running = self._running(agent)
+        urls = [] if running is None else running.urls_of(item)
+        if not urls and hasattr(instance, "__cleancut_transcript__"):
+            urls = committed_view(instance).__cleancut_urls_of__(item)
+        return msgspec.msgpack.encode(urls)
+
+    def _live(self, agent: str, message: Envelope, followed: _Followed, follow: Follow) -> list[TranscriptItem]:
+        running = self._running(agent)
+        items: list[TranscriptItem] = [*followed.unfinished] if running is None else running.items()
+        items += self._streamed(message, is_conversation=followed.is_conversation)
+        items = [item for item in items if follow.inner or not item.inner]
+        answered = {item.call_id for item in items if item.role == "result"}
+        open_calls = [item for item in items if item.role == "call" and item.id not in answered]
+        for token, encoded, schema in self._questions(agent):
+            question = shown(decode_value(encoded, "question"))
+            item = TranscriptItem(token, "question", json.dumps(question), message.origin, answer_schema=schema)
+            # Matching by content means that a person approves exactly the call that the page shows.
+            call = next((call for call in open_calls if _asks_about(question, call)), None)
+            if call is not None:
+                open_calls.remove(call)
+                item = replace(item, tool=call.tool, call_id=call.id)
+            items.append(item)
+        return items
+
+    def _questions(self, agent: str) -> Iterator[tuple[str, bytes, dict[str, Any] | None]]:
+        """Yield the id, encoded text and answer schema of each open question."""
+        if (asleep := self._sleeping.of(agent)) is not None:
+            for stored in asleep.questions:
+                yield stored.token, stored.question, json.loads(stored.schema)
+        elif (host := self._core.roster.get(agent)) is not None:
+            for question in host.questions.values():
+                if question.answer is not None:  # otherwise the replay has not reached it yet
+                    yield question.token, question.question, json_schema(question.answer)
+
+    def _streamed(self, message: Envelope, *, is_conversation: bool) -> Iterator[TranscriptItem]:
+        """Yield the turn's streamed text, except for the words that a conversation has in its transcript."""
+        pieces: dict[tuple[bool, str], list[str]] = {}
+        for record in self._streams.records_of(message.id):
+            is_words = record.type.startswith((WORDS, INNER_WORDS))
+            inner = record.inner or record.type.startswith(INNER_WORDS)
+            if record.type == _TEXT or (is_words and (inner or not is_conversation)):
+                speaker = record.type.partition(WORDS)[2]
+                pieces.setdefault((inner, speaker), []).append(schema_of(str).decode(record.value))
+        for (inner, speaker), texts in pieces.items():
+            yield TranscriptItem(
+                item_id(message.id, "streamed", inner, speaker),
+                "progress" if is_conversation and not inner else "assistant",
+                "".join(texts),
+                message.origin,
+                speaker,
+                inner=inner,
+            )
+
+
+def _abandoned(items: list[TranscriptItem]) -> list[TranscriptItem]:
+    """Mark the items of a message that became a dead letter. The next message closes and saves them."""
+    if not items:
+        return []
+    return [*items, TranscriptItem(item_id(items[-1].id, "ending"), "failed", input=items[-1].input)]
+
+
+def _asks_about(question: object, call: TranscriptItem) -> bool:
+    match question:
+        case {"tool": tool, "arguments": arguments} | {"action_requests": [{"name": tool, "args": arguments}]}:
+            with suppress(ValueError):
+                return bool(tool == call.tool and arguments == json.loads(call.text or "{}"))
+        case _:
+            pass
+    return False

@@ -1,0 +1,83 @@
+"""A conversation without a framework, and a visitor who posts to its endpoints."""
+
+import json
+
+import httpx
+
+from cleancut import Agent, Context, DeadLetter, Rejected, Say, Words, chat, handler
+from cleancut.adapters import Conversation, approved, calling, showing, tool_step
+
+HEARD = []
+PAID = []
+OUTAGES = []
+
+
+async def pay():
+    with showing("pricing") as show:
+        show("PRIVATE")
+    PAID.append(1)
+    return "paid"
+
+
+async def remember(answers):
+    pass
+
+
+class Helper(Agent, kind="chat-helper"):
+    @handler
+    def on_say(self, ctx: Context, say: Say) -> None:
+        ctx.stream("PRIVATE")
+        ctx.stream(Words("PRIVATE", "helper"))
+
+
+class Desk(Conversation, kind="chat-desk", undo=10):
+    failure = DeadLetter()
+
+    @handler
+    async def on_say(self, ctx: Context, say: Say) -> str:
+        HEARD.append(say)
+        async with self.exchange(ctx, say, remember) as transcript:
+            if OUTAGES:
+                raise Rejected(OUTAGES.pop())
+            if "delegate" in say.text:
+                await ctx.call("chat-helper/1", Say("help"))
+            if "pay" in say.text:
+                transcript.answered("Paying.", [("0", "pay", "{}")])
+                ctx.stream(transcript.line_for("call", "0", "pay", "{}"))
+                with calling("0", "pay", "{}"):
+                    result = await tool_step("pay", "0", {}, pay)
+                transcript.ended("0", result)
+            if "emit" in say.text:
+                ctx.emit("orders", "tea")
+            if "crash" in say.text:
+                self.keep(ctx, transcript)
+                await ctx.commit()
+                raise OSError("/srv/secret")
+            if "fail" in say.text:
+                raise Rejected("/srv/secret")
+            if "ask" in say.text:
+                transcript.answered("", [("0", "ship", "{}")])
+                transcript.ended("0", str(await approved("ship", "0", {})))
+            transcript.answered("Done.")
+        return "Done."
+
+
+def of_user(request, name):
+    return request.headers["user"] and f"{request.headers['user']}:{name}"
+
+
+def visitor(client, user="ann", protocol="ag_ui", **options):
+    app = getattr(chat, protocol)("chat-desk", client, conversation=of_user, **options)
+    return httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://127.0.0.1", headers={"user": user})
+
+
+def body(text=None, run="r1", name="m1", **more):
+    """A request that is valid in both protocols."""
+    message = {"id": name, "role": "user", "content": text, "parts": [{"type": "text", "text": text}]}
+    return {"id": "c", "threadId": "c", "runId": run, "messages": [message] if text else [], **more}
+
+
+async def last_event(http, *given, **more):
+    response = await http.post("/", json=body(*given, **more))
+    assert response.status_code == 200, response.text
+    return json.loads(response.text.rpartition("data: ")[2])
