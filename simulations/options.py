@@ -142,7 +142,7 @@ BOUNDS: Final[dict[str, tuple[int, int]]] = {
     "change_ns": (0, LENGTH_MAX_NS),
     "steps_max": (1, 10**12),
 }
-"""Inclusive range of each numeric option, in files and on the command lineage."""
+"""Inclusive range of each numeric option, in files and on the command line."""
 
 
 class Options(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):

@@ -4,6 +4,8 @@
 * Healed: all faults have ended. All participants must rejoin, open epochs must end and new ones must commit (invariants
   L1 to L3).
 * Quiescent: agents start no new work and all messages are delivered. Then one more epoch is checked.
+
+Run option: `namesake` (a second cluster reuses the name).
 """
 
 from __future__ import annotations

@@ -1,6 +1,8 @@
 """Computes the digests that identify a model request or nested run inside a node or a tool.
 
 On replay, `participant.agents.steps.inputs` uses them to find the call's record even if the order has changed.
+
+A *lane* is the handler or one of its asyncio tasks, with a name that stays the same on replay.
 """
 
 # ruff: noqa: ANN401 - the input of any run

@@ -11,6 +11,8 @@ Rules:
       starts before another such participant registers.
 
 A registration with `stands_in` comes from a recovery worker: another host acting for a lost participant, from its log.
+
+A *gap* is a period whose steps may have run without a surviving record, as after a restore from a backup.
 """
 
 from __future__ import annotations

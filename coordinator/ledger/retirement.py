@@ -6,6 +6,8 @@ The one exception is `readmit`, which an operator uses after restoring the whole
 
 Retiring advances the *horizon*, an ancestor of all retained epochs. The leader announces it with each commit, and
 participants then drop older inputs, step records and idempotency keys.
+
+A *gap* is a period whose steps may have run without a surviving record, as after a restore from a backup.
 """
 
 from __future__ import annotations

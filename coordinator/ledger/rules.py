@@ -6,6 +6,8 @@
 * An epoch's outputs are released once every blocking rule is satisfied by it or a later epoch, or is overruled.
 
 In a `RuleRecord`, `holds` means that the rule blocks outputs, while `held` is the last epoch that satisfied it.
+
+The *clearance* is the epoch up to which user-defined rules allow outputs to be released.
 """
 
 from __future__ import annotations

@@ -39,7 +39,7 @@ class SecretComparison:
         self._differ: list[str] = []
 
     async def until_undisputed(self) -> None:
-        """Wait until nobody who answers has another secret, or a quorum has this one.
+        """Wait until nobody who answers has another secret, or a quorum shares this secret.
 
         Raises `ConfigError` if no quorum can.
         """
@@ -62,7 +62,11 @@ class SecretComparison:
             raise ConfigError("secret_file", f"{problem}; to change the secret, stop all coordinators first")
         self._confirmed = same.count(True) + 1 >= self._quorum
         if differ and differ != self._differ:
-            log.error("%s; %s", problem, "a quorum has this one" if self._confirmed else "the others will decide")
+            log.error(
+                "%s; %s",
+                problem,
+                "a quorum shares this secret" if self._confirmed else "no quorum has confirmed this secret yet",
+            )
         self._differ = differ
         return self._confirmed
 

@@ -9,6 +9,8 @@ Rules:
       so that an operator can compare both versions.
     * An entry records who claimed it: participant, incarnation and session. A writer that is older than the newest
       one seen can neither claim nor record a result.
+
+A *gap* is a period whose steps may have run without a surviving record, as after a restore from a backup.
 """
 
 from __future__ import annotations

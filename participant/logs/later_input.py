@@ -72,6 +72,7 @@ class InputFilter:
     def rule_for(self, position: int, message: Envelope) -> LeftOut | None:
         """Return the rule that excludes this input, if any."""
         # Version 0 marks a cancellation request. It is never excluded, since its target may be in the epoch.
+        # Version 0 marks internal messages, such as the answers to calls.
         if not message.version:
             return None
         for cut, rule in self._spans:

@@ -403,5 +403,5 @@ def _is_unrestored(before: Any, given: Any, after: Any) -> bool:  # noqa: ANN401
 
 def _only(segments: list[bytes]) -> bytes:
     if len(segments) != 1:
-        raise msgspec.DecodeError(f"{len(segments)} segments where one value is declared")
+        raise msgspec.DecodeError(f"the field is declared as a single value, but was saved in {len(segments)} parts")
     return segments[0]

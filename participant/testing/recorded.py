@@ -1,6 +1,8 @@
 """Read-only lookup of a recorded cluster's steps in its effect ledger: a folder, PostgreSQL or Redis.
 
 A ledger may hold millions of steps, and a simulation meets few of them. So each is read when it is asked for.
+
+An entry is *loose* if its turn has not committed, or if it was reassigned to another position.
 """
 
 from __future__ import annotations

@@ -418,7 +418,9 @@ class ReceivingEnd:
             RemoteProtocolError: Later items were already delivered; nothing is changed.
         """
         if number < self.received:
-            raise RemoteProtocolError(f"{self.channel}: resumed after item {number}, and {self.received} was handed on")
+            raise RemoteProtocolError(
+                f"{self.channel}: cannot resume after item {number}; the last item delivered is {self.received}"
+            )
         self.base = number
         self._hasher = blake3()
 
@@ -477,7 +479,7 @@ class ReceivingEnd:
         count = len(items)
         if self.received + count > self._accepted:
             raise LocalProtocolError(
-                f"{self.channel}: {count} items were handed on, {self._accepted - self.received} were accepted"
+                f"{self.channel}: cannot deliver {count} items; only {self._accepted - self.received} are pending"
             )
         hashed = items if self.received >= self.base else items[self.base - self.received :]
         if items[-1][0] == KIND_END:

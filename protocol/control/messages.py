@@ -9,6 +9,11 @@ term it has seen, and ignores commands for other sessions (R1). Fields named `se
 explanation.
 
 The handshake: `Register` -> `Registered` -> `TopologyChanged` -> `TopologyAccepted` -> member.
+
+A *gap* is a period whose steps may have run without a surviving record, as after a restore from a backup. The
+*clearance* is the epoch up to which user-defined rules allow outputs to be released. A *task* is all turns that one
+input causes, and a *question* is a step that a person answers. *Sleeper files* list agents that were evicted from
+memory. A *machine* is the state machine at either end.
 """
 
 # No postponed annotations here: msgspec would compile each of them at every start.

@@ -1,4 +1,8 @@
-"""Lists upcoming timers for the API. Only the sleeping agents with the earliest timers are read from storage."""
+"""Lists upcoming timers for the API. Only the sleeping agents with the earliest timers are read from storage.
+
+A *sleeper* is an agent that was evicted from memory. It is *filed* once its record is in a *sleeper file*, a sorted
+file in the store.
+"""
 
 from __future__ import annotations
 

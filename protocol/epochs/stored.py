@@ -2,6 +2,9 @@
 
 All functions block. They raise `ObjectMissing`, `ObjectCorrupt`, `UnsupportedVersion` and any `StoreError` of the
 store.
+
+A *sleeper* is an agent that was evicted from memory. It is *filed* once its record is in a *sleeper file*, a sorted
+file in the store.
 """
 
 from __future__ import annotations
@@ -134,7 +137,7 @@ def snapshot_of(objects: Sequence[SnapshotObject]) -> LocalSnapshot:
         return head.snapshot
     records = records_of(objects)
     if layers.names_digest(layers.placed_by_name(head.snapshot, records)) != head.placed:
-        raise ObjectCorrupt("get", key, "its layers do not contain the agents that its head describes")
+        raise ObjectCorrupt("get", key, "the snapshot's agent records do not match the digest in its header")
     key_records = [records.pop(name) for name in sorted(filter(layers.holds_keys, records))]
     tokens = tuple(ref for record in key_records for ref in layers.decode_token_refs(record, key))
     sleepers = records.pop(layers.SLEEPERS, b"")

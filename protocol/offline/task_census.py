@@ -3,6 +3,9 @@
 Only a message of a task can cause another one. So if a consistent cut has none in any mailbox, timer or channel, the
 task has terminated (Chandy & Lamport 1985, "Distributed snapshots", section 5). The message of a running turn is still
 in its mailbox. Only the store is read, so no sleeping agent is woken.
+
+A *sleeper* is an agent that was evicted from memory. It is *filed* once its record is in a *sleeper file*, a sorted
+file in the store.
 """
 
 from __future__ import annotations

@@ -269,7 +269,7 @@ class _EpochVerification:
         try:
             return str(msgspec.json.decode(data, type=dict[str, Any]).get("cluster"))
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError, ValueError):
-            self._findings.add("corrupt", "not a format document", key=FORMAT_KEY)
+            self._findings.add("corrupt", "not a valid store format file", key=FORMAT_KEY)
             return None
 
     def _note_chain(self, manifest: Manifest) -> None:

@@ -1,4 +1,8 @@
-"""Finds corrupt chunks without loading their agents, and an older epoch that is unaffected. All functions block."""
+"""Finds corrupt chunks without loading their agents, and an older epoch that is unaffected. All functions block.
+
+A *sleeper* is an agent that was evicted from memory. It is *filed* once its record is in a *sleeper file*, a sorted
+file in the store.
+"""
 
 from __future__ import annotations
 

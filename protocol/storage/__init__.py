@@ -150,7 +150,9 @@ def _checked(store: ObjectStore, cluster: ClusterName, data: bytes) -> _Format:
         document = msgspec.json.decode(data, type=_Format)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError, ValueError):
         raise ObjectCorrupt(
-            "open", FORMAT_KEY, f"{data[:60]!r} is not a format document; restore it from a backup"
+            "open",
+            FORMAT_KEY,
+            f"not a valid store format file (it starts with {data[:60]!r}); restore it from a backup",
         ) from None
     if document.format > DATA_FORMAT:
         raise ConfigError("store", too_new(store.url, document.format))

@@ -143,7 +143,7 @@ class BucketStore:
                     ) from None
                 raise failure from None
             if not same:
-                raise ObjectConflict("put", key, f"{self.url}/{path} holds other bytes already") from None
+                raise ObjectConflict("put", key, f"{self.url}/{path} already holds different content") from None
             return PutResult.ALREADY_THERE
         return PutResult.CREATED
 

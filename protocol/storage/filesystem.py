@@ -311,7 +311,7 @@ class FilesystemStore:
         )
         if not same:
             raise ObjectConflict(
-                "put", key, f"{self.path(key)} holds {size} other bytes already; these were {len(data)}"
+                "put", key, f"{self.path(key)} holds different content ({size} bytes stored, {len(data)} to write)"
             )
 
     # --- reading ----------------------------------------------------------------------------------------------------

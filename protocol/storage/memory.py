@@ -68,7 +68,9 @@ class MemoryStore:
                 return PutResult.CREATED
             if existing == data:
                 return PutResult.ALREADY_THERE
-        raise ObjectConflict("put", key, f"holds {len(existing)} other bytes already; these were {len(data)}")
+        raise ObjectConflict(
+            "put", key, f"holds different content ({len(existing)} bytes stored, {len(data)} to write)"
+        )
 
     def replace(self, key: str, data: bytes) -> None:
         """Replace an object."""

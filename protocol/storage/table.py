@@ -118,7 +118,7 @@ class TableStore:
             rows = self._pool.run(_PUT, cluster=self.cluster, key=key, data=data)
             report_object(self._given_url, self._pool, self.cluster, key)
         if not rows:
-            raise ObjectConflict("put", key, f"{self.url} holds other bytes under this key already")
+            raise ObjectConflict("put", key, f"{self.url} already holds different content under this key")
         return PutResult.CREATED if rows[0][0] else PutResult.ALREADY_THERE
 
     def replace(self, key: str, data: bytes) -> None:

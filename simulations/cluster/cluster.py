@@ -5,6 +5,8 @@ ledger snapshot that may be several entries old. A run has a fault phase, which 
 
 Terms used in names: a *life* is one process instance, from start to exit. The *ghost* log is the ground truth that
 oracles compare the product with. A *twin* is a frozen process that has been replaced. A *line* is a control connection.
+
+Run options: `sealed` (frames are encrypted), `one_url` (database mode, with a coordinator in each worker).
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Randomizes the drivers' limits and timeouts per run. Extreme values exercise code that the defaults rarely reach."""
+"""Randomizes the drivers' limits and timeouts per run. Extreme values exercise code that the defaults rarely reach.
+
+A *sleeper* is an agent that was evicted from memory. It is *filed* once its record is in a *sleeper file*, a sorted
+file in the store. Run option: `sealed` (frames are encrypted).
+"""
 
 from __future__ import annotations
 

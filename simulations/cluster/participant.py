@@ -5,6 +5,8 @@ trace and to the ground truth (`ghost`) that the oracles use.
 
 A *life* is one process instance. It ends when it crashes, is fenced or leaves. The next instance has a new boot id and
 none of its memory.
+
+Run option: `one_url` (database mode, with a coordinator in each worker).
 """
 
 from __future__ import annotations

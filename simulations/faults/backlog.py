@@ -1,4 +1,7 @@
-"""Generates the runs of `--workload backlog`: two hosts that crash and are redeployed in the middle of a burst."""
+"""Generates the runs of `--workload backlog`: two hosts that crash and are redeployed in the middle of a burst.
+
+Run options: `deep` (verification also reads chunks), `disk` (the store is on a disk that may fail).
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Generates the runs of `--workload one-url`: small fleets whose workers elect their leader through the database."""
+"""Generates the runs of `--workload one-url`: small fleets whose workers elect their leader through the database.
+
+Run options: `brisk` (the leader acts as in database mode), `one_url` (database mode, with a coordinator in each
+worker).
+"""
 
 from __future__ import annotations
 
@@ -19,7 +23,9 @@ _BUSY_ONE_OF: Final = 10
 """One in this many two-node runs keeps its fleet workload. The rest use `ring`, at a fifth of the cost."""
 _LONELY_ONE_OF: Final = 100
 """In one in this many runs, the leader can reach only the database for a long time."""
+# "twin" freezes a participant and starts a second process with its name.
 _EXCLUDED_KINDS: Final = ("recover", "split-leader", "twin", "pause-coordinator", "crash-leader")
+# Repeats add weight. "vanish" removes a host for good, and "cut-off" partitions it from peers and coordinators.
 _LEADER_FAULTS: Final = (
     "pause",
     "pause",
@@ -31,6 +37,7 @@ _LEADER_FAULTS: Final = (
     "cut-off",
     "block-loop",
 )
+# Failpoints in an epoch's commit, at which the leader crashes or pauses.
 _POINTS: Final = (
     "start.applied",
     "seal.before_propose",
@@ -47,6 +54,7 @@ def generate_database_mode(seed: int) -> Run:
     random = stream(seed, "one url")
     options = run.options
     options.one_url = options.brisk = True
+    # Idle channels get no marker at the cut.
     options.markers = "in-use"
     options.lease_ns = LEAD_NS
     options.takeover_ns = MS
@@ -83,6 +91,7 @@ def generate_database_mode(seed: int) -> Run:
         else:
             add(random.pick(_LEADER_FAULTS), random_time(), who=LEADER)
     if random.chance(1, 4):
+        # Database connections break at random.
         add("database-unheard", random_time(), rate=log_uniform(random, 30, 400))
     if random.chance(1, 6):
         add("database-down", random_time())
@@ -95,6 +104,7 @@ def generate_database_mode(seed: int) -> Run:
     if early.chance(1, 8 if options.workload == "ring" else 2):
         at_ns = early.pick((0, 1)) * early.below(2 * SECOND)
         for_ns = log_uniform(early, SECOND, 4 * SECOND)
+        # Lose a host after the ledger has admitted it, but before it learns of that.
         faults.append(Fault(kind="vanish-beginning", at_ns=at_ns, for_ns=for_ns, nth=early.pick((1, 1, 2))))
     run.faults = sorted(faults, key=lambda fault: (fault.at_ns, fault.kind))
     return run

@@ -1,6 +1,10 @@
 """Generates the runs of `--workload fleet`: small clusters with logs in a database, whose hosts vanish or are isolated.
 
 `simulations.faults.hosts` implements the fault kinds, and says what `rate` and `nth` mean for each.
+
+Run options: `settled` (an operator decides steps in doubt), `refuse` (no automatic fallback from a corrupt epoch),
+`deep` (verification also reads chunks), `by_hand` (rollbacks are manual), `disk` (the store is on a disk that may
+fail).
 """
 
 from __future__ import annotations

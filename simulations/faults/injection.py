@@ -5,6 +5,8 @@ A `Fault` has a kind, a start time, a duration and a target. `simulations.faults
 
 `cluster.healing` is true once the fault phase is over; no fault may start after that. A `life` is one process instance,
 and a *point* is a named failpoint in the protocol.
+
+Run options: `elsewhere` (agents move between hosts), `disk` (the store is on a disk that may fail).
 """
 
 from __future__ import annotations

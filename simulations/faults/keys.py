@@ -1,4 +1,7 @@
-"""Generates the runs of `--workload keys`: two hosts that crash, are redeployed, roll back, or vanish."""
+"""Generates the runs of `--workload keys`: two hosts that crash, are redeployed, roll back, or vanish.
+
+Run option: `brisk` (the leader acts as in database mode).
+"""
 
 from __future__ import annotations
 

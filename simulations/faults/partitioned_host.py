@@ -1,4 +1,8 @@
-"""Generates runs in which a host is partitioned from the cluster and replaced, but can still call the external bank."""
+"""Generates runs in which a host is partitioned from the cluster and replaced, but can still call the external bank.
+
+Run options: `settled` (an operator decides steps in doubt), `deep` (verification also reads chunks), `by_hand`
+(rollbacks are manual), `disk` (the store is on a disk that may fail).
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,8 @@
 """Generates runs for the replay workloads: `same-way`, `long-turns`, `cancels` and its variants.
 
 The clusters are small and crash often, so that many turns are interrupted and replayed.
+
+Run options: `deep` (verification also reads chunks), `disk` (the store is on a disk that may fail).
 """
 
 from __future__ import annotations

@@ -8,6 +8,10 @@ to extreme values. Each kind has its own random stream, so removing one kind lea
 `Options.elsewhere` means that agents can move to other participants or be renamed. `Options.turns` enables turn logs.
 
 Sources: Groce et al., Swarm Testing, ISSTA 2012; FoundationDB (randomized knobs).
+
+Run options: `elsewhere` (agents move between hosts), `settled` (an operator decides steps in doubt), `refuse` (no
+automatic fallback from a corrupt epoch), `namesake` (a second cluster reuses the name), `by_hand` (rollbacks are
+manual), `losses` (entire disks are lost), `disk` (the store is on a disk that may fail).
 """
 
 from __future__ import annotations

@@ -5,6 +5,8 @@ manifest cannot be written is abandoned by the `forsake` command. Each rollback 
 
 The oracle sees every ledger entry that a replica applies and every manifest that becomes visible. The first replica to
 apply an entry defines the history, and the others must agree.
+
+Run options: `elsewhere` (agents move between hosts), `refuse` (no automatic fallback from a corrupt epoch).
 """
 
 from __future__ import annotations

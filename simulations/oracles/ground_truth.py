@@ -8,6 +8,8 @@ of Cleancut's sequence numbers, markers or digests.
 * A *lineage* is a series of sessions that continue from one turn log, identified by its first session.
 * An *incarnation* is the period between two rollbacks.
 * A *stream* is a channel between two lineages in one incarnation.
+
+Run option: `elsewhere` (agents move between hosts).
 """
 
 from __future__ import annotations

@@ -2,6 +2,8 @@
 
 Each time limit adds up the possible delays: a lease to detect a lost member, an epoch deadline, two intervals,
 reconnects and the existing backlog. The limits are generous, since something that never happens exceeds any limit.
+
+Run option: `elsewhere` (agents move between hosts).
 """
 
 from __future__ import annotations

@@ -3,6 +3,8 @@
 A condition is evaluated in the step in which the coordinator's state machine rejects the request. The evidence is that
 machine's events and effects, the injected faults, and the ledger as that coordinator has applied it. The oracle calls
 none of the code that decides on requests.
+
+Run option: `refuse` (no automatic fallback from a corrupt epoch).
 """
 
 from __future__ import annotations

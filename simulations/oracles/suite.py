@@ -10,6 +10,8 @@ names the invariants that it checks; `docs/design/invariants.md` defines them.
 * This folder: agreement among coordinators, failure detection, API responses and liveness.
 
 The ground truth itself checks FIFO delivery (I6), leader terms (I20) and incarnation fencing (I22).
+
+Run option: `deep` (verification also reads chunks).
 """
 
 from __future__ import annotations

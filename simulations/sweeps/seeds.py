@@ -2,6 +2,8 @@
 
 `simulations.sweeps.pool` runs seeds locally and `simulations.sweeps.dask_cluster` on several machines. A seed produces
 the same run everywhere, which `Totals.digest` confirms.
+
+Run option: `sealed` (frames are encrypted).
 """
 
 from __future__ import annotations

@@ -2,6 +2,8 @@
 
 A `Run` is a set of cluster options and a fault schedule, both derived from a seed by swarm testing: each seed enables
 a random subset of the fault kinds. A crash point is a named location in the protocol where a process can be killed.
+
+Run options: `deep` (verification also reads chunks), `disk` (the store is on a disk that may fail).
 """
 
 from __future__ import annotations

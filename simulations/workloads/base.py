@@ -2,6 +2,8 @@
 
 The simulator calls these hooks during a run: first while it injects faults, then after all faults have ended. A `life`
 argument is one process instance of a participant. Codes such as I5 name invariants in `docs/design/invariants.md`.
+
+Run option: `settled` (an operator decides steps in doubt).
 """
 
 from __future__ import annotations

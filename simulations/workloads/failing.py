@@ -3,6 +3,8 @@
 There is one worker kind per failure policy: keep retrying, dead-letter, or stop. At random times an operator retries or
 drops dead letters and resumes stopped agents. `simulations.oracles.delivery.dead_letters` checks the results.
 A `life` is one process instance of a participant.
+
+Run option: `elsewhere` (agents move between hosts).
 """
 
 from __future__ import annotations

@@ -69,6 +69,7 @@ class Desk(Agent, kind="desk", undo=4):
             self.last = job.name
             self.seen.append(job.name)
             self.restores.append(job.name)
+            # Name suffixes: ALARM sets a timer, RANG is that timer's message, and PASSED is a forwarded job.
             if job.name.endswith(ALARM):
                 ctx.after(0.5, Job(job.name + RANG))
             if job.commits:
@@ -91,11 +92,13 @@ class Undoing(WorkloadWithoutTotal):
     def __init__(self, options: Options, targets: dict[str, tuple[str, ...]]) -> None:
         super().__init__(options, targets)
         self._random = stream(options.seed, "undo users")
+        # The oracle also encodes agent state for comparison with stored epochs.
         self.forms = self._judge = UndoOracle(cancels=bool(self._random.chance(1, 4)))
         self._given: dict[str, list[str]] = {}
         self._payments = Payments(options.seed) if options.seed % 4 == 3 else None
         """Every fourth seed uses `Payer` agents instead of desks."""
         self._count = 0
+        # A brief run skips the general liveness checks.
         self.brief = not options.history
         self._undid: dict[str, bool] = {}
         self._asking: set[ParticipantProcess] = set()
@@ -134,6 +137,7 @@ class Undoing(WorkloadWithoutTotal):
     def _draw(self, agent: str, token: str) -> tuple[str, object, str]:
         random = self._random
         submitted = self._given.setdefault(agent, [])
+        # 0-2: undo. 3-5: redo, if there was an undo. 6: copy. Otherwise a new job.
         roll = random.below(12) if submitted else 11
         if roll < 3:
             self._undid[agent] = True
@@ -142,6 +146,7 @@ class Undoing(WorkloadWithoutTotal):
             return agent, Redo(), token
         if roll == 6:
             return f"{agent}-copy", Copy(agent, submitted[-1]), token
+        # "-aide" desks get only forwarded jobs, and are picked twice as often.
         others = [f"desk/{name}{suffix}" for name in names_of(self.options) for suffix in ("", "-aide", "-aide")]
         route = tuple(desk for desk in dict.fromkeys(random.pick(others) for _ in range(2)) if desk != agent)
         token += ALARM * bool(random.chance(1, 4))

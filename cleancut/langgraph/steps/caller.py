@@ -31,6 +31,7 @@ class Caller:
         self.run = run
         self.blocks = blocks
         self.whole = Values(run.serde, {})
+        """A codec that assumes no previously stored blobs."""
 
     @property
     def ctx(self) -> Any:
@@ -52,18 +53,23 @@ class Caller:
         return result
 
     async def enter(self, part: Part, channels: Any) -> None:
-        """Set up the context at the start of a step's function, and buffer the messages that it sends."""
-        stored = self.run.stored
-        if stored is None:
+        """Set up the context at the start of a step's function, and buffer the messages that it sends.
+
+        `part` is the node, tool call or model request that the step runs. Its buffer is `held`, and `settled` is the
+        subset that came from finished children.
+        """
+        # Old releases match records by position, and not by lane (a stable task name). None means not known yet.
+        is_legacy = self.run.stored
+        if is_legacy is None:
             # Records without the marker step come from an old release.
             turn = top_of(current()).run
             recorded = turn.inside_any_step() if turn else set()
-            stored = bool(recorded) and _HAS_LANES not in recorded
-            if not stored:
+            is_legacy = bool(recorded) and _HAS_LANES not in recorded
+            if not is_legacy:
                 await self.wait((record_blocking if self.blocks else record)(_HAS_LANES))
         part.held = adapters.hold_sends(current())
         part.settled = []
-        RUNNING.set(dataclasses.replace(self.run, part=part, channels=channels, stored=stored, in_model=False))
+        RUNNING.set(dataclasses.replace(self.run, part=part, channels=channels, stored=is_legacy, in_model=False))
 
     def release(self, held: list[Any]) -> None:
         """Pass a finished step's buffered messages to the enclosing step, or to the turn."""

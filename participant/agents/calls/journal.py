@@ -4,6 +4,8 @@ A turn's journal holds its finished steps and its calls until the turn commits, 
 Live execution and log replay call the same functions, so both reach the same state.
 
 For each call entry, a snapshot contains exactly one of: the request, the answer in flight, or the answer in the entry.
+
+A *lane* is the handler or one of its asyncio tasks, with a name that stays the same on replay.
 """
 
 from __future__ import annotations

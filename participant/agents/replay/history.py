@@ -14,6 +14,8 @@ Rules:
     * A run that cannot reach an event skips it. The history then becomes what this run observed.
     * For display only, it also records failures (``mishaps``): steps, questions and calls that raised, or whose wait
       was cancelled. The journal has no outcome for these, and replay ignores them.
+
+A *lane* is the handler or one of its asyncio tasks, with a name that stays the same on replay.
 """
 
 from __future__ import annotations

@@ -30,6 +30,8 @@ new                  There is no sign that ``charge`` was started.              
 `Do` starts with a claim, and the ledger may answer that it already has the id. The table is then evaluated again with
 that entry. An outcome recorded for other arguments is not used by default: see `_with_outcome`. Data that has not been
 read is never assumed to be absent: the verdict is then `Need`.
+
+A *gap* is a period whose steps may have run without a surviving record, as after a restore from a backup.
 """
 
 from __future__ import annotations

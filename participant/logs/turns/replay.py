@@ -419,6 +419,7 @@ class Replay:
     def _stays_in_backlog(self, message: Envelope, shards: ReplayedShards) -> bool:
         """Whether to leave a message's target unloaded. If the logging process loaded it, a later record does so."""
         name = message.target
+        # Version 0 marks internal messages, such as the answers to calls.
         if not message.version or (name in self._hosts and not self._hosts[name].host.forgotten):
             return False
         if name in shards.backlog or len(self._hosts) >= STEPS_MAX:

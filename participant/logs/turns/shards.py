@@ -1,4 +1,8 @@
-"""Tracks a participant's shards (groups of on-demand agents) while its turn log is replayed."""
+"""Tracks a participant's shards (groups of on-demand agents) while its turn log is replayed.
+
+A *sleeper* is an agent that was evicted from memory. It is *filed* once its record is in a *sleeper file*, a sorted
+file in the store.
+"""
 
 from __future__ import annotations
 

@@ -727,6 +727,7 @@ class Recorder(Part):
         ):
             failed = {retry.message.id: retry.reason for retry in host.retrying()}
             for message, _ in host.unhandled():
+                # Version 0 marks internal messages, such as the answers to calls.
                 if message.origin != origin or not message.version or host.history is None:
                     continue
                 running = host.turn is not None and host.turn.envelope.id == message.id

@@ -5,6 +5,8 @@ so snapshots include them.
 
 Sinks deduplicate by each output's *token*. `TokenExpiry` tells them which tokens they can eventually delete
 (`participant.sinks.expiry`). If that fails, the tokens are merely kept.
+
+The *clearance* is the epoch up to which user-defined rules allow outputs to be released.
 """
 
 from __future__ import annotations

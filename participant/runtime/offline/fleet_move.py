@@ -1,4 +1,7 @@
-"""The database side of ``cleancut move``: fences a cluster's logs, copies them, and prepares them for recovery."""
+"""The database side of ``cleancut move``: fences a cluster's logs, copies them, and prepares them for recovery.
+
+A *gap* is a period whose steps may have run without a surviving record, as after a restore from a backup.
+"""
 
 from __future__ import annotations
 

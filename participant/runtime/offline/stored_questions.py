@@ -2,6 +2,9 @@
 
 They come from its effect ledgers and from its last epoch. An agent can be evicted from memory ("sleep") while its turn
 waits for an answer, and the epoch then holds the question.
+
+A *sleeper* is an agent that was evicted from memory. It is *filed* once its record is in a *sleeper file*, a sorted
+file in the store.
 """
 
 from __future__ import annotations

@@ -3,6 +3,9 @@
 The epoch has the messages that were waiting at its cut, the log has those received or handled since, and the effect
 ledger has their steps and questions. No application class is loaded, so redaction cannot run: values are shown only
 for classes that are recorded as having no secrets.
+
+A *sleeper* is an agent that was evicted from memory. It is *filed* once its record is in a *sleeper file*, a sorted
+file in the store.
 """
 
 from __future__ import annotations

@@ -3,6 +3,8 @@
 A workspace is a folder whose content is part of an agent's state. Saves go first to *pages*, immutable files beside the
 log. Each epoch copies the blobs that it needs into *shelves*, indexed groups of blobs in the store. Pages are deleted
 once they are older than the *horizon*, the oldest epoch that can be restored.
+
+A *sleeper* is an agent that was evicted from memory. Waking it loads its state from the store.
 """
 
 from __future__ import annotations

@@ -1,6 +1,9 @@
 """Checks new code against each agent of an epoch: its state, queued messages, timers and open turns.
 
 An open turn had started but not committed. `Rehearsal` replays it against its recorded steps.
+
+A *sleeper* is an agent that was evicted from memory. It is *filed* once its record is in a *sleeper file*, a sorted
+file in the store.
 """
 
 from __future__ import annotations
@@ -112,6 +115,7 @@ class EpochTrial:
             for record in chain(self._stored.unfiled(name), filed):
                 on_demand = record.id in (row.shards or ())
                 kind = record.id.partition("/")[0]
+                # The agent was deleted, and only its outputs remain.
                 if is_forgotten(record):
                     continue
                 if not (kind in self._program.hosted if on_demand else record.id in self._program.declared_classes):
@@ -161,6 +165,7 @@ class EpochTrial:
                 report.failed(record.id, tried.why, refused)
                 return None
             migrates = tried.outcome == "untried"
+        # The effect ledgers that may have its steps. A local one is named "participant/id" or "participant@session".
         names = self._stored.without_sleepers(participant).ledger or participant, *record.ledgers
         if (
             mailbox
@@ -185,6 +190,7 @@ class EpochTrial:
     def _try_message(self, message: Envelope, what: str, counter: str = "messages") -> bool:
         """Whether its target finds a handler for it, and can decode it. No handler runs."""
         cls = self._program.declared_classes.get(message.target) or self._classes.get(message.target.partition("/")[0])
+        # Version 0 marks internal messages, such as the answers to calls.
         if not message.version or message.type.startswith((RESERVED_PREFIX, UNDO_PREFIX)):
             return True
         if cls is None:

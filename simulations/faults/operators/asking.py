@@ -3,6 +3,8 @@
 `Fault.other` is one of `REQUESTS`, which are sent directly, or of `GOALS`, which are goals that
 `simulations.faults.operators.operator` retries. `Fault.rate` is a random number that picks the request's arguments.
 `simulations.oracles.refusals` checks the response.
+
+Run option: `elsewhere` (agents move between hosts).
 """
 
 from __future__ import annotations

@@ -4,6 +4,11 @@ A fault (`simulations.faults.injection`) gives the operator a goal (`Goal`). The
 executes it, rejects it permanently, or it becomes obsolete. `simulations.oracles.refusals` checks each rejection.
 
 Each request has a unique reason string, by which `simulations.oracles.recovery.placement` matches it to its rollback.
+
+The goal ``spread`` distributes all agents evenly, ``swap`` exchanges two names, ``give-up`` abandons a lost host's
+agents, ``back`` restores a recent epoch, and ``wrong`` is an invalid request. Request ids call a goal a "wish".
+`first_of` returns an agent's name before any rename. Run options: `elsewhere` (agents move between hosts), `refuse` (no
+automatic fallback from a corrupt epoch), `by_hand` (rollbacks are manual).
 """
 
 from __future__ import annotations

@@ -3,6 +3,8 @@
 At each cut, every handled order was handled once and charged, and the state holds the answers of the bank and the
 approver (invariants I6 and I29). At the end, no acknowledged input is missing (I19) and every receipt is in the archive
 (I30). Charges and answers for undone work are allowed, because external systems do not roll back.
+
+Run option: `elsewhere` (agents move between hosts).
 """
 
 from __future__ import annotations

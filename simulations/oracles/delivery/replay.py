@@ -15,6 +15,8 @@ exception. If turns and steps share a log on local disk, a handler gets a result
 makes it durable and verifies ownership of the log. The result may thus be lost if the power or that sync fails first,
 or if another process had already taken the log over. With PostgreSQL, the same applies if the process exits before its
 next commit. The answer to a question waits for its sync and is never lost.
+
+Run option: `elsewhere` (agents move between hosts).
 """
 
 from __future__ import annotations

@@ -5,6 +5,8 @@ have an effect afterwards, and each participant enters an incarnation once.
 
 The expected state comes from the simulator's own record of the cut, not from the store. Each agent must get back its
 state and mailbox, followed, channel by channel, by the messages that were in flight to it.
+
+Run option: `elsewhere` (agents move between hosts).
 """
 
 from __future__ import annotations

@@ -17,6 +17,8 @@ process continues from there, so other oracles see a lineage as one process.
 
 A lost participant must recover from its log unless its disk was damaged or its lineage had written nothing. A rollback
 may start only if a participant could not recover or an operator requested it (I31).
+
+Run option: `brisk` (the leader acts as in database mode).
 """
 
 from __future__ import annotations

@@ -2,8 +2,8 @@
 
 Both checks read what would remain if all processes crashed and the power failed now:
 
-* `check_durable`, forevery manifest: each object exists with the bytes that the other oracles verified.
-* `check_verified`, forevery fourth: Cleancut's own `protocol.offline.verify` must report nothing. Mutants test that
+* `check_durable`, for every manifest: each object exists with the bytes that the other oracles verified.
+* `check_verified`, for every fourth: Cleancut's own `protocol.offline.verify` must report nothing. Mutants test that
   this verification is complete.
 """
 

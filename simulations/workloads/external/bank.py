@@ -5,6 +5,8 @@ The bank has two endpoints. The idempotent one charges once per `token` (the ste
 request, but can be queried by token. The archive is an output sink that rejects fenced writers.
 
 A `life` is one process instance of a participant.
+
+Run options: `settled` (an operator decides steps in doubt), `losses` (entire disks are lost).
 """
 
 from __future__ import annotations

@@ -250,7 +250,7 @@ async def test_epochs_write_only_the_tokens_that_are_new(tmp_path) -> None:
 async def test_without_a_local_folder_a_token_is_refused_and_input_is_volatile() -> None:
     async with Cluster(Till("a"), sinks=[MemorySink("receipts")]) as made:
         epoch = await made.epoch()
-        with pytest.raises(Refused, match="keeps no input") as error:
+        with pytest.raises(Refused, match="has no input log") as error:
             await made.send("till/a", Pay(1), token="t")
         assert error.value.code == "no-input-log"
         await made.send("till/a", Pay(1))

@@ -632,7 +632,7 @@ def _print_report(report: Any, *, as_json: bool) -> None:  # noqa: ANN401 - JSON
         rest = f" and {len(findings) - 1} more" if len(findings) > 1 else ""
         raise Failure(
             Exit.INCONSISTENT,
-            f"epoch {number} is not sound: {first}{rest}",
+            f"epoch {number} failed verification: {first}{rest}",
             "do not restore from it; look for an older epoch with `cleancut epoch list`",
             shown=as_json,
         )

@@ -3,6 +3,8 @@
 In folder mode, the new ledger is written into the folder. For a Raft cluster it is written to the store, where each
 coordinator finds it at its next start (`coordinator.runtime.disasters.admission`), so the command runs once, on any
 machine. In database mode it is written to the tables (`coordinator.runtime.database.recovery`).
+
+A *gap* is a period whose steps may have run without a surviving record, as after a restore from a backup.
 """
 
 from __future__ import annotations
@@ -152,7 +154,11 @@ def _recover_database(
     if lossless:
         if read.now.mark.older:
             problem = f"a worker has found that {pool.where} may lack commits"
-            raise Failure(Exit.REFUSED, problem, "run this without --lossless, check the gap, and close it")
+            raise Failure(
+                Exit.REFUSED,
+                problem,
+                "run this without --lossless, check for unrecorded steps, then run `cleancut steps close-gap`",
+            )
         if not accept_as_lossless(pool, read):
             raise in_use
         if session.as_json:

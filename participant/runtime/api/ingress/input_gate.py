@@ -288,7 +288,7 @@ class InputGate:
             if token:
                 raise Refused(
                     "no-input-log",
-                    f"{self._core.id} keeps no input: give it a folder for local files (local=...) to use tokens",
+                    f"{self._core.id} has no input log, which idempotency keys (token=) need: set local= to a folder",
                 )
             if cancels is not None:
                 self._cancel_volatile(target, cancels(), BY_NEWER_INPUT)

@@ -1,4 +1,7 @@
-"""Registers the participant with the coordinators, sends its reports, and dispatches incoming control messages."""
+"""Registers the participant with the coordinators, sends its reports, and dispatches incoming control messages.
+
+A *gap* is a period whose steps may have run without a surviving record, as after a restore from a backup.
+"""
 
 from __future__ import annotations
 

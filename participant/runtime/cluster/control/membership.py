@@ -1,6 +1,10 @@
 """Starts a participant's agents: fresh, from an epoch, or from the turn log.
 
 The state machine decides which and when. This module executes its commands for rollbacks and new topologies.
+
+Each rollback starts an *incarnation*, and the *ancestry* lists those whose work survives in it. A `line` identifies the
+successive sessions that share one turn log. A participant is `returning` if its agents may repeat the work of an
+earlier process.
 """
 
 from __future__ import annotations
@@ -215,6 +219,7 @@ class Membership(Part):
         if member.agents or member.shards or steps is None or ancestry is None or not ancestry.through:
             return 0
         # No agent starts fresh here, as in a deploy. Only an effect ledger that was offline missed earlier rollbacks.
+        # `through[0][1]` is the newest epoch whose work survived the last rollback.
         return ancestry.through[0][1] if steps.backend.shared or self._entered == ancestry.incarnation else 0
 
     def _log_turns(self, turn_log: TurnLog, effect: EnterTopology, member: ClusterMember) -> None:
@@ -237,6 +242,7 @@ class Membership(Part):
                 incarnation=incarnation,
                 session=session,
                 identity=core.minted_identity(),
+                # Counts of restarts from scratch (overall and per agent), which keep new message ids unique.
                 fresh=member.fresh,
                 fresh_of=member.fresh_of,
             )
@@ -266,6 +272,7 @@ class Membership(Part):
         except SnapshotError as error:
             log.warning("%s: cannot list the outputs and steps after epoch %d: %s", self._core.id, epoch, error)
             return
+        # A silent sink cannot list its outputs, so it may have received some.
         if not (released.outputs or released.effects or self._inspection.has_silent_sink):
             return
         listed = "; ".join(

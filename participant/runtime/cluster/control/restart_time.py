@@ -1,4 +1,8 @@
-"""Estimates how long a restart from the turn log would take, from the sizes of the logs and the agents' state."""
+"""Estimates how long a restart from the turn log would take, from the sizes of the logs and the agents' state.
+
+A *sleeper* is an agent that was evicted from memory. It is *filed* once its record is in a *sleeper file*, a sorted
+file in the store.
+"""
 
 from __future__ import annotations
 

@@ -151,6 +151,7 @@ class Admission(Part):
         ancestry = self._core.machine.ancestry
         epoch = newest_epoch(store) or 0
         if epoch and ancestry is not None and ancestry.undone(read_outline(store, epoch).incarnation, epoch - 1):
+            # The newest epoch whose work survived the last rollback.
             return ancestry.through[0][1] if ancestry.through else 0
         return epoch
 

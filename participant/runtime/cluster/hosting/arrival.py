@@ -3,6 +3,9 @@
 The coordinators assign the agents here before the turn log records them, and a crash in between would roll back the
 whole cluster. So with a shared log, the `Resume` command is saved before it is acknowledged, and the next process
 loads its agents again.
+
+A *sleeper* is an agent that was evicted from memory. It is *filed* once its record is in a *sleeper file*, a sorted
+file in the store.
 """
 
 from __future__ import annotations

@@ -1,6 +1,8 @@
 """Graceful shutdown: drains a participant's agents, then asks the state machine to hand them over.
 
 Work that does not finish in time is saved in a final epoch and continues on the agents' next host.
+
+A *sleeper* is an agent that was evicted from memory. Waking it loads its state from the store.
 """
 
 from __future__ import annotations

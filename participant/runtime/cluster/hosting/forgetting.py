@@ -1,6 +1,8 @@
 """Permanently deletes ("forgets") on-demand agents, through `ctx.forget` or at an operator's request.
 
 A deleted agent's undelivered outputs stay with a placeholder until they reach their sinks.
+
+A *sleeper* is an agent that was evicted from memory. Waking it loads its state from the store.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 The state machine sequences these actions and discards stale results (`participant.machine.incarnation`). This module
 also installs fresh agents, and agents recovered from the turn log.
+
+A *sleeper* is an agent that was evicted from memory. It is *filed* once its record is in a *sleeper file*, a sorted
+file in the store.
 """
 
 from __future__ import annotations

@@ -1,6 +1,9 @@
 """Tests code compatibility by loading saved state into throwaway agents.
 
 A host tries samples of each *form* (kind, state version and set of fields). ``cleancut check`` tries all agents.
+
+A *sleeper* is an agent that was evicted from memory. It is *filed* once its record is in a *sleeper file*, a sorted
+file in the store.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Lists a participant's agents, what they wait for, and their timers, as API rows. No sleeping agent is woken."""
+"""Lists a participant's agents, what they wait for, and their timers, as API rows. No sleeping agent is woken.
+
+A *sleeper* is an agent that was evicted from memory. It is *filed* once its record is in a *sleeper file*, a sorted
+file in the store.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,8 @@
 
 Like a turn, a retry, drop or resume changes the agent's state immediately, but a crash undoes it until it is in the
 turn log or a committed epoch. So the response waits for that, and reports whether the change is durable.
+
+A *sleeper* is an agent that was evicted from memory. Waking it loads its state from the store.
 """
 
 from __future__ import annotations

@@ -3,6 +3,8 @@
 The scheduler and the step gate check each message that is about to run (`participant.agents.hosting.task_controls`).
 That alone keeps a paused or cancelled task from acting. A probe also *sweeps* the cancelled tasks among those it names:
 it finds their messages that wait behind others, in timers or at sleeping agents, so that the tasks end soon.
+
+A *sleeper* is an agent that was evicted from memory. Waking it loads its state from the store.
 """
 
 from __future__ import annotations

@@ -2,6 +2,8 @@
 
 The outcome and the deadline are recorded in the turn's replay history, so a turn that runs again sees the same. It
 still waits again for a recorded status, because a rollback may have brought the task's work back.
+
+A *lane* is the handler or one of its asyncio tasks, with a name that stays the same on replay.
 """
 
 from __future__ import annotations

@@ -11,6 +11,9 @@ Rules:
       whose worker died of a call's error (`participant.runtime.execution.replay.supervision`).
     * The end of a run cancels the tasks that are in calls, and those that wait for them in ``queue.join()``. Other
       tasks may belong to a library, and keep running.
+
+A *call* is a recorded operation: a step, question, agent call or durable sleep. A *run* is one execution of the
+handler; a replay is another run of the same turn.
 """
 
 from __future__ import annotations
@@ -82,7 +85,7 @@ class Children:
         """Child tasks by lane, a name that is the same in every run of the turn."""
         self.thread_calls: dict[asyncio.Task[Any], None] = {}
         """The tasks that are currently making calls on behalf of threads."""
-        self.cancel_pending: Callable[[], bool] = bool
+        self.cancel_pending: Callable[[], bool] = bool  # returns False until it is replaced
         """Whether the handler runs in its own thread and has a cancellation pending."""
         self._threads: WeakSet[ChildThread] = WeakSet()
         self._unaware: WeakSet[object] = WeakSet()

@@ -138,11 +138,11 @@ class Sequencer:
         self._reaction_callbacks: list[Callable[[], None]] = []
         self.unseen: Callable[[], set[Position]] = set
         """Returns the recorded outcomes, started steps and commit that a cancelled turn has yet to reach."""
-        self.has_steps_left: Callable[[], bool] = bool
+        self.has_steps_left: Callable[[], bool] = bool  # returns False until it is replaced
         """Whether an earlier run with the same inputs ran steps that this run has not reached."""
-        self.may_commit: Callable[[], bool] = bool
+        self.may_commit: Callable[[], bool] = bool  # returns False until it is replaced
         """Whether an earlier run of a cancelled turn got past the pending commit."""
-        self.steps_are_behind: Callable[[], bool] = bool
+        self.steps_are_behind: Callable[[], bool] = bool  # returns False until it is replaced
         """Whether the cancellation must wait for steps that are still replaying their nested steps."""
         self._ready: dict[Position, Wait] = {}
         self._ranked: dict[Position, Wait] = {}

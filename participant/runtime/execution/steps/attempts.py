@@ -5,6 +5,9 @@ claim without an outcome is *in doubt*: the call may or may not have taken effec
 again. Otherwise the step's *resolver*, a user function, is asked; if it cannot tell, the turn is parked for an
 operator. The decision table is `participant.agents.steps.table`. A step's `Course` summarizes its attempts for the
 history.
+
+A *lane* is the handler or one of its asyncio tasks, with a name that stays the same on replay. A *gap* is a period
+whose steps may have run without a surviving record, as after a restore from a backup.
 """
 
 from __future__ import annotations

@@ -6,6 +6,8 @@ undone step's token, and the ledger records the new position (a `Place`).
 
 Restoring an old epoch can undo more steps than fit in memory. `UndoneReader` then reads them from the ledger's archive
 on demand.
+
+An entry is *loose* if its turn has not committed, or if it was reassigned to another position.
 """
 
 from __future__ import annotations

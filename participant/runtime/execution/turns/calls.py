@@ -12,6 +12,8 @@ Rules:
       attempt before any further step or call, the next attempt waits for the reply again.
     * A read-only request is resent until it is answered (`participant.runtime.api.ingress.reads`). Its reply is also
       stored in the replay history, since the other agent could answer differently after a rollback.
+
+A *lane* is the handler or one of its asyncio tasks, with a name that stays the same on replay.
 """
 
 from __future__ import annotations

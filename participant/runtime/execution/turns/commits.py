@@ -9,6 +9,8 @@ Rules:
       reached) parks the turn for an operator, since the next turn could repeat that step.
     * During a handover the handler stays blocked in its commit, so that no step is interrupted. A cancelled handler
       runs to completion, since it would not run again.
+
+A *lane* is the handler or one of its asyncio tasks, with a name that stays the same on replay.
 """
 
 from __future__ import annotations

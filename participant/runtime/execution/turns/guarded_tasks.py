@@ -3,6 +3,8 @@
 asyncio stops the event loop when a task raises `SystemExit`, before any awaiter sees it. Only a task factory can
 prevent that. The factory also registers the task for replay, and tracks it if the turn's message is suspected of
 crashing the process. The application's own factory keeps working, and tasks outside turns are left alone.
+
+A *lane* is the handler or one of its asyncio tasks, with a name that stays the same on replay.
 """
 
 from __future__ import annotations

@@ -7,6 +7,9 @@ loaded, the restore fails and names it.
 Idle on-demand agents stay *asleep*: only their snapshot records are kept, in memory (`asleep`) or in index files
 (`filed`). The local effect ledger *covers* another ledger if it has all of that ledger's steps. Agents and shards are
 tagged with the uncovered ledgers that they have used, so that steps recorded only there are not silently repeated.
+
+A *sleeper* is an agent that was evicted from memory. It is *filed* once its record is in a *sleeper file*, a sorted
+file in the store.
 """
 
 from __future__ import annotations

@@ -9,6 +9,8 @@ Rules:
       the counter ensures that it applies once. A lower counter than expected means that the database lost commits.
     * A process that has been fenced never regains the log.
     * All logs and steps under one cluster name belong to one cluster identity. This is checked before any write.
+
+A *gap* is a period whose steps may have run without a surviving record, as after a restore from a backup.
 """
 
 from __future__ import annotations

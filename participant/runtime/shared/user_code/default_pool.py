@@ -2,6 +2,8 @@
 
 ``asyncio.to_thread`` uses the loop's default pool, which can have as few as five threads. If one handler's tools hung
 in all of them, no other agent could run a step, and no log could be truncated.
+
+A *lane* is the handler or one of its asyncio tasks, with a name that stays the same on replay.
 """
 
 from __future__ import annotations

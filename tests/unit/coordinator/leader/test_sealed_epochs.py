@@ -130,7 +130,7 @@ def test_manifest_of_another_cluster_in_its_place_is_the_end_of_an_epoch_and_not
     world.watched = 10**9  # the world's own rule asks for a tombstone
     world.trigger()
     world.run(until=lambda: world.state_of(1) == "aborted", limit=2)
-    assert "other bytes" in world.epoch(1).abort.cause
+    assert "different content" in world.epoch(1).abort.cause
     assert world.store.get(manifest_key(1), size_max=1 << 20) == data, "what is whole and somebody else's stays"
     world.trigger()
     world.run(until=lambda: world.state_of(2) == "committed")

@@ -213,7 +213,7 @@ async def test_a_manifest_in_whose_place_something_whole_lies_is_refused_permane
     made.store.put(manifest_key(4), sign_manifest(plain_manifest(4), KEYS))
     made.machine.answers[TimerFired] = lambda _: [StoreManifest(epoch=4, manifest=data, digest=digest(data))]
     made.driver.feed(TimerFired())
-    assert "other bytes" in (await made.machine.wait_event(ManifestRefused)).cause
+    assert "different content" in (await made.machine.wait_event(ManifestRefused)).cause
 
 
 async def test_a_key_is_taken_and_a_manifest_that_was_there_first_is_stored(made):

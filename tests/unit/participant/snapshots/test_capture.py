@@ -385,7 +385,7 @@ def test_a_dropped_epoch_ends_its_slices_and_lets_the_next_begin():
 def test_an_epoch_is_frozen_once():
     world, _ = store()
     world.capturer.freeze(1, world.hosts.values(), now=0)
-    with pytest.raises(LocalProtocolError, match="already frozen"):
+    with pytest.raises(LocalProtocolError, match="already captured"):
         world.capturer.freeze(1, world.hosts.values(), now=0)
     assert world.capturer.open_epochs == (1,)
 

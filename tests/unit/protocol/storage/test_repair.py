@@ -80,7 +80,7 @@ def test_a_repair_that_comes_to_nothing_is_to_be_tried_again_and_is_not_a_succes
     bad = Bad(ClusterName("c"))
     bad.replace_for_test(key, b"damaged")
     for _ in range(2):
-        with pytest.raises(StoreError, match="rewritten, and still holds 13 other bytes") as caught:
+        with pytest.raises(StoreError, match=r"rewritten, and still holds different content \(13 bytes") as caught:
             put(bad, key, right)
         assert not isinstance(caught.value, ObjectConflict)
     assert put(bad, key, right) is PutResult.CREATED

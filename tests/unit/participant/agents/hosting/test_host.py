@@ -405,7 +405,7 @@ def test_a_load_takes_state_mailbox_timers_and_whether_it_was_stopped():
         ({"notes": field(b"\x91\x92\xa1k\x01", "keyed")}, "field notes does not fit"),
         ({"notes": field(b"\x91\x91\xa1k", "keyed")}, "field notes does not fit"),
         ({"done": field(b"\x01", "keyed")}, "saved as keyed"),
-        ({"done": SavedField("value", "msgpack", [b"\x01", b"\x02"])}, "2 segments where one"),
+        ({"done": SavedField("value", "msgpack", [b"\x01", b"\x02"])}, "single value, but was saved in 2 parts"),
     ],
 )
 def test_state_that_does_not_fit_the_class_is_refused_by_name(fields, reason):
