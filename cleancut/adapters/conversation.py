@@ -55,7 +55,7 @@ class Conversation(Agent, sleeps_while_waiting=True):
     """The append-only transcript. A subclass may declare it as ``keyed(int, Line)``."""
     unfinished = value(_Unfinished | None, default=None)
     failure_of_tool = value(list[str], default=[])
-    """A rejection as older releases stored it: the message id, the tool, and the text."""
+    """A rejection in the legacy format: the message id, the tool, and the text."""
     line_details = keyed(str, LineDetails)
     """Files and unfinished endings, by line id."""
 

@@ -186,7 +186,8 @@ class Endpoint:
                 raise RequestError(400, "A file's data is not valid base64.") from None
             return Attachment.of(data, file.media_type, file.name)
         # Some frameworks download a URL themselves, from inside the application's network.
-        if not self._options.get("allow_url", lambda _: False)(file.url):
+        allow_url = self._options.get("allow_url")
+        if allow_url is None or not allow_url(file.url):
             raise RequestError(422, "Files by URL are not accepted. Send the file's data.")
         return file
 

@@ -16,7 +16,7 @@ The main components are `coordinator.leader.members`, `coordinator.leader.epochs
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING, Any, Final, assert_never
 
 from msgspec.structs import replace
@@ -121,8 +121,6 @@ from protocol.limits import TOPOLOGY_SETTLE_NS
 from protocol.restore.forks import Fork
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-
     from coordinator.leader.limits.allocator import Allocator
     from protocol.control.messages import ToCoordinator
     from protocol.control.tasks import LimitWait

@@ -33,6 +33,7 @@ SECTIONS: Final = {
     "Failure policies": ("participant.agents.failures",),
     "Participants": ("participant",),
     "Clients": ("participant.clients.client", "participant.clients.blocking_client", "protocol.following"),
+    "Tasks": ("participant.runtime.api.calling.task_handle", "protocol.control.tasks"),
     "Events": ("participant.events",),
     "Errors": ("protocol.errors", "participant.agents.calls.errors"),
     "Stores and stored epochs": ("protocol.offline", "protocol.storage", "protocol.ports.ObjectStore"),

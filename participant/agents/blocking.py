@@ -45,6 +45,7 @@ class AsyncContext(Protocol):
     committed: int
     closed: bool
 
+    def wait_task(self, token: str, *, timeout: float | str | timedelta | None = None) -> Awaitable[TaskStatus]: ...
     @property
     def self_id(self) -> AgentId: ...
     @property
@@ -198,7 +199,7 @@ class BlockingContext:
     def call(self, handler: AsyncHandler[M, T], name: str, message: M, /, **settings: Any) -> T: ...  # noqa: ANN401
     @overload
     def call(self, handler: PlainHandler[M, T], name: str, message: M, /, **settings: Any) -> T: ...  # noqa: ANN401
-    def call(self, target: Target, message: object, *typed: object, **settings: Any) -> Any:
+    def call(self, target: Target, message: object, *typed: object, **settings: Any) -> Any:  # type: ignore[misc]
         """As `Context.call`."""
         agent, message = addressed(target, message, typed)
         return self._wait(lambda: self._context.call(agent, message, **settings))

@@ -462,7 +462,7 @@ class Context:
             target: ``kind/name``.
             message: A dataclass, a msgspec Struct or a pydantic model.
             typed: The message, if a handler and the agent's name come first.
-            task: True starts a new [task](docs/tasks.md) with this message, and a string also gives it that token.
+            task: True starts a new task with this message, and a string also gives it that token.
                 By default the message belongs to this turn's task, and has its labels and headers.
             labels: Start a new task with these labels.
             headers: Start a new task with these headers. It inherits only the trace context.

@@ -11,7 +11,7 @@ from cleancut.testing import Cluster
 from tests.doc_pages import ROOT
 
 RULES = re.findall(r"^\| \[.+?\]\(([\w./-]+).*?\) \| (.+?) \|", (ROOT / "docs/assistants.md").read_text(), re.MULTILINE)
-OBJECTS = {"ctx": cleancut.Context, "cluster": Cluster, "participant": cleancut.Participant}
+OBJECTS = {"team": cleancut.Client, "ctx": cleancut.Context, "cluster": Cluster, "participant": cleancut.Participant}
 
 
 @pytest.mark.parametrize("name", ["llms.txt", "docs/README.md"])

@@ -51,7 +51,7 @@ NAMED = [
     ("reference/deploys.md", f"remembers {limits.RETIRED_CATALOGS_MAX} earlier sets"),
     ("reference/deploys.md", f"at most {limits.CATALOG_CHARS_MAX // limits.KIB} KiB, compressed"),
     ("reference/limits.md", f"| coordinators | {COORDINATORS_MAX} |"),
-    ("reference/limits.md", f"| participants of a cluster | {limits.PARTICIPANTS_MAX:,} |"),
+    ("reference/limits.md", f"Registration is refused only at {limits.PARTICIPANTS_MAX:,}."),
     ("reference/limits.md", f"| named agents of a participant | {limits.AGENTS_PER_PARTICIPANT_MAX:,} |"),
     ("reference/limits.md", f"| {limits.RECORDING_BYTES_MAX // MIB} MiB (`recording_bytes_max`)"),
     ("reference/limits.md", f"| {limits.IN_FLIGHT_BYTES_MAX // MIB} MiB (`in_flight_bytes_max`)"),

@@ -213,7 +213,7 @@ class WorkspaceManager:
         files = self.files
         cancellation = run_of(context).sequencer
         task = cast("asyncio.Task[None]", asyncio.current_task())
-        runner = cast("StepRunner | None", files.host.steps)
+        runner = cast("StepRunner | None", context.host.steps)
         # Folders are prepared more slowly than turns can start, so a whole backlog could pile up here.
         with nullcontext() if runner is None else runner.gate.queueing(context):
             await self._begin(context.turn_id, bytes(context.message_id), rests=False)

@@ -106,7 +106,7 @@ class _Coordinator(InMemoryCoordinator):
 
 
 class _CountedControl(LocalControl):
-    _coordinator: _Coordinator
+    _coordinator: _Coordinator  # type: ignore[mutable-override]
 
     def send(self, message: FromParticipant) -> bool:
         self._count(encode_control(message))

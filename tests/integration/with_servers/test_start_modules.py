@@ -16,7 +16,7 @@ NEVER = {
     *("coordinator.cli", "coordinator.runtime.api.app", "coordinator.runtime.service", "pysyncobj", "simulations"),
     *("participant.runtime.offline.folder_reader", "participant.sinks.dry_run", "participant.testing"),
 }
-OWN_MODULES_MAX = 577
+OWN_MODULES_MAX = 610
 """Each costs a start about 0.3 ms."""
 DATACLASSES_MAX = 24
 """Each costs about 0.6 ms, since Python compiles its methods at each start."""

@@ -31,7 +31,7 @@ _GRACE_SECONDS: Final = 1.0
 
 
 class TaskHandle:
-    """A [task](docs/tasks.md): everything that one input has caused, on any worker. Get one with ``task(token)``.
+    """A task: everything that one input has caused, on any worker. Get one with ``task(token)``.
 
     The handle has no state, so any process can create one at any time. Each method raises `Refused` with the code
     ``no-task`` if the cluster knows no such task, and `TimeoutError` after `timeout` seconds. It is safe to repeat.
