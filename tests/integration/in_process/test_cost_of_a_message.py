@@ -63,7 +63,7 @@ async def test_the_digest_of_a_call_with_a_token_is_computed_once(tmp_path):
     async with Participant(Shelf("one"), folder=tmp_path) as participant:
         with calls() as names:
             await participant.call("shelf/one", Parcel(1), token="first")
-    assert names.count("MessageRegistry.spellings") == 1
+    assert names.count("MessageRegistry.known_encodings") == 1
 
 
 class Walker(Agent, kind="walker"):
