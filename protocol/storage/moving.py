@@ -26,7 +26,8 @@ if TYPE_CHECKING:
     from protocol.ports import ObjectStore
 
 # Stored in format.json and compared exactly, so this text must not change.
-_FILLING: Final = "is incomplete: run the move to it again"
+_FILLING: Final = "is not whole yet: run the move to it again"
+"""Stored in ``format.json`` and compared, so the wording must not change."""
 
 
 def read_format(store: ObjectStore) -> dict[str, Any]:

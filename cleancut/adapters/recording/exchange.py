@@ -222,7 +222,7 @@ class Exchange:
             return True
         return False
 
-    def _warn(self, why: str, consequence: str = "The model is asked anew") -> None:
+    def _warn(self, why: str, consequence: str = "The request is sent again") -> None:
         kind = self._ctx.self_id.partition("/")[0]
         warn_once(f"a turn of an agent {kind} runs again, and a request to a model {why}. {consequence}")
 
