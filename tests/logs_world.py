@@ -1,5 +1,6 @@
 """A log on a simulated disk, and how tests read it."""
 
+import random
 from pathlib import Path
 
 import msgspec
@@ -22,7 +23,8 @@ def disk(seed: int = 7) -> SimulatedFiles:
 
 
 def record(number: int, size: int = 0) -> bytes:
-    return msgspec.msgpack.encode([number, b"x" * size])
+    """The padding is incompressible, so that the record takes `size` bytes on disk too."""
+    return msgspec.msgpack.encode([number, random.Random(number).randbytes(size)])
 
 
 def opened(

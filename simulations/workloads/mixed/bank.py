@@ -112,7 +112,7 @@ async def pay_fee(what: str, token: str) -> str:
     return await ASKED.get().bank.once(what, "", False, token)
 
 
-def function_named(name: str) -> Callable[[str, str], Awaitable[str]]:
+def function_named(name: str) -> Callable[..., Awaitable[str]]:
     """Return a payment function with the given name, to simulate renaming a function."""
 
     async def pay(what: str, token: str) -> str:

@@ -453,7 +453,7 @@ async def test_time_in_which_the_loop_was_held_does_not_count_against_an_answer(
         sent += 1
         if sent <= 2:
             loop.call_soon(time.sleep, 0.1)
-            loop.call_later(0.09, loop.call_soon, setattr, pings, "heard", True)
+            loop.call_later(0.09, loop.call_soon, setattr, pings, "received", True)
 
     pings = Pings(ping, 0.02)
     await pings.wait_for_silence()

@@ -75,7 +75,7 @@ def test_missing_ends_are_incomplete_and_say_whose():
     assert no_sender is not None
     assert no_receiver is not None
     assert (no_sender.kind, no_receiver.kind) == ("incomplete", "incomplete")
-    assert "a says nothing" in no_sender.detail
+    assert "a did not report" in no_sender.detail
     assert "b never closed it" in no_receiver.detail
 
 

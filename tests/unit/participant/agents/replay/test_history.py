@@ -87,10 +87,10 @@ def test_journal_and_ledger_give_the_replay_history_back_whatever_runs_do_and_wh
                 trail.skip(trail.batch())
             case "cut":
                 trail.write(journal, MESSAGE)
-                assert fresh(pages_of(journal), ledger).sights == trail.events
+                assert fresh(pages_of(journal), ledger).events == trail.events
             case "claim":
                 ledger.append(decode_page(trail.for_ledger()[1]))
-                assert fresh(pages_of(journal), ledger).sights == fresh((), ledger).sights == trail.events
+                assert fresh(pages_of(journal), ledger).events == fresh((), ledger).events == trail.events
             case "lose":
                 trail.for_ledger()
                 trail.lost()

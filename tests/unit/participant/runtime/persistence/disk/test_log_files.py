@@ -395,7 +395,7 @@ def test_somebody_elses_log_is_refused_by_name():
     log, _ = opened(files)
     written(log, 1)
     other = LogFiles(files, LogIdentity("demo", "p2"))
-    with pytest.raises(StoreError, match=r"participant p1 in cluster demo; that of p2"):
+    with pytest.raises(StoreError, match=r"participant p1 in cluster demo; expected p2"):
         other.open()
 
 
