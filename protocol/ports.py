@@ -146,3 +146,16 @@ class Transport(Protocol):
     async def close(self) -> None:
         """Flush pending frames for at most a second, then close."""
         ...
+
+
+@runtime_checkable
+class ConnectsOnFirstUse(Protocol):
+    """A `Transport` in which only one end of a pair dials, so that the other end must ask it for a callback."""
+
+    def awaited_callbacks(self) -> list[str]:
+        """Return the peers that this end needs, and that have not dialed it yet."""
+        ...
+
+    def call_back(self, peer: str) -> None:
+        """Keep this peer connected from now on. An unknown peer is ignored."""
+        ...

@@ -405,6 +405,13 @@ class RuleAnswered(Control, frozen=True, kw_only=True, tag="rule-answered"):
     says: str = ""
 
 
+class AskCallbacks(Control, frozen=True, kw_only=True, tag="ask-callbacks"):
+    """Asks the leader to send `DialPeer` to these sessions, whose addresses the sender may be unable to reach."""
+
+    session: int
+    peer_sessions: tuple[int, ...]
+
+
 class AskTasks(Control, frozen=True, kw_only=True, tag="ask-tasks"):
     """Requests about tasks. Each gets a `TaskAnswered`, unless it is withdrawn or the connection is lost."""
 
@@ -491,6 +498,12 @@ class TasksChanged(Control, frozen=True, kw_only=True, tag="tasks-changed"):
     term: int
     session: int
     changes: dict[str, TaskControl | None]
+
+
+class DialPeer(Control, frozen=True, kw_only=True, tag="dial-peer"):
+    """A forwarded `AskCallbacks`: `peer` is waiting for the receiver to connect to it."""
+
+    peer: str
 
 
 class TaskAnswered(Control, frozen=True, kw_only=True, tag="task-answered"):
@@ -868,13 +881,15 @@ ToParticipant: TypeAlias = (
     | Fenced
 )
 
-FromParticipant: TypeAlias = ToCoordinator | Ingested | Inspected | Consulted | CallsAnswered | AskTasks | AskRevoked
+FromParticipant: TypeAlias = (
+    ToCoordinator | Ingested | Inspected | Consulted | CallsAnswered | AskTasks | AskRevoked | AskCallbacks
+)
 """Every message that a participant sends."""
 FromLeader: TypeAlias = (
     ToParticipant | PermitsGranted | StandIn | AskRule | OutputsCleared | GapsChanged | CatalogsChanged | TasksChanged
 )
 """What the leader's machine sends. A participant's machine gets only `ToParticipant`."""
-FromCoordinator: TypeAlias = FromLeader | Ingest | Inspect | Consult | Revoked | TaskAnswered | Coordinators
+FromCoordinator: TypeAlias = FromLeader | Ingest | Inspect | Consult | Revoked | TaskAnswered | DialPeer | Coordinators
 """All that a participant is sent."""
 
 _encoder = msgspec.msgpack.Encoder()

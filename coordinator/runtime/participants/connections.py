@@ -28,11 +28,13 @@ from coordinator.runtime.participants.waiting_agents import WaitingAgents
 from protocol.control.alerts import BLOCKED_LOOP, Alert, Alerts
 from protocol.control.answered import AnsweredCalls
 from protocol.control.messages import (
+    AskCallbacks,
     AskRevoked,
     AskTasks,
     CallsAnswered,
     Consulted,
     Coordinators,
+    DialPeer,
     Heartbeat,
     Ingested,
     Inspected,
@@ -582,6 +584,10 @@ class ParticipantHub:
             return True
         if isinstance(message, AskTasks):
             self.task_asks(connection.id, message)
+            return True
+        if isinstance(message, AskCallbacks):
+            for session in sorted(self._by_session.keys() & message.peer_sessions):
+                self._by_session[session].put(encode_control(DialPeer(peer=connection.participant)))
             return True
         if isinstance(message, AskRevoked):
             if (revoked := self.on_revocation_request(connection.participant, message)) is not None:

@@ -192,6 +192,11 @@ class Wiring(ABC):
         self._make_control(resources, boot_id)
         path = None if folder is None else folder.path
         self._original = None if path is None or observer is not None else CopyDetector(path, self.tasks)
+        peer_watch = None
+        if isinstance(wire, Watched):
+            peer_watch = PeerWatch(
+                self.id, wire, self.clock, self.heartbeats.report_waiting, self.coordinators.ask_callbacks
+            )
         parts = (
             self.membership,  # first, since the agents start when it enters a topology
             self.lease,
@@ -226,7 +231,7 @@ class Wiring(ABC):
             self.retention,
             self.folder_check,
             self._original,
-            PeerWatch(self.id, wire, self.clock, self.heartbeats.report_waiting) if isinstance(wire, Watched) else None,
+            peer_watch,
             program.hooks,
         )
         self._parts: list[Part] = [part for part in parts if part is not None]

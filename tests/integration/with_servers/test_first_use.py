@@ -1,11 +1,14 @@
 """WebSocket peers connect on first use, apart from a few neighbours."""
 
+import socket
+
 import pytest
 
 from cleancut import Agent, Context, Say, handler
 from protocol.limits import NEIGHBOURS
 from simulations.processes.bench.local import LocalParticipants
 from tests.integration.with_servers.test_transports import Network
+from tests.operator_world import shop
 
 COUNT = NEIGHBOURS + 3
 FIRST = "p0"
@@ -73,3 +76,21 @@ async def test_agents_of_unconnected_participants_call_each_other_between_epochs
             await cluster.coordinator.epoch()
             caller = cluster.participants[source]
             assert await caller.call(f"echo/p{source}", Say(f"echo/{target}"), timeout=15) == f"echo/{target}"
+
+
+@pytest.fixture(params=["refuses", "stays silent"])
+def dead_address(request):
+    with socket.socket() as port:
+        port.bind(("127.0.0.1", 0))
+        if request.param == "stays silent":
+            port.listen()
+        yield f"127.0.0.1:{port.getsockname()[1]}"
+
+
+async def test_a_peer_that_accepts_no_connections_is_asked_through_the_leader_to_dial(tmp_path, dead_address):
+    async with shop(tmp_path) as world:
+        await world.join(FIRST, Echo(FIRST), advertise=dead_address)
+        for number in range(1, COUNT):
+            last = await world.join(f"p{number}", Echo(f"p{number}"))
+        assert last.statistics()["transport_connections"] <= NEIGHBOURS
+        assert await last.call(f"echo/{LAST}", Say(f"echo/{FIRST}"), timeout=15) == f"echo/{FIRST}"

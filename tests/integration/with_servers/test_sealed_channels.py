@@ -20,6 +20,7 @@ from protocol.channels.frames import HEADER_BYTES, FrameCodec
 from protocol.control.hosts import HOST_HEADER, Hosts, hosts_of
 from protocol.host_certificates import own_context
 from protocol.keys import ClusterKeys
+from protocol.limits import NEIGHBOURS
 from protocol.members import Member
 from tests.integration.broker import Broker
 from tests.integration.relay import Relay
@@ -287,3 +288,15 @@ async def test_the_printed_rules_keep_each_login_to_its_topics_and_the_broker_se
 def test_a_login_that_would_widen_the_rules_is_refused(login, capsys):
     assert run(["mqtt", "acl", "--cluster", "shop", "--login", login]) == 2
     assert not capsys.readouterr().out
+
+
+async def test_relayed_callback_requests_reach_the_inner_transport(join):
+    ends = [await join(f"p{number}") for number in range(NEIGHBOURS + 2)]
+    await meet(*ends)
+    first, *_, last = ends
+    await first.inner._stop_accepting()
+    assert not last.send(first.name, frame(last.name, first.name, CANARY))
+    assert last.awaited_callbacks() == [first.name]
+    first.call_back(last.name)
+    await until(lambda: not last.awaited_callbacks())
+    await arrives(last, first)

@@ -13,10 +13,12 @@ import msgspec
 from participant.events import EpochPartFailed, Lost
 from participant.machine.events import ControlArrived
 from protocol.control.messages import (
+    AskCallbacks,
     AskRule,
     CatalogsChanged,
     Consult,
     Coordinators,
+    DialPeer,
     EpochCommitted,
     EpochFailed,
     GapsChanged,
@@ -37,6 +39,7 @@ from protocol.control.messages import (
     TasksChanged,
 )
 from protocol.errors import RecoveryError, Refused
+from protocol.ports import ConnectsOnFirstUse
 from protocol.system.failpoints import fp
 from protocol.version import __version__
 
@@ -143,6 +146,10 @@ class CoordinatorLink:
         if isinstance(message, EpochFailed):
             self._events.publish(EpochPartFailed(epoch=message.epoch, phase=message.phase, cause=message.cause))
 
+    def ask_callbacks(self, peer_sessions: tuple[int, ...]) -> None:
+        """Ask these peers, through the leader, to connect to this participant."""
+        self._control.send(AskCallbacks(session=self._core.machine.session, peer_sessions=peer_sessions))
+
     def permit_client(self) -> PermitClient:
         """Return the client through which limited steps get their permits."""
         if self.permits is None:
@@ -212,6 +219,10 @@ class CoordinatorLink:
         if isinstance(message, StandIn):
             if message.session == core.machine.session and not core.lifetime.ended.is_set():
                 self.stand_in(message)
+            return
+        if isinstance(message, DialPeer):
+            if isinstance(self._wire, ConnectsOnFirstUse):
+                self._wire.call_back(message.peer)
             return
         if isinstance(message, TaskAnswered):
             self.task_message(message)

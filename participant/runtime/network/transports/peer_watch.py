@@ -2,17 +2,21 @@
 
 A partition between two participants is otherwise invisible: both may reach the coordinators while their messages just
 wait. A peer that has exited or whose event loop is blocked is silent too; the leader knows and suppresses those alerts.
+
+A peer may also be silent only because our request for a callback cannot reach it, for example behind NAT. Such requests
+are repeated through the leader.
 """
 
 from __future__ import annotations
 
 import logging
-from typing import TYPE_CHECKING, Protocol, runtime_checkable
+from typing import TYPE_CHECKING, Final, Protocol, runtime_checkable
 
 from participant.runtime.base.part import Part
 from protocol.channels.addresses import without_key
 from protocol.control.alerts import UNREACHABLE_PEER, Alert
 from protocol.limits import ALERTS_LISTED_MAX, PEER_CHECK_NS, PEER_SILENT_CHECKS
+from protocol.ports import ConnectsOnFirstUse
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -22,6 +26,9 @@ if TYPE_CHECKING:
     from protocol.members import Member
 
 log = logging.getLogger("cleancut.participant")
+
+_CALLBACK_POLLS: Final = 4
+"""Polls between two relayed requests to one peer. This bounds the load on a blocked peer that many wait for."""
 
 
 @runtime_checkable
@@ -46,13 +53,22 @@ class PeerWatch(Part):
         wire: Its transport.
         clock: The driver's clock.
         changed: Sends a heartbeat at once.
+        ask_callbacks: Asks the peers with these sessions, through the leader, to dial this participant.
     """
 
-    def __init__(self, participant: str, wire: Watched, clock: Clock, changed: Callable[[], None]) -> None:
+    def __init__(
+        self,
+        participant: str,
+        wire: Watched,
+        clock: Clock,
+        changed: Callable[[], None],
+        ask_callbacks: Callable[[tuple[int, ...]], None] = lambda _: None,
+    ) -> None:
         self._participant = participant
         self._wire = wire
         self._clock = clock
         self._changed = changed
+        self._ask_callbacks = ask_callbacks
         self._peers: dict[str, Member] = {}
         self._silent_polls: dict[str, int] = {}
         """Number of consecutive polls in which each peer was silent."""
@@ -90,6 +106,7 @@ class PeerWatch(Part):
         silent = self._wire.silent_peers()
         before = self._alerts
         self._silent_polls = {peer: self._silent_polls.get(peer, 0) + 1 for peer in silent if peer in self._peers}
+        self._relay_callback_requests()
         gone = [peer for peer, count in self._silent_polls.items() if count >= PEER_SILENT_CHECKS]
         self._alerts = {peer: self._alert(self._peers[peer], silent[peer]) for peer in gone}
         for peer in [peer for peer in gone if peer not in before][:ALERTS_LISTED_MAX]:
@@ -98,6 +115,13 @@ class PeerWatch(Part):
             log.info("%s can reach %s again", self._participant, peer)
         if self._alerts.keys() != before.keys():
             self._changed()
+
+    def _relay_callback_requests(self) -> None:
+        due = {peer for peer, count in self._silent_polls.items() if count % _CALLBACK_POLLS == 1}
+        if due and isinstance(self._wire, ConnectsOnFirstUse):
+            sessions = tuple(self._peers[peer].session for peer in self._wire.awaited_callbacks() if peer in due)
+            if sessions:
+                self._ask_callbacks(sessions)
 
     def _alert(self, peer: Member, why: str) -> Alert:
         me = _named(self._participant, self._wire.address)

@@ -29,6 +29,7 @@ from participant.runtime.network.transports.shared_port import ServeRequests, Sh
 from protocol.channels.addresses import key_of, with_key, without_key
 from protocol.channels.frames import HEADER_BYTES
 from protocol.errors import ForgedFrame
+from protocol.ports import ConnectsOnFirstUse
 from protocol.separate_keys import ParticipantKey
 
 if TYPE_CHECKING:
@@ -178,6 +179,13 @@ class SealedTransport:
     def silent_peers(self) -> dict[str, str]:
         silent = self.inner.silent_peers() if isinstance(self.inner, Watched) else {}
         return silent | {peer: "it has registered no key" for peer in self._peers if peer not in self._keys.leaving}
+
+    def awaited_callbacks(self) -> list[str]:
+        return self.inner.awaited_callbacks() if isinstance(self.inner, ConnectsOnFirstUse) else []
+
+    def call_back(self, peer: str) -> None:
+        if isinstance(self.inner, ConnectsOnFirstUse):
+            self.inner.call_back(peer)
 
     def statistics(self) -> dict[str, int]:
         """Return the inner transport's counters and the number of undecryptable frames."""

@@ -7,7 +7,8 @@ restarted, or its network came back before we noticed the loss.
 Peers connect on first use. Only the `NEIGHBOURS` on each side, in id order, connect at once, so that an unreachable
 address is noticed without traffic. The others are *unused*: they are reported as connected, and the first frame for one
 is dropped, reports it as disconnected and starts the dialing. The channel machine then resends, as after any outage.
-The end that does not dial asks for a *callback*, by completing a handshake and hanging up.
+The end that does not dial asks for a *callback*, by completing a handshake and hanging up. The dialer's address
+need not be reachable, so `PeerWatch` repeats an unanswered request through the leader.
 
 Frames may get lost, since the channel machine sends items again. So nothing here waits: if the send buffer of a
 connection is full, frames are dropped and counted.
@@ -350,6 +351,14 @@ class WebSocketTransport:
                     self._loop.call_soon(self._connect, peer)
         return silent
 
+    def awaited_callbacks(self) -> list[str]:
+        """See `protocol.ports.ConnectsOnFirstUse`."""
+        return [peer for peer in self._dialing if peer < self._me and self._lacks_connection(peer)]
+
+    def call_back(self, peer: str) -> None:
+        """See `protocol.ports.ConnectsOnFirstUse`."""
+        self._connect(peer)
+
     def statistics(self) -> dict[str, int]:
         """Frames and connections since the start."""
         return dict(self._counts)
@@ -400,7 +409,7 @@ class WebSocketTransport:
             if identified is not None:
                 target, peer = identified
                 if target._me < peer:  # noqa: SLF001 - the same class
-                    target._connect(peer)  # noqa: SLF001 - the same class
+                    target.call_back(peer)
                 elif target._sink is not None:  # noqa: SLF001 - the same class
                     await target._carry(_Connection(peer, socket))  # noqa: SLF001 - the same class
             await socket.close()
