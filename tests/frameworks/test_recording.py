@@ -46,7 +46,7 @@ def test_a_request_gets_its_own_answer_or_the_log_says_why_it_is_made_again(rig,
     process = rig.start(AT + "twice", prompt, way)
     asked, first, second = process.result()
     assert [text.partition(" [")[0] for text in second] == [f"You said: {each}" for each in asked]
-    assert (first == second) == (len(rig.model.calls) == 2) == ("asked anew" not in process.output) == (not said)
+    assert (first == second) == (len(rig.model.calls) == 2) == ("sent again" not in process.output) == (not said)
     assert said in process.output
     if way == "lanes":
         assert "taken for random ones" in process.output
