@@ -10,6 +10,8 @@ from typing import Any
 import pytest
 
 from cleancut import Agent, handler
+from participant.runtime.execution.steps.attempts import StepCaller
+from participant.runtime.execution.steps.runner import StepRunner
 from tests.integration.coordinators import Scripted
 from tests.operator_world import Ask, Buyer, Order, shop
 from tests.redis_server import RedisServer
@@ -201,6 +203,34 @@ async def test_a_step_that_did_not_happen_is_done(tmp_path) -> None:
         status, code, message = await world.refused("POST", path, {"did_not_happen": True})
         assert (status, code) == (409, "settled-before")
         assert "finished by itself" in message
+
+
+async def test_a_decision_is_accepted_while_the_step_only_consults_the_ledger(tmp_path, monkeypatch) -> None:
+    perform, wait_for_claim = StepCaller.perform, StepRunner.wait_for_claim
+    tokens, asked = [], asyncio.Event()
+
+    async def with_a_slow_ledger(self, context, do, facts, step):
+        try:
+            return await perform(self, context, do, facts, step)
+        finally:
+            tokens.append(step.token)
+            await asked.wait()
+
+    async def noticed(self, token):
+        asked.set()
+        await wait_for_claim(self, token)
+
+    monkeypatch.setattr(StepCaller, "perform", with_a_slow_ledger)
+    monkeypatch.setattr(StepRunner, "wait_for_claim", noticed)
+    async with shop(tmp_path) as world:
+        buyer = Buyer("a")
+        one = await world.join("p1", buyer)
+        await one.ingest("buyer/a", Order("o1"))
+        await until(lambda: tokens, "the call has failed")
+        status, _ = await world.call("POST", f"/v1/effects/{tokens[0]}/settle", {"result": {"number": 7}})
+        assert status == 200
+        await until(lambda: buyer.receipts == [7], "the turn has the operator's result")
+        assert buyer.calls == ["o1"]
 
 
 async def test_a_step_that_is_being_done_is_listed_as_that_and_cannot_be_settled(tmp_path) -> None:

@@ -200,6 +200,7 @@ class OperatorAnswers:
         steps = self._steps
         if steps is None:
             return {"effects": [], "more": False}
+        await steps.wait_for_claim(query.token)
         parked = self._parked()
         before = cursor_of(query.before)
         states = (State.CLAIMED,) if query.in_doubt else tuple(State)
@@ -339,6 +340,7 @@ class OperatorAnswers:
     async def _settle(self, command: SettleEffect) -> dict[str, Any]:
         steps = self._ledger()
         token = command.token
+        await steps.wait_for_claim(token)
         parked = self._parked().get(token)
         result = None if parked is None else parked.result
         settlement: Settlement

@@ -76,6 +76,8 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("cleancut.participant.steps")
 
+_CLAIM_POLLS: Final = 100
+_CLAIM_POLL_SECONDS: Final = 0.02
 _CLOSE_SECONDS: Final = 1.0
 _KINDS: Final = frozenset(kind.value for kind in Kind)
 _POLL_NS: Final = 2_000_000_000
@@ -472,6 +474,22 @@ class StepRunner(Part):
     def running(self) -> Container[str]:
         """Tokens of steps that run here now."""
         return self._running.by_token.keys()
+
+    async def wait_for_claim(self, token: str) -> None:
+        """Wait briefly for a step that is only consulting the ledger.
+
+        A replayed turn tries to claim its step before it learns that the step is in doubt. An operator's decision
+        that arrives in this moment must not be rejected as if the step were running.
+        """
+        step = self._running.by_token.get(token)
+        if step is None:
+            return
+        # Wait until the turn has parked, since only then is the result type known, and a decision resumes it.
+        turns = [context for context, _ in step.waiters.values()]
+        for _ in range(_CLAIM_POLLS):
+            if step.calling or step.pausing or all(context.closed for context in turns):
+                return
+            await asyncio.sleep(_CLAIM_POLL_SECONDS)
 
     async def settle(
         self, token: str, state: State, value: object = None, schema: Schema | None = None, *, by: str = ""
