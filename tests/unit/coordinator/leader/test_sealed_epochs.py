@@ -120,7 +120,7 @@ def test_leader_that_finds_the_key_taken_abandons_although_it_could_make_the_man
     world.restart(world.coordinators[0])
     world.elect(world.coordinators[2])
     world.run(until=lambda: world.state_of(1) == "aborted", limit=10)
-    assert "forsaken" in world.epoch(1).abort.cause
+    assert "was abandoned" in world.epoch(1).abort.cause
 
 
 def test_manifest_of_another_cluster_in_its_place_is_the_end_of_an_epoch_and_not_of_all():
