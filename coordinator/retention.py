@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
 from datetime import date, timedelta
+from itertools import islice
 from typing import Annotated, Any, Final
 
 import msgspec
@@ -15,6 +16,8 @@ from protocol.errors import ConfigError
 from protocol.limits import KEPT_EPOCHS_MAX, KEPT_EPOCHS_MIN
 
 _HOUR_NS: Final = 3_600_000_000_000
+_PREDICTED_HOURS: Final = 10 * 366 * 24
+"""Bounds the search for future periods. A later expiry is reported as "not before" this."""
 _Count = Annotated[int, msgspec.Meta(ge=0, le=KEPT_EPOCHS_MAX)]
 
 
@@ -83,6 +86,35 @@ def perhaps_wanted(rules: Retention, started_at: Mapping[int, int], unknown: Col
             times[epoch] = neighbour = started_at.get(epoch, neighbour)
         kept |= wanted(rules, times).intersection(unknown)
     return kept
+
+
+class Expiry(msgspec.Struct):
+    """The rules release an epoch after this many more epochs, and not before this time."""
+
+    after_epochs: int = 0
+    not_before_ms: int = 0
+
+
+def expiries(rules: Retention, started_at: Mapping[int, int]) -> dict[int, Expiry]:
+    """Predict when `wanted` stops keeping each epoch, if epochs continue in every hour. `keep_all` is ignored."""
+    newest_first = sorted(started_at, reverse=True)
+    predicted = {}
+    for rank, epoch in enumerate(newest_first):
+        predicted[epoch] = Expiry(max(0, max(rules.keep_last, KEPT_EPOCHS_MIN) - rank))
+        if rules.keep_within_ms:
+            predicted[epoch].not_before_ms = started_at[epoch] // 1_000_000 + rules.keep_within_ms
+    for count, period_of in _periods(rules) if started_at else ():
+        newest_in: dict[object, int] = {}
+        for epoch in newest_first:
+            newest_in.setdefault(period_of(started_at[epoch] // _HOUR_NS), epoch)
+        now = started_at[newest_first[0]] // _HOUR_NS
+        future = range(now + 1, now + _PREDICTED_HOURS)
+        period_starts = list(islice((hour for hour in future if period_of(hour) != period_of(hour - 1)), count))
+        # Each new period displaces the oldest one. The current period will be represented by a later epoch.
+        for rank, epoch in enumerate(list(newest_in.values())[1:count], 1):
+            hour = period_starts[min(count - rank, len(period_starts)) - 1]
+            predicted[epoch].not_before_ms = max(predicted[epoch].not_before_ms, hour * _HOUR_NS // 1_000_000)
+    return predicted
 
 
 def _periods(rules: Retention) -> tuple[tuple[int, Callable[[int], object]], ...]:

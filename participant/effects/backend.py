@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterable
+from contextlib import suppress
+from functools import partial
 from time import time_ns  # noqa: TID251 - wall clock, for people; never for a decision
 from typing import Literal, Protocol, TypeAlias
 
 from participant.effects.entries import Entry, Place, State
 from participant.effects.ledger import Change, Claimed, EffectLedger, Known
+from protocol.errors import Refused
 from protocol.outputs.output import FencingToken
 
 Operation: TypeAlias = Literal["claim", "take", "end", "settle", "accept", "place"]
@@ -32,6 +35,8 @@ class EffectBackend(Protocol):
     - ``came_late()``, called if earlier processes of the participant may have had another ledger.
     - ``is_a_copy()``, called if the participant's folder is an older copy. These three run in a thread, and may block.
     - ``async expire(...)`` and ``async spare(...)``, as in `EffectLedger`. Without them only `prune` deletes entries.
+    - ``async redact(tokens, edit, fence)``, for ``cleancut agent erase``: replace each of these entries by
+      ``edit(entry)``. Then ``async purge_redacted(agent)`` is called, for a ledger that keeps older copies of entries.
     - ``archived_view()``, for a ledger that keeps old entries out of memory.
     - ``async perhaps_undone(fence, *, of=None, closed_from=None)``, for a ledger that also holds the steps of other
       participants. It returns the same as `loose`, plus the entries closed in epoch ``closed_from`` or later. With
@@ -154,6 +159,14 @@ class BaseEffects(ABC):
         """Give the entry of an undone turn to another turn."""
         answer = await self._decide("place", token, fence, lambda ledger: ledger.place(token, places, fence))
         return Known(answer.entry)
+
+    async def redact(self, tokens: Iterable[str], edit: Callable[[Entry], Entry], fence: FencingToken) -> None:
+        """Replace the content of entries. See `EffectLedger.redact`."""
+        for token in tokens:
+            rule = partial(EffectLedger.redact, token=token, edit=edit, fence=fence)
+            with suppress(Refused):  # it has expired meanwhile
+                # For a backend this is like "accept": an update of an existing entry that leaves its turn closed.
+                await self._decide("accept", token, fence, rule)
 
 
 def applied(rule: Rule, entry: Entry | None) -> tuple[list[Change], Claimed | Known]:

@@ -20,7 +20,7 @@ Rules:
 
 # No postponed annotations here: msgspec would compile each of them at every start.
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from enum import IntEnum
 from typing import TypeAlias, assert_never
 
@@ -316,6 +316,18 @@ class EffectLedger:
         placed = Accepted(token, self._entry(token).accepted, places)
         self.apply(placed)
         return [*changes, placed], Known(self.entries[token])
+
+    def redact(self, token: str, edit: Callable[[Entry], Entry], fence: FencingToken) -> tuple[list[Change], Known]:
+        """Replace an entry by ``edit(entry)``, to erase its content. Its id stays claimed.
+
+        Raises:
+            FencedError: The fencing token is stale.
+            Refused: No such entry.
+        """
+        changes = self._admitted(fence)
+        put = Put(edit(self._entry(token)))
+        self.apply(put)
+        return [*changes, put], Known(put.entry)
 
     def loose(self) -> Iterator[Entry]:
         """The entries that a turn may reach at a position other than their own.

@@ -167,6 +167,20 @@ class ForgetAgent(msgspec.Struct, frozen=True, kw_only=True, tag="forget-agent")
     agent: str
 
 
+class EraseAgent(msgspec.Struct, frozen=True, kw_only=True, tag="erase-agent"):
+    """Run one phase of erasing a forgotten agent's data. An equal request polls the phase that is running."""
+
+    agent: str
+    phase: Literal["preview", "erase", "purge"]
+    run: str
+    """A random id, so that a new erasure never gets the findings of an abandoned one."""
+    epoch: int = 0
+    """The epoch that was taken for this phase. 0 for a preview."""
+    incarnation: int = 0
+    members: tuple[str, ...] = ()
+    """All participants that get this request."""
+
+
 class SaveOutsideEdits(msgspec.Struct, frozen=True, kw_only=True, tag="save-outside-edits"):
     """Save what others have changed in workspaces, because an epoch is about to be triggered."""
 
@@ -262,6 +276,7 @@ ConsultRequest: TypeAlias = (
     | ListAgents
     | ReadAgent
     | SaveOutsideEdits
+    | EraseAgent
     | FailureRequest
 )
 

@@ -49,6 +49,8 @@ class ObjectRef(NamedTuple):
     """Empty if the object does not belong to a single agent."""
     chunk: ChunkRef | None = None
     """Set if, and only if, the object is a pack."""
+    in_key_table: bool = False
+    """Whether the chunk holds idempotency keys or replies."""
 
 
 class _MergedLayers:
@@ -169,7 +171,7 @@ def walk_snapshot(
     changed = unfolded.move_to(objects)
     for agent, record in changed.items():
         if record and holds_keys(agent):
-            yield from chunks("", decode_token_refs(record, key))
+            yield from (ref._replace(in_key_table=True) for ref in chunks("", decode_token_refs(record, key)))
         elif record and agent != SLEEPERS:
             yield from chunks(agent, agent_refs(decode_record(agent, record, key)))
     yield from chunks("", chunk_refs(msgspec.structs.replace(head.snapshot, agents=())))

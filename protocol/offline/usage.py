@@ -42,6 +42,10 @@ class Usage(msgspec.Struct, kw_only=True):
     history_bytes: int
     other_bytes: int
     """Indexes and unused chunks of packs, and the store's own records."""
+    audit_bytes: int
+    """The part of `other_bytes` that holds the audit log."""
+    key_bytes: int
+    """The part of `named_bytes` that holds idempotency keys and replies."""
     epochs: list[Share[int]]
     participants: list[Share[str]]
     agents: list[Share[str]]
@@ -97,6 +101,7 @@ def measure_usage(store: ObjectStore, sizes: Mapping[str, int], *, only: int | N
     named: dict[Piece, int] = {}
     participants: defaultdict[str, dict[Piece, int]] = defaultdict(dict)
     agents: defaultdict[str, dict[Piece, int]] = defaultdict(dict)
+    key_pieces: set[Piece] = set()
     damaged = {}
     for epoch in each_epoch(sizes, progress):
         try:
@@ -108,6 +113,7 @@ def measure_usage(store: ObjectStore, sizes: Mapping[str, int], *, only: int | N
         pieces = {piece: size for _, piece, size in refs}
         epochs.add(epoch, pieces)
         named.update(pieces)
+        key_pieces.update(piece for ref, piece, _ in refs if ref.in_key_table)
         if only in {None, epoch}:
             for ref, piece, size in refs:
                 participants[ref.participant][piece] = agents[ref.agent][piece] = size
@@ -123,6 +129,8 @@ def measure_usage(store: ObjectStore, sizes: Mapping[str, int], *, only: int | N
         orphan_bytes=orphans,
         history_bytes=history,
         other_bytes=total - used - orphans - history,
+        audit_bytes=sum(size for key, size in sizes.items() if key.startswith("audit/")),
+        key_bytes=sum(named[piece] for piece in key_pieces),
         epochs=epochs.shares()[::-1],
         participants=_largest_first(participants),
         agents=_largest_first(agents),

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 from msgspec.structs import replace
 
 from coordinator.ledger.records import LOST
+from coordinator.runtime.api.erasure import AgentErasure
 from coordinator.runtime.api.operator_requests import QueryResult, document_of, pages_of
 from coordinator.runtime.api.routing import checked_agent
 from coordinator.runtime.http.errors import ApiError, json_answer, query_flag, query_number
@@ -286,3 +287,4 @@ def add_agent_routes(
     app.router.add_get("/v1/timers", requests.timers)
     app.router.add_get("/v1/agents/{agent:.+}/state", requests.now)
     app.router.add_post("/v1/agents/{agent:.+}/forget", requests.forget)
+    app.router.add_post("/v1/agents/{agent:.+}/erase", AgentErasure(service, asking).erase)

@@ -90,10 +90,12 @@ if TYPE_CHECKING:
     from participant.runtime.base.part import Part
     from participant.runtime.cluster.tasks.local import LocalTasks
     from participant.runtime.execution.turn_log.log import TurnLog
+    from participant.runtime.lifecycle.erasure import Erasure
     from participant.runtime.persistence.postgres.folder import DatabaseFolder
     from participant.runtime.shared.observer import Observer
     from participant.runtime.shared.program import Program
     from participant.runtime.shared.resources import Resources
+    from participant.runtime.workspaces.service import WorkspaceService
     from protocol.control.alerts import Restart
     from protocol.control.messages import Registered
     from protocol.errors import SnapshotError
@@ -115,6 +117,8 @@ class Wiring(ABC):
     ) -> None:
         self._outputs_changed = asyncio.Event()
         self._local_tasks: LocalTasks | None = None
+        self._erasure: Erasure | None = None
+        self._workspaces: WorkspaceService | None = None
         self.id = config.participant_id
         self.config = config
         self.program = program
@@ -271,6 +275,25 @@ class Wiring(ABC):
             )
         return self._local_tasks
 
+    def _get_erasure(self, resources: Resources) -> Erasure:
+        """Return the component behind ``cleancut agent erase``. It is created on first use."""
+        if self._erasure is None:
+            from participant.runtime.lifecycle.erasure import Erasure
+
+            self._erasure = Erasure(
+                core=self.core,
+                resources=resources,
+                inputs=self.input.log,
+                turn_log=self.turn_log,
+                steps=self.steps,
+                key_upkeep=self.key_upkeep,
+                replies=self.replies,
+                sleepers=self.sleepers,
+                retention=self.retention,
+                pages=lambda: None if self._workspaces is None else self._workspaces.pages,
+            )
+        return self._erasure
+
     def _task_message(self, message: Registered | TasksChanged | TaskAnswered) -> None:
         if isinstance(message, TaskAnswered):
             self.local_tasks().requests.answered(message)
@@ -293,6 +316,7 @@ class Wiring(ABC):
             retention=self.retention,
             simulated=self.observer is not None,
         )
+        self._workspaces = service
         self.epoch_writer.write_files = service.write
         self.forgetting.files_forgotten = service.forgotten
         self.roster.on_files = None
@@ -708,6 +732,7 @@ class Wiring(ABC):
             boot_id=boot_id,
         )
         self.coordinators.task_message = self._task_message
+        self.operator_answers.erase = lambda query: self._get_erasure(resources).answer(query)
         self.operator_answers.probe_tasks = lambda query: self.local_tasks().probe(query)
         scheduler.calls.wait_task = lambda context, token, ns: self.local_tasks().waits.wait(context, token, ns)
         if steps is not None:

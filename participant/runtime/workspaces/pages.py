@@ -257,6 +257,27 @@ class Pages:
         return data
 
 
+class PagesToErase(NamedTuple):
+    """An agent's pages, and the content pages that no other page links to."""
+
+    owned: list[Page]
+    unlinked: list[Page]
+
+    def names(self) -> list[str]:
+        """Return the names of all these files."""
+        return [str(page) for page in (*self.owned, *self.unlinked)]
+
+
+def pages_to_erase(names: Iterable[str], agent: str, before: int | None) -> PagesToErase:
+    """Select from a folder's files what an agent saved before an epoch started, or at any time if that is None."""
+    pages = {page for page in map(Page.parse, names) if page}
+    owner = _owner(agent)
+    owned = {page for page in pages if page.owner == owner and (before is None or page.epoch < before)}
+    contents = {page for page in pages if page.owner == _NO_OWNER}
+    linked = {page.content for page in pages - owned - contents}
+    return PagesToErase(sorted(owned), sorted(contents - linked))
+
+
 def _remember(known: dict[bytes, Page], page: Page, index: list[tuple[bytes, int]]) -> None:
     known.update((name, page) for name, _ in index)
     for name in list(itertools.islice(known, max(0, len(known) - SHARED_BLOBS_MAX))):

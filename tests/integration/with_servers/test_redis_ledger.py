@@ -5,6 +5,7 @@ import secrets
 import pytest
 import redis
 
+from participant.agents.steps.erasure import erased
 from participant.effects.entries import State
 from participant.runtime.persistence.ledgers.redis_ledger import RedisEffects
 from tests.conformance.test_effect_backends import *  # noqa: F403 - all of its tests, with the `reopen` below
@@ -121,3 +122,13 @@ async def test_a_join_and_a_leave_read_no_finished_steps(server, client, tmp_pat
             await second.ingest(name, Note(2, "keyed"))
         await world.have({name: [1, 2] for name in NAMES})
         assert list(CHARGED.values()) == [1] * len(NAMES)
+
+
+async def test_an_erased_step_loses_its_result_and_stays_claimed_and_closed(effects):
+    token = entry().token
+    await effects.claim(entry(), FENCE)
+    await effects.end(token, FENCE, b"one", State.DONE, result=b"\xa7private")
+    await effects.close_turn([token], 7, FENCE)
+    await effects.redact([token, entry(1).token], erased, FENCE)
+    stored = (await effects.claim(entry(), FENCE)).entry
+    assert (stored.ended, stored.result, stored.shown, stored.closed_after) == (True, b"", "(erased)", 7)

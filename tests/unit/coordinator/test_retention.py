@@ -5,7 +5,7 @@ from datetime import datetime
 import pytest
 
 from coordinator.leader.events import CollectRequested
-from coordinator.retention import DEFAULT, KEEP_ALL, Retention, wanted
+from coordinator.retention import DEFAULT, KEEP_ALL, Retention, expiries, wanted
 from protocol.epochs.digests import fence_key, manifest_key, snapshot_key
 from protocol.epochs.packs import PackReader
 from protocol.epochs.tombstones import tombstone
@@ -186,3 +186,18 @@ def test_the_horizon_stays_before_a_rollback_while_an_epoch_is_kept_that_it_gave
     assert world.ledger.state.horizon == 3
     ask(world, give_up=frozenset({6}))
     assert world.ledger.state.horizon == 7
+
+
+def test_predicted_expiries_are_when_the_rules_release_each_epoch():
+    hour_ns = 3_600 * 10**9
+    rules = Retention(keep_last=3, keep_hourly=5, keep_daily=3, keep_weekly=2)
+    times = {epoch: epoch * hour_ns for epoch in range(1, 200)}
+    times = {epoch: times[epoch] for epoch in wanted(rules, times)}
+    predicted = expiries(rules, times)
+    del predicted[199]  # the prediction assumes that another epoch follows within its hour
+    for newest in range(200, 600):
+        times[newest] = newest * hour_ns
+        times = {epoch: times[epoch] for epoch in wanted(rules, times)}
+        for epoch, expiry in predicted.items():
+            is_due = newest - 199 >= expiry.after_epochs and times[newest] >= expiry.not_before_ms * 10**6
+            assert (epoch not in times) == is_due, (epoch, newest)

@@ -10,6 +10,7 @@ import click
 from coordinator.cli.arguments.parameter_types import AGENT
 from coordinator.cli.arguments.settings import pass_session
 from coordinator.cli.commands.agents.dead_letters import forget, resume
+from coordinator.cli.commands.agents.erase import erase
 from coordinator.cli.commands.agents.history import history, list_agents
 from coordinator.cli.commands.agents.undo import copy, redo, undo
 from coordinator.cli.display.output import field, format_duration, items, note, print_json, say
@@ -34,6 +35,7 @@ def agent() -> None:
 agent.add_command(list_agents)
 agent.add_command(history)
 agent.add_command(resume)
+agent.add_command(erase)
 agent.add_command(forget)
 agent.add_command(undo)
 agent.add_command(redo)

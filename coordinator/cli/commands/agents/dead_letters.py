@@ -161,7 +161,8 @@ def forget(session: Session, *, name: AgentId) -> None:
     """Delete an on-demand agent.
 
     Its state, timers, mailbox and dead letters are deleted, and a running turn is rolled back. Older epochs contain it
-    until they are removed. The next message to this name creates a new agent.
+    until they are removed. The next message to this name creates a new agent. `cleancut agent erase` then removes its
+    data from the logs.
     """
     # Never retried: a second request could delete a new agent with the same name.
     document = session.client.call(

@@ -783,6 +783,10 @@ class InputLog(Part):
         self._cut_records.pop(epoch, None)
         self._cuts.pop(epoch, None)
 
+    def position_of(self, epoch: int) -> int | None:
+        """Return the position at the cut of a recently committed epoch, if it is known."""
+        return self._index.position_of(epoch)
+
     def keeps(self, savepoints: Iterable[int], horizon: int | None = None) -> None:
         """Set the savepoints and the oldest kept epoch. Input that came after them is kept while there is room."""
         self._index.keep(savepoints, horizon)

@@ -410,6 +410,13 @@ class Replies(Part):
         self._core.machine.inputs.forget(agent)
         self._key_upkeep.compact_if_due()
 
+    def evict(self, agent: str) -> None:
+        """Drop an erased agent's replies from the cache, which would serve them for another minute."""
+        for request, cached in list(self._cached.items()):
+            if cached.agent == agent:
+                self._cached_bytes -= cached.size
+                del self._cached[request]
+
     def ended(self, request: bytes) -> None:
         """A call has its reply, or is a dead letter."""
         self._failing.pop(request, None)

@@ -68,6 +68,11 @@ class Retention(Part):
         logged = self._committed if turn_log is None else turn_log.base_epoch
         return max(self._began, min(self._committed, logged, *self._open.values()))
 
+    @property
+    def committed_epoch(self) -> int:
+        """The newest committed epoch that the running agents were part of, or 0."""
+        return self._committed
+
     def begin(self, epoch: int) -> None:
         """The agents start, and need nothing older than this epoch."""
         self._began = epoch

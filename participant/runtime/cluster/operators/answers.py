@@ -36,6 +36,7 @@ from protocol.control.operator_requests import (
     AnswerQuestion,
     Cursor,
     DecideLetters,
+    EraseAgent,
     ForgetAgent,
     ListAgents,
     ListEffects,
@@ -122,6 +123,8 @@ class OperatorAnswers:
         """Returns the history records that are not in the store yet."""
         self.probe_tasks: Callable[[ProbeTasks], Awaitable[dict[str, Any]]]
         """Set by the driver."""
+        self.erase: Callable[[EraseAgent], Awaitable[dict[str, Any]]]
+        """Set by the driver."""
         self.save_outside_edits: Callable[[], Awaitable[list[str]]] | None = None
         """Set if agents have workspaces."""
         self._reading = asyncio.Lock()
@@ -182,6 +185,8 @@ class OperatorAnswers:
                 return {} if self.records is None else await self.records(request)
             case ProbeTasks():
                 return await self.probe_tasks(request)
+            case EraseAgent():
+                return await self.erase(request)
             case SaveOutsideEdits():
                 return {"failures": await self.save_outside_edits() if self.save_outside_edits else []}
             case ListAgents():

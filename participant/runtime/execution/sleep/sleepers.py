@@ -308,6 +308,15 @@ class Sleepers(Part):
             await self._epoch_over.wait()
         await self._filing.done()
 
+    async def purge_deleted(self) -> None:
+        """Keep the superseded records of deleted agents out of the next epoch. They may hold questions and errors."""
+        await self._filing.done()  # a merge that is already running would count as the purge
+        if self.asleep.filed.views:
+            self.asleep.filed.purge_at = self._core.machine.newest_epoch
+            await self._filing.done()
+        capturer = self._epoch_writer.capturer
+        capturer.purged_through = capturer.clock.generation
+
     def _evictable(self, hosts: list[AgentHost] | None = None) -> list[AgentHost]:
         """Return the agents that are eligible to sleep now."""
         roster = self._core.roster

@@ -824,6 +824,14 @@ class TurnLog(Part):
         self._base_bytes = cut.logged_bytes
         self._tasks.spawn(self._truncate(cut.position), name=f"log of turns behind epoch {epoch}")
 
+    async def covered_by(self, epoch: int) -> int | None:
+        """Return the last record that recovery no longer needs, or None if the log's base is older than `epoch`."""
+        base = self._base
+        if base is None or not self._active or base.epoch < epoch:
+            return None
+        await self._write_base()
+        return base.position
+
     async def _truncate(self, position: int) -> None:
         try:
             # The new base must be durable before the records that it replaces are deleted.

@@ -51,6 +51,7 @@ from protocol.system.folder import LOG_NAME
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
 
+    from participant.logs.erasure import InputEraser
     from participant.logs.recovery import Contents, LogIdentity
     from participant.runtime.persistence.disk.folder import LocalFolder, Owner
     from protocol.system.files import Files
@@ -476,7 +477,7 @@ class LogFiles:
 
     # --- dropping -----------------------------------------------------------------------------------------------------
 
-    def drop(self, part: PartName, before: int) -> None:
+    def drop(self, part: PartName, before: int, *, postpone: bool = True) -> None:
         """See `LogBackend.drop`. The newest segment always stays. What fails is done the next time."""
         with self._dropping, self._errors("delete"):
             self._check_owner()
@@ -496,7 +497,7 @@ class LogFiles:
             self._remove_leftovers()
             damage = None
             for spans in self._compaction_groups(sealed, starts):
-                if any(self._can_wait(span, starts) for span in spans):
+                if postpone and any(self._can_wait(span, starts) for span in spans):
                     continue
                 try:
                     self._compact(spans, starts)
@@ -505,6 +506,27 @@ class LogFiles:
             self._remove_leftovers()
             if damage is not None:
                 raise damage
+
+    def seal(self) -> None:
+        """See `ErasableLog.seal`. The next write starts a new segment."""
+        self._writes_as = None
+
+    def erase_inputs(self, eraser: InputEraser) -> None:
+        """See `ErasableLog.erase_inputs`. Each sealed segment that names the agent is replaced atomically."""
+        with self._dropping, self._errors("delete"):
+            with self._lock:
+                self._verified = {}
+                self._verified_capacity = 0
+                sealed = list(self._spans())[:-1]
+                starts = [floor.start for floor in self._floors]
+            self._remove_leftovers()
+            for span in sealed:
+                if eraser.needle in self._files.read(span.segment.name):
+                    self._compact([span], starts, eraser)
+
+    def purge(self, turns_before: int) -> None:
+        """See `ErasableLog.purge`."""
+        self.drop(PartName.TURNS, turns_before, postpone=False)
 
     @staticmethod
     def _can_wait(span: _Span, starts: list[int]) -> bool:
@@ -535,7 +557,7 @@ class LogFiles:
                 groups.append(group)
         return groups
 
-    def _compact(self, spans: list[_Span], starts: list[int]) -> None:
+    def _compact(self, spans: list[_Span], starts: list[int], eraser: InputEraser | None = None) -> None:
         first = spans[0].segment
         last = spans[-1].segment
         marks = []
@@ -550,6 +572,10 @@ class LogFiles:
                     fetched = self._contents(span)
                 contents = fetched()
                 runs += [{part: run} for part in parts for run in self._runs(span, contents, part)]
+        if eraser is not None:
+            for batch_runs in runs:
+                if PartName.INPUTS in batch_runs:
+                    batch_runs[PartName.INPUTS] = eraser.edit(batch_runs[PartName.INPUTS])
         header = msgspec.structs.replace(
             first.header, ordinal=last.header.ordinal, since=oldest_in(first.header), marks=tuple(marks)
         )

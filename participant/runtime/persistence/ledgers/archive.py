@@ -222,6 +222,19 @@ class Archive:
                 f"UPDATE entries SET closed_after = -1 WHERE {_some(where)}", (base, incarnation)
             ).rowcount
 
+    def vacuum(self) -> None:
+        """Rebuild the file and empty its write-ahead log. Both keep the bytes of deleted rows until then."""
+        assert self._check is not None, "it is writable"
+        self._check()
+        with self._errors(), closing(self._connect()) as database:
+            database.executescript(
+                "PRAGMA synchronous = FULL; PRAGMA fullfsync = ON; PRAGMA secure_delete = ON; "
+                "PRAGMA busy_timeout = 10000; VACUUM"
+            )
+            is_busy = database.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()[0]
+        if is_busy:
+            raise Unreachable(f"{self._path}: a reader still uses the deleted rows")
+
     # --- SQLite -------------------------------------------------------------------------------------------------------
 
     def _connect(self) -> sqlite3.Connection:

@@ -131,6 +131,21 @@ class Archiver:
         except StoreError as error:
             log.warning("cannot delete old step records from the disk yet: %s", error)
 
+    async def purge(self, agent: str) -> None:
+        """Leave only the current form of an agent's entries, and nothing of deleted ones. The caller holds the lock."""
+        ledger = self._ledger
+        if (archive := self.archive) is not None:
+            entries = (entry for entry in ledger.entries.values() if entry.agent == agent)
+            rows = [(entry, ledger.retention_class(entry)) for entry in entries if archive.get(entry.token)]
+            await self._log.wait_durable()  # the archive must never be ahead of the log
+            if rows:
+                await asyncio.to_thread(archive.add, rows)
+            await asyncio.to_thread(archive.vacuum)
+        end = self._log.next
+        await self.rewrite()
+        if self._log.extent.first < end:
+            raise StoreError("delete", self._log.where, "too many steps are open to compact their log now")
+
     def closed(self, count: int) -> None:
         """Record that the turns of `count` entries have committed, which may make them archivable."""
         self._stayed = max(0, self._stayed - count)

@@ -37,6 +37,8 @@ class BackendExtras:
         self.perhaps_undone = getattr(backend, "perhaps_undone", None)
         self.statistics: Callable[[], dict[str, int]] = getattr(backend, "statistics", dict)
         self.expire: Callable[..., Coroutine[None, None, None]] | None = getattr(backend, "expire", None)
+        self.redact: Callable[..., Coroutine[None, None, None]] | None = getattr(backend, "redact", None)
+        self.purge: Callable[[str], Coroutine[None, None, None]] | None = getattr(backend, "purge_redacted", None)
         self.spare: Callable[[Iterable[str], FencingToken], Coroutine[None, None, None]] | None
         self.spare = getattr(backend, "spare", None)
 

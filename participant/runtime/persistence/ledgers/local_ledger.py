@@ -326,6 +326,11 @@ class LocalEffects(BaseEffects):
         tokens = tuple(tokens)
         self._append(self._with(*tokens).spare(tokens, fence))
 
+    async def purge_redacted(self, agent: str) -> None:
+        """Delete the older copies of an agent's entries from the archive, and drop them from the log."""
+        async with self._opening:
+            await self._open_archiver().purge(agent)
+
     async def aclose(self) -> None:
         if self._archiver is not None:
             await self._archiver.stop()

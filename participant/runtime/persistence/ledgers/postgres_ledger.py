@@ -360,7 +360,7 @@ def _apply(rule: Rule, row: Row | None, fence: FencingToken) -> tuple[Change, Cl
     expected = None if row is None else row.version
     same = row is not None and answer.entry is row.entry
     version = expected if same else secrets.randbits(63)
-    claims = any(isinstance(item, Put) for item in changes)
+    claims = isinstance(answer, Claimed) and any(isinstance(item, Put) for item in changes)
     change = Change(
         "put", fence.incarnation, expected=expected, version=version, reopens=claims, **columns_of(answer.entry)
     )

@@ -41,6 +41,11 @@ class LedgerView(NamedTuple):
         """Every entry."""
         return chain(self.recent.values(), self._older(self.archive.all() if self.archive else ()))
 
+    def of_agent(self, agent: str) -> Iterator[Entry]:
+        """Every entry that an agent has created."""
+        older = self._older(self.archive.newest(_LAST, agent) if self.archive else ())
+        return (entry for entry in chain(self.recent.values(), older) if entry.agent == agent)
+
     def newest_steps(self, before: Cursor | None, agent: str, limit: int) -> list[Entry]:
         """Return a page of steps before a cursor, newest first, plus one to show whether more follow."""
         until = _LAST if before is None else min(before[0], _LAST)

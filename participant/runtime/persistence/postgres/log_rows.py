@@ -14,6 +14,7 @@ from protocol.limits import MIB
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
 
+    from participant.logs.erasure import InputEraser
     from participant.logs.parts import RecordRun, WriterId
     from participant.runtime.persistence.postgres.database import Database
 
@@ -137,6 +138,32 @@ class LogRows:
             self._database.commit(delete, first=old.first - 1, last=last)
             self._extents[part] = Extent(last + 1, old.next, old.size - size)
             return True
+
+    def seal(self) -> None:
+        """See `ErasableLog.seal`. Rows can always be replaced."""
+
+    def erase_inputs(self, eraser: InputEraser) -> None:
+        """See `ErasableLog.erase_inputs`."""
+        from participant.runtime.persistence.postgres.erasure import REPLACE_INPUTS, edited_inputs
+
+        for values, saved in edited_inputs(self._database, eraser):
+            with self._database.lock:
+                extent = self._extents[PartName.INPUTS]
+                if values["last"] >= extent.first:  # it may have been dropped meanwhile
+                    self._database.commit(REPLACE_INPUTS, **values)
+                    self._extents[PartName.INPUTS] = extent._replace(size=extent.size - saved)
+
+    def purge(self, turns_before: int) -> None:
+        """See `ErasableLog.purge`."""
+        from participant.runtime.persistence.postgres.erasure import EMPTY_TURNS
+
+        # Under the lock, so that the newest row, which `drop` keeps, is still the newest when it is emptied.
+        with self._database.lock:
+            self.drop(PartName.TURNS, turns_before)
+            end = self._extents[PartName.TURNS].next
+            if end <= turns_before:
+                self._database.commit(EMPTY_TURNS, before=turns_before)
+                self._extents[PartName.TURNS] = Extent(end, end)
 
     def close(self) -> None:
         """See `LogBackend.close`. The connection is closed with the `DatabaseFolder`, which uses it longer."""

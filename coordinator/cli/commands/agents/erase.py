@@ -1,0 +1,71 @@
+"""``cleancut agent erase``: permanently removes the stored data of a forgotten agent."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+import click
+
+from coordinator.cli.arguments.parameter_types import AGENT
+from coordinator.cli.arguments.settings import pass_session
+from coordinator.cli.display.output import format_time, listed, note, plural, print_json, print_table, say
+from coordinator.cli.display.store_versions import note_earlier_versions
+from coordinator.cli.exits import Exit, Failure
+
+if TYPE_CHECKING:
+    from coordinator.cli.arguments.settings import Session
+    from protocol.ids import AgentId
+
+_WAIT_SECONDS: Final = 3_610.0
+
+
+@click.command()
+@click.argument("name", type=AGENT, metavar="AGENT")
+@click.option("--dry-run", is_flag=True, help="Show what would be erased, and change nothing.")
+@pass_session
+def erase(session: Session, *, name: AgentId, dry_run: bool) -> None:
+    """Permanently erase the data of a forgotten agent.
+
+    Removes its messages, step results, replies, history and saved files, and lists the epochs that still hold its
+    data. The cluster must be running. If the command is interrupted, run it again.
+    """
+    timeout = session.given.timeout or _WAIT_SECONDS
+    body = {"dry_run": dry_run}
+    report = session.client.call("POST", "agents", *name.split("/", 1), "erase", body=body, timeout=timeout)
+    if session.as_json:
+        print_json(report)
+    else:
+        _print(report)
+    if report["absent"]:
+        note(f"not running, so any logs on their own disks were not searched: {listed(report['absent'])}")
+    if not dry_run:
+        note_earlier_versions(session.description.get("store"), "what was erased")
+    if report["problems"]:
+        problem = f"the {'preview' if dry_run else 'erasure'} is incomplete: {'; '.join(report['problems'])}"
+        raise Failure(Exit.FAILED, problem, "run the command again when that is resolved", shown=True)
+
+
+def _print(report: dict[str, Any]) -> None:
+    verb = "would erase" if report["dry_run"] else "erased"
+    if report["problems"]:
+        verb = "found"
+    say(
+        f"{report['agent']}: {verb} {plural(report['messages'], 'message')}, {plural(report['steps'], 'step result')}, "
+        f"{plural(report['file_saves'], 'workspace save')}, and any replies and history"
+    )
+    if not report["epochs"]:
+        say("no epoch holds its data")
+        return
+    say("these epochs still hold its data; run this command again when they have expired:")
+    print_table(("EPOCH", "EXPIRES"), [(row["epoch"], _expiry(row)) for row in report["epochs"]])
+
+
+def _expiry(row: dict[str, Any]) -> str:
+    conditions = []
+    if row["held"]:
+        conditions.append(f"held: {row['held']}")
+    if row["after_epochs"]:
+        conditions.append(f"after {plural(row['after_epochs'], 'more epoch')}")
+    if row["not_before_ms"]:
+        conditions.append(f"not before {format_time(row['not_before_ms'])}")
+    return "; ".join(conditions) or "as soon as recovery no longer needs it"

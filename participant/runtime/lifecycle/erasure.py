@@ -1,0 +1,223 @@
+"""A participant's part in ``cleancut agent erase``. `coordinator.runtime.api.erasure` describes the protocol.
+
+Only data from before the cut of the request's epoch is erased. That epoch does not contain the agent, so recovery
+needs none of it, and a new agent with the same name loses nothing. No progress is stored: each phase searches for what
+is left, so it can be interrupted and repeated.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+from collections import Counter
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, Final, cast
+
+from participant.agents.steps.erasure import erased
+from participant.effects.entries import Kind, State
+from participant.logs.erasure import InputEraser
+from participant.logs.inputs import TokensRecord, encode_record, numbered
+from participant.runtime.workspaces.pages import pages_to_erase
+from protocol.errors import Refused, SnapshotError
+from protocol.system.folder import WORKSPACES_NAME
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from participant.logs.erasure import ErasableLog
+    from participant.runtime.api.ingress.input_log import InputLog
+    from participant.runtime.api.ingress.replies import Replies
+    from participant.runtime.cluster.control.retention import Retention
+    from participant.runtime.execution.sleep.sleepers import Sleepers
+    from participant.runtime.execution.steps.runner import StepRunner
+    from participant.runtime.execution.turn_log.log import TurnLog
+    from participant.runtime.persistence.epochs.key_upkeep import KeyUpkeep
+    from participant.runtime.persistence.ledgers.view import LedgerView
+    from participant.runtime.persistence.postgres.folder import DatabaseFolder
+    from participant.runtime.shared.core import Core
+    from participant.runtime.shared.resources import Resources
+    from participant.runtime.workspaces.pages import Pages
+    from protocol.control.operator_requests import EraseAgent
+
+_POLL_SECONDS: Final = 4.0
+"""A phase may outlast the time limit of a request. The leader then asks again."""
+_COMMIT_SECONDS: Final = 10.0
+
+
+@dataclass
+class _Findings:
+    counts: Counter[str] = field(default_factory=Counter)
+    problems: list[str] = field(default_factory=list)
+    logs: list[str] = field(default_factory=list)
+    """Departed participants whose logs were searched."""
+
+
+@dataclass(kw_only=True)
+class Erasure:
+    """Runs the phases that the leader requests, one at a time."""
+
+    core: Core
+    resources: Resources
+    inputs: InputLog | None
+    turn_log: TurnLog | None
+    steps: StepRunner | None
+    key_upkeep: KeyUpkeep
+    replies: Replies
+    sleepers: Sleepers
+    retention: Retention
+    pages: Callable[[], Pages | None]
+    """Returns the saved files of workspaces, or None if the running code has no workspaces."""
+    _jobs: dict[EraseAgent, asyncio.Task[dict[str, Any]]] = field(default_factory=dict)
+    _lock: asyncio.Lock = field(default_factory=asyncio.Lock)
+
+    async def answer(self, request: EraseAgent) -> dict[str, Any]:
+        """Start a phase or continue to wait for it. Returns its findings, or ``pending``."""
+        if request not in self._jobs:
+            self._jobs[request] = self.core.tasks.spawn(self._run(request), name="erase an agent")
+        job = self._jobs[request]
+        await asyncio.wait({job}, timeout=_POLL_SECONDS)
+        if not job.done():
+            return {"pending": True}
+        self._jobs.pop(request, None)
+        return job.result()
+
+    async def _run(self, request: EraseAgent) -> dict[str, Any]:
+        findings = _Findings()
+        try:
+            async with self._lock:
+                if request.phase != "preview":
+                    await self._wait_committed(request)
+                if request.phase == "purge":
+                    await self._purge_log(request)
+                elif self._exists(request.agent):
+                    return {"exists": True}
+                else:
+                    await self._visit_all(request, findings)
+        except (SnapshotError, OSError) as error:
+            findings.problems.append(str(error))
+        return {"counts": findings.counts, "problems": findings.problems, "logs": findings.logs}
+
+    def _exists(self, agent: str) -> bool:
+        roster = self.core.roster
+        return roster.get(agent) is not None or agent in roster.backlog or agent in self.sleepers.asleep
+
+    async def _wait_committed(self, request: EraseAgent) -> None:
+        """Wait for the news that the epoch has committed, which the leader's request may have overtaken."""
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + _COMMIT_SECONDS
+        while self.core.machine.incarnation == request.incarnation and loop.time() < deadline:
+            if self.retention.committed_epoch >= request.epoch:
+                return
+            await asyncio.sleep(0.01)
+        raise _interrupted(request)
+
+    async def _visit_all(self, request: EraseAgent, findings: _Findings) -> None:
+        """Count the agent's data, and erase it unless this is a preview."""
+        await self._visit_files(request, findings)
+        await self._visit_inputs(request, findings)
+        await self._visit_steps(request, findings)
+        await asyncio.to_thread(self._visit_departed_logs, request, findings)
+        if request.phase == "erase":
+            self.replies.evict(request.agent)
+            await self.key_upkeep.purge()
+            await self.sleepers.purge_deleted()
+
+    async def _visit_files(self, request: EraseAgent, findings: _Findings) -> None:
+        folder = self.resources.folder
+        if folder is None or not await asyncio.to_thread(folder.has, WORKSPACES_NAME):
+            return
+        files = folder.files(WORKSPACES_NAME, wait=False)
+        selected = pages_to_erase(await asyncio.to_thread(files.names), request.agent, request.epoch or None)
+        findings.counts["file_saves"] += len(selected.owned)
+        if request.phase == "preview":
+            return
+        if (pages := self.pages()) is not None:
+            # It finds unlinked content itself, under a lock: another agent may be about to link some.
+            await asyncio.to_thread(pages.remove, selected.owned)
+        else:
+            await asyncio.to_thread(files.remove, selected.names())
+
+    async def _visit_inputs(self, request: EraseAgent, findings: _Findings) -> None:
+        log = self.resources.log
+        if log is None or self.inputs is None:
+            return
+        if request.phase == "preview":
+            selects = InputEraser(request.agent).selects
+            records = numbered(log.inputs.read(), log.inputs.where)
+            findings.counts["messages"] += await asyncio.to_thread(lambda: sum(selects(*item) for item in records))
+            return
+        position = self.inputs.position_of(request.epoch)
+        if position is None or not self.inputs.takes_input:
+            raise _interrupted(request)
+        backend = cast("ErasableLog", log.home)
+        backend.seal()
+        await log.inputs.append_durably(encode_record(TokensRecord(())))
+        eraser = InputEraser(request.agent, position)
+        await asyncio.to_thread(backend.erase_inputs, eraser)
+        findings.counts["messages"] += eraser.count
+
+    async def _visit_steps(self, request: EraseAgent, findings: _Findings) -> None:
+        steps = self.steps
+        if steps is None:
+            return
+
+        def select(view: LedgerView) -> dict[str, Kind]:
+            selected = {}
+            for entry in view.of_agent(request.agent):
+                is_newer = request.phase == "erase" and entry.assignments[-1].after >= request.epoch
+                # In a shared ledger, only the claimer knows whether a step is still running.
+                is_foreign = entry.participant != self.core.id and entry.participant in request.members
+                if not (is_newer or (is_foreign and entry.state is State.CLAIMED)) and erased(entry) != entry:
+                    selected[entry.token] = entry.kind
+            return selected
+
+        kinds = await steps.search(select)
+        # Forgetting an agent does not stop its steps, and each will still record a result.
+        findings.problems += (f"step {token} is still running" for token in kinds if token in steps.running)
+        tokens = [token for token in kinds if token not in steps.running]
+        count = sum(kinds[token] is not Kind.TRAIL for token in tokens)
+        findings.counts["shared_steps" if steps.backend.shared else "steps"] += count
+        if request.phase == "erase":
+            await steps.erase(request.agent, tokens, erased)
+
+    def _visit_departed_logs(self, request: EraseAgent, findings: _Findings) -> None:
+        """Handle the logs in the database that have no running owner. The first member with a log there does it."""
+        if self.resources.shared_log is None:
+            return
+        from participant.runtime.persistence.postgres.erasure import DepartedLog, cluster_logs
+
+        database = cast("DatabaseFolder", self.resources.shared_log).database
+        logs = cluster_logs(database)
+        if min(logs.keys() & set(request.members), default="") != self.core.id:
+            return
+        agent = request.agent
+        for participant in sorted(logs.keys() - set(request.members)):
+            log = DepartedLog(database, logs[participant])
+            pages = pages_to_erase(log.files(WORKSPACES_NAME), agent, None)
+            findings.logs.append(participant)
+            findings.counts["messages"] += log.count_inputs(InputEraser(agent))
+            findings.counts["file_saves"] += len(pages.owned)
+            if request.phase == "preview":
+                continue
+            log.erase_records(InputEraser(agent))
+            log.remove_files(WORKSPACES_NAME, pages.names())
+            has_files = pages_to_erase(log.files(WORKSPACES_NAME), agent, None).owned
+            if has_files or log.count_inputs(InputEraser(agent)) or log.has_turns_of(agent):
+                findings.problems.append(f"the log of {participant} is still needed: start a worker with that id")
+
+    async def _purge_log(self, request: EraseAgent) -> None:
+        log = self.resources.log
+        folder = self.resources.folder
+        if log is None or folder is None:
+            return
+        covered = 0 if self.turn_log is None else await self.turn_log.covered_by(request.epoch)
+        if covered is None:
+            raise _interrupted(request)
+        await asyncio.to_thread(cast("ErasableLog", log.home).purge, covered + 1)
+        # These are copies of the whole log, kept only for inspection after damage.
+        for copy in list(folder.path.glob("turns.damaged-*")):
+            await asyncio.to_thread(shutil.rmtree, copy)
+
+
+def _interrupted(request: EraseAgent) -> Refused:
+    return Refused("not-running", f"it has joined, restarted or rolled back since epoch {request.epoch} started")

@@ -1,0 +1,313 @@
+"""``cleancut agent erase``, checked by searching all stored bytes, decompressed, for a customer's words."""
+
+import asyncio
+import json
+import re
+import sys
+from collections import Counter
+from contextlib import AsyncExitStack, suppress
+from functools import partial
+
+import pytest
+
+from cleancut import Agent, Context, Participant, Say, StepFailed, handler, value, workspace
+from coordinator.cli.root import run
+from participant.runtime.persistence.disk.log_files import LogFiles
+from participant.runtime.persistence.epochs import writer
+from participant.runtime.persistence.ledgers import archiver
+from participant.runtime.persistence.ledgers.archive import Archive
+from participant.snapshots import filed, table
+from protocol.errors import StoreError
+from tests.operator_world import shop
+from tests.waiting import until
+
+if sys.version_info < (3, 14):
+    from backports import zstd
+else:
+    from compression import zstd
+
+ANN = "customer/ann"
+BOB = "customer/bob"
+PRIVATE = "private-words-of-ann"
+PUBLIC = "public-words-of-bob"
+SHORT_RETENTION = "policy set --keep-last 2 --keep-hourly 0 --keep-daily 0"
+charges = Counter()
+gates = {}
+
+
+async def charge(text: str) -> str:
+    charges[text] += 1
+    if text in gates:
+        await gates[text].wait()
+    return f"receipt for {text} " * 400  # large enough to be stored compressed
+
+
+def save(path, text: str) -> None:
+    path.write_text(text * 5_000)  # large enough for a content page
+
+
+class Customer(Agent, kind="customer"):
+    notes = value(list[str], default=[])
+    files = workspace("projects/{name}")
+
+    @handler
+    async def on_say(self, ctx: Context, say: Say) -> str:
+        try:
+            await ctx.step(charge, say.text, key="signup")
+        except StepFailed as error:
+            return str(error)
+        await ctx.step(save, self.files / "note", say.text)
+        self.notes.append(say.text)
+        return " ".join(self.notes)
+
+
+def contains(data, marker):
+    """Search plain bytes, and every zstd frame in them, without relying on the product's readers."""
+    for frame in re.finditer(re.escape(b"\x28\xb5\x2f\xfd"), data):
+        with suppress(zstd.ZstdError):
+            if contains(zstd.ZstdDecompressor().decompress(data[frame.start() :]), marker):
+                return True
+    return marker.encode() in data
+
+
+class Site:
+    """A cluster in one of the three modes, with its command line and raw access to its storage."""
+
+    def __init__(self, mode, folder, capsys, stack):
+        self.mode = mode
+        self.folder = folder
+        self.capsys = capsys
+        self.stack = stack
+        self.url = self.shop = None
+        self.flags = ["--dir", str(folder)]
+
+    async def start(self, name="p1", hosts=(Customer,), **options):
+        if self.shop:
+            return await self.shop.join(name, hosts=hosts, durability="turn", **options)
+        home = {"database": self.url, "id": name} if self.url else {"folder": str(self.folder)}
+        self.running = await self.stack.enter_async_context(AsyncExitStack())
+        team = await self.running.enter_async_context(Participant(hosts=hosts, **home, **options))
+        await team.wait_member()
+        return team
+
+    async def restart(self, name):
+        """With Raft, crash and recover from the log. With a database, deploy a worker with a new name."""
+        await (self.shop.crash("p1") if self.shop else self.running.aclose())
+        return await self.start(name if self.url else "p1")
+
+    async def command(self, line, code=0):
+        self.capsys.readouterr()
+        status = await asyncio.to_thread(run, [*line.split(), *self.flags])
+        out, err = self.capsys.readouterr()
+        assert status == code, out + err
+        return json.loads(out) if "--json" in line else " ".join((out + err).split())
+
+    def stored(self):
+        """Yield (location, bytes) for every file and every row of every table."""
+        for path in filter(lambda path: path.is_file() and path.suffix != ".lock", self.folder.rglob("*")):
+            with suppress(FileNotFoundError):
+                yield str(path.relative_to(self.folder)), path.read_bytes()
+        if self.url:
+            from participant.runtime.persistence.postgres.database import Database
+
+            database = Database(self.url, "reader/", reads_only=True)
+            for (table,) in database.run("SELECT tablename FROM pg_tables WHERE schemaname = current_schema()"):
+                for row in database.run(f"SELECT * FROM {table}"):
+                    cells = (cell if isinstance(cell, bytes) else str(cell).encode() for cell in row)
+                    yield f"{table} {row[:2]}", b" ".join(cells)
+            database.close()
+
+    def holding(self, marker):
+        return {location for location, data in self.stored() if contains(data, marker)}
+
+    def outside_epochs(self, marker):
+        return {location for location in self.holding(marker) if "packs/" not in location}
+
+
+@pytest.fixture
+async def site(request, tmp_path, capsys, monkeypatch):
+    mode = getattr(request, "param", "folder")
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(archiver, "EFFECTS_RECENT", 2)
+    charges.clear()
+    gates.clear()
+    async with AsyncExitStack() as stack:
+        site = Site(mode, tmp_path / "data", capsys, stack)
+        if mode == "database":
+            site.url = request.getfixturevalue("workers").url
+            site.flags = ["--database", site.url]
+        if mode == "raft":
+            site.folder.mkdir()
+            site.shop = await stack.enter_async_context(shop(site.folder, durability="turn", recovery="auto"))
+            made = site.shop.made
+            site.flags = ["--coordinators", made.c1.url, "--secret-file", str(made.secret_file)]
+        yield site
+
+
+async def serve_customers(site):
+    team = await site.start()
+    await site.command("policy set --kind manual --pause 0s --keep-last 100 --keep-history 1d")
+    await team.call(BOB, Say(PUBLIC), token="bob-1")
+    await site.command("epoch trigger")
+    await team.call(ANN, Say(PRIVATE), token="ann-1")
+    await team.call(ANN, Say(PRIVATE))
+    return team
+
+
+@pytest.mark.parametrize("site", ["folder", "database", "raft"], indirect=True)
+async def test_nothing_of_an_erased_agent_remains(site):
+    await serve_customers(site)
+    epoch = (await site.command("epoch trigger --json"))["epoch"]
+    team = await site.restart("p2")
+    await team.call(ANN, Say(PRIVATE), token="ann-3")
+    assert "agent forget" in await site.command(f"agent erase {ANN}", code=6)
+    await site.command(f"agent forget {ANN}")
+
+    preview = await site.command(f"agent erase {ANN} --dry-run --json")
+    assert (preview["messages"], preview["steps"], preview["file_saves"] > 0) == (3, 4, True)
+    locations = " ".join(site.outside_epochs(PRIVATE))
+    logs = ("cleancut_records", "cleancut_steps") if site.url else ("log/", "archive.sqlite")
+    assert all(name in locations for name in ("history/", "workspaces/", *logs)), locations
+
+    report = await site.command(f"agent erase {ANN} --json")
+    assert site.outside_epochs(PRIVATE) == set()
+    (holder,) = (row for row in report["epochs"] if row["epoch"] == epoch)
+    assert 80 < holder["after_epochs"] < 100
+    assert report["absent"] == []
+
+    await site.command(SHORT_RETENTION)
+    await team.call(BOB, Say(PUBLIC))
+    text = await site.command(f"agent erase {ANN}")
+    assert "erased 0 messages, 0 step results, 0 workspace saves" in text
+    assert "no epoch holds its data" in text
+    assert site.holding(PRIVATE) == set()
+
+    # The rewritten logs open, other agents have lost nothing, and neither input nor steps run again.
+    team = await site.restart("p3")
+    assert await team.call(BOB, Say(PUBLIC), token="bob-1") == PUBLIC
+    assert await team.call(BOB, Say(PUBLIC)) == " ".join([PUBLIC] * 3)
+    assert (await team.ingest(ANN, Say(PRIVATE), token="ann-1")).duplicate
+    assert "its result was erased" in await team.call(ANN, Say(PRIVATE))
+    assert charges == {PRIVATE: 1, PUBLIC: 1}
+
+
+@pytest.mark.thorough(but=["vacuum-raft"])
+@pytest.mark.parametrize("site", ["raft"], indirect=True)
+@pytest.mark.parametrize("method", ["erase_inputs", "vacuum", "purge"])
+async def test_an_erasure_that_a_crash_interrupts_is_completed_by_the_next(site, method, monkeypatch):
+    def fail(*_):
+        raise StoreError("put", "the log", "the disk has failed")
+
+    await serve_customers(site)
+    await site.command(f"agent forget {ANN}")
+    with monkeypatch.context() as patch:
+        patch.setattr(Archive if method == "vacuum" else LogFiles, method, fail)
+        assert "incomplete" in await site.command(f"agent erase {ANN}", code=1)
+    team = await site.restart("p1")
+    await team.call(BOB, Say(PUBLIC))
+    await site.command(f"agent erase {ANN}")
+    assert site.outside_epochs(PRIVATE) == set()
+    assert charges == {PRIVATE: 1, PUBLIC: 1}
+
+
+class Buyer(Agent, kind="customer"):
+    outcomes = value(list[str], default=[])
+
+    @handler
+    async def on_say(self, ctx: Context, say: Say) -> list[str]:
+        if say.text:
+            try:
+                await ctx.step(charge, say.text)
+                self.outcomes.append("charged")
+            except StepFailed as error:
+                self.outcomes.append(str(error))
+        return self.outcomes
+
+
+@pytest.mark.thorough(but=["folder"])
+@pytest.mark.parametrize("site", ["folder", "database"], indirect=True)
+async def test_a_restore_repeats_no_erased_step_and_replays_only_the_input_of_others(site):
+    team = await site.start(hosts=[Buyer])
+    await site.command("policy set --kind manual --pause 0s")
+    gates[PRIVATE] = asyncio.Event()
+    await team.ingest(ANN, Say(PRIVATE))
+    await until(lambda: charges[PRIVATE])
+    epoch = (await site.command("epoch trigger --json"))["epoch"]
+    gates[PRIVATE].set()
+    await team.call(ANN, Say("later"))
+    await team.call(BOB, Say(PUBLIC))
+    await site.command(f"agent forget {ANN}")
+    assert re.search(rf"EXPIRES {epoch} after \d+ more epochs", await site.command(f"agent erase {ANN}"))
+
+    await site.command(f"epoch restore {epoch} --yes")
+    assert await team.call(BOB, Say("")) == ["charged"]
+    (outcome,) = await team.call(ANN, Say(""))
+    assert "its result was erased" in outcome
+    assert charges == {PRIVATE: 1, PUBLIC: 1, "later": 1}
+
+
+async def test_a_step_that_outlives_its_agent_makes_the_erasure_incomplete(site):
+    team = await site.start(hosts=[Buyer])
+    await site.command("policy set --pause 0s")
+    gates[PRIVATE] = asyncio.Event()
+    await team.ingest(ANN, Say(PRIVATE))
+    await until(lambda: charges[PRIVATE])
+    await site.command(f"agent forget {ANN}")
+    assert "is still running" in await site.command(f"agent erase {ANN}", code=1)
+    gates[PRIVATE].set()
+    await until(lambda: not team._running().steps.running)
+    await site.command(f"agent erase {ANN}")
+    assert site.outside_epochs(PRIVATE) == set()
+
+
+class Asker(Agent, kind="customer", sleeps_while_waiting=True):
+    @handler
+    async def on_say(self, ctx: Context, say: Say) -> None:
+        await ctx.ask(say.text, answer=str)
+
+
+@pytest.mark.parametrize("filed_at", [4, 512], ids=["in-sleeper-files", "in-layers"])
+async def test_the_question_of_a_sleeping_turn_leaves_the_store(site, monkeypatch, filed_at):
+    monkeypatch.setattr(writer, "EncodingLimits", partial(writer.EncodingLimits, filed_at=filed_at))
+    for module in (filed, table):  # as on a large host, where superseded records stay for many epochs
+        monkeypatch.setattr(module, "PURGED_PER_EPOCH", 1)
+    team = await site.start(hosts=[Asker], idle_after="10ms")
+    await site.command(f"{SHORT_RETENTION} --kind manual --pause 0s")
+    await team.ingest(ANN, Say(PRIVATE))
+    for number in range(23):
+        await team.ingest(f"customer/{number}", Say(PUBLIC))
+    async with asyncio.timeout(20):
+        while len(team._running().sleepers.asleep) < 24:
+            await site.command("epoch trigger")
+    await site.command("epoch trigger")
+    await site.command(f"agent forget {ANN}")
+    epoch = (await site.command("epoch trigger --json"))["epoch"]
+    assert (await site.command(f"agent erase {ANN} --dry-run --json"))["epochs"][-1]["epoch"] == epoch
+
+    await site.command(f"agent erase {ANN}")
+    await team.ingest(BOB, Say(PUBLIC))
+    assert "no epoch holds its data" in await site.command(f"agent erase {ANN}")
+    assert site.holding(PRIVATE) == set()
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("site", ["raft"], indirect=True)
+@pytest.mark.parametrize("logs", ["on-disk", "in-postgres"])
+async def test_every_participant_is_erased_and_recovers_from_its_log(site, logs, request):
+    options = {}
+    if logs == "in-postgres":
+        site.url = options["log"] = request.getfixturevalue("log_url")
+    await site.command("policy set --keep-last 100")
+    await site.start("p1", hosts=[Buyer], **options)
+    relay = await site.start("relay", hosts=[], messages=[Say], **options)
+    await relay.call(BOB, Say(PUBLIC))
+    await relay.call(ANN, Say(PRIVATE))
+    await site.command(f"agent forget {ANN}")
+    report = await site.command(f"agent erase {ANN} --json")
+    assert (report["messages"], report["steps"]) == (1, 1)
+    assert site.outside_epochs(PRIVATE) == set()
+    for count in (2, 3):  # first with no turn in the log, then with one
+        await site.shop.crash("p1")
+        host = await site.start("p1", hosts=[Buyer], **options)
+        assert await host.call(BOB, Say(PUBLIC)) == ["charged"] * count
+        assert host._running().machine.incarnation == 1, "there was a rollback"
