@@ -349,7 +349,8 @@ class StepCaller:
                             permit.failed(error)
                         raise
                     finally:
-                        self.times[plain_name(call.name)].add(self._ledger.now() - began)
+                        name = plain_name(call.name) if context.within else call.name
+                        self.times[name].add(self._ledger.now() - began)
                         if permit is not None:
                             permit.release()  # the next step need not wait until the outcome is recorded
                 fp("effect.called")
@@ -371,7 +372,11 @@ class StepCaller:
             except Exception as error:  # noqa: BLE001 - the user's code, or what it calls
                 failure = error
             else:
-                notes = notes_with_usage("", source.usage, "", ()) if inner is None else inner.notes(source.usage)
+                notes = ""
+                if inner is not None:
+                    notes = inner.notes(source.usage)
+                elif source.usage:
+                    notes = notes_with_usage("", source.usage, "", ())
                 if call.files:
                     notes = f"{notes}\n{call.files}" if notes else call.files
                 return await self._record(step, claim_id, value, self._update_course(call, RAN, claim_id, notes))
