@@ -21,6 +21,7 @@ from participant.state.encoding.serializers import pickler
 from protocol.envelope import BY_HANDLER
 from protocol.epochs.documents import agent_refs
 from protocol.epochs.manifest import AgentSnapshot, FieldRef, Files
+from protocol.headers import labels_in
 
 if TYPE_CHECKING:
     from collections.abc import Generator, Iterator, Sequence
@@ -245,6 +246,7 @@ def describe(written: WrittenAgent) -> Generator[None, None, AgentSnapshot]:
         files=_files_of(agent),
         timers_at=agent.origin,
         next_timer=max(0, agent.timers[0][0] - (agent.origin or 0)) if agent.timers else 0,
+        wake_labels=_wake_labels(agent) if host.on_demand else (),
         schedules=_schedules(agent) if agent.timers else (),
         **lists,
     )
@@ -269,6 +271,12 @@ def _files_of(agent: FrozenAgent) -> Files | None:
     if not agent.files.owner.cells and agent.files.record == Files():
         return None  # a carried agent that turns out to have no workspace
     return agent.files.record
+
+
+def _wake_labels(agent: FrozenAgent) -> tuple[tuple[str, str], ...]:
+    if agent.waits is not None and agent.waits.until is not None:
+        return tuple(labels_in(agent.mailbox[0][0].headers).items())
+    return tuple(labels_in(agent.timers[0][2].headers).items()) if agent.timers else ()
 
 
 def _schedules(agent: FrozenAgent) -> tuple[str, ...]:

@@ -223,6 +223,8 @@ class AgentSnapshot(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_de
     waits: SleepingTurn | None = None
     """A suspended turn that need not run until its wait ends. The first chunk of `mailbox` is then the array header."""
     files: Files | None = None
+    wake_labels: tuple[tuple[Text, Text], ...] = ()
+    """The labels of its suspended turn, or else of its first timer. Admission needs them before the agent is loaded."""
 
 
 class SleeperFileRef(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -20,18 +20,22 @@ MODEL = Limit("model", rate="1/m", tokens="10000/m")
 CRM = Limit("crm", rate="1/h")
 
 
-def with_langgraph(tool, limits):
-    return langgraph_adapter.kind("desk", create_agent(ChatOpenAI(model="any"), [tool]), limits=limits)
+def with_langgraph(tool, limits, name="desk", **settings):
+    return langgraph_adapter.kind(name, create_agent(ChatOpenAI(model="any"), [tool]), limits=limits, **settings)
 
 
-def with_openai_agents(tool, limits):
+def with_openai_agents(tool, limits, name="desk", **settings):
     model = agents.OpenAIChatCompletionsModel("any", openai.AsyncOpenAI())
     agent = agents.Agent("desk", model=model, tools=[agents.function_tool(tool)])
-    return openai_agents.kind("desk", agent, limits=limits, run_config=agents.RunConfig(tracing_disabled=True))
+    return openai_agents.kind(
+        name, agent, limits=limits, run_config=agents.RunConfig(tracing_disabled=True), **settings
+    )
 
 
-def with_pydantic_ai(tool, limits):
-    return pydantic_adapter.kind("desk", pydantic_ai.Agent(OpenAIChatModel("any"), tools=[tool]), limits=limits)
+def with_pydantic_ai(tool, limits, name="desk", **settings):
+    return pydantic_adapter.kind(
+        name, pydantic_ai.Agent(OpenAIChatModel("any"), tools=[tool]), limits=limits, **settings
+    )
 
 
 each_adapter = pytest.mark.parametrize("build", [with_langgraph, with_openai_agents, with_pydantic_ai])
@@ -66,6 +70,22 @@ async def test_model_requests_and_tools_wait_for_their_limits(rig, build, decora
             await cluster.call("desk/cid", Say("word " * 10_000))
     assert "called directly" not in caplog.text
     assert "limits= names" not in caplog.text
+
+
+@each_adapter
+async def test_a_kind_with_priority_overtakes_waiting_model_requests(rig, build):
+    def lookup() -> str:
+        """Find a customer."""
+        return ""
+
+    rig.model.script = lambda _: "done"
+    kinds = [build(lookup, {"model": MODEL}), build(lookup, {"model": MODEL}, "chat", priority=1)]
+    async with Cluster(hosts=kinds) as cluster:
+        for agent in ("desk/a", "desk/b", "desk/c", "chat/a", "chat/b"):
+            await cluster.send(agent, Say(agent))
+            await cluster.advance(1)
+        await cluster.advance("5m")
+    assert [call.said for call in rig.model.calls] == ["desk/a", "chat/a", "chat/b", "desk/b", "desk/c"]
 
 
 @each_adapter

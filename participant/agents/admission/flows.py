@@ -14,13 +14,14 @@ from contextlib import contextmanager
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 
+from participant.agents.admission.breaker import Breaker
 from participant.agents.admission.fair_queue import Flow, Group
 from participant.agents.messaging.message_types import RESERVED_PREFIX
 from protocol.headers import labels_in
 from protocol.limits import QUEUEING_TENANTS_MAX, STEPS_MAX
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Container, Iterable, Iterator
+    from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 
     from participant.agents.hosting.host import AgentHost
     from protocol.envelope import Envelope
@@ -36,6 +37,7 @@ class Flows:
 
     def __init__(self, max_steps: int = STEPS_MAX) -> None:
         self.max_steps = max_steps
+        self.breaker = Breaker(max_steps)
         self.priorities: dict[str, int] = {}
         """Kind -> its priority."""
         self.labels: dict[str, tuple[str, ...]] = {}
@@ -62,8 +64,11 @@ class Flows:
             return Flow(group, (message.target,))
         if kind not in self.labels:
             return Flow(group)
-        values = labels_in(message.headers)
-        return Flow(group, tuple(values.get(name, "") for name in self.labels[kind]))
+        return self.of_tenant(group, labels_in(message.headers))
+
+    def of_tenant(self, group: Group, labels: Mapping[str, str]) -> Flow:
+        """Return the flow of a group's messages that have these labels."""
+        return Flow(group, tuple(labels.get(name, "") for name in self.labels.get(group.kind, ())))
 
     def special(self, agent: str, name: str) -> Flow:
         """Return a flow of the agent's kind for work that is not classified by its message."""

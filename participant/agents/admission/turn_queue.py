@@ -2,6 +2,7 @@
 
 An agent waits here if its next message's flow is closed (`participant.agents.admission.flows`), or if others of that
 flow are already waiting. It is in memory, or has messages in the `Backlog`, or sleeps with a timer that is due.
+An agent that is not in memory must also pass the circuit breaker (`participant.agents.admission.breaker`).
 
 Work that something else may depend on is *exempt*, and never waits for a closed flow. That rules out deadlocks:
     * an agent that another agent has called, or that has any call behind its next message;
@@ -15,6 +16,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from participant.agents.admission.fair_queue import FairQueue
+from participant.agents.messaging.message_types import RESERVED_PREFIX
 from participant.agents.scheduling.timers import is_tick
 from protocol.control.permits import LimitBacklog
 from protocol.control.tasks import CANCELLED, PAUSED
@@ -30,11 +32,14 @@ if TYPE_CHECKING:
     from participant.agents.hosting.host import AgentHost
     from participant.agents.hosting.task_controls import TaskControls
     from protocol.envelope import Envelope
+    from protocol.epochs.manifest import AgentSnapshot
 
 _EXEMPT: Final = "exempt"
 """No step counts towards this flow, so it is always open."""
 _TIMERS: Final = "timers"
-"""The flow of sleeping agents whose timers are due. Their messages are unknown until they are awake."""
+"""The flows of sleeping agents whose timers are due. Only their messages' labels are known until they are awake."""
+_SKIPPED_AT_ONCE: Final = 1_024
+"""Withholding a whole backlog in one call would block the event loop."""
 
 
 class TurnQueue:
@@ -43,10 +48,12 @@ class TurnQueue:
     def __init__(self, flows: Flows, backlog: Backlog) -> None:
         self.flows = flows
         self.backlog = backlog
+        self.breaker = flows.breaker
+        self._stalled: dict[AgentHost, None] = {}
         self.queue: FairQueue[str] = FairQueue()
         """Agent ids. An entry is skipped if its agent has stopped waiting."""
-        self.due: dict[str, None] = {}
-        """Sleeping agents whose timers are due."""
+        self.due: dict[str, tuple[tuple[str, str], ...] | None] = {}
+        """Sleeping agents whose timers are due, each with its labels, or None if it is exempt."""
         self.resident: dict[str, tuple[AgentHost, Flow]] = {}
         """Waiting agents that are in memory."""
         self.controls: TaskControls | None = None
@@ -62,7 +69,8 @@ class TurnQueue:
         if host.admitted:
             host.admitted = False
             return True
-        host.woken_in = None
+        if not message.attempts:  # a timer that keeps failing must keep counting against the other due timers
+            host.woken_in = None
         if self._must_wait(self.flows.of(message)) and not self._is_exempt(host):
             self.add(host)
             return False
@@ -94,6 +102,39 @@ class TurnQueue:
             host.awaited_until = host.turns + max(awaited, default=0)
         return host.turns < host.awaited_until
 
+    # --- stalled agents -----------------------------------------------------------------------------------------------
+
+    def stall(self, host: AgentHost, flow: Flow) -> None:
+        """Count an agent towards the circuit breaker, if its failed or suspended turn has left it waiting."""
+        if _is_stalled(host):
+            self._stalled[host] = None
+            self.breaker.add(host, host.id, flow)
+        else:
+            self._unstall(host)
+
+    def committed(self, host: AgentHost, message: Envelope) -> None:
+        """Report a committed turn. Needed only while some agent is stalled."""
+        if host in self._stalled and not _is_stalled(host):
+            self._unstall(host)
+        # Hooks and ticks succeed even during an outage.
+        if not (message.type.startswith(RESERVED_PREFIX) or is_tick(message)):
+            self.breaker.committed(host.woken_in or self.flows.of(message))
+
+    def probe(self) -> None:
+        """See `Breaker.probe`. Also finds the waits that have ended without a commit, such as by a cancellation."""
+        for host in [host for host in self._stalled if not _is_stalled(host)]:
+            self._unstall(host)
+        self.breaker.probe()
+
+    def remove(self, host: AgentHost) -> None:
+        """Forget an agent that has left memory."""
+        self.resident.pop(host.id, None)
+        self._unstall(host)
+
+    def _unstall(self, host: AgentHost) -> None:
+        self._stalled.pop(host, None)
+        self.breaker.remove(host)
+
     # --- agents that are not in memory --------------------------------------------------------------------------------
 
     def defers(self, message: Envelope, data: bytes, *, crowded: bool) -> bool:
@@ -106,18 +147,29 @@ class TurnQueue:
         if _is_awaited(message, ahead) or ahead >= BACKLOG_MESSAGES_PER_AGENT_MAX:
             return False
         is_paused = self.controls is not None and self.controls.mode_of(message) == PAUSED
-        if not (ahead or crowded or is_paused or self._must_wait(self.flows.of(message))):
-            return False
+        if not (ahead or crowded or is_paused):
+            flow = self.flows.of(message)
+            if not (self._must_wait(flow) or self.breaker.is_tripped(flow)):
+                return False
         self.backlog.add(agent, data)
         if not ahead or self.controls is not None:
             self._push_backlog(agent)
         return True
 
-    def add_due(self, agent: str) -> None:
+    def add_due(self, agent: str, record: AgentSnapshot) -> None:
         """Queue a sleeping agent whose timer is due."""
         if agent not in self.due:
-            self.due[agent] = None
-            self.queue.push(self.flows.special(agent, _TIMERS), agent)
+            messages = () if record.waits is None else record.waits.messages
+            is_exempt = any(_is_awaited(message, index) for index, message in enumerate(messages))
+            self.due[agent] = None if is_exempt else record.wake_labels
+            self._push_due(agent)
+
+    def _push_due(self, agent: str) -> None:
+        labels = self.due[agent]
+        if labels is None:
+            self.queue.push(self.flows.special(agent, _EXEMPT), agent)
+        else:
+            self.queue.push(self.flows.of_tenant(self.flows.special(agent, _TIMERS).group, dict(labels)), agent)
 
     def _push_backlog(self, agent: str) -> None:
         messages = self.backlog.of(agent)
@@ -143,44 +195,71 @@ class TurnQueue:
         return {flow: LimitBacklog(*queue, len(waiting[flow])) for flow, queue in limited.items() if flow in waiting}
 
     def pop(self, held: Container[str]) -> tuple[str, Flow] | None:
-        """Return the next agent to admit, and its flow. `held` agents are skipped until `regroup`."""
-        while (flow := self.queue.next_flow(self.flows.has_capacity)) is not None:
+        """Return the next agent to admit, and its flow. `held` agents are skipped until `regroup`.
+
+        After None, call it again if `is_ready` still holds.
+        """
+        for _ in range(_SKIPPED_AT_ONCE):
+            flow = self.queue.next_flow(self.flows.has_capacity)
+            if flow is None:
+                break
             if not self.flows.is_open(flow):
                 self.queue.block(flow)
                 continue
             agent = self.queue.pop(flow)
-            if agent in held:
-                continue
-            if agent in self.resident and self.resident[agent][1] == flow:
-                del self.resident[agent]
-                return agent, flow
-            if agent in self.backlog or agent in self.due:
-                self.due.pop(agent, None)
+            is_admitted = agent not in held and self._take(agent, flow)
+            self.breaker.release(flow)
+            if is_admitted:
                 return agent, flow
         return None
+
+    def _take(self, agent: str, flow: Flow) -> bool:
+        """End an agent's wait. Return False if it was no longer waiting, or the breaker withholds it."""
+        if agent in self.resident and self.resident[agent][1] == flow:
+            del self.resident[agent]
+            return True
+        if (agent in self.backlog or agent in self.due) and self.breaker.allows(flow, agent):
+            self.due.pop(agent, None)
+            return True
+        return False
 
     def admit(self, host: AgentHost, flow: Flow) -> None:
         """Let an agent that `pop` has returned start one turn, even if it first has to be loaded."""
         # An exempt agent needs no permission, and must not use one for a later message that is not exempt.
         host.admitted = flow != self.flows.special(host.id, _EXEMPT)
-        host.woken_in = flow if flow == self.flows.special(host.id, _TIMERS) else None
+        if flow.group == self.flows.special(host.id, _TIMERS).group:
+            host.woken_in = flow
+        elif not (host.mailbox and host.mailbox[0][0].attempts):
+            host.woken_in = None
 
     def regroup(self) -> None:
         """Rebuild the queue, after the backlog or the way messages are classified has changed."""
         resident = self.resident
         self.resident = {}
         self.queue = FairQueue()
+        self.breaker.withheld.clear()
         for host, _ in resident.values():
             self.add(host)
         for agent in self.backlog.by_agent:
             self._push_backlog(agent)
         for agent in self.due:
-            self.queue.push(self.flows.special(agent, _TIMERS), agent)
+            self._push_due(agent)
 
     def halt(self) -> None:
         """Stop admitting until `regroup`. The backlog stays, because the last cut of a shutdown comes after this."""
         self.resident = {}
         self.queue = FairQueue()
+        self.breaker.withheld.clear()
+        for host in list(self._stalled):
+            self._unstall(host)
+
+
+def _is_stalled(host: AgentHost) -> bool:
+    """Whether an agent waits for a retry, which may be due already, or has a suspended turn."""
+    if host.away is not None or host.next_retry() is not None:
+        return True
+    can_start = host.turn is None and host.parked is None and not host.dead
+    return can_start and bool(host.mailbox) and host.mailbox[0][0].attempts > 0
 
 
 def _is_awaited(message: Envelope, position: int) -> bool:

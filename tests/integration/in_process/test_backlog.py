@@ -301,7 +301,8 @@ async def test_waiting_turns_hold_no_slot(wait: str) -> None:
     async with Cluster(hosts=[Waiter], max_steps=1) as cluster:
         for number in range(12):
             await cluster.send(f"waiter/{number}", Say(wait))
-        await cluster.idle()
+        # So many failing steps trip the circuit breaker, which then starts one a second.
+        await (cluster.advance(12) if wait == "backoff" else cluster.idle())
         assert len(service.started) == 12
 
 

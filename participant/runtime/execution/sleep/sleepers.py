@@ -58,7 +58,10 @@ _PAUSE_NS_PER_TURN: Final = 200_000
 """Scans slow down with the number of open turns, so that they do not starve the epoch that they are waiting for."""
 _WOKEN_AT_ONCE: Final = 128
 _BATCH_IDLE_NS: Final = 1_000_000_000
-"""Replaces `idle_after` for the agents of a large backlog, which would otherwise fill the memory as they finish."""
+"""Replaces `idle_after` for the agents of a large backlog, which would otherwise fill the memory as they finish,
+and for waiting turns while there are many."""
+_SUSPEND_WITHIN_NS: Final = 10 * _BATCH_IDLE_NS
+"""A turn that could not be suspended for this long no longer justifies frequent scans."""
 _DAMAGED_SHOWN: Final = 10
 _LAST_EPOCHS: Final = 2
 """How many epochs `file_all` waits for. The first may have been cut before the call."""
@@ -96,7 +99,11 @@ class Sleepers(Part):
         """Wraps a timer callback so that an unexpected error ends the participant."""
         self._idle_ns = round((idle_after or 0) * 1e9)
         self._from_backlog: set[AgentHost] = set()
-        """Resident agents that had to wait for admission before they were loaded."""
+        """Resident agents that had to wait for admission before they were loaded, or that slept in a turn."""
+        self._may_wait: set[AgentHost] = set()
+        """Resident agents that may have a turn that can sleep. New ones count until a scan has checked them."""
+        self._leaving: set[AgentHost] = set()
+        """Agents whose turns were suspended early. They hold back their flows, so they must also be evicted early."""
         self.new_scratch = new_scratch
         """Creates the temporary files that hold local copies of the record files."""
         self.asleep = SleepingAgents()
@@ -113,7 +120,7 @@ class Sleepers(Part):
         """Agent -> its `progress_of` fingerprint, and when that last changed."""
         self._open = 0
         """The number of agents with an open turn in the current scan."""
-        self._ask_at = 0
+        self._asked_at: int | None = None
         self._turns = 0
         """The scheduler's turn count at the last scan."""
 
@@ -185,25 +192,38 @@ class Sleepers(Part):
         self.asleep.turns.pop(agent, None)
         self._core.roster.add((host,))
         self._waker.add(host)
+        if record.waits is not None:
+            self._count_in_batch(host)  # otherwise the replies to a sleeping batch would fill the memory again
         return host
 
     def load_admitted(self, agent: str) -> AgentHost | None:
         """Like `wake`, for an agent that has waited for admission."""
         host = self.wake(agent)
         if host is not None:
-            before = self._batch_idle_ns
-            self._from_backlog.add(host)
-            if self._batch_idle_ns < before and self._scan_timer is not None:
-                self._scan_timer.cancel()
-                self._scan_timer = None
-                self.watch()
+            self._count_in_batch(host)
         return host
+
+    def _count_in_batch(self, host: AgentHost) -> None:
+        before = self._batch_idle_ns
+        self._from_backlog.add(host)
+        self._scan_sooner(before)
+
+    def _scan_sooner(self, idle_ns_before: int) -> None:
+        if self._batch_idle_ns < idle_ns_before and self._scan_timer is not None:
+            self._scan_timer.cancel()
+            self._scan_timer = None
+            self.watch()
+
+    @property
+    def _many_wait(self) -> bool:
+        """Whether so many turns wait that they are suspended early."""
+        return len(self._may_wait) >= self._scheduler.admission.breaker.threshold
 
     @property
     def _batch_idle_ns(self) -> int:
         """The idle time after which agents from the backlog sleep."""
-        many = len(self._from_backlog) > 2 * self._scheduler.admission.flows.max_steps
-        return min(self._idle_ns, _BATCH_IDLE_NS) if many else self._idle_ns
+        many = self._many_wait or len(self._from_backlog) > 2 * self._scheduler.admission.flows.max_steps
+        return min(self._idle_ns, _BATCH_IDLE_NS) if many or self._leaving else self._idle_ns
 
     def remove(self, agent: str) -> None:
         """Leave an agent out of all later epochs, whether it sleeps or not."""
@@ -220,12 +240,17 @@ class Sleepers(Part):
     def removed(self, hosts: Sequence[AgentHost]) -> None:
         """Add tombstones for deleted agents. Until now, the host holding their outputs hid their filed record."""
         self._from_backlog.difference_update(hosts)
+        self._may_wait.difference_update(hosts)
+        self._leaving.difference_update(hosts)
         for host in hosts:
             if host.forgotten and host.id in self.asleep.filed.lifted:
                 self.remove(host.id)
 
     def added(self, hosts: Sequence[AgentHost]) -> None:
         """Schedule an idle scan. After a restore, `entered` does that instead."""
+        before = self._batch_idle_ns
+        self._may_wait.update(host for host in hosts if host.may_have_slept)
+        self._scan_sooner(before)
         if self._core.machine.topology is not None and any(host.on_demand for host in hosts):
             self.watch()
 
@@ -347,14 +372,21 @@ class Sleepers(Part):
             count += 1
             turns += bool(hosts[-count].mailbox) and hosts[-count].may_have_slept
         self._open += turns
+        many_wait = self._many_wait
         for host in hosts[-count:]:
+            self._may_wait.discard(host)
+            if host in self._leaving and (host.away is None or not is_quiet(host)):
+                self._leaving.remove(host)
             if self._core.roster.get(host.id) is host and (is_quiet(host) or may_be_suspended(host)):
                 progress = progress_of(host)
                 earlier, since = before.get(host, (None, now))
                 if earlier != progress:
                     since = now
                 self._seen[host] = progress, since
-                in_batch = host in self._from_backlog and not host.mailbox
+                stays_awake = many_wait and host.away is None and now - since > _SUSPEND_WITHIN_NS
+                if host.mailbox and not stays_awake:
+                    self._may_wait.add(host)
+                in_batch = (many_wait or host in self._leaving) if host.mailbox else host in self._from_backlog
                 idle_ns = self._batch_idle_ns if in_batch else self._idle_ns
                 if now - since >= idle_ns and host.id not in self._scheduler.held:
                     idle.append(host)
@@ -371,11 +403,15 @@ class Sleepers(Part):
     def _put_to_sleep(self, idle: list[AgentHost], now: int) -> None:
         if waiting := [host for host in idle if host.turn is not None]:
             self._scheduler.suspend(waiting)
+            if self._many_wait:
+                self._leaving.update(host for host in waiting if host.away is not None)
             self._seen.update((host, (progress_of(host), self._seen[host][1])) for host in waiting)
             idle = [host for host in idle if host.turn is None]
         self._epoch_writer.hurries |= self._open > _TURNS_AT_ONCE and any(host.away for host in idle)
-        if self._evict(idle) < len(idle) and now >= self._ask_at and not self._core.machine.open_epochs:
-            self._ask_at = now + max(_ASK_NS, self._batch_idle_ns)
+        # The interval is not fixed in advance, because a batch may shorten it at any time.
+        may_ask = self._asked_at is None or now - self._asked_at >= max(_ASK_NS, self._batch_idle_ns)
+        if self._evict(idle) < len(idle) and may_ask and not self._core.machine.open_epochs:
+            self._asked_at = now
             self._core.feed(EpochWanted(reason="idle agents are to leave memory"))
 
     def _evict(self, idle: list[AgentHost]) -> int:
@@ -446,7 +482,7 @@ class Sleepers(Part):
         admission = self._scheduler.admission
         # Once many are resident, timers always go through admission, which counts their steps towards their flow.
         if len(self._core.roster.hosts) >= admission.flows.max_steps:
-            admission.add_due(agent)
+            admission.add_due(agent, self.record(agent))
             self._core.wake()
         else:
             self.wake(agent)

@@ -399,7 +399,8 @@ class StepCaller:
                 record_error(run_of(context), call, failure)
             self._gate.step_slots.release(call)
             jitter_seed = context.message_id + b"%d" % call.ordinal
-            await self._running.pause(step, call.retry.backoff.wait_ns(attempt, jitter_seed))
+            with self._gate.backing_off(context):
+                await self._running.pause(step, call.retry.backoff.wait_ns(attempt, jitter_seed))
             await self._gate.readmit(step, context)
             if self._gate.stops_retries(step):
                 if not doubtful:

@@ -208,6 +208,16 @@ class StepGate:
         finally:
             del self.flows.limit_waits[wait]
 
+    @contextmanager
+    def backing_off(self, context: Context) -> Iterator[None]:
+        """Count a step between two attempts towards the circuit breaker, so that an outage loads few agents."""
+        wait = object()
+        self.flows.breaker.add(wait, context.self_id, self._flow_of(context))
+        try:
+            yield
+        finally:
+            self.flows.breaker.remove(wait)
+
     def _flow_of(self, context: Context) -> Flow:
         return self.flows.of_turn(cast("AgentHost", context.host))
 

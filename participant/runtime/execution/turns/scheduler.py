@@ -33,6 +33,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 from msgspec.structs import replace
 
 from participant.agents.admission.backlog import Backlog
+from participant.agents.admission.breaker import PROBE_NS
 from participant.agents.admission.flows import Flows
 from participant.agents.admission.turn_queue import TurnQueue
 from participant.agents.calls.answers import rejection_in
@@ -198,6 +199,9 @@ class TurnScheduler(Part):
         self.admission = TurnQueue(self._flows, Backlog() if backlog is None else backlog)
         self._flows.on_open = self._flow_opened
         self._flows.on_labels = self.regroup
+        self._breaker = self._flows.breaker
+        self._breaker.on_release = self._released
+        self._probe_timer: Cancellable | None = None
         self._admitted_behind = 0
         """Positive until the ready queue has served the agents that were admitted last."""
         self.load_agent: Callable[[str], AgentHost | None] = lambda _: None
@@ -235,7 +239,8 @@ class TurnScheduler(Part):
     @property
     def busy(self) -> bool:
         """Whether a turn is running or can begin."""
-        return bool(self._ready or self.admission.queue.flows or self._busy or self._threads.abandoned)
+        queued = self.admission.queue.flows or self._breaker.withheld
+        return bool(self._ready or queued or self._busy or self._threads.abandoned)
 
     @property
     def active(self) -> bool:
@@ -480,6 +485,8 @@ class TurnScheduler(Part):
         self._closing = self.calls.closed = True
         self._ready.clear()
         self.admission.halt()
+        if self._probe_timer is not None:
+            self._probe_timer.cancel()
         self._errors.flush()
         # Close the turns before their tasks are cancelled. A handler would take that for a failure, and undo its steps.
         for worker, host in self._busy.items():
@@ -540,13 +547,13 @@ class TurnScheduler(Part):
             self.mailbox_bytes = 0  # a restore has refilled the mailboxes since they were counted
         self._unschedule(runners)
         for runner in runners:
-            self.admission.resident.pop(runner.host.id, None)
+            self.admission.remove(runner.host)
             self._flagged.pop(runner.host, None)
 
     def drop(self, host: AgentHost) -> None:
         """Remove an agent with its messages, its timers and its running turn."""
         runner = self._runners.pop(host.id)
-        self.admission.resident.pop(host.id, None)
+        self.admission.remove(host)
         self._flagged.pop(host, None)
         self.mailbox_bytes -= sum(len(data) for _, data in host.unhandled())
         if host.turn is not None:
@@ -644,6 +651,7 @@ class TurnScheduler(Part):
             if host in self._threads.abandoned:
                 self._unschedule([runner])
             host.away = host.slept_in = waits
+            self.admission.stall(host, self._flows.of_turn(host))
             host.touch()
             self.flag(host)
             self._schedule_wake(runner)
@@ -891,6 +899,8 @@ class TurnScheduler(Part):
             self.turns += 1
             if result.only_sends and host.history is None and self.pace is None:
                 self._sends += result.sends
+                if self._breaker.stalls:
+                    self.admission.committed(host, turn.envelope)
             else:
                 self._committed(runner, turn, result)
         return True
@@ -959,6 +969,8 @@ class TurnScheduler(Part):
             self._sends += result.sends
             if self.pace is not None:
                 self.pace(turn.envelope, result.sends)
+        if self._breaker.stalls and not so_far:
+            self.admission.committed(runner.host, turn.envelope)
         if result.freed:
             self.mailbox_bytes -= result.freed
         if result.outputs:
@@ -989,7 +1001,9 @@ class TurnScheduler(Part):
         size = len(turn.data)
         now = self._clock.now()
         self.calls.attempt_failed(runner.host, error)
+        flow = self._flows.of_turn(runner.host)  # the rollback may take the message out of the mailbox
         outcome = turn.rollback(error, now)
+        self.admission.stall(runner.host, flow)
         if self.on_error is not None and not isinstance(outcome, Parked):
             self.on_error(runner.host.id, error)
         self.flag(runner.host)
@@ -1084,6 +1098,19 @@ class TurnScheduler(Part):
             self.admission.queue.unblock(flow)
             self._listener.wake()
 
+    def _released(self, flow: Flow, agent: str) -> None:
+        self.admission.queue.push(flow, agent)
+        self._listener.wake()
+
+    def _schedule_probe(self) -> None:
+        if self._breaker.withheld and self._probe_timer is None:
+            self._probe_timer = self._clock.call_at(self._clock.now() + PROBE_NS, self._probe)
+
+    def _probe(self) -> None:
+        self._probe_timer = None
+        self.admission.probe()
+        self._schedule_probe()
+
     def _may_admit(self) -> bool:
         return self.admission.is_ready and self.loading() < self._flows.max_steps
 
@@ -1107,6 +1134,7 @@ class TurnScheduler(Part):
                 self.admission.admit(host, flow)
                 self._enqueue(self._runners[agent])
         self._admitted_behind = len(ready)
+        self._schedule_probe()
 
     def _requeue_ready(self) -> None:
         """Move a burst from the ready queue, which is first come, first served, to where kinds take turns."""

@@ -16,6 +16,8 @@ from participant.agents.hosting.host import AgentHost
 from participant.agents.messaging.messages import MessageRegistry, encode_envelope
 from participant.state.fields import CutClock
 from protocol.envelope import OUTSIDE, Envelope
+from protocol.epochs.manifest import AgentSnapshot
+from protocol.epochs.sleeping_turns import SleepingTurn
 from protocol.headers import LABEL
 from protocol.ids import AgentId
 from protocol.limits import MIB, PACING_BYTES, PACING_PAUSE_NS_MAX
@@ -98,6 +100,33 @@ def test_an_agent_that_another_one_has_called_does_not_wait() -> None:
     assert not turns.allows(host_of("other"))
     assert turns.allows(called)
     assert not turns.defers(*message("new", version=-1, source="job/first"), crowded=True)
+
+
+def test_a_due_turn_that_another_agent_awaits_does_not_wait_for_other_timers() -> None:
+    turns = new_queue()
+    turns.add_due("job/first", AgentSnapshot(id="job/first"))
+    first = host_of("first")
+    popped = turns.pop(())
+    assert popped is not None
+    turns.admit(first, popped[1])
+    turns.flows.add("step", first)
+    call, _ = message("called", version=-1, source="job/first")
+    turns.add_due("job/other", AgentSnapshot(id="job/other"))
+    turns.add_due("job/called", AgentSnapshot(id="job/called", waits=SleepingTurn((call,))))
+    assert admitted(turns) == ["job/called"]
+
+
+def test_a_failing_tenant_is_probed_from_both_ends_and_delays_no_other() -> None:
+    turns = new_queue()
+    turns.breaker.on_release = turns.queue.push
+    turns.flows.labels["job"] = ("tenant",)
+    for number in range(turns.breaker.threshold):
+        turns.breaker.add(number, f"job/failed{number}", turns.flows.of(message("any", "north")[0]))
+    for name, tenant in (("1", "north"), ("2", "north"), ("3", "north"), ("4", "south")):
+        turns.defers(*message(name, tenant), crowded=True)
+    for name in "4132":
+        assert admitted(turns) == [f"job/{name}"]
+        turns.probe()
 
 
 def test_pauses_grow_with_the_load_are_finite_and_spare_the_most_loaded_agent() -> None:
