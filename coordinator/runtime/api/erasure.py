@@ -154,12 +154,12 @@ class AgentErasure:
         return []
 
 
-def _retained_epochs(service: RunningCoordinator, epochs: list[int]) -> list[dict[str, Any]]:
+def _retained_epochs(service: RunningCoordinator, epochs: list[int]) -> list[tuple[int, Expiry, str]]:
     ledger = service.ledger
     rules = ledger.state.retention_in_force
     expiry = expiries(rules, {record.epoch: record.started_at for record in ledger.retirement.kept()})
     held = dict.fromkeys(epochs, "the policy keeps all epochs") if rules.keep_all else ledger.retirement.protected()
-    return [retained_epoch(epoch, expiry[epoch], held.get(epoch, "")) for epoch in epochs if epoch in expiry]
+    return [(epoch, expiry[epoch], held.get(epoch, "")) for epoch in epochs if epoch in expiry]
 
 
 def retained_epoch(epoch: int, expiry: Expiry, held: str) -> dict[str, Any]:
@@ -175,7 +175,7 @@ def retained_epoch(epoch: int, expiry: Expiry, held: str) -> dict[str, Any]:
 def erasure_report(
     agent: str,
     counted: list[_Findings],
-    epochs: list[dict[str, Any]],
+    epochs: list[tuple[int, Expiry, str]],
     problems: list[str],
     absent: list[str],
     *,
@@ -190,7 +190,7 @@ def erasure_report(
         "messages": _total(counted, "messages"),  # logged inputs to the agent
         "steps": int(_total(counted, "steps") + shared_steps),  # its steps and questions that had content
         "file_saves": _total(counted, "file_saves"),  # saves of its workspaces
-        "epochs": epochs,  # a list of `retained_epoch`
+        "epochs": [retained_epoch(*holder) for holder in epochs],  # those that still hold its data
         "problems": problems,  # why the erasure is incomplete; empty: it is complete
         "absent": absent,  # former participants whose own disks could not be searched
     }
