@@ -61,6 +61,8 @@ RETRYING: Final = "retrying"
 """Messages have failed, and wait for their next attempt."""
 SUSPENDED: Final = "suspended"
 """Agents are waiting for a host after theirs shut down gracefully. Raised by the leader."""
+PAUSED_LIMIT: Final = "paused-limit"
+"""Steps wait for a limit that an operator has paused. Raised by the leader."""
 RULE_BROKEN: Final = "rule-broken"
 """A user-defined rule is violated in the latest epoch it was evaluated on. Raised by the leader."""
 RULE_UNKNOWN: Final = "rule-unknown"
@@ -87,6 +89,7 @@ KINDS: Final = (
     SUSPENDED,
     MISSING_AGENT,
     HELD_MESSAGE,
+    PAUSED_LIMIT,
     UNSAVED_FILES,
     INCOMPLETE_HISTORY,
     ASYNC_STANDBY,
@@ -102,7 +105,7 @@ class Alert(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     agent: str = ""
     """Empty if no agent is involved, for example when other code blocks the loop."""
     count: int = 1
-    """How many messages, for `DEAD_LETTERS`, `MISSING_AGENT` and `RETRYING`; otherwise 1."""
+    """Messages, for `DEAD_LETTERS`, `MISSING_AGENT` and `RETRYING`, or steps, for `PAUSED_LIMIT`; otherwise 1."""
     detail: str = ""
     """The facts in one line: handler, error, line of code. It may hold users' text. The views add what to do."""
     sender: str = ""

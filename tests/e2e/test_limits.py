@@ -47,6 +47,9 @@ def test_a_live_change_survives_a_restart_and_the_quota_holds(tmp_path, browser,
             limits = ui.ask("/v1/limits")[1].get("limits")
             return limits and limits[0]["use"] and limits[0]["use"]["waiting"]
 
+        def alerts():
+            return [alert for alert in ui.api("status")["alerts"]["listed"] if alert["kind"] == "paused-limit"]
+
         leader, *others = {"folder": ["w1"], "database": ["w1", "w2", "w3"], "raft": ["c1", "w1", "w2", "w3"]}[mode]
         for name in (leader, *others):
             start(name)
@@ -56,6 +59,7 @@ def test_a_live_change_survives_a_restart_and_the_quota_holds(tmp_path, browser,
 
         assert "is active: concurrency 3, rate 30/2s" in command("limits", "set", "model", "--concurrency=3")
         assert "is paused" in command("limits", "pause", "model")
+        assert not alerts()
         assert "rate must be" in ui.ask("/v1/limits/model", {"rate": "fast"}, "PUT")[1]["error"]["message"]
         assert ui.ask("/v1/limits/other/pause", {})[1]["error"]["code"] == "no-limit"
         for number in range(DOCUMENTS):
@@ -70,6 +74,8 @@ def test_a_live_change_survives_a_restart_and_the_quota_holds(tmp_path, browser,
             assert part in listed
         assert "waits for limit model (paused)" in command("task", "show", "job-1")
         assert not log.exists()
+        assert sum(alert["count"] for alert in alerts()) == DOCUMENTS
+        assert "cleancut limits resume model" in alerts()[0]["hint"]
 
         with browser.new_context() as context:
             context.set_default_timeout(PATIENCE_MS)
@@ -81,6 +87,7 @@ def test_a_live_change_survives_a_restart_and_the_quota_holds(tmp_path, browser,
             page.get_by_role("cell", name="<b>south").wait_for()
             page.get_by_role("button", name="Resume").click()
             page.get_by_role("button", name="Pause").wait_for()
+        assert not alerts()
         block_until(lambda: log.exists() and log.read_text().count("\n") == 2 * DOCUMENTS)
         assert ui.api("limits/model", {"reset": True}, "PUT")["quota"]["concurrency"] == 4
 

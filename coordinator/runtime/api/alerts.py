@@ -14,6 +14,7 @@ import time
 from typing import TYPE_CHECKING, Any, Final
 
 from coordinator.leader.placement import rename_hint
+from coordinator.runtime.api.limits import limit_alerts
 from coordinator.runtime.api.rules import rule_alerts
 from coordinator.runtime.api.takeover import takeover, undone_in_ended_sessions
 from coordinator.runtime.http.errors import ApiError
@@ -84,8 +85,8 @@ class ClusterAlerts:
             known[part.participant] = known.get(part.participant, Alerts()).plus([suspended])
         for participant, undone in undone_in_ended_sessions(service).items():
             known[participant] = known.get(participant, Alerts()).plus(undone)
-        for participant, about_rule in rule_alerts(service.ledger):
-            known[participant] = known.get(participant, Alerts()).plus([about_rule])
+        for participant, alert in (*rule_alerts(service.ledger), *limit_alerts(service)):
+            known[participant] = known.get(participant, Alerts()).plus([alert])
         outsiders = getattr(service, "outsiders", None)  # only a worker's coordinator has them
         if outsiders is not None:
             for worker, not_joined in outsiders.alerts.items():

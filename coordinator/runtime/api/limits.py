@@ -1,8 +1,9 @@
-"""Routes and metrics for limits, the cluster-wide quotas on steps."""
+"""Routes, alerts and metrics for limits, the cluster-wide quotas on steps."""
 
 from __future__ import annotations
 
 import re
+from collections import Counter
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -13,9 +14,12 @@ from coordinator.ledger.commands import ChangeLimitCommand
 from coordinator.runtime.api.operations import demand
 from coordinator.runtime.driver import REQUEST_SECONDS_MAX
 from coordinator.runtime.http.errors import ApiError, json_answer, read_object
+from protocol.control.alerts import PAUSED_LIMIT, Alert
 from protocol.control.permits import LIMIT_NAME, checked_quota
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
+
     from aiohttp import web
 
     from coordinator.runtime.api.ledger_reader import LedgerReader
@@ -116,6 +120,21 @@ def current_limits(service: RunningCoordinator) -> list[LimitStatus]:
     """Describe the limits as this coordinator knows them. Only the leader knows their use."""
     allocator = service.driver.leader.limits if service.leads else None
     return limit_statuses(service.ledger.state.limits, allocator, service.clock.now())
+
+
+def limit_alerts(service: RunningCoordinator) -> Iterator[tuple[str, Alert]]:
+    """Yield (participant, alert) wherever steps wait for a paused limit. Only an operator can end such a wait."""
+    allocator = service.driver.leader.limits if service.leads else None
+    if allocator is None:
+        return
+    waiting: Counter[tuple[str, int]] = Counter()
+    for (limit, _), pool in allocator.pools.items():
+        if allocator.closed_by(limit) == "paused":
+            waiting.update((limit, ticket.session) for ticket in pool.queue)
+    for (limit, session), steps in sorted(waiting.items()):
+        record = service.ledger.participants.by_session(session)
+        if record is not None and record.live:
+            yield record.id, Alert(kind=PAUSED_LIMIT, count=steps, detail=f"{limit} is paused")
 
 
 def add_limit_metrics(out: Exposition, service: RunningCoordinator) -> None:

@@ -26,6 +26,7 @@ from protocol.control.alerts import (
     MISSING_CODE,
     NOT_JOINED,
     OUTPUT_IN_DOUBT,
+    PAUSED_LIMIT,
     RETRYING,
     RULE_BROKEN,
     RULE_UNKNOWN,
@@ -90,7 +91,7 @@ _TEXTS: Final = {
     RULE_UNKNOWN: AlertText(
         "rule is not known to hold",
         "rules are not known to hold",
-        "see the log of {participant}, or start it; `cleancut rules forget {rule}` removes a rule that "
+        "see the log of {participant}, or start it; `cleancut rules forget {name}` removes a rule that "
         "nobody has any more",
     ),
     FAILED_START: AlertText(
@@ -166,6 +167,11 @@ _TEXTS: Final = {
         "agents hold a message for another version of the code",
         "finish the rollout, or repeat it if it was undone: {agent} continues on a worker with that code",
     ),
+    PAUSED_LIMIT: AlertText(
+        "step waits for a paused limit",
+        "steps wait for a paused limit",
+        "run `cleancut limits resume {name}`; `cleancut limits list` also shows the backlog behind these steps",
+    ),
     UNSAVED_FILES: AlertText(
         "agent has files that are not saved",
         "agents have files that are not saved",
@@ -222,10 +228,10 @@ def alert(participant: str, reported: Alert) -> dict[str, Any]:
         agent=shlex.quote(reported.agent),
         peer=reported.peer,
         gap=shlex.quote(reported.gap),
-        rule=shlex.quote(reported.detail.partition(" ")[0]),
+        name=shlex.quote(reported.detail.partition(" ")[0]),  # of a rule or a limit
     )
     return {
-        # disk-full, database-away, blocked-loop, unreachable-peer, not-joined, rule-broken, rule-unknown, failed-start, missing-code, cannot-wake, stopped, dead-letters, output-in-doubt, gap, lost-input, undone-calls, deadlock, suspended, missing-agent, held-message, unsaved-files, incomplete-history, async-standby or retrying  # noqa: E501, RUF100 - the docs generator reads one line
+        # disk-full, database-away, blocked-loop, unreachable-peer, not-joined, rule-broken, rule-unknown, failed-start, missing-code, cannot-wake, stopped, dead-letters, output-in-doubt, gap, lost-input, undone-calls, deadlock, suspended, missing-agent, held-message, paused-limit, unsaved-files, incomplete-history, async-standby or retrying  # noqa: E501, RUF100 - the docs generator reads one line
         "kind": reported.kind,
         "participant": participant,  # the reporting participant
         "agent": reported.agent or None,  # the affected agent, if any
