@@ -4,15 +4,13 @@ from __future__ import annotations
 
 import msgspec
 
-from protocol.control.tasks import TaskCounts, TaskFailure, TaskQuestion
+from protocol.control.tasks import TaskCounts, TaskFailure, TaskQuestion, UnsettledStep
 
 
 class LocalWork(msgspec.Struct, kw_only=True, omit_defaults=True):
     """What one participant has of one task."""
 
     counts: TaskCounts = msgspec.field(default_factory=TaskCounts)
-    needs_person: bool = False
-    """A turn waits for an answer, or for a decision about a step."""
     has_input: bool = False
     """An agent here has received an input whose idempotency key is the task's token."""
     roots: list[str] = []
@@ -21,6 +19,7 @@ class LocalWork(msgspec.Struct, kw_only=True, omit_defaults=True):
     limits: list[str] = []
     """Limits whose queues hold back turns of the task that have not started."""
     questions: list[TaskQuestion] = []
+    unsettled: list[UnsettledStep] = []
     failures: list[TaskFailure] = []
 
 

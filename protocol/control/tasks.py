@@ -46,7 +46,10 @@ class TaskRequest(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class TaskCounts(msgspec.Struct, kw_only=True):
-    """The messages of a task. Those in flight between two workers are not counted."""
+    """The messages of a task. The counts are exact once it has finished.
+
+    Until then they omit messages in flight, and a message that ends while they are collected can be counted twice.
+    """
 
     done: int = 0
     """Handled. This and ``cancelled`` come from the history."""
@@ -102,6 +105,19 @@ class TaskFailure(msgspec.Struct):
     """The error of its last attempt."""
 
 
+class UnsettledStep(msgspec.Struct):
+    """A step of a task that is in doubt or has diverged. Its turn waits until the step is settled."""
+
+    token: str
+    """The step id, which is needed to settle it."""
+    agent: str
+    """The agent that waits."""
+    step: str
+    """The step's name."""
+    cause: str
+    """``in-doubt`` or ``diverged``."""
+
+
 class LimitWait(msgspec.Struct, kw_only=True):
     """A limit for which a task waits."""
 
@@ -141,6 +157,8 @@ class TaskStatus(msgspec.Struct, kw_only=True):
     """From then until the end of its latest turn."""
     questions: list[TaskQuestion] = []
     """Up to 100 of its open questions."""
+    unsettled: list[UnsettledStep] = []
+    """Up to 100 of its steps that wait for ``cleancut steps settle``."""
     limits: list[LimitWait] = []
     """The limits for which it waits."""
     failures: list[TaskFailure] = []

@@ -8,7 +8,16 @@ import sys
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Final
 
-from coordinator.cli.display.output import format_duration, format_time, note, print_pairs, print_table, safe, say
+from coordinator.cli.display.output import (
+    format_duration,
+    format_time,
+    note,
+    plural,
+    print_pairs,
+    print_table,
+    safe,
+    say,
+)
 from coordinator.cli.display.turns import usage, value
 
 if TYPE_CHECKING:
@@ -37,11 +46,22 @@ def progress_text(status: Any) -> str:
     """``1,200 of 2,001 messages done, 3 failed, 798 queued``. The total grows as turns send more."""
     counts = status["counts"]
     others = (f"{counts[name]:,} {text}" for name, text in _COUNTS.items() if counts[name])
-    return ", ".join((f"{counts['done']:,} of {_total(counts):,} messages done", *others))
+    progress = ", ".join((f"{counts['done']:,} of {_total(counts):,} messages done", *others))
+    # Only an operator can end these waits, so whoever watches the progress must learn of them.
+    blockers = [f"limit {wait['limit']} is paused" for wait in status["limits"] if wait["blocked_by"] == "paused"]
+    if status["unsettled"]:
+        blockers.append("steps wait for `cleancut steps settle`")
+    return "; ".join((progress, *blockers))
+
+
+def format_limit_wait(wait: Any) -> str:
+    """``waits for limit model (rate): 3 steps, for up to 2.0 s``."""
+    queued = f"{plural(wait['steps'], 'step')}, for up to {format_duration(wait['oldest_wait_ms'])}"
+    return f"waits for limit {wait['limit']} ({wait['blocked_by']}): {queued if wait['steps'] else 'in its backlog'}"
 
 
 def print_status(status: Any) -> None:
-    """Print the state and totals, then the first failures and questions."""
+    """Print the state and totals, then what the task waits for and what has failed."""
     state = status["state"] + (f" by {status['by']}" if status["by"] else "")
     if status["state"] in {"failed", "cancelled"} and not status["finished"]:
         state += ", not finished yet"
@@ -54,10 +74,14 @@ def print_status(status: Any) -> None:
         "used": usage(status["usage"]),
     }
     print_pairs((name, text) for name, text in pairs.items() if text)
+    for wait in status["limits"]:
+        say(format_limit_wait(wait))
     failures = [(row["agent"], row["type"], row["reason"]) for row in status["failures"]]
     _print_first(("FAILED AT", "MESSAGE", "REASON"), failures, "dead-letters")
     questions = [(row["agent"], row["token"], value(row["question"])) for row in status["questions"]]
     _print_first(("ASKED BY", "TOKEN", "QUESTION"), questions, "questions")
+    steps = [(row["agent"], row["token"], f"{row['step']} ({row['cause']})") for row in status["unsettled"]]
+    _print_first(("UNSETTLED AT", "TOKEN", "STEP"), steps, "steps")
     for source in status["unanswered"]:
         note(f"cleancut: this may be incomplete: {source}")
 

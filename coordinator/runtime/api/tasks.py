@@ -108,6 +108,7 @@ class TaskRoutes:
         except Refused as error:
             raise ApiError(_STATUS_OF.get(error.code, 503), error.code, str(error)) from None
         status.questions = [question for question in status.questions if may_reach(request, question.agent)]
+        status.unsettled = [step for step in status.unsettled if may_reach(request, step.agent)]
         status.failures = [failure for failure in status.failures if may_reach(request, failure.agent)]
         return json_answer(msgspec.to_builtins(status))
 

@@ -237,7 +237,7 @@ class TaskService:
             answers.unanswered.append(_NO_MEMBERS)
         if answers.unanswered and not retried:
             raise Refused("not-found-yet", f"nothing was retried: {answers.unanswered[0]}; try again")
-        status = (await self._view(token)).status(control)
+        status = self._status(await self._view(token))
         status.retried = retried
         status.unanswered = list(dict.fromkeys((*status.unanswered, *answers.unanswered)))
         if self._ledger.state.suspended:

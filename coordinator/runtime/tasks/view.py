@@ -81,6 +81,7 @@ class TaskView:
             began_ms=recorded.began_ms,
             duration_ms=recorded.ended_ms - recorded.began_ms,
             questions=[question for part in parts for question in part.questions][:TASK_ITEMS_SHOWN_MAX],
+            unsettled=[step for part in parts for step in part.unsettled][:TASK_ITEMS_SHOWN_MAX],
             failures=[failure for part in parts for failure in part.failures][:TASK_ITEMS_SHOWN_MAX],
             by="" if control is None or control.mode == RESUMED else control.by,
             epoch=self.verdict.epoch if self.verdict is not None and self.finished else 0,
@@ -110,5 +111,5 @@ class TaskView:
         if self.retryable or in_epoch or self.recorded.state == FAILED:
             return FAILED
         if not self.finished:
-            return WAITING if any(part.needs_person for part in self.parts) else RUNNING
+            return WAITING if any(part.questions or part.unsettled for part in self.parts) else RUNNING
         return self.recorded.state if self.recorded.state in {CANCELLED, UNDONE} else DONE

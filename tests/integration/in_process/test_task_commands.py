@@ -5,8 +5,9 @@ import shlex
 
 import pytest
 
-from cleancut import Client, LimitExceeded, Participant
+from cleancut import Agent, Client, Context, Limit, LimitExceeded, Participant, Say, handler, limited
 from coordinator.cli.display.task_status import progress_display
+from participant.runtime.api.calling.task_handle import unfinished
 from protocol.advice import shell_words
 from tests.e2e.page_batch import Batch, Document, Start, Work
 from tests.integration.in_process.test_history import cleancut, folder  # noqa: F401 - fixtures
@@ -59,6 +60,48 @@ async def test_a_task_is_paused_resumed_and_cancelled(team, cleancut):
     assert "has finished as cancelled" in await cleancut("task", "wait", "job", code=1)
 
 
+@limited(Limit("press", concurrency=1))
+async def publish() -> None:
+    raise ConnectionResetError
+
+
+class Publisher(Agent, kind="publisher"):
+    @handler
+    async def on_say(self, ctx: Context, say: Say) -> None:
+        await ctx.step(publish)
+
+
+async def status_with(task, field):
+    async with asyncio.timeout(30):
+        while True:
+            status = await task.status()
+            if getattr(status, field):
+                return status
+
+
+async def test_a_task_that_needs_an_operator_says_why(folder, cleancut):
+    async with Participant(hosts=[Publisher], folder=folder) as participant:
+        team = participant.client
+        await team.ingest("publisher/1", Say("news"), token="first")
+        status = await status_with(team.task("first"), "unsettled")
+        (step,) = status.unsettled
+        assert (status.state, step.agent, step.cause) == ("waiting", "publisher/1", "in-doubt")
+        assert step.token in await cleancut("task", "status", "first")
+        assert "cleancut steps settle" in await cleancut("task", "wait", "first", "--timeout", 0.5, code=1)
+        assert "cleancut steps settle" in str(unfinished("first", 1, status))
+        await cleancut("steps", "settle", step.token, "--result", "null")
+        assert not (await team.task("first").wait(30)).unsettled
+
+        await cleancut("limits", "pause", "press")
+        await team.ingest("publisher/2", Say("news"), token="second")
+        status = await status_with(team.task("second"), "limits")
+        assert "limit press (paused)" in str(unfinished("second", 1, status))
+        assert "waits for limit press (paused): 1 step" in await cleancut("task", "status", "second")
+        assert "limit press is paused" in await cleancut("task", "wait", "second", "--timeout", 0.5, code=1)
+        assert "1 step waits for a paused limit" in await cleancut("doctor", code=1)
+        await team.task("second").cancel()
+
+
 async def test_wait_continues_through_a_restart(folder, cleancut, monkeypatch):
     notes = []
     monkeypatch.setattr("coordinator.cli.display.task_status.note", notes.append)
@@ -82,7 +125,7 @@ def test_progress_is_a_bar_on_a_terminal_and_a_line_for_each_change_elsewhere(te
     with progress_display() as show:
         for done in (1, 1, 2):
             counts = {"done": done, "failed": 0, "cancelled": 0, "running": 0, "queued": 3 - done, "timers": 0}
-            show({"state": "running", "counts": counts})
+            show({"state": "running", "counts": counts, "limits": [], "unsettled": []})
     shown = capsys.readouterr().err
     assert "running: 2 of 3 messages done, 1 queued" in shown
     assert "━" in shown if terminal else len(shown.splitlines()) == 2

@@ -23,7 +23,7 @@ from coordinator.cli.display.output import (
     print_table,
     say,
 )
-from coordinator.cli.display.task_status import format_labels
+from coordinator.cli.display.task_status import format_labels, format_limit_wait
 from coordinator.cli.display.turns import details, headline, stopped_lookup, usage
 from coordinator.cli.exits import Exit, Failure
 from protocol.errors import ConfigError
@@ -164,8 +164,7 @@ def show(session: Session, *, token: str, limit: int, after: int) -> None:
         print_json(document)
         return
     for wait in document.get("limits", ()):
-        queued = f"{plural(wait['steps'], 'step')}, for up to {format_duration(wait['oldest_wait_ms'])}"
-        say(f"waits for limit {wait['limit']} ({wait['blocked_by']}): {queued if wait['steps'] else 'in its backlog'}")
+        say(format_limit_wait(wait))
     if "began_ms" not in document:
         return
     turns = items(document, "turns")

@@ -105,7 +105,10 @@ def unfinished(token: str, seconds: float | None, status: TaskStatus | None) -> 
     else:
         counts = status.counts
         left = f"{counts.running} running, {counts.queued} queued, {counts.timers} in timers"
-        detail = "; ".join((f"it is {status.state} ({left})", *status.unanswered[:3]))
+        causes = [f"it waits for limit {wait.limit} ({wait.blocked_by})" for wait in status.limits]
+        if status.unsettled:
+            causes.append("steps wait for `cleancut steps settle`")
+        detail = "; ".join((f"it is {status.state} ({left})", *causes, *status.unanswered[:3]))
     return TimeoutError(f"task {token!r} has not finished within {seconds} s: {detail}")
 
 

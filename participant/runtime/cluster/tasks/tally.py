@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 from participant.runtime.cluster.operators.failures import stop_reason
 from protocol.control.task_reports import LocalWork
-from protocol.control.tasks import TaskFailure, TaskQuestion
+from protocol.control.tasks import TaskFailure, TaskQuestion, UnsettledStep
 from protocol.envelope import starts_task, task_of
 from protocol.epochs.contents import decode_value
 from protocol.headers import labels_in
@@ -56,7 +56,9 @@ class Tally:
         if not self._details:
             return
         if current is not None and (work := self._work_for(current)) is not None:
-            work.needs_person |= host.parked is not None
+            parked = host.parked
+            if parked is not None and len(work.unsettled) < TASK_ITEMS_SHOWN_MAX:
+                work.unsettled.append(UnsettledStep(parked.token, host.id, parked.step, parked.cause))
             for question in host.questions.values():
                 if question.message_id == current.turn_id and not question.unsure:
                     _add_question(work, host.id, question.token, question.question)
@@ -112,7 +114,6 @@ class Tally:
 
 
 def _add_question(work: LocalWork, agent: str, token: str, data: bytes) -> None:
-    work.needs_person = True
     if len(work.questions) < TASK_ITEMS_SHOWN_MAX:
         fits = len(data) <= _QUESTION_BYTES_MAX
         question = shown(decode_value(data, "question")) if fits else {"left_out_bytes": len(data)}
