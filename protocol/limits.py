@@ -211,7 +211,7 @@ VALUE_BYTES_MAX: Final = CONTENT_BYTES_MAX - 16 * MIB
 """One value of an agent's state, encoded: an epoch keeps it together with its key and small neighbours."""
 
 CAPTURE_SLICE_NS: Final = 200_000
-"""Background encoding yields to the event loop after this long."""
+"""Background encoding yields to the event loop after this long, unless the loop is overloaded."""
 TURN_SLICE_NS: Final = 2_000_000
 """Turns run back to back for this long before sockets are served again."""
 

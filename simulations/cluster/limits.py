@@ -202,6 +202,7 @@ class Limits:
             (wiring, "ParticipantMachine", partial(ParticipantMachine, channel_limits=channels)),
             (writer, "EncodingLimits", encoding),
             (writer, "CAPTURE_SLICE_NS", slice_ns),
+            (writer, "OVERLOAD_SHARE", 0),  # the scenario decides how finely encoding and turns interleave
         )
 
     @staticmethod

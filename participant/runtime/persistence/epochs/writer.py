@@ -30,7 +30,7 @@ from participant.snapshots.packing import EncodingLimits, join
 from protocol.epochs.digests import DIGEST_PREFIX, snapshot_key
 from protocol.epochs.packs import remember_index
 from protocol.errors import ObjectConflict, SnapshotError, StoreError
-from protocol.limits import CAPTURE_SLICE_NS, REPORTED_HEAD_BYTES_MAX, UPLOAD_RETRY_NS, UPLOADS_MAX
+from protocol.limits import CAPTURE_SLICE_NS, REPORTED_HEAD_BYTES_MAX, TURN_SLICE_NS, UPLOAD_RETRY_NS, UPLOADS_MAX
 from protocol.ports import distant
 from protocol.shards import NO_SHARDS, Shards
 from protocol.storage.repair import put_content
@@ -55,8 +55,12 @@ if TYPE_CHECKING:
 log = logging.getLogger("cleancut.participant.capture")
 
 _T = TypeVar("_T")
-_HURRIED_SLICE_NS: Final = 100_000_000
-"""See `EpochWriter.hurries`."""
+_SLICE_NS_MAX: Final = 100_000_000
+OVERLOAD_SHARE: Final = 0.25
+"""When other work holds the event loop beyond `TURN_SLICE_NS`, the next slice lasts this fraction of the excess.
+
+With fixed slices, the long iterations of an overloaded loop would starve the epoch that a deploy or a task waits for.
+"""
 
 _COUNTERS: Final = ("parts_begun", "parts_durable", "parts_dropped", "store_retries", "state_bytes", "new_bytes")
 
@@ -312,7 +316,9 @@ class EpochWriter(Part):
         """Yield to the event loop. Returns the start time and length of the next slice."""
         await asyncio.sleep(0)
         now = self._stopwatch()
-        return now, max(CAPTURE_SLICE_NS, min(now - began - took, _HURRIED_SLICE_NS) if self.hurries else 0)
+        other_work_ns = now - began - took
+        share_ns = other_work_ns if self.hurries else int((other_work_ns - TURN_SLICE_NS) * OVERLOAD_SHARE)
+        return now, max(CAPTURE_SLICE_NS, min(share_ns, _SLICE_NS_MAX))
 
     async def in_slices(self, steps: Generator[None, None, _T]) -> _T:
         """Run small steps in slices of `CAPTURE_SLICE_NS` of real time, and return their result."""
