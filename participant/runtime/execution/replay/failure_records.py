@@ -124,7 +124,13 @@ def record_abandoned(run: RunCalls, operation: Operation) -> None:
         keeps_running = (
             operation.call is not None and operation.call.kind is Kind.STEP and not operation.call.repeatable
         )
-        _record(run, call, CANCELLED, 0 if replayed else read_clocks().wall, _ABANDONED_REASON if keeps_running else "")
+        course = None
+        step = operation.call
+        is_uncounted = known is None and step is not None and step.kind is Kind.STEP and step.course is None
+        if is_uncounted and run.reached_before(operation):
+            course = Course(exact=False)  # an earlier run may have called the function
+        reason = _ABANDONED_REASON if keeps_running else ""
+        _record(run, call, CANCELLED, 0 if replayed else read_clocks().wall, reason, course=course)
 
 
 def collect_records(top: RunCalls, *, over: bool) -> dict[Position, Step]:
