@@ -229,7 +229,7 @@ def test_segments_that_an_epoch_covered_may_be_gone(tmp_path: Path):
     (agent,) = folder_reader.logged_agents(tmp_path)
     assert (agent["agent"], agent["participant"], agent["turns"]) == ("buyer/a", "p1", len(page.rows) - 1)
     sorted((tmp_path / "p1" / "log").iterdir())[1].unlink()
-    with pytest.raises(ObjectCorrupt, match="is gone"):
+    with pytest.raises(ObjectCorrupt, match="those between are missing"):
         folder_reader.history_page(tmp_path / "p1", "buyer/a", limit=1_000)
 
 
