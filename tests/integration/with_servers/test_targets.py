@@ -196,7 +196,7 @@ async def test_input_of_a_type_that_is_not_handled_here_arrives_once_over_a_rest
 
 
 async def test_limits_refuse_input_but_no_turn_for_an_agent_whose_participant_has_left(tmp_path, monkeypatch):
-    for module in ("machine.router", "runtime.outside.backpressure"):
+    for module in ("machine.router", "runtime.api.ingress.backpressure"):
         monkeypatch.setattr(f"participant.{module}.UNROUTED_MESSAGES_MAX", 2)
     clerk, again = Clerk("a"), Archive("main")
     async with shop(tmp_path, recovery="auto") as world:
