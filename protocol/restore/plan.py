@@ -74,6 +74,8 @@ class SavedAgent(msgspec.Struct, frozen=True, kw_only=True):
     """Names of the fields with `FieldRef.preserved`."""
     pickled_by: str = ""
     """`FieldRef.written_by` of its fields."""
+    created: bool = True
+    """False if it has no state yet, because its first message waits in a backlog."""
 
 
 class AgentFate(msgspec.Struct, frozen=True, kw_only=True):
@@ -277,6 +279,8 @@ def restore_plan(
 def _fate(agent: SavedAgent, code: AgentCode | None) -> AgentFate:
     if code is None:
         return _unclaimed(agent, agent.id.partition("/")[0])
+    if not agent.created:
+        agent = msgspec.structs.replace(agent, state_version=code.state_version)
     steps: tuple[str, ...] = ()
     if code.migrations is None:
         reason = (
@@ -397,6 +401,16 @@ def saved_agents(reader: EpochReader, *, messages: bool = True) -> list[SavedAge
             if channel.messages:
                 for envelope in reader.channel(channel.source, channel.target):
                     _count(waiting, envelope.target, envelope.type, abs(envelope.version))
+    backlog_hosts: dict[str, str] = {}
+    for participant in reader.members:
+        for envelope in reader.backlog(participant):
+            backlog_hosts[envelope.target] = participant
+            if messages:
+                _count(waiting, envelope.target, envelope.type, abs(envelope.version))
+
+    def counted(agent: str) -> tuple[tuple[str, int, int], ...]:
+        return tuple((name, version, count) for (name, version), count in sorted(waiting.get(agent, {}).items()))
+
     saved = []
     for agent in reader.agents():
         snapshot = reader.agent_snapshot(agent)
@@ -408,11 +422,13 @@ def saved_agents(reader: EpochReader, *, messages: bool = True) -> list[SavedAge
                 fields=tuple((field.name, field.shape, field.serializer) for field in snapshot.fields),
                 preserved=tuple(field.name for field in snapshot.fields if field.preserved),
                 pickled_by=max((field.written_by for field in snapshot.fields), default=""),
-                messages=tuple(
-                    (name, version, count) for (name, version), count in sorted(waiting.get(agent, {}).items())
-                ),
+                messages=counted(agent),
             )
         )
+    saved += (
+        SavedAgent(id=agent, participant=backlog_hosts[agent], messages=counted(agent), created=False)
+        for agent in sorted(backlog_hosts.keys() - reader.agents())
+    )
     return saved
 
 

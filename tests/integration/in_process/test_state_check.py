@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import dataclasses
 
 from participant import Agent, Context, handler, keyed, value
@@ -15,6 +16,8 @@ from protocol.keys import ClusterKeys
 from protocol.limits import MIB
 from protocol.offline.reader import EpochReader
 from protocol.restore.plan import AgentCode, restore_plan, saved_agents
+from protocol.shards import Shards
+from tests.waiting import until
 
 
 @dataclasses.dataclass(frozen=True)
@@ -66,3 +69,43 @@ async def test_the_restore_plan_refuses_state_that_the_code_cannot_load():
         assert {line.agent: line.fate for line in plan.agents} == {"buyer/a": "refused", "buyer/b": "matched"}
         assert plan.problems() == (f"buyer/a: {why}",)
         assert "cannot be decoded" in plan.agents[0].unhandled[0]
+
+
+async def never_returns() -> None:
+    await asyncio.Event().wait()
+
+
+class Busy(Agent, kind="busy", state_version=2):
+    @handler
+    async def on_bought(self, ctx: Context, bought: Bought) -> None:
+        await ctx.step(never_returns, repeatable=True)
+
+
+async def test_the_restore_plan_covers_agents_that_exist_only_in_the_backlog():
+    names = {f"busy/{number}" for number in range(20)}
+    async with Cluster(hosts=[Busy], max_steps=2) as cluster:
+        for name in sorted(names):
+            await cluster.send(name, Bought("tea", 5))
+        await until(lambda: cluster.participant_of("busy/0").statistics()["backlog_messages"])
+        epoch = await cluster.epoch()
+        reader = EpochReader.open(cluster.store, epoch.number)
+        assert set(reader.agents()) < names
+
+        unhosted = restore_plan(reader.manifest, saved_agents(reader, messages=False), [], here={})
+        assert {line.agent for line in unhosted.of("unclaimed")} == names
+
+        without_handler = AgentCode(kind="busy", state_version=2, messages=())
+        plan = restore_plan(reader.manifest, saved_agents(reader), [without_handler])
+        assert {line.agent for line in plan.of("matched") if line.unhandled} == names
+
+        found = check_states(
+            epoch.number,
+            (),
+            {"busy": Busy},
+            store=cluster.store,
+            keys=ClusterKeys.from_secret(bytes(range(32))),
+            registry=MessageRegistry([Bought2]),
+            allow_cloudpickle=False,
+            shards=Shards.all_of(["busy"]),
+        )
+        assert {agent for agent, _ in found.messages} == names

@@ -76,7 +76,9 @@ def check_states(
             allowed = allow_pickle(
                 store.get(manifest_key(Epoch(epoch)), size_max=MANIFEST_BYTES_MAX), keys, allow_cloudpickle=True
             )
-        messages = [] if not wanted else _undecodable(reader, wanted, registry)
+        sources = (row.participant for row in reader.manifest.members if row.shards and shards.overlaps(row.shards))
+        backlog = [message for name in sources for message in reader.backlog(name) if message.target in shards]
+        messages = _undecodable(reader, wanted, backlog, registry) if wanted or backlog else []
         states: list[tuple[str, str]] = []
         for member in reader.manifest.members:
             if not (member.shards or wanted.intersection(member.agents)):
@@ -99,8 +101,11 @@ def check_states(
         return Incompatibilities(notes=(f"the epoch's states cannot be read here: {error}",))
 
 
-def _undecodable(reader: EpochReader, agents: set[str], registry: MessageRegistry) -> list[tuple[str, str]]:
+def _undecodable(
+    reader: EpochReader, agents: set[str], backlog: list[Envelope], registry: MessageRegistry
+) -> list[tuple[str, str]]:
     """Find messages that have a handler but cannot be decoded. The restore plan reports those without one."""
+    agents = agents | {envelope.target for envelope in backlog}
     known = frozenset(registry.names())
     failures: Counter[tuple[str, str]] = Counter()
 
@@ -117,6 +122,8 @@ def _undecodable(reader: EpochReader, agents: set[str], registry: MessageRegistr
     for agent in agents & set(reader.agents()):
         for envelope in (*reader.mailbox(agent), *(late for _, late in reader.timers(agent))):
             check(envelope)
+    for envelope in backlog:
+        check(envelope)
     for channel in reader.manifest.channels:
         if channel.messages:
             for envelope in reader.channel(channel.source, channel.target):
