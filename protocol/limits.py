@@ -514,6 +514,8 @@ KEYS_KEPT_SECONDS: Final = 7 * 86_400
 OLD_KEYS_KEPT: Final = 300_000
 """Without ``keep_tokens``: a participant's newest rows that outlast `KEYS_KEPT_SECONDS`. Version 0.3 remembered up to
 133,000 keys, and a key may have two rows."""
+KEYS_DISPLACING: Final = 133_000
+"""New keys that a participant must receive after it has loaded or adopted keys, before `OLD_KEYS_KEPT` applies."""
 KEY_RUN_ROWS_MAX: Final = 2_000_000
 """Largest run that merging idempotency keys creates. One epoch has to upload its 128 MB."""
 REPLY_CACHE_BYTES: Final = 2 * MIB

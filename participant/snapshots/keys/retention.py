@@ -3,6 +3,9 @@
 A row is always kept for the configured lifetime. With the setting ``keep_tokens``, that is the only rule. By default,
 older rows also stay while they are among the newest `OLD_KEYS_KEPT` of the participant, or hold one of the newest
 `REPLIES_MAX` replies of their agent. Released versions kept keys and replies by count, and programs may rely on that.
+
+A busy host's keys must not displace a quiet host's when their tables are merged. Rows do not record their origin, so
+after a load or a merge, all keys stay until the participant has itself received `KEYS_DISPLACING` new ones.
 """
 
 from __future__ import annotations
@@ -30,8 +33,10 @@ def by_age(cutoff: int) -> Callable[[Row], bool]:
     return lambda row: row.at >= cutoff
 
 
-def by_age_and_count(runs: Sequence[Run], cutoff: int) -> Generator[None, None, Callable[[Row], bool]]:
-    """Compute the default rule. Yields after each small step."""
+def by_age_and_count(
+    runs: Sequence[Run], cutoff: int, *, drop_keys: bool = True
+) -> Generator[None, None, Callable[[Row], bool]]:
+    """Compute the default rule, which without `drop_keys` expires only replies. Yields after each small step."""
     keys_by_time: Counter[int] = Counter()
     # There may be millions of agents, so first find the hash buckets in which one can be over its budget.
     buckets: Counter[bytes] = Counter()
@@ -39,7 +44,8 @@ def by_age_and_count(runs: Sequence[Run], cutoff: int) -> Generator[None, None, 
         if row is None:
             yield
             continue
-        keys_by_time[row.at] += 1
+        if drop_keys:
+            keys_by_time[row.at] += 1
         if row.size:
             buckets[row.owner[-2:]] += _weight(row)
 

@@ -26,6 +26,7 @@ from protocol.epochs.key_runs import (
     owner_of,
     owners_in,
 )
+from protocol.limits import KEYS_DISPLACING
 from protocol.shards import NO_SHARDS
 
 if TYPE_CHECKING:
@@ -94,12 +95,19 @@ class KeyTable:
         self._open_cuts: deque[tuple[Batch, set[bytes]]] = deque()
         self._absent = b""
         """The last id that was not found. Each new input is looked up several times in a row."""
+        self._added = 0
+        """Keys received since the table was loaded, or last adopted rows."""
         self._start_batch()
 
     @property
     def count(self) -> int:
         """The number of rows. An input may have several until they are merged."""
         return sum(segment.data.count for segment in self.segments)
+
+    @property
+    def may_drop_old_keys(self) -> bool:
+        """Whether new input has displaced the keys that were loaded or adopted. See `retention`."""
+        return self._added >= KEYS_DISPLACING
 
     # --- keys ---------------------------------------------------------------------------------------------------------
 
@@ -118,6 +126,7 @@ class KeyTable:
         if len(self._batch.received) >= BATCH_KEYS_MAX:
             self._start_batch()
         self._batch.received[message] = owner_of(agent) + digest
+        self._added += 1
         self._absent = b""
 
     def owner(self, message: bytes) -> bytes | None:
@@ -185,6 +194,7 @@ class KeyTable:
         """Add the rows of agents that have moved here."""
         if segments := [segment for segment in arrived.segments if not segment.is_empty]:
             self.segments += segments
+            self._added = 0
             self._absent = b""
             self._start_batch()
 

@@ -7,11 +7,14 @@ import msgspec
 import pytest
 
 from participant import Agent, CallFailed, Participant, handler, value
+from participant.logs.inputs import token_message_id
 from participant.runtime.api.ingress import input_log
 from participant.runtime.lifecycle.wiring import Wiring
 from participant.snapshots.keys import retention
+from participant.snapshots.keys.table import KeyTable
 from protocol.calls import PENDING
 from protocol.epochs.digests import pack_key
+from protocol.epochs.key_runs import NO_DIGEST
 from protocol.epochs.packs import ChunkReader
 from protocol.errors import ConfigError, Refused
 from protocol.offline.verify import verify_epoch
@@ -160,6 +163,31 @@ async def test_a_key_lasts_for_its_lifetime_across_restarts(tmp_path, monkeypatc
     assert await run_at(1, "newest") == [False]
     assert await run_at(days * DAY, "old") == [True]
     assert await run_at(days * DAY + 2, "newest") == [setting is None], "by default the newest keys stay longer"
+
+
+async def test_old_keys_are_displaced_by_new_input_but_not_by_another_hosts_keys(bank, monkeypatch):
+    monkeypatch.setattr(retention, "OLD_KEYS_KEPT", 2)
+    monkeypatch.setattr("participant.snapshots.keys.table.KEYS_DISPLACING", 2)
+    keys = [token_message_id(bytes([number]) * 16) for number in range(4)]
+    await pay(bank, "first")
+    await pay(bank, "second")
+    table = bank.host._running().machine.inputs
+    # A quiet host's key arrives, and then those of a busy host. All are older than their lifetime.
+    for written_at, share in enumerate((keys[:1], keys[1:]), 1):
+        arrived = KeyTable()
+        for key in share:
+            arrived.add(key, f"account/{written_at}", NO_DIGEST)
+        arrived.cut().freeze(written_at)
+        table.adopt(arrived)
+    await compacted(bank)
+    await compacted(bank)
+    assert [key for key in keys if table.digest(key)] == keys
+
+    await pay(bank, "third")
+    await pay(bank, "fourth")
+    await compacted(bank)
+    await compacted(bank)
+    assert [key for key in keys if table.digest(key)] == keys[1:]
 
 
 async def test_a_forward_step_of_the_clock_expires_nothing(bank):

@@ -73,6 +73,8 @@ class KeyUpkeep(Part):
         self._compacting = asyncio.Lock()
         self._next_expiry = 0.0
         """The earliest time of the next sweep for expired rows, in seconds since 1970."""
+        self._spared_keys = False
+        """Whether that sweep is due earlier, as soon as `KeyTable.may_drop_old_keys`."""
         self._sweep_debt = 0
         """Rows that sweeps have read, minus `_SWEPT_PER_EPOCH` for each epoch since."""
 
@@ -174,7 +176,8 @@ class KeyUpkeep(Part):
     def _has_expired(self, runs: list[Segment]) -> bool:
         now = self._now()
         cutoff = self._cutoff()
-        return now >= self._next_expiry and any(segment.run.count and segment.run.oldest < cutoff for segment in runs)
+        is_due = now >= self._next_expiry or (self._spared_keys and self._table().may_drop_old_keys)
+        return is_due and any(segment.run.count and segment.run.oldest < cutoff for segment in runs)
 
     def _cutoff(self) -> int:
         # Timestamps are rounded down, and a row expires only if it is strictly older, so none expires early.
@@ -223,7 +226,10 @@ class KeyUpkeep(Part):
         keeps = None
         if self._has_expired(runs):
             if self._keep_seconds is None:
-                steps = retention.by_age_and_count([segment.run for segment in runs], self._cutoff())
+                self._spared_keys = not table.may_drop_old_keys
+                steps = retention.by_age_and_count(
+                    [segment.run for segment in runs], self._cutoff(), drop_keys=table.may_drop_old_keys
+                )
                 keeps = await self._writer.in_slices(steps)
             else:
                 keeps = retention.by_age(self._cutoff())
