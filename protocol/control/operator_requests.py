@@ -130,6 +130,8 @@ class ProbeTasks(msgspec.Struct, frozen=True, kw_only=True, tag="probe-tasks"):
     """Tasks of whose cancellation all participants know."""
     wake: tuple[str, ...] = ()
     """Agents that have a timer of a cancelled task."""
+    resuming: bool = False
+    """The tasks are about to be resumed. Until then, no message may overtake a paused one."""
     retry: RetryPhase | None = None
     """If set, retry the failed messages instead."""
 

@@ -40,14 +40,15 @@ class TaskRoutes:
 
         Query:
             wait_id: A random text of up to 64 characters. Use the same in all polls of one wait, to save epochs.
+            progress: ``false`` saves counting the task in such polls. Until ``finished``, ignore the other fields.
 
         Returns:
             `protocol.control.tasks.TaskStatus`.
         """
         seconds = wait_wanted(request)
-        return await self._handle(
-            request, "wait" if seconds else "status", seconds, request.query.get("wait_id", "")[:64]
-        )
+        wait_id = request.query.get("wait_id", "")[:64]
+        progress = request.query.get("progress") != "false"
+        return await self._handle(request, "wait" if seconds else "status", seconds, wait_id, progress=progress)
 
     async def pause(self, request: web.Request) -> web.Response:
         """Pause a task. Running steps finish, and no further step or turn of it starts.
@@ -82,7 +83,13 @@ class TaskRoutes:
         return await self._handle(request, "retry")
 
     async def _handle(
-        self, request: web.Request, action: TaskAction, seconds: float | None = None, wait_id: str = ""
+        self,
+        request: web.Request,
+        action: TaskAction,
+        seconds: float | None = None,
+        wait_id: str = "",
+        *,
+        progress: bool = True,
     ) -> web.Response:
         """Carry out an action at the leader.
 
@@ -102,6 +109,7 @@ class TaskRoutes:
                 action,
                 seconds=seconds,
                 wait_id=wait_id,
+                progress=progress,
                 by=caller_of(request),
                 authorize=partial(_authorize, request) if is_scoped(request) else None,
             )

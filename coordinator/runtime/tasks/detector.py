@@ -107,6 +107,10 @@ class Detector:
         finally:
             self._waiters.pop(watch, None)
 
+    def is_interrupted(self, token: str, wait_id: str) -> bool:
+        """Whether `wait` would continue an earlier wait."""
+        return (token, wait_id) in self._interrupted
+
     def wake(self) -> None:
         """Start the next round soon."""
         self._news.set()

@@ -21,7 +21,7 @@ from coordinator.runtime.tasks.recorded import read_recorded
 from coordinator.runtime.tasks.view import TaskView
 from protocol.control.messages import TaskAnswered
 from protocol.control.operator_requests import ProbeTasks, RetryPhase
-from protocol.control.tasks import CANCELLED, PAUSED, RESUMED
+from protocol.control.tasks import CANCELLED, PAUSED, RESUMED, TaskStatus
 from protocol.epochs.course import PROGRAM
 from protocol.errors import Refused, describe
 from protocol.limits import TASK_REQUESTS_MAX, TOKEN_CHARS_MAX
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
     from coordinator.runtime.tasks.members import Coordinator
     from protocol.control.messages import AskTasks
-    from protocol.control.tasks import TaskAction, TaskControl, TaskMode, TaskRequest, TaskStatus
+    from protocol.control.tasks import TaskAction, TaskControl, TaskMode, TaskRequest
     from protocol.ports import ObjectStore
 
 log = logging.getLogger("cleancut.tasks")
@@ -41,6 +41,9 @@ _MODES: Final[dict[str, TaskMode]] = {"pause": PAUSED, "resume": RESUMED, "cance
 _CONFIRM_SECONDS: Final = 5.0
 """How long a request other than ``wait`` waits for an epoch. Without one, the task counts as running."""
 _COMMAND_SECONDS: Final = 15.0
+_SAVE_ORDER_SECONDS: Final = 8.0
+"""How long a resume waits for its epoch. It must stay below the read timeout of HTTP clients."""
+_EPOCH_POLL_SECONDS: Final = 0.05
 _RETRY_SECONDS: Final = 0.5
 _VIEWS_AT_ONCE: Final = 8
 _NO_MEMBERS: Final = "no participant is running"
@@ -75,6 +78,7 @@ class TaskService:
         *,
         seconds: float | None = None,
         wait_id: str = "",
+        progress: bool = True,
         by: str = PROGRAM,
         exists: bool = False,
         authorize: Callable[[TaskView], None] | None = None,
@@ -86,6 +90,7 @@ class TaskService:
             action: What to do.
             seconds: The time limit of ``wait``, after which the status is returned as it is.
             wait_id: Joins successive polls into one ``wait``.
+            progress: If False, a ``wait`` that times out may leave out all but the token and ``finished``.
             by: The requester, for the record.
             exists: The requester has started the task.
             authorize: Raises unless the requester may act on the task.
@@ -103,6 +108,8 @@ class TaskService:
             if action in _MODES and authorize is None and await self._has_work(token):
                 await self._set_mode(token, _MODES[action], by)
                 return self._status(await self._view(token))
+            if action == "wait" and authorize is None and self._detector.is_interrupted(token, wait_id):
+                return await self._continue_wait(token, seconds, wait_id, progress=progress)
             view = await self._view(token)
             if action != "wait" or (authorize is not None and not view.exists):
                 view = await self._confirm(view)
@@ -175,6 +182,25 @@ class TaskService:
             view = await self._view(view.token, verdict)
         return view
 
+    async def _continue_wait(self, token: str, seconds: float | None, wait_id: str, *, progress: bool) -> TaskStatus:
+        """Serve a later poll of a wait. The first has found the task unfinished, so it is counted only at the end."""
+        deadline = None if seconds is None else asyncio.get_running_loop().time() + seconds
+        while True:
+            try:
+                async with asyncio.timeout_at(deadline):
+                    verdict = await self._detector.wait(token, wait_id=wait_id)
+            except TimeoutError:
+                if not progress and await self._has_work(token):
+                    return TaskStatus(token=token, state="running")
+                view = await self._view(token)
+                await self._confirm_by_last_epoch(view)
+                break
+            view = await self._view(token, verdict)
+            if view.finished and view.quiet:
+                break
+        self._require_task(view)
+        return self._status(view)
+
     async def _confirm(self, view: TaskView) -> TaskView:
         """If no member has work of a task, find out whether it has finished, in the cheapest way."""
         view = await self._confirm_locally(view)
@@ -220,9 +246,32 @@ class TaskService:
 
     async def _set_mode(self, token: str, mode: TaskMode, by: str) -> None:
         """Commit a control. Any later probe follows it on each connection, so a member that answers has applied it."""
+        control = self._ledger.state.tasks.get(token)
+        ends_pause = mode == RESUMED and control is not None and control.mode == PAUSED
+        if ends_pause and self._ledger.policy.durability != "turn" and self._ledger.state.topology.members:
+            await self._save_order(token)
         await self._propose(ControlTaskCommand(task=token, mode=mode, by=sentence(by)))
         if self._coordinator.flush_ledger_copy is not None:
             await self._coordinator.flush_ledger_copy()
+
+    async def _save_order(self, token: str) -> None:
+        """Commit an epoch that has every turn which overtook a paused task. A turn log would record that order itself.
+
+        A resume survives a rollback. So an older epoch would run the paused messages first, and the turns that had
+        overtaken them would be replayed on a different state.
+        """
+        try:
+            async with asyncio.timeout(_SAVE_ORDER_SECONDS):
+                query = ProbeTasks(tokens=(token,), resuming=True)
+                while (await probe(self._coordinator, query)).unanswered:  # noqa: ASYNC110 - it polls other processes
+                    await asyncio.sleep(_RETRY_SECONDS)
+                started = self._ledger.state.epoch
+                while self._ledger.state.committed <= started and self._coordinator.leader.leading:
+                    if not self._ledger.epochs.open():
+                        await self._coordinator.trigger_epoch("to resume a task")
+                    await asyncio.sleep(_EPOCH_POLL_SECONDS)
+        except TimeoutError:
+            log.warning("task %a resumes without a new epoch, so a crash before the next may reorder messages", token)
 
     async def _retry(self, token: str, by: str) -> TaskStatus:
         control = self._ledger.state.tasks.get(token)

@@ -94,7 +94,8 @@ class Flows:
 
     def limited(self) -> dict[Flow, tuple[str, str]]:
         """Return the flows that have a step waiting for a permit, each with the limit and the tenant."""
-        return {self.of_turn(host): queue for host, queue in self.limit_waits.values()}
+        known = dict(self._steps.values())  # each heartbeat asks, so labels are not parsed again
+        return {known.get(host) or self.of_turn(host): queue for host, queue in self.limit_waits.values()}
 
     def has_capacity(self, group: Group) -> bool:
         """Whether a group may start more turns. Otherwise a label with a value per message would admit them all."""

@@ -40,6 +40,10 @@ _TIMERS: Final = "timers"
 """The flows of sleeping agents whose timers are due. Only their messages' labels are known until they are awake."""
 _SKIPPED_AT_ONCE: Final = 1_024
 """Withholding a whole backlog in one call would block the event loop."""
+_SORTED_AT_ONCE: Final = 4_000
+"""For the same reason, `regroup` classifies a backlog in slices of this many agents."""
+_NEXT_SLICE: Final = ""
+"""A queue entry that stands for the rest of the backlog. It keeps the scheduler busy until all is classified."""
 
 
 class TurnQueue:
@@ -56,6 +60,8 @@ class TurnQueue:
         """Sleeping agents whose timers are due, each with its labels, or None if it is exempt."""
         self.resident: dict[str, tuple[AgentHost, Flow]] = {}
         """Waiting agents that are in memory."""
+        self._unsorted: list[str] = []
+        """Agents of the backlog that `regroup` has not queued yet, newest first."""
         self.controls: TaskControls | None = None
         """Messages of paused tasks stay in the backlog. Call `regroup` after a change."""
 
@@ -146,13 +152,15 @@ class TurnQueue:
         ahead = len(self.backlog.by_agent.get(agent, ()))
         if _is_awaited(message, ahead) or ahead >= BACKLOG_MESSAGES_PER_AGENT_MAX:
             return False
-        is_paused = self.controls is not None and self.controls.mode_of(message) == PAUSED
-        if not (ahead or crowded or is_paused):
+        is_stopped = self.controls is not None and bool(self.controls.mode_of(message))
+        if not (ahead or crowded or is_stopped):
             flow = self.flows.of(message)
             if not (self._must_wait(flow) or self.breaker.is_tripped(flow)):
                 return False
         self.backlog.add(agent, data)
-        if not ahead or self.controls is not None:
+        if not (ahead or is_stopped):
+            self.queue.push(self.flows.of(message), agent)
+        elif self.controls is not None:
             self._push_backlog(agent)
         return True
 
@@ -207,6 +215,9 @@ class TurnQueue:
                 self.queue.block(flow)
                 continue
             agent = self.queue.pop(flow)
+            if agent == _NEXT_SLICE:
+                self._sort_slice()
+                break
             is_admitted = agent not in held and self._take(agent, flow)
             self.breaker.release(flow)
             if is_admitted:
@@ -240,10 +251,18 @@ class TurnQueue:
         self.breaker.withheld.clear()
         for host, _ in resident.values():
             self.add(host)
-        for agent in self.backlog.by_agent:
-            self._push_backlog(agent)
+        self._unsorted = list(reversed(self.backlog.by_agent))
+        self._sort_slice()
         for agent in self.due:
             self._push_due(agent)
+
+    def _sort_slice(self) -> None:
+        for _ in range(min(_SORTED_AT_ONCE, len(self._unsorted))):
+            agent = self._unsorted.pop()
+            if agent in self.backlog:
+                self._push_backlog(agent)
+        if self._unsorted:
+            self.queue.push(self.flows.special(_NEXT_SLICE, _EXEMPT), _NEXT_SLICE)
 
     def halt(self) -> None:
         """Stop admitting until `regroup`. The backlog stays, because the last cut of a shutdown comes after this."""

@@ -46,6 +46,8 @@ class TaskControls:
         self.table: dict[str, TaskControl] = {}
         self.blocked: dict[str, _Skipped] = {}
         """Agents with paused messages. They must be scheduled again when a control changes."""
+        self.resuming: dict[str, int] = {}
+        """Tasks whose resume waits for an epoch -> when to stop expecting it. Nothing overtakes meanwhile."""
         self._acknowledged: set[str] = set()
         self._resumed_at: dict[str, int] = {}
 
@@ -63,6 +65,7 @@ class TaskControls:
                     self._resumed_at[token] = now
             if before is None or control is None or before.mode != control.mode:
                 changed.append(token)
+                self.resuming.pop(token, None)
         return changed
 
     def acknowledge(self, tokens: Iterable[str]) -> bool:
@@ -74,6 +77,10 @@ class TaskControls:
     def is_cancelled(self, token: str) -> bool:
         """Whether a task is cancelled."""
         return token in self.table and self.table[token].mode == CANCELLED
+
+    def is_task_paused(self, token: str) -> bool:
+        """Whether a task is paused."""
+        return token in self.table and self.table[token].mode == PAUSED
 
     def mode_of(self, message: Envelope) -> str:
         """Return `PAUSED` or `CANCELLED`, or "" if the message may run."""
@@ -122,7 +129,7 @@ class TaskControls:
         mailbox.rotate(length)
         length += paused
         self.blocked[host.id] = _Skipped(length, mailbox[0][0], mailbox[length - 1][0])
-        if length == len(mailbox):
+        if length == len(mailbox) or self.resuming:
             return False
         runnable = mailbox[length]
         del mailbox[length]

@@ -269,6 +269,20 @@ class ForgottenRecord(msgspec.Struct, array_like=True, tag=21, gc=False):
     """Whether its mailbox was deleted too. If not, pending messages from others create a new agent."""
 
 
+class DiscardedRecord(msgspec.Struct, array_like=True, tag=22, gc=False):
+    """All messages in the backlog of an agent that does not exist were cancelled. The agent was not created."""
+
+    agent: str
+    messages: list[bytes]
+
+
+class OvertakingRecord(msgspec.Struct, array_like=True, tag=23, gc=False):
+    """A message moved to the head of its mailbox, ahead of those of paused tasks."""
+
+    agent: str
+    turn_id: bytes
+
+
 class HistoryRecord(msgspec.Struct, array_like=True, tag=TAG, gc=False):
     """A `protocol.history.records.Turn`, whose fields a replay skips."""
 
@@ -279,6 +293,8 @@ Record: TypeAlias = (
     | CommitRecord
     | WokenRecord
     | ForgottenRecord
+    | DiscardedRecord
+    | OvertakingRecord
     | CallRecord
     | SignalsRecord
     | ArrivedRecord

@@ -39,11 +39,13 @@ from participant.logs.turns.records import (
     CommitRecord,
     DecidedRecord,
     DeliveredRecord,
+    DiscardedRecord,
     EndedRecord,
     FailedRecord,
     ForgottenRecord,
     HistoryRecord,
     LifeRecord,
+    OvertakingRecord,
     PositionRecord,
     ReceivedRecord,
     ResumedRecord,
@@ -471,6 +473,11 @@ class Replay:
             new.mailbox.extend(waiting)
             pass_journals(old.host, new.host)
 
+    def _discarded(self, record: DiscardedRecord, shards: ReplayedShards) -> None:
+        for message, data in shards.backlog.take(record.agent):
+            if message.id not in record.messages:
+                shards.backlog.add(record.agent, data)
+
     def _agent_begun(self, record: BegunRecord) -> None:
         """Create an on-demand agent. It already exists if its first message has a record of its own."""
         agent = self._find(record.agent, begin=True) or self._agent(record.agent)
@@ -545,6 +552,10 @@ class Replay:
                 self._versions[_versioned_as(self._agent(record.agent).host)] = record.version
             case ForgottenRecord() if self._shards is not None:
                 self._forgotten(record, self._shards)
+            case DiscardedRecord() if self._shards is not None:
+                self._discarded(record, self._shards)
+            case OvertakingRecord():
+                self._put_first(self._agent(record.agent), record.turn_id)
             case LifeRecord():
                 self._process_started(record)
             case _:

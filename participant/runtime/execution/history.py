@@ -59,6 +59,7 @@ from protocol.system.uptime import read_clocks
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Sequence
 
+    from participant.agents.agent import Agent
     from participant.agents.context import TurnRun
     from participant.agents.hosting.host import AgentHost
     from participant.agents.hosting.turn import Turn as RunningTurn
@@ -282,6 +283,16 @@ class Recorder(Part):
         failures = self._failures.pop(host.id, None) or failed_calls_in(steps)
         turn.steps = self._steps(steps, failures, self._answered.pop(host.id, {}))
         self._add(host, turn)
+
+    def discarded(self, cls: type[Agent], message: Envelope, by: str) -> None:
+        """Record a cancelled message whose agent, of this class, was never created."""
+        if not self.on or cls.__cleancut_history__ is False:
+            return
+        if cls not in self._redactors:
+            self._redactors[cls] = redactor_of(cls)
+        redact = self._redactors[cls]
+        turn = Turn(self._next_number(self._now()), 0, self._incarnation, self._after, message, CANCELLED, "", 1, by=by)
+        self._add(None, turn if redact is None else redact(turn))
 
     def decided(self, host: AgentHost, message: Envelope, outcome: str, by: str, reason: str = "") -> None:
         number = self._next_number(self._now())

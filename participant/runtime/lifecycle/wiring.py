@@ -256,10 +256,20 @@ class Wiring(ABC):
     def local_tasks(self) -> LocalTasks:
         """Return the components behind task handles. They are created on first use."""
         if self._local_tasks is None:
+            from participant.runtime.cluster.tasks.discards import Discards
             from participant.runtime.cluster.tasks.local import LocalTasks
             from participant.runtime.cluster.tasks.requests import TaskRequests
             from participant.runtime.cluster.tasks.waits import TaskWaits
 
+            discards = Discards(
+                self.program,
+                scheduler=self.scheduler,
+                sleepers=self.sleepers,
+                tokens=None if self.steps is None else self.steps.tokens,
+                history=self.history,
+                turn_log=self.turn_log,
+            )
+            self.scheduler.intercept_load = discards.intercept
             requests = TaskRequests(self.core, self.control)
             self._parts.append(requests)
             self._local_tasks = LocalTasks(
@@ -432,6 +442,7 @@ class Wiring(ABC):
             )
         if self.turn_log is not None:
             self.scheduler.log_turns = lambda turns: turn_log.turns(turns, self.machine)
+            self.scheduler.log_overtaking = self.turn_log.overtaking
         self.history = Recorder(core, resources.store, self.turn_log, self.scheduler.needing_attention)
         self.targets = TargetCheck(self.program, self.machine.router, self.scheduler.reschedule)
         self.held_messages = HeldMessages(self.program.versions, self.scheduler, self.clock)

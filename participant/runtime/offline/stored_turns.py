@@ -232,6 +232,8 @@ class _OpenTurns:
             case logged.DecidedRecord():
                 self._add([record.rejected.message] if record.rejected else ())
                 self._open[record.message] = record.retried
+            case logged.DiscardedRecord():
+                self._open.update(dict.fromkeys(record.messages, False))
             case logged.ForgottenRecord() if record.with_mailbox:
                 gone = (envelope for envelope, _ in self._messages.values() if envelope.target == record.agent)
                 self._open.update((envelope.id, False) for envelope in gone)

@@ -175,6 +175,7 @@ async def test_a_late_tenant_does_not_wait_for_the_backlog_of_another(tmp_path):
         for token, steps in (("a20", 1), ("a199", 0)):
             (wait,) = (await cluster.task(token).status()).limits
             assert (wait.limit, wait.steps, wait.blocked_by) == ("model", steps, "concurrency")
+        await cluster.advance(0.2)  # a worker with a long queue reports a start with a short delay
         metrics = Exposition()
         add_limit_metrics(metrics, api)
         assert 'cleancut_limit_running{limit="model"} 1' in metrics.text()

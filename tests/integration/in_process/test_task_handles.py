@@ -8,6 +8,7 @@ import msgspec
 import pytest
 
 from participant import Agent, CallDeadlock, Context, DeadLetter, Limit, Stop, current, handler, limited, value
+from participant.agents.admission import turn_queue
 from participant.agents.steps.nested import hold_sends, release_sends
 from participant.runtime.persistence.epochs import writer
 from participant.testing import Cluster
@@ -100,6 +101,31 @@ class Strict(Doc, kind="strict"):
     failure = Stop()
 
 
+class Clerk(Agent, kind="clerk"):
+    """Numbers its invoices, so its steps depend on the order of its messages."""
+
+    invoices = value(int, default=0)
+
+    async def on_start(self, ctx: Context) -> None:
+        world.seen.append(self.id)
+
+    @handler
+    async def on_job(self, ctx: Context, job: Job) -> None:
+        self.invoices += 1
+        await ctx.step(act, f"invoice {self.invoices} for {job.way}")
+        await ctx.step(think, repeatable=True)
+
+
+class SlowBatch(Agent, kind="slow"):
+    """Needs no step after `think`, so it fans out even if its task has been paused meanwhile."""
+
+    @handler
+    async def on_job(self, ctx: Context, job: Job) -> None:
+        await ctx.step(think, repeatable=True)
+        for number in range(job.count):
+            ctx.send(f"clerk/{number}", job)
+
+
 class Batch(Agent, kind="batch"):
     @handler
     def on_job(self, ctx: Context, job: Job) -> None:
@@ -141,7 +167,7 @@ async def cluster(request, tmp_path, monkeypatch):
     if request.param == "turn":  # these runs also keep their sleeping agents in files
         monkeypatch.setattr(writer, "EncodingLimits", partial(writer.EncodingLimits, filed_at=1))
     world.__init__()
-    hosts = [Batch, Doc, Strict, Boss]
+    hosts = [Batch, Doc, Strict, Boss, Clerk, SlowBatch]
     async with Cluster([], [], hosts=hosts, local=str(tmp_path), durability=request.param, idle_after=20) as cluster:
         cluster.is_logged = request.param == "turn"
         yield cluster
@@ -355,3 +381,49 @@ async def test_how_the_wait_of_an_agent_ends(cluster, way, outcome):
     await cluster.send("boss/1", Job(way))
     await cluster.advance(1100)
     assert cluster["boss/1"].outcome == outcome
+
+
+async def paused_before_the_clerks(cluster, count):
+    await cluster.send("slow/1", Job("paused", count), token="job")
+    await until(lambda: world.done["think"])
+    job = cluster.task("job")
+    await job.pause()
+    world.model.set()
+    await cluster.idle()
+    world.model.clear()
+    return job
+
+
+async def crash_all(cluster):
+    newest = await cluster.committed(cluster.participants["p1"]._driver.machine.newest_epoch)
+    for name in ("p1", "p2"):
+        await cluster.crash(name)
+    world.model.set()
+    await (cluster.resume() if cluster.is_logged else cluster.restore(newest))
+
+
+async def test_a_message_that_has_overtaken_stays_ahead_after_a_resume_and_a_crash(cluster):
+    job = await paused_before_the_clerks(cluster, 1)
+    await cluster.epoch()
+    await cluster.send("clerk/0", Job("other"), token="other")
+    await until(lambda: world.done["think"] == 2)
+    await job.resume()
+    await crash_all(cluster)
+    await cluster.idle()
+    del world.done["think"]
+    assert world.done == {"invoice 1 for other": 1, "invoice 2 for paused": 1}
+    assert cluster["clerk/0"].invoices == 2
+
+
+async def test_cancelled_messages_create_no_agents(cluster, monkeypatch):
+    monkeypatch.setattr(turn_queue, "_SORTED_AT_ONCE", 2)
+    job = await paused_before_the_clerks(cluster, 20)
+    assert (await job.status()).counts.queued == 20
+    await cluster.epoch()
+    await job.cancel()
+    await crash_all(cluster)
+    assert (await job.wait(60)).counts.cancelled == 20
+    assert not world.seen
+    await cluster.send("clerk/0", Job("other"))
+    await cluster.idle()
+    assert (world.seen, cluster["clerk/0"].invoices) == (["clerk/0"], 1)

@@ -2,10 +2,13 @@
 
 import asyncio
 import signal
+from unittest.mock import patch
 
 import pytest
 
 from cleancut import Client, Participant, Refused
+from coordinator.runtime.tasks.service import TaskService
+from participant.runtime.api.calling import task_handle
 from tests.integration.in_process.test_task_handles import DOCS, Batch, Boss, Doc, Job, world
 from tests.integration.with_servers.test_named_tokens import WRONG_AGENT, issue, send
 from tests.operator_world import shop
@@ -120,3 +123,20 @@ async def test_a_participants_client_reaches_the_questions_and_tasks_of_other_pa
         (question,) = await team.questions()
         await team.answer(question.token, True)
         assert (await job.wait(30)).state == "done"
+
+
+async def test_the_later_polls_of_a_wait_do_not_count_the_task(tmp_path, monkeypatch):
+    monkeypatch.setattr(task_handle, "_POLL_SECONDS", 0.05)
+    folder = str(tmp_path / "data")
+    async with Participant(hosts=HOSTS, folder=folder), Client(folder=folder) as client:
+        await client.ingest("batch/1", Job("think"), token="job")
+        await until(lambda: world.done["think"] == DOCS)
+        with (
+            patch.object(TaskService, "handle", autospec=True, side_effect=TaskService.handle) as polls,
+            patch.object(TaskService, "_view", autospec=True, side_effect=TaskService._view) as counts,
+        ):
+            wait = asyncio.create_task(client.task("job").wait())
+            await until(lambda: polls.call_count > 5)
+            assert counts.call_count == 2
+        world.model.set()
+        assert (await wait).counts.done == DOCS + 1

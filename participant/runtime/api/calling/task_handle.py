@@ -130,9 +130,13 @@ def http_sender(link: ApiLink) -> Send:
         deadline = loop.time() + seconds
         wait_id = secrets.token_hex(8)
         while True:
-            wait_ms = max(1, math.ceil(1000 * min(deadline - loop.time(), _POLL_SECONDS)))
-            response = await link.ask("GET", path, query={"wait": f"{wait_ms}ms", "wait_id": wait_id}, seconds=None)
-            if response["finished"] or loop.time() >= deadline:
+            left = deadline - loop.time()
+            is_last = left <= _POLL_SECONDS
+            wait_ms = max(1, math.ceil(1000 * min(left, _POLL_SECONDS)))
+            # Only the last poll needs counts, for the error that says what is left.
+            query = {"wait": f"{wait_ms}ms", "wait_id": wait_id, "progress": "true" if is_last else "false"}
+            response = await link.ask("GET", path, query=query, seconds=None)
+            if response["finished"] or (is_last and loop.time() >= deadline):
                 return response
 
     return send

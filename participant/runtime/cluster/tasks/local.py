@@ -10,7 +10,8 @@ A *sleeper* is an agent that was evicted from memory. Waking it loads its state 
 from __future__ import annotations
 
 import asyncio
-from itertools import islice
+from functools import partial
+from itertools import chain, islice
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -48,6 +49,8 @@ _MESSAGES_PER_SLICE: Final = 10_000
 _SWEPT_MAX: Final = 5_000
 """Messages and timers of one agent that a probe cancels. The next probe continues."""
 _WOKEN_MAX: Final = 500
+_RESUMING_NS: Final = 30_000_000_000
+"""How long an announced resume suspends overtaking. The request may be withdrawn, or its leader may die."""
 
 
 class LocalTasks:
@@ -100,6 +103,10 @@ class LocalTasks:
             Refused: The agents are not running, or input is still to be replayed. The leader relies on this.
         """
         self._require_running()
+        if query.resuming:
+            until = self._core.clock.now() + _RESUMING_NS
+            self._controls.resuming.update(dict.fromkeys(filter(self._controls.is_task_paused, query.tokens), until))
+            self._core.clock.call_at(until, partial(self._resume_expired, until))
         if query.retry is not None:
             report = await retry_failed(self._core, self._failures, query.tokens[0], query.retry)
         else:
@@ -108,6 +115,12 @@ class LocalTasks:
             report.settled = bool(query.agent) and await self._is_settled(query.agent, query.tokens[0])
             self._require_running()
         return dict(msgspec.to_builtins(report))
+
+    def _resume_expired(self, now: int) -> None:
+        resuming = self._controls.resuming
+        if resuming and not self._core.lifetime.closed:
+            self._controls.resuming = {token: until for token, until in resuming.items() if until > now}
+            self.update({})
 
     def _require_running(self) -> None:
         log = self._gate.log
@@ -135,8 +148,9 @@ class LocalTasks:
                 self._sweep(host)
             if number % _AGENTS_PER_SLICE == 0:
                 await asyncio.sleep(0)
-        while tally.wanted and (messages := list(islice(backlog, _MESSAGES_PER_SLICE))):
-            tally.add_messages(messages)
+        while tally.wanted and (first := next(backlog, None)) is not None:
+            # The slice is decoded lazily, because a probe without details ends at the first match.
+            tally.add_backlog(chain((first,), islice(backlog, _MESSAGES_PER_SLICE)))
             await asyncio.sleep(0)
         for token in list(tally.wanted):
             await self._count_sleeping(tally, token)

@@ -91,6 +91,21 @@ class Tally:
                 if backlog is not None and backlog.limit not in work.limits:
                     work.limits.append(backlog.limit)
 
+    def add_backlog(self, messages: Iterable[Envelope]) -> None:
+        """Like `add_messages`, but examine only the first of similar messages, such as those of a fan-out."""
+        seen = set()
+        for message in messages:
+            if not self.wanted:
+                return
+            is_plain = message.begun_by in self.wanted and message.timer is None and not starts_task(message)
+            shape = message.begun_by, message.target.partition("/")[0], message.type, message.version, message.headers
+            if is_plain and shape in seen:
+                self.found[message.begun_by].counts.queued += 1
+                continue
+            self.add_messages((message,))
+            if is_plain and message.version:
+                seen.add(shape)
+
     def _work_for(self, message: Envelope) -> LocalWork | None:
         token = task_of(message)
         if token not in self.wanted:

@@ -1,7 +1,10 @@
 """A worker's side of limits: requests permits from the leader, and reports what becomes of them.
 
-`protocol.control.permits` describes the exchange. All changes of one event loop iteration go into one report. There are
-no timers: the answer to any report renews the lease, so an expired lease is renewed when a step needs it.
+`protocol.control.permits` describes the exchange. All changes of one event loop iteration go into one report. The
+answer to any report renews the lease, so an expired lease is renewed when a step needs it.
+
+During a batch, changes that no step is waiting for join the next report: acknowledgements, starts, and requests at the
+end of a long queue. A step then costs about one report instead of four.
 """
 
 from __future__ import annotations
@@ -9,7 +12,7 @@ from __future__ import annotations
 import asyncio
 import contextvars
 from collections import deque
-from itertools import count
+from itertools import count, islice
 from typing import TYPE_CHECKING, Protocol
 
 from msgspec.structs import replace
@@ -18,18 +21,23 @@ from participant.agents.steps.limit import describe_limit
 from protocol.control.messages import PermitReport
 from protocol.control.permits import PermitState
 from protocol.errors import LimitExceeded
-from protocol.limits import LIMITS_MAX, PERMIT_LEASE_NS, PERMITS_REMEMBERED_MAX
+from protocol.limits import LIMITS_MAX, PERMIT_ACK_NS, PERMIT_LEASE_NS, PERMITS_REMEMBERED_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from participant.runtime.base.clock import Clock
+    from participant.runtime.base.clock import Cancellable, Clock
     from participant.runtime.shared.lifetime import Lifetime
     from protocol.control.messages import PermitsGranted
     from protocol.control.permits import LimitDefinition
 
 _RESEND_NS = 500_000_000
 """How soon a report is sent again if the connection did not take it."""
+_LONG_QUEUE = 8
+_SEARCHED_MAX = 128
+_DELAYED_MAX = 4
+"""Fewer than `_LONG_QUEUE`, so that the leader's queue does not run empty while requests are delayed."""
+_DELAY_NS = PERMIT_ACK_NS // 4
 
 
 class Holder(Protocol):
@@ -80,6 +88,7 @@ class PermitClient:
         self._in_sync = False
         """Whether the leader has got every report since a complete one."""
         self._report_due = False
+        self._delayed: Cancellable | None = None
         self._resend_due = False
         self._unanswered = False
         self._lifetime = lifetime
@@ -127,15 +136,29 @@ class PermitClient:
         number = next(self._ids)
         request = Request(replace(wanted, id=number, slot=wanted.slot or number), since, holder)
         self.requests[number] = request
-        self._report(request)
+        self._report(request, may_wait=self._joins_long_queue(wanted))
         return request
+
+    def _joins_long_queue(self, wanted: PermitState) -> bool:
+        """Whether many of this worker's requests will be granted before this one."""
+        if wanted.spare or wanted.slot or wanted.holding or len(self.requests) <= _LONG_QUEUE:
+            return False
+        queue = wanted.limit, wanted.key, wanted.tenant, wanted.priority
+        length = 0
+        for request in islice(reversed(self.requests.values()), _SEARCHED_MAX):
+            state = request.state
+            if state.phase == "waiting" and (state.limit, state.key, state.tenant, state.priority) == queue:
+                length += 1
+                if length > _LONG_QUEUE:
+                    return True
+        return False
 
     def started(self, request: Request, *, wants_spare: bool) -> None:
         """Report that a permit's function was called, and ask for a spare permit for the next step."""
         state = request.state
         state.phase = "running"
         request.since = self.clock.now()
-        self._report(request)
+        self._report(request, may_wait=True)  # the report has the time of the start
         if wants_spare:
             # Twice the estimate, since the next request of a conversation is larger.
             spare = PermitState(id=0, slot=0, limit=state.limit, key=state.key, tokens=2 * state.tokens, spare=True)
@@ -204,7 +227,7 @@ class PermitClient:
                 self._spares.setdefault((request.state.limit, request.state.key), []).append(request)
             else:
                 woken[request.holder] = None
-                self._report()  # the acknowledgement
+                self._report(may_wait=True)  # the acknowledgement
         for request in filter(None, map(self.requests.get, answer.recalled)):
             if request.holder is not None:
                 request.holder.recall()
@@ -219,15 +242,25 @@ class PermitClient:
         for holder in woken:
             holder.wake()
 
-    def _report(self, request: Request | None = None) -> None:
+    def _report(self, request: Request | None = None, *, may_wait: bool = False) -> None:
         if request is not None:
             self._changed[request.state.id] = request
+        if may_wait and len(self.requests) > _LONG_QUEUE and len(self._changed) <= _DELAYED_MAX:
+            if self._delayed is None and not self._report_due:
+                # The timer must not belong to the turn that happens to be running.
+                self._delayed = contextvars.Context().run(
+                    self.clock.call_at, self.clock.now() + _DELAY_NS, self._report
+                )
+            return
         if not self._report_due and not self._lifetime.closed and not self._loop.is_closed():
             self._report_due = True
             self._loop.call_soon(self._send_report, context=contextvars.Context())
 
     def _send_report(self) -> None:
         self._report_due = False
+        if self._delayed is not None:
+            self._delayed.cancel()
+            self._delayed = None
         if self._lifetime.closed:
             return
         requests = self._changed

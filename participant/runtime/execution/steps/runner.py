@@ -144,17 +144,17 @@ class StepRunner(Part):
         self.extras = self._ledger.extras
         """The backend's optional capabilities."""
         self.search = self._ledger.search
-        self._tokens = TokenLookup(self._ledger, hosts)
+        self.tokens = TokenLookup(self._ledger, hosts)
         self._running = RunningSteps(self._ledger, self, StepSlots(max_steps))
         self.stay = self._running.stay
         self.strict_await = strict_await
         self.gate = StepGate(self._running, self, max_steps)
-        self._caller = StepCaller(self._ledger, self._tokens, self.gate, self._running, hooks, lease)
+        self._caller = StepCaller(self._ledger, self.tokens, self.gate, self._running, hooks, lease)
         self.times = self._caller.times
         self.questions = Questions(self._ledger, hosts, clock, self, listener.question_asked)
-        self.histories = HistoryPages(self._ledger, self._tokens, cluster, self.spawn, self.gate.flows)
+        self.histories = HistoryPages(self._ledger, self.tokens, cluster, self.spawn, self.gate.flows)
         self.dispatcher = Dispatcher(
-            self, self._ledger, self._tokens, self._running, self.gate, self._caller, self.questions, cluster
+            self, self._ledger, self.tokens, self._running, self.gate, self._caller, self.questions, cluster
         )
         self._poller: asyncio.Task[None] | None = None
         self._background: set[asyncio.Task[None]] = set()
@@ -249,7 +249,7 @@ class StepRunner(Part):
         }
 
     async def agents_with_undone(self) -> set[str]:
-        return await self._tokens.agents_with_undone()
+        return await self.tokens.agents_with_undone()
 
     async def portable_entries(self) -> dict[str, list[str]]:
         """For each agent whose running turn could continue elsewhere, the open entries that it can do without.
@@ -291,12 +291,12 @@ class StepRunner(Part):
     def added(self, hosts: Sequence[AgentHost]) -> None:
         for host in hosts:
             if host.on_demand and host.undone is None:  # otherwise handled by `resumed` or `rolled_back`
-                self._tokens.add_host(host)
+                self.tokens.add_host(host)
 
     def removed(self, hosts: Sequence[AgentHost]) -> None:
         for host in hosts:
             if host.on_demand:
-                self._tokens.remove_host(host)
+                self.tokens.remove_host(host)
 
     def rolled_back(
         self, base: int, ancestry: Ancestry | None = None, line: int = 0, shards: Shards = NO_SHARDS
@@ -321,8 +321,8 @@ class StepRunner(Part):
             history = RecoveryHistory(ancestry)
             if self.logged is not None:
                 history = RecoveryHistory(ancestry, fence.participant, fence.session, base, self.logged, line)
-            self._tokens.loading = self._start_task(self._load_undone(history, self._tokens.rolled_back(shards)))
-            self.questions.add_check(self._tokens.loading)
+            self.tokens.loading = self._start_task(self._load_undone(history, self.tokens.rolled_back(shards)))
+            self.questions.add_check(self.tokens.loading)
         self.questions.check(self._hosts)
 
     def resumed(
@@ -333,15 +333,15 @@ class StepRunner(Part):
         if not self.extras.has_places or (ancestry.incarnation == 1 and not logged):
             return
         history = RecoveryHistory(ancestry, self._fence().participant if logged else "")
-        earlier = self._tokens.loading
-        undone = self._tokens.expect(hosts, shards)
+        earlier = self.tokens.loading
+        undone = self.tokens.expect(hosts, shards)
 
         async def learn() -> None:
             if earlier is not None:
                 await earlier
             await self._load_undone(history, undone)
 
-        self._tokens.loading = self._start_task(learn())
+        self.tokens.loading = self._start_task(learn())
 
     async def wait_rollbacks_known(self) -> None:
         """Return when the ledger knows of all rollbacks, so that an epoch may be reported.
@@ -383,8 +383,8 @@ class StepRunner(Part):
             await self.extras.purge(agent)
 
     def committed(self, epoch: int) -> None:
-        if self._tokens.partial:
-            self.spawn(self._tokens.read_ended())
+        if self.tokens.partial:
+            self.spawn(self.tokens.read_ended())
 
     def expire(self, oldest: int, *, keys: bool = False) -> None:
         """Expire entries in the background, given the oldest retained epoch. See `EffectLedger.expire`."""
@@ -422,7 +422,7 @@ class StepRunner(Part):
 
     def look_for_answers(self) -> None:
         """Wake the sleeping turns whose questions have ended since their epoch."""
-        learning = self._tokens.loading
+        learning = self.tokens.loading
         lost_from = self._lost_from
 
         async def wake_answered() -> None:
@@ -623,7 +623,7 @@ class StepRunner(Part):
         await self._caller.wait_claimed()
         if history.ancestry.left_out:
             await self.questions.withdraw_left_out(history)
-        entries = await self._tokens.load(history, undone)
+        entries = await self.tokens.load(history, undone)
         self.questions.interrupted.learn(entries, self.questions.sleeping.is_here)
         for host in undone.hosts:
             self.questions.withdraw_orphans(host)

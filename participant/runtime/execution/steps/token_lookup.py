@@ -97,6 +97,10 @@ class TokenLookup:
         hosts = (host.id for host in self._hosts if host.undone is not None and not host.undone.empty)
         return {*hosts, *(agent for agent, effects in self._absent.items() if not effects.empty)}
 
+    def may_have_undone(self, agent: str) -> bool:
+        """Whether a crash or rollback may have undone steps of an agent that is not in memory."""
+        return agent in self._absent or self._partial is not None or bool(self._expected)
+
     def add_host(self, host: AgentHost) -> None:
         """Attach an on-demand agent's undone steps to its new host."""
         expected = next((pending for pending in reversed(self._expected) if host.id in pending.shards), None)

@@ -35,7 +35,9 @@ from participant.logs.segment import CorruptLog
 from participant.logs.turns.records import (
     ArrivedRecord,
     BegunRecord,
+    DiscardedRecord,
     ForgottenRecord,
+    OvertakingRecord,
     ResumedRecord,
     ShardsRecord,
     WokenRecord,
@@ -652,6 +654,16 @@ class TurnLog(Part):
         for message, _ in dropped or ():
             self._logger.writer.forwarded(message.id)
         self._logger.writer.add(ForgottenRecord(agent, with_mailbox=dropped is not None))
+
+    def discarded(self, agent: str, messages: list[bytes]) -> None:
+        """Log that the cancelled messages with these ids have left the backlog."""
+        for identity in messages:
+            self._logger.writer.forwarded(identity)
+        self._logger.writer.add(DiscardedRecord(agent, messages))
+
+    def overtaking(self, message: Envelope) -> None:
+        """Log that a message runs ahead of paused ones."""
+        self._logger.writer.add(OvertakingRecord(message.target, message.turn_id))
 
     async def left(self) -> None:
         """Record a completed handover, so that the next process, whose code may be incompatible, skips this log."""

@@ -90,6 +90,9 @@ _BURST: Final = range(32)
 """Consecutive turns of one agent before the next agent runs. This keeps CPU caches warm and is still fair."""
 _ADMITTED_AT_ONCE: Final = 32
 """Turns that start before their steps can show, one loop iteration later, whether there is capacity for more."""
+_CROWD: Final = 128
+"""With this many agents in memory, further ones are loaded only when their turns can start. Creating all agents of a
+fan-out at once would hold the event loop, and every heartbeat and epoch would then scan them while they wait."""
 _SUSPECT_PAUSE_NS: Final = 100_000_000
 """Retry interval for a suspect that waits for another one."""
 
@@ -206,6 +209,8 @@ class TurnScheduler(Part):
         """Positive until the ready queue has served the agents that were admitted last."""
         self.load_agent: Callable[[str], AgentHost | None] = lambda _: None
         """Creates or wakes an admitted agent."""
+        self.intercept_load: Callable[[str], bool] = lambda _: False
+        """Returns True for an admitted agent that must not be loaded, because its messages are cancelled."""
         self.loading: Callable[[], int] = lambda: 0
         """Returns the number of agents that wait for their state to be read."""
         self.pace: Callable[[Envelope, Iterable[Delivery]], None] | None = None
@@ -214,6 +219,7 @@ class TurnScheduler(Part):
         """Messages of committed turns, not yet passed to the machine. Always empty between event loop callbacks."""
         self.log_turns: Callable[[list[Committed]], None] | None = None
         """Logs turns before the machine gets their messages. None if turns are not logged."""
+        self.log_overtaking: Callable[[Envelope], None] | None = None
         self._unlogged: list[Committed] = []
         self._wakes: list[tuple[int, int, _Runner]] = []
         self._wake_ordinal = 0
@@ -738,6 +744,10 @@ class TurnScheduler(Part):
         self._cancelling.requested(host)
         self._listener.wake()
 
+    def count_cancelled(self, messages: int) -> None:
+        """Count messages that were cancelled outside a mailbox."""
+        self._cancelling.count += messages
+
     def _apply_control(self, runner: _Runner, controls: TaskControls) -> bool:
         """Mark the next message if its task is cancelled, or let another overtake it. False: the agent must wait."""
         host = runner.host
@@ -753,7 +763,13 @@ class TurnScheduler(Part):
         if has_started or (self._steps is not None and self._steps.gate.is_awaited(host.id)):
             return True
         host.wait_until = 0  # a retry that is already due would wake the agent in a loop
-        return controls.overtake(host)
+        if not controls.overtake(host):
+            return False
+        if self.log_overtaking is not None:
+            # After a resume and a crash, this turn must still run first, or its replay would see a different state.
+            self._flush_committed()
+            self.log_overtaking(host.mailbox[0][0])
+        return True
 
     def _burst(self, runner: _Runner, now: int, began: int, end: int) -> None:
         """Run consecutive turns of one agent. `began` and the slice's `end` are stopwatch readings."""
@@ -1079,10 +1095,12 @@ class TurnScheduler(Part):
     @property
     def crowded(self) -> bool:
         """Whether so many agents are ready or loading that further ones should stay out of memory."""
-        return len(self._ready) + self.loading() >= self._flows.max_steps
+        return len(self._ready) >= _CROWD or len(self._ready) + self.loading() >= self._flows.max_steps
 
     def _defers(self, envelope: Envelope, data: bytes) -> bool:
-        if len(self._runners) < self._flows.max_steps and envelope.target not in self.admission.backlog.by_agent:
+        has_room = len(self._runners) < min(_CROWD, self._flows.max_steps)
+        may_run = self.controls is None or not self.controls.mode_of(envelope)
+        if has_room and may_run and envelope.target not in self.admission.backlog.by_agent:
             return False
         return self.admission.defers(envelope, data, crowded=self.crowded)
 
@@ -1129,6 +1147,8 @@ class TurnScheduler(Part):
             if admitted is None:
                 break
             agent, flow = admitted
+            if agent not in self._runners and self.intercept_load(agent):
+                continue
             host = self._runners[agent].host if agent in self._runners else self.load_agent(agent)
             if host is not None:
                 self.admission.admit(host, flow)
