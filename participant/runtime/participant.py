@@ -148,7 +148,9 @@ class Participant(Lifecycle, UndoMethods):
         advertise: ``host:port`` at which others reach `listen`, if that differs.
         targets: Participants that agents here send to.
         expire_keys: Forget the key of a step when its last use is older than the oldest kept epoch.
-        keep_tokens: How long an input's token and its reply are kept, such as ``30d``. By default at least 7 days.
+        keep_tokens: How long an input's token (its idempotency key) and its reply are kept: seconds, or a duration
+            such as ``30d``. By default they are kept for 7 days, and after that for as long as they are among the
+            newest.
         allow_cloudpickle: Let agents keep state that only cloudpickle can save.
         max_concurrent_epochs: Epochs that may be open here at the same time.
         recording_bytes_max: Bytes in flight that one epoch may record here.

@@ -48,6 +48,8 @@ FOR_USERS = {
     "undo",
     "redo",
     "copy",
+    "client",
+    "task",
 }
 SETTINGS = {field.name: field for field in fields(ParticipantConfig)}
 
@@ -111,6 +113,8 @@ def test_each_setting_reaches_the_configuration() -> None:
         "own_checkpoints": 12_000,
         "expire_keys": True,
         "keep_tokens": 60,
+        "max_steps": 13,
+        "strict_await": True,
         "log": "postgresql://db:5432/shop",
     }
     assert {*given, "secret", "database"} == set(SETTINGS)
