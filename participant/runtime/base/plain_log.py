@@ -21,7 +21,18 @@ LOGGERS: Final = (
     "cleancut",
     *(
         f"cleancut.{name}"
-        for name in ("participant", "client", "testing", "disk", "files", "a2a", "adapters", "langgraph")
+        for name in (
+            "participant",
+            "client",
+            "testing",
+            "disk",
+            "files",
+            "a2a",
+            "adapters",
+            "langgraph",
+            "chat",
+            "tasks",
+        )
     ),
     *(
         f"cleancut.participant.{name}"
