@@ -207,8 +207,6 @@ class EpochReader:
             wanted.update(
                 envelope.target for envelope in (self.channel(channel.source, participant) if channel.chunks else ())
             )
-        backlog = decode_mailbox(self._join(part.backlog or ()), f"backlog of {participant}")
-        wanted.update(envelope.target for envelope in backlog)
         filed = (find(views, agent) for agent in sorted(wanted.difference(record.id for record in part.agents)))
         agents = [*(item.record() for item in filed if item), *(item for item in part.agents if not is_tombstone(item))]
         return msgspec.structs.replace(part, agents=tuple(sorted(agents, key=lambda record: record.id)))

@@ -75,7 +75,7 @@ class SavedAgent(msgspec.Struct, frozen=True, kw_only=True):
     pickled_by: str = ""
     """`FieldRef.written_by` of its fields."""
     created: bool = True
-    """False if it has no state yet, because its first message waits in a backlog."""
+    """False if it is known only from a backlog: it has no state yet, or a reader of samples has skipped it."""
 
 
 class AgentFate(msgspec.Struct, frozen=True, kw_only=True):
