@@ -176,7 +176,7 @@ async def test_a_fork_sees_the_originals_steps_on_the_same_machine(tmp_path: Pat
 async def test_a_store_whose_fork_document_is_wrong_is_not_used(tmp_path: Path) -> None:
     store = fork_store(cluster="another")
     async with Fleet("memory", tmp_path, store=store) as fleet:
-        with pytest.raises(ConfigError, match="of cluster another"):
+        with pytest.raises(ConfigError, match="belongs to cluster another"):
             await fleet.join("p1", Teller("main"))
     broken = MemoryStore(CLUSTER)
     broken.put(FORK_KEY, b"{}")
