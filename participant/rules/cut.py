@@ -137,7 +137,7 @@ class EpochView:
         return self._decoded([letter.message for letter in self._reader.dead_letters(self._named(agent))])
 
     def in_flight(self) -> list[Any]:
-        """Messages on all channels, and messages to agents that no participant hosts."""
+        """Messages on all channels, in a backlog, or addressed to agents that no participant hosts."""
         reader = self._reader
         channels = [
             (incoming.source, name)

@@ -106,6 +106,9 @@ def headlines() -> str:
         selected = {case for case, _, theirs in rows if theirs.startswith("**")}
         if rows and name in _CALLS:
             selected.add(rows[0][0])
+        if name == "batch":
+            # A share of the quota means little without the requests that the model rejected in the same run.
+            selected |= {case.replace("share of the quota used by", "status 429 for") for case in selected}
         for case, ours, theirs in rows:
             if case in selected:
                 cases.setdefault((case, ours), []).append(theirs)
