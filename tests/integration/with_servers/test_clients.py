@@ -261,12 +261,15 @@ def test_participants_and_clients_take_the_same_arguments():
         return [
             (each.name, each.kind, unlimited if each.name == "timeout" and unlimited else each.default)
             for each in found
+            if each.name != "typed"
         ]
 
     methods = {name for name in vars(Client) if not name.startswith("_")} - {"close"}
     assert len(methods) >= 7
     for method in methods:
-        assert arguments(Participant, method) == arguments(Client, method) == arguments(BlockingClient, method), method
+        # A participant offers these two methods, and the typed form of the others, through `Participant.client`.
+        if method not in {"follow", "tasks"}:
+            assert arguments(Participant, method) == arguments(Client, method), method
         assert (
             inspect.signature(getattr(Client, method)).parameters
             == inspect.signature(getattr(BlockingClient, method)).parameters
