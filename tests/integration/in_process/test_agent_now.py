@@ -109,7 +109,7 @@ async def test_a_search_finds_agents_in_memory_and_in_files_and_wakes_none(tmp_p
             page = await agent_list.list_agents(driver.core, driver.scheduler, driver.sleepers, what)
             found, more = found + [row["agent"] for row in page["agents"]], page["more"]
         assert found == sorted(f"guest/{name}" for name in ("A77", *range(count)) if "77" in str(name))
-        with pytest.raises(Refused, match="sleeps"):
+        with pytest.raises(Refused, match="is asleep"):
             await now(host, "guest/77")
         assert host.statistics()["agents_asleep"] == count + 1
         await host.forget_agent("guest/177")
