@@ -60,6 +60,8 @@ class TurnQueue:
         """Sleeping agents whose timers are due, each with its labels, or None if it is exempt."""
         self.resident: dict[str, tuple[AgentHost, Flow]] = {}
         """Waiting agents that are in memory."""
+        self.restored: set[str] = set()
+        """Agents that were loaded before a restart. They were ahead of the backlog, so their first wait is too."""
         self._unsorted: list[str] = []
         """Agents of the backlog that `regroup` has not queued yet, newest first."""
         self.controls: TaskControls | None = None
@@ -81,17 +83,22 @@ class TurnQueue:
             self.add(host)
             return False
         self.resident.pop(host.id, None)
+        if self.restored:
+            self.restored.discard(host.id)
         return True
 
     def add(self, host: AgentHost) -> None:
         """Queue an agent that is in memory. It keeps its position if it already waits in the same flow."""
+        first = False
         if not host.mailbox or host.beginning or self._is_exempt(host):
             flow = self.flows.special(host.id, _EXEMPT)
         else:
             flow = self.flows.of(host.mailbox[0][0])
+            first = host.id in self.restored
+            self.restored.discard(host.id)
         if self.resident.get(host.id) != (host, flow):
             self.resident[host.id] = host, flow
-            self.queue.push(flow, host.id)
+            self.queue.push(flow, host.id, first=first)
 
     def _must_wait(self, flow: Flow) -> bool:
         return flow in self.queue.flows or not (self.flows.is_open(flow) and self.flows.has_capacity(flow.group))
@@ -135,6 +142,7 @@ class TurnQueue:
     def remove(self, host: AgentHost) -> None:
         """Forget an agent that has left memory."""
         self.resident.pop(host.id, None)
+        self.restored.discard(host.id)
         self._unstall(host)
 
     def _unstall(self, host: AgentHost) -> None:

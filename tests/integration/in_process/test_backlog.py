@@ -141,6 +141,16 @@ async def test_a_restart_keeps_the_backlog_and_its_tokens_without_loading_its_ag
     assert sorted(service.done) == sorted(f"job/{n}" for n in range(COUNT))
 
 
+async def test_repeated_crashes_resume_the_loaded_agents_instead_of_loading_more(tmp_path: Path) -> None:
+    for _ in range(5):
+        async with host(tmp_path) as team:
+            await fill(team)
+            await until(lambda: service.running == STEPS)
+            loaded = len(team.agents)
+            await team.abort()
+    assert loaded <= 6 * STEPS
+
+
 async def test_a_call_gets_through_while_every_step_of_a_batch_hangs(tmp_path: Path) -> None:
     async with host(tmp_path, max_steps=40) as team:
         await fill(team, count=200)

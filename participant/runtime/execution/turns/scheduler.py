@@ -323,6 +323,10 @@ class TurnScheduler(Part):
             self._take_signals(runner.host)
             self._schedule_wake(runner)
             self._enqueue(runner)
+        if self.admission.backlog.by_agent:
+            # Loaded agents go first. Otherwise every restart would load more of the backlog beside them.
+            self.admission.restored = {runner.host.id for runner in self._ready if runner.host.mailbox}
+            self._admitted_behind = len(self._ready)
         self._listener.wake()
 
     def deliver(self, deliveries: Iterable[Delivery], *, may_defer: bool = True) -> None:
