@@ -21,7 +21,7 @@ from protocol.control import messages
 from protocol.control.operator_requests import AnswerQuestion
 from protocol.control.permits import parse_rate
 from protocol.envelope import Envelope
-from protocol.epochs import contents, documents, json_form, layers, outlines, signatures, stored
+from protocol.epochs import contents, documents, json_form, key_runs, layers, outlines, signatures, stored
 from protocol.epochs.digests import check_digest, digest, epoch_of_key, snapshot_key
 from protocol.epochs.manifest import LocalSnapshot, Manifest
 from protocol.epochs.packs import PackBuilder, PackReader
@@ -30,10 +30,12 @@ from protocol.epochs.tombstones import decode_tombstone, tombstone
 from protocol.errors import ConfigError, StoreError, WireError
 from protocol.keys import ClusterKeys, decode_secret
 from protocol.offline.tasks import parse_task_query
+from protocol.postgres_url import parse_connection_string
 from protocol.settings import decode_text
 from protocol.storage import ensure_format
 from protocol.storage.memory import MemoryStore
 from protocol.storage.names import check_key, check_prefix
+from protocol.streams import EVENT_ID, parse_event_id
 from protocol.tokens import decode_grant
 
 KEYS = ClusterKeys.from_secret(bytes(range(32)))
@@ -100,6 +102,7 @@ DECODERS = {
     "contents.decode_letters": lambda data: contents.decode_letters(data, "x"),
     "contents.decode_replies": lambda data: contents.decode_replies(data, "x"),
     "contents.decode_channel": lambda data: contents.messages_of(contents.decode_channel(data, 1, "x"), "x"),
+    "key_runs.decode_block": lambda data: key_runs.decode_block(data, "x"),
     "keys.decode_secret": decode_secret,
     "storage.ensure_format": format_document,
 }
@@ -168,6 +171,7 @@ SAMPLES = [
     layers.encode_alone(msgspec.structs.replace(documents.decode_local_snapshot(snapshot()), format=2)),
     msgspec.json.encode({"a": [1, digest(b""), {"agents": ["a/b"]}]}),
     frame(),
+    msgspec.msgpack.encode([["a/b", envelope()]]),
     envelope(),
     msgspec.msgpack.encode([Envelope(bytes(16), "a/b", "c/d", "T", 1, b"\x01")]),
     msgspec.msgpack.encode([[5, Envelope(bytes(16), "a/b", "c/d", "T", 1, b"\x01")]]),
@@ -251,9 +255,23 @@ def test_a_rate_is_positive_or_refused_with_a_printable_error(text):
         assert str(error).isprintable()  # noqa: PT017 - both outcomes are right
 
 
+@given(st.text() | st.from_regex(EVENT_ID, fullmatch=True))
+def test_an_event_id_is_parsed_or_refused_with_a_printable_error(text):
+    try:
+        assert parse_event_id(text)[1] >= 0
+    except ValueError as error:
+        assert str(error).isprintable()  # noqa: PT017 - both outcomes are right
+
+
+@given(st.sampled_from(["", "postgres://", "postgresql://db/shop?"]), st.text() | st.text("a@/?&=%\n"))
+def test_any_connection_string_is_left_for_libpq_to_refuse(start, rest):
+    parse_connection_string(start + rest)
+
+
 def test_every_decoder_of_the_package_is_listed_here():
     listed = {name.rpartition(".")[2] for name in DECODERS} | {name.rpartition(".")[2] for name in TEXT_DECODERS}
     listed |= {decode_text.__name__, parse_task_query.__name__, parse_rate.__name__}
+    listed |= {parse_connection_string.__name__, parse_event_id.__name__}
     for module in pkgutil.walk_packages(protocol.__path__, "protocol."):
         loaded = importlib.import_module(module.name)
         for name, member in vars(loaded).items():
