@@ -14,7 +14,7 @@ ROOT = Path(__file__).parents[3]
 HANGS = """
 import asyncio, sys, threading
 from participant import Agent, Participant
-from participant.runtime import build as module
+from participant.runtime.shared import resources as module
 from protocol.errors import StoreError
 from protocol.storage import MemoryStore
 
