@@ -92,4 +92,4 @@ async def test_check_and_doctor_report_expiring_certificates_and_renew_fixes_the
     assert (code != 0, "c2.pem expired on" in said) == (True, True)
     assert "c2.pem expired on" in cleancut("doctor", "--json", "--dir", tmp_path, "--coordinators", c2.http)[1]
     assert cleancut("keys", "renew", tmp_path)[0] == 0
-    assert cleancut(*check) == (0, "settings of coordinator c2 are valid\n")
+    assert cleancut(*check) == (0, "settings of coordinator c2 are complete and valid\n")

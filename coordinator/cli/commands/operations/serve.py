@@ -97,7 +97,7 @@ def coordinator(
             raise ConfigError("certificates", f"{detail}; {RENEW}")
         if not ok:
             click.echo(f"warning: {detail}; {RENEW}", err=True)
-        click.echo(f"settings of coordinator {config.id} are valid")
+        click.echo(f"settings of coordinator {config.id} are complete and valid")
         return
     from coordinator.runtime.service import run
 

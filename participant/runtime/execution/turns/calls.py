@@ -207,7 +207,7 @@ class CallRunner:
         self.environment = CallEnvironment(clock)
         self.threads = ThreadBridge()
         self.streams: Streamer | None = None
-        self.commit: Callable[[Context], Awaitable[None]]
+        self.commit: Callable[[Context], Coroutine[Any, Any, None]]
         self.may_send: Callable[[AgentHost], bool]
         """This and `commit` are set by the scheduler."""
         self.wait_task: Callable[[Context, str, int | None], Coroutine[Any, Any, TaskStatus]]
