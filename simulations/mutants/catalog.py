@@ -62,7 +62,7 @@ from simulations.world.event_queue import MS, SECOND
 from simulations.world.patcher import Patcher
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping
+    from collections.abc import Callable, Iterable, Iterator, Mapping
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -196,6 +196,20 @@ _SELDOM: Final = {
 """Jobs are rare, so one can be in flight to a participant whose state has not changed."""
 _SLOW: Final = {"interval_ns": 3 * SECOND, "max_concurrent": 1, "tick_ns": SECOND, "burst": 1, "deep": False}
 """For bugs that show only when minutes have passed: little happens in them, so the run is short."""
+_PAIR: Final = {**_SMALL, "nodes": 2, "coordinators": 1, "spares": 0, "by_hand": False, "disk": False, "deep": False}
+"""Two participants that recover without an operator."""
+_BANK_PAIR: Final = {**_PAIR, "workload": "bank", "tick_ns": 100 * MS, "burst": 2, "interval_ns": SECOND}
+"""Like `_PAIR`, with many turns between two epochs."""
+_MANY_JOBS: Final = {"faults_ns": 20 * SECOND, "interval_ns": 3 * SECOND, "by_hand": False}
+"""A long run, for bugs that only a rare kind of job exposes."""
+
+
+def _repeated(
+    kind: str, times_ms: Iterable[int], *, for_ms: int = 50, who: str = "", point: str = "", nth: int = 1
+) -> tuple[Fault, ...]:
+    """Return the same fault at each of these times."""
+    return tuple(Fault(kind=kind, at_ns=at * MS, for_ns=for_ms * MS, who=who, point=point, nth=nth) for at in times_ms)
+
 
 MUTANTS: Final[dict[str, Mutant]] = {
     "late-marker": Mutant(what="a message overtakes the marker", patch=at_snapshots.late_marker),
@@ -305,7 +319,12 @@ MUTANTS: Final[dict[str, Mutant]] = {
     "folder-believed": Mutant(
         what="a directory's fsync is trusted although an earlier one failed", patch=at_store.folder_believed
     ),
-    "digest-unchecked": Mutant(what="object digests are not verified", patch=at_store.digest_unchecked),
+    "digest-unchecked": Mutant(
+        what="object digests are not verified",
+        patch=at_store.digest_unchecked,
+        faults=("store-rot", "store-rot-manifest"),
+        world={**_PAIR, "workload": "ring"},
+    ),
     "chunk-unchecked": Mutant(
         what="chunk digests are not verified",
         patch=at_store.chunk_unchecked,
@@ -337,7 +356,7 @@ MUTANTS: Final[dict[str, Mutant]] = {
         what="the scrub reads no local snapshots",
         patch=at_store.scrub_skips("_check_layers"),
         faults=(),
-        world={**_SMALL, **_SLOW, "nodes": 2, "coordinators": 1},
+        world={**_PAIR, **_SLOW, "workload": "bank"},
     ),
     "scrub-needs-commits": Mutant(
         what="the scrub runs only after commits, so never in an idle cluster",
@@ -512,6 +531,9 @@ MUTANTS: Final[dict[str, Mutant]] = {
         patch=at_recovery.old_incarnation_taken,
         blind=False,
         recovery=True,
+        # The first frames of each stream arrive again after a rollback.
+        faults=(Fault(kind="zombies", for_ns=4 * SECOND, rate=1000), *_repeated("restore", (2000, 3000))),
+        world={**_BANK_PAIR, "broker": True},
     ),
     "streams-kept": Mutant(
         what="channel state survives a rollback",
@@ -821,6 +843,8 @@ MUTANTS: Final[dict[str, Mutant]] = {
         what="messages are sent before their turn is logged",
         patch=at_turns.sent_unlogged,
         **_TURNS,
+        faults=_repeated("local-fails", (1500, 2500, 3500), who="p1"),
+        world=_BANK_PAIR,
     ),
     "released-unlogged": Mutant(
         what="outputs are released before their turn is logged",
@@ -860,11 +884,23 @@ MUTANTS: Final[dict[str, Mutant]] = {
         patch=at_turns.unknown_not_rebased,
         blind=False,
         **_TURNS,
+        # A process crashes just after a rollback, before its new log mentions the peer.
+        faults=(
+            *_repeated("restore", (1500, 3000)),
+            *_repeated("crash-at", (1500, 3000), point="log.after_sync", nth=5),
+        ),
+        world=_BANK_PAIR,
     ),
     "truncated-at-report": Mutant(
         what="a log is truncated when the snapshot is reported, before the epoch commits",
         patch=at_turns.truncated_at_report,
         **_TURNS,
+        # p1 crashes after it has reported an epoch that p2 cannot store.
+        faults=(
+            Fault(kind="store-down", at_ns=1500 * MS, for_ns=2500 * MS, who="p2"),
+            *_repeated("crash", (2700, 3500), who="p1"),
+        ),
+        world=_BANK_PAIR,
     ),
     "believed-unsynced": Mutant(
         what="recovery trusts log records that are only in the page cache",
@@ -875,6 +911,9 @@ MUTANTS: Final[dict[str, Mutant]] = {
         what="a failed log write or sync counts as successful",
         patch=at_turns.failed_sync_forgotten,
         **_TURNS,
+        # Each crash follows a failed write, before an epoch covers the lost turns.
+        faults=(*_repeated("local-fails", (1500, 3000), who="p1"), *_repeated("crash", (1800, 3300), who="p1")),
+        world=_BANK_PAIR,
     ),
     "not-claimed": Mutant(
         what="a zombie process can still write to a recovered log",
@@ -970,6 +1009,10 @@ MUTANTS: Final[dict[str, Mutant]] = {
         patch=at_handovers.arrival_unlogged,
         deploys=True,
         turns=True,
+        # p2 crashes after it has received the agents of p1.
+        faults=(*_repeated("deploy", (1500,), for_ms=3000, who="p1"), *_repeated("crash", (2000, 2600), who="p2")),
+        workload="customers",
+        world={**_PAIR, "interval_ns": 3 * SECOND},
     ),
     "unheard-report": Mutant(
         what="the uploader reports before the store has answered", patch=at_drivers.unheard_report
@@ -1268,6 +1311,8 @@ MUTANTS: Final[dict[str, Mutant]] = {
         what="a sleeping turn misses answers given after the restored epoch",
         patch=at_waiting.answer_overslept,
         **_WAITERS,
+        faults=_repeated("restore", range(2000, 6000, 700)),
+        world={"faults_ns": 6 * SECOND},
     ),
     "answer-stays-closed": Mutant(
         what="a sleeping question's entry is not opened again for its answer",
@@ -1289,6 +1334,9 @@ MUTANTS: Final[dict[str, Mutant]] = {
         what="a cut does not count the stored messages of an agent that wakes",
         patch=at_waiting.mailbox_not_joined,
         **_WAITERS,
+        # With slow reads and frequent cuts, a cut finds an agent that is still loading.
+        faults=(),
+        world={"interval_ns": 50 * MS, "max_concurrent": 3, "store_ns": 40 * MS, "policy": "periodic"},
     ),
     "old-question-listed": Mutant(
         what="questions are listed from an outdated record of a sleeping agent",
@@ -1372,7 +1420,16 @@ MUTANTS: Final[dict[str, Mutant]] = {
         what="shards leave while messages still reach them", patch=at_shards.not_drained, **_SHARDS
     ),
     "shard-sent-by-both": Mutant(
-        what="both hosts send the waiting messages of a shard", patch=at_shards.sent_by_both, **_SHARDS
+        what="both hosts send the waiting messages of a shard",
+        patch=at_shards.sent_by_both,
+        **_SHARDS,
+        # Hosts return in quick succession, so shards are released while others are still moving.
+        faults=(
+            *_repeated("deploy", (1500,), for_ms=500, who="p1"),
+            *_repeated("deploy", (1500,), for_ms=800, who="p2"),
+            *_repeated("deploy", (1500,), for_ms=1100, who="p3"),
+        ),
+        world={**_PAIR, "nodes": 4, "tick_ns": 250 * MS, "store_ns": 30 * MS, "interval_ns": SECOND},
     ),
     "shard-unlogged": Mutant(
         what="the turn log does not record shard changes", patch=at_shards.unlogged, **_SHARDS, turns=True
@@ -1394,11 +1451,23 @@ MUTANTS: Final[dict[str, Mutant]] = {
         patch=at_shards.begins_without_doubt,
         **_SHARDS,
         elsewhere=True,
+        # The lost host has created agents since the last epoch.
+        faults=_repeated("gone", (2800,), for_ms=5000, who="p2"),
+        world={
+            **_PAIR,
+            "interval_ns": 3 * SECOND,
+            "takeover_ns": 100 * MS,
+            "lease_ns": 1500 * MS,
+            "faults_ns": 6 * SECOND,
+        },
     ),
     "begins-without-undone": Mutant(
         what="an agent that is recreated after a rollback ignores the steps of its undone turns",
         patch=at_shards.begins_without_undone,
         **_SHARDS,
+        # The rollback returns to an epoch from before most agents existed.
+        faults=_repeated("restore", (2500, 3800)),
+        world={**_PAIR, "interval_ns": 2 * SECOND},
     ),
     "lease-never-ends": Mutant(what="a partitioned host's lease never expires", patch=at_leases.never_ends, **_CUT_OFF),
     "fence-unseen": Mutant(
@@ -1571,6 +1640,8 @@ MUTANTS: Final[dict[str, Mutant]] = {
         what="a step makes new calls while its cancellation is pending",
         patch=at_cancels.steps_outrun_the_cancellation,
         **_SUB_AGENTS,
+        faults=_repeated("restore", range(2000, 20_000, 1500)),
+        world=_MANY_JOBS,
     ),
     "parking-cuts-tools-off": Mutant(
         what="a step in doubt parks its turn in the middle of another tool",
@@ -1591,6 +1662,8 @@ MUTANTS: Final[dict[str, Mutant]] = {
         what="a reworded request pays again after another was declared new",
         patch=at_same_way.new_call_dismisses_record,
         **_ANY_ORDER,
+        faults=(),
+        world=_MANY_JOBS,
     ),
     "retry-keeps-rejected-state": Mutant(
         what="a retried call starts from the state that its rejection committed",
@@ -1624,16 +1697,22 @@ MUTANTS: Final[dict[str, Mutant]] = {
         what="a reworded request counts as new although a payment depends on the old answer",
         patch=at_same_way.known_by_input_alone,
         **_ANY_ORDER,
+        faults=(),
+        world=_MANY_JOBS,
     ),
     "new-after-a-move": Mutant(
         what="a request that is reordered and reworded pays again",
         patch=at_same_way.new_after_a_move,
         **_ANY_ORDER,
+        faults=(),
+        world=_MANY_JOBS,
     ),
     "replaced-records-count": Mutant(
         what="a reworded request takes a record that was replaced",
         patch=at_same_way.replaced_records_count,
         **_ANY_ORDER,
+        faults=_repeated("crash-together", range(1500, 10_000, 700)),
+        world={**_MANY_JOBS, "turns": True},
     ),
     "model-runs-on": Mutant(
         what="a repeatable step whose wait is cancelled is not stopped", patch=at_cancels.model_runs_on, **_CANCELS
@@ -1703,6 +1782,9 @@ MUTANTS: Final[dict[str, Mutant]] = {
         what="a write of the ledger that was refused counts as confirmed",
         patch=at_election.refusal_believed,
         **_ONE_URL,
+        # The leader freezes with a write pending, and resumes after its successor is elected.
+        faults=_repeated("pause-coordinator", (1000,), for_ms=4000, point="seal.before_propose"),
+        world={"workload": "ring", "faults_ns": 7 * SECOND},
     ),
     "row-never-lapses": Mutant(
         what="a leader whose database statement hangs never steps down", patch=at_election.never_lapses, **_ONE_URL
@@ -1715,7 +1797,14 @@ MUTANTS: Final[dict[str, Mutant]] = {
         patch=at_election.gap_ignored,
         **_ONE_URL,
     ),
-    "rows-kept": Mutant(what="a ledger snapshot does not compact old entries", patch=at_election.rows_kept, **_ONE_URL),
+    "rows-kept": Mutant(
+        what="a ledger snapshot does not compact old entries",
+        patch=at_election.rows_kept,
+        **_ONE_URL,
+        # Frequent epochs fill the ledger.
+        faults=(),
+        world={"workload": "ring", "interval_ns": 50 * MS, "pause_ns": 0, "store_ns": MS, "policy": "periodic"},
+    ),
     "stays-with-leader": Mutant(
         what="a worker never switches to a new leader", patch=at_election.stays_with_leader, **_ONE_URL
     ),

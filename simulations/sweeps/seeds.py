@@ -33,7 +33,7 @@ from simulations.faults.swarm import generate_faults, generate_rota, generate_sw
 from simulations.faults.tasks import generate_tasks
 from simulations.faults.undo import generate_undo
 from simulations.faults.waiters import generate_waiters
-from simulations.mutants.catalog import MUTANTS
+from simulations.mutants.catalog import MUTANTS, Mutant
 from simulations.options import OPT_IN_WORKLOADS
 from simulations.run import CRASH, Outcome, run
 from simulations.workloads.catalog import kind_of
@@ -131,8 +131,9 @@ def generate_run(seed: int, mutant: str = "", *, workload: str = "") -> Run:
         generate = _DRAWS.get(workload)
         spec = generate_replay(seed, workload) if generate is None else generate(seed)
         spec.options.mutant = mutant
-        if workload == "fleet" and bug is not None and bug.faults is not None:
-            spec.faults = [fault for fault in bug.faults if not isinstance(fault, str)]
+        if bug is not None and bug.workload == workload:
+            spec.options = replace(spec.options, **bug.world)
+            _apply_faults(spec, bug)
         spec.options.history = bool(bug.world.get("history") if bug else stream(seed, "history").chance(1, 4))
         if not mutant and workload in {"fleet", "rules"}:
             draw_api(spec.options)
@@ -158,6 +159,7 @@ def generate_run(seed: int, mutant: str = "", *, workload: str = "") -> Run:
     if bug.cut_off:
         spec = generate_partitioned_host(seed)
         spec.options = replace(spec.options, mutant=mutant, **bug.world)
+        _apply_faults(spec, bug)
         return spec
     spec = generate_swarm_run(
         seed,
@@ -171,14 +173,19 @@ def generate_run(seed: int, mutant: str = "", *, workload: str = "") -> Run:
     options.collects |= bug.collects
     if bug.adaptive:
         options.policy = "adaptive"
-    if bug.faults is not None:
-        spec.faults = generate_faults(options, [kind for kind in bug.faults if isinstance(kind, str)])
-        spec.faults += [fault for fault in bug.faults if not isinstance(fault, str)]
+    _apply_faults(spec, bug)
     if bug.blocked:
         add_blocked_loop(spec)
     if bug.asks:
         add_asks(spec)
     return spec
+
+
+def _apply_faults(spec: Run, bug: Mutant) -> None:
+    """Replace the generated faults with the mutant's, if it specifies any."""
+    if bug.faults is not None:
+        spec.faults = generate_faults(spec.options, [kind for kind in bug.faults if isinstance(kind, str)])
+        spec.faults += [fault for fault in bug.faults if not isinstance(fault, str)]
 
 
 def workload_among_all(seed: int) -> str:

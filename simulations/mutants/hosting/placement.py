@@ -38,7 +38,7 @@ def left_on_the_way(patcher: Patcher) -> None:
     def make(load: Any) -> Any:  # noqa: ANN401 - the patched method
         def forgetful(self: Any, host: Any, source: str, snapshot: Any, saved: Any, sources: Any, order: Any) -> None:  # noqa: ANN401 - mirrors the patched method
             if source != self._participant:
-                sources = sources._replace(flying={})
+                sources = sources._replace(in_flight={})
             load(self, host, source, snapshot, saved, sources, order)
 
         return forgetful
