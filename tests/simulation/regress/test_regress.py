@@ -48,6 +48,7 @@ SLOW = {
     "joins-again-with-a-new-disk",
     "last-record-during-the-replay-of-a-twin",
     "log-believed-before-it-was-synced",
+    "log-truncated-before-the-takeover",
     "mailbox-of-one-that-was-away",
     "map-refused-while-a-host-comes-back",
     "member-table-that-was-misread",

@@ -244,9 +244,13 @@ class TurnLog(Part):
             writer = max(writer, highest or writer)
             await self._log.log.begin(writer)
             self.disturbed = True
+            # Reread it: until the takeover above, the previous writer could commit an epoch and truncate the log.
             if getattr(self._folder, "in_database", False):
-                # Reread it: until the takeover above, the previous writer could commit an epoch and truncate the log.
                 base = await asyncio.to_thread(read_base, self._folder) or base
+            else:
+                latest = read_base(self._folder)  # a small file that was just read needs no thread
+                if latest is not None and not latest.left:
+                    base = latest
 
             if self.given_up == str(base.line):
                 raise BrokenLog(f"{GIVE_UP_LOG} is set to discard it")
