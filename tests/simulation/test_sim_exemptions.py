@@ -181,7 +181,7 @@ def test_a_crash_may_take_records_only_if_their_epoch_has_waited_for_the_store(m
             cluster.oracles.turns.judge_end()
 
 
-# --- replies and renames ----------------------------------------------------------------------------------------------
+# --- replies, renames and cancellations -------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -189,6 +189,7 @@ def test_a_crash_may_take_records_only_if_their_epoch_has_waited_for_the_store(m
     [
         ("order-in-the-log-of-the-former-host", MixedOracle, "_reply_may_be_undone", "an answer is undone"),
         ("same-token-to-swapped-names", calls, "_shared_a_name", "were handled twice"),
+        ("unfit-process-beside-a-stand-in", MixedOracle, "_cancellation_may_be_late", "after its cancellation"),
     ],
 )
 def test_a_saved_run_fails_without_its_exemption(monkeypatch, saved_run, owner, exemption, violation):
@@ -227,3 +228,20 @@ def test_swapped_names_excuse_only_the_agents_that_shared_them(agents, excused):
         cluster.placements.begun[2] = IncarnationStart(1, {"a": "b", "b": "a", "c": "d", "d": "c"}, ())
         cluster.placements.begun[3] = IncarnationStart(2, {"b": "e"}, ())
         assert calls._shared_a_name(cluster, agents.split()) == excused
+
+
+@pytest.mark.parametrize(
+    ("host", "incarnation", "has_refunded", "excused"),
+    [("p2", 2, False, True), ("p1", 2, False, False), ("p2", 1, False, False), ("p2", 2, True, False)],
+)
+def test_a_cancellation_may_be_late_only_at_another_host_after_a_rollback(host, incarnation, has_refunded, excused):
+    first = SimpleNamespace(name="p1", ghost=SimpleNamespace(incarnation=1))
+    second = SimpleNamespace(name=host, ghost=SimpleNamespace(incarnation=incarnation))
+    with running(recovery=True) as cluster:
+        oracle = MixedOracle(cluster)
+        oracle.cancels.jobs["job"] = Job("desk/p1", tidies=True, commits=False)
+        oracle.job_begins(first, "job", 1, "a handler")
+        oracle.cancellation_acknowledged(first, "job")
+        if has_refunded:
+            oracle.effect("job/tidy refund", "step id")
+        assert oracle.job_begins(second, "job", 1, "a handler").late != excused

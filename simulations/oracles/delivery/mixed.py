@@ -68,6 +68,8 @@ class MixedOracle(ReplayOracle):
         self._paid: dict[str, str] = {}
         self._intended_duplicates: set[str] = set()
         self._questions: dict[str, str] = {}
+        self._cancelled_at: dict[str, tuple[str, int]] = {}
+        """Job -> the participant that acknowledged its cancellation, and the incarnation."""
         self._replies: dict[str, _Reply] = {}
         """The reply that each job's user received."""
         self._serial = 0
@@ -80,12 +82,14 @@ class MixedOracle(ReplayOracle):
 
     # --- handlers -----------------------------------------------------------------------------------------------------
 
-    def job_begins(self, job: str, attempt: int, handler: str) -> JobRun:
+    def job_begins(self, process: ParticipantProcess, job: str, attempt: int, handler: str) -> JobRun:
         """Record the start of a handler run."""
         self.last_activity_at = self._world.now
         self._handlers[job] = handler
         text = f"a job fails at each attempt, although its services work: {job}, {handler}"
         self.require(attempt <= ATTEMPTS_MAX, "P10", text)
+        if job in self._cancelled_at and self._cancellation_may_be_late(process, job):
+            self.cancels.jobs[job].hit = False
         return self.cancels.begins(job)
 
     def got(self, what: str, result: object) -> None:
@@ -135,12 +139,21 @@ class MixedOracle(ReplayOracle):
 
     # --- users --------------------------------------------------------------------------------------------------------
 
-    def cancellation_may_be_late(self, process: ParticipantProcess, job: str) -> bool:
-        """Whether the job's agent is not at the process that acknowledged the cancellation.
+    def cancellation_acknowledged(self, process: ParticipantProcess, job: str) -> None:
+        """Record that an acknowledged cancellation matched this job."""
+        self._cancelled_at[job] = (process.name, process.ghost.incarnation)
+        self.cancels.hit(job)
 
-        The request then follows the agent, whose next host may start the turn first (`docs/reference/long-turns.md`).
+    def _cancellation_may_be_late(self, process: ParticipantProcess, job: str) -> bool:
+        """Whether the job runs after a rollback, and not at the participant that logged its cancellation.
+
+        The request then follows the agent, whose new host may start the turn first (`docs/reference/long-turns.md`).
         """
-        return not process.machine.router.is_here(self.cancels.jobs[job].agent)
+        participant, incarnation = self._cancelled_at[job]
+        if participant == process.name or incarnation >= process.ghost.incarnation:
+            return False
+        # Cleanup with an external effect proves that the turn itself has recorded the cancellation.
+        return not any(what.startswith(f"{job}/tidy ") for what in (*self._paid, *self._questions))
 
     def question_listed(self, text: str, token: str) -> None:
         """Check that a listed question has kept its id."""

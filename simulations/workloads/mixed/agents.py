@@ -102,7 +102,7 @@ class Desk(Agent, kind="desk"):
         judged = self._workload.judged
         name = work.name
         plan = generate_plan(workload.options, name)
-        job = judged.job_begins(name, 0 if plan.has_bug else ctx.attempt, ", ".join(map(str, plan.rounds)))
+        job = judged.job_begins(self.life, name, 0 if plan.has_bug else ctx.attempt, ", ".join(map(str, plan.rounds)))
         judged.check_balance(self.id, self.state_version, self.balance, self.ends.values())
         judged.require(self.ends.get(name) != DONE, "P7", f"a job is done twice: {name}")
         try:

@@ -95,8 +95,8 @@ class Users:
         # Mark the job before the request: the cancellation may take effect even if its response is lost.
         cancels.jobs[job].targeted = True
         cancels.note("Cancels", job)
-        if await driver.input.cancel(desk, job) and not self._oracle.cancellation_may_be_late(life, job):
-            cancels.hit(job)
+        if await driver.input.cancel(desk, job):
+            self._oracle.cancellation_acknowledged(life, job)
 
     # --- readers ------------------------------------------------------------------------------------------------------
 
