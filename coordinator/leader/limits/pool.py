@@ -42,7 +42,8 @@ class Pool:
         self._slots: Counter[tuple[int, int]] = Counter()
         self._first_request: dict[tuple[int, int], Charge] = {}
         """Slot -> the request of the permit that opened it."""
-        self._by_tenant: Counter[str] = Counter()
+        self._by_tenant: Counter[tuple[int, str]] = Counter()
+        """(Session, tenant) -> its held permits."""
         self._excess: deque[tuple[int, int]] = deque(maxlen=_SAMPLES)
         """By how many tokens recent steps have exceeded their estimates, and when they ended."""
         self._used_fraction = 1.0
@@ -81,7 +82,7 @@ class Pool:
             return NEVER
         # A step that takes over its parent's request has had its turn already.
         heir = next(filter(self._inherited_request, heads), None)
-        ticket = heir or self.queue.choose(heads, self._by_tenant if free == 1 else {})
+        ticket = heir or self.queue.choose(heads, self._running(is_responsive) if free == 1 else {})
         # No smaller step overtakes the chosen one while it waits for tokens, or a large one would never start.
         ready_at, self.blocked_by = self._ready_at(ticket.state, now, requests=0 if heir else 1)
         if ready_at > now:
@@ -106,6 +107,14 @@ class Pool:
         if charge is None or not charge.amount or (self.requests.rate and not charge.in_window):
             return None
         return charge
+
+    def _running(self, is_responsive: Callable[[int], bool]) -> dict[str, int]:
+        """Count each tenant's permits. Those of a worker that may be dead stay reserved, but serve no tenant."""
+        running: dict[str, int] = {}
+        for (session, tenant), permits in self._by_tenant.items():
+            if is_responsive(session):
+                running[tenant] = running.get(tenant, 0) + permits
+        return running
 
     def _free_slots(self) -> int:
         return (self.quota.concurrency or NEVER) - len(self._slots)
@@ -145,12 +154,12 @@ class Pool:
         self.held[ticket] = None
         self.unstarted[ticket] = None
         self._slots[ticket.slot] += 1
-        self._by_tenant[ticket.state.tenant] += 1
+        self._by_tenant[ticket.session, ticket.state.tenant] += 1
 
     def update(self, ticket: Ticket, state: PermitState) -> None:
         """Take a held permit's new state. A spare one gets its tenant this way."""
-        _decrement(self._by_tenant, ticket.state.tenant)
-        self._by_tenant[state.tenant] += 1
+        _decrement(self._by_tenant, (ticket.session, ticket.state.tenant))
+        self._by_tenant[ticket.session, state.tenant] += 1
         state.slot = ticket.state.slot
         ticket.state = state
 
@@ -172,13 +181,14 @@ class Pool:
         _decrement(self._slots, ticket.slot)
         if ticket.slot not in self._slots:
             del self._first_request[ticket.slot]
-        _decrement(self._by_tenant, ticket.state.tenant)
+        _decrement(self._by_tenant, (ticket.session, ticket.state.tenant))
         requests, tokens = ticket.charges
         used = ticket.state.used
         if not ticket.started:
             del self.unstarted[ticket]
             self.requests.settle(requests, 0, now)
             self.tokens.settle(tokens, 0, now)
+            self.queue.refund(ticket)
         elif used is not None:
             self._excess.append((max(0, used - ticket.state.tokens), now))
             # Samples also expire. One huge step makes the next ones slow, so counting alone would keep it for hours.

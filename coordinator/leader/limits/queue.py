@@ -5,6 +5,8 @@
 3. Otherwise the tenant that has had the least goes first, in requests or in tokens. A tenant saves up nothing
    while it is idle.
 4. Otherwise the oldest step goes first.
+
+A permit that is returned unused, as by a step whose result was already recorded, does not count for rules 1 and 3.
 """
 
 from __future__ import annotations
@@ -24,7 +26,7 @@ PASSES_MAX: Final = 9
 class Ticket:
     """The leader's record of one permit, from its request until its end."""
 
-    __slots__ = ("charges", "recalled", "session", "since", "started", "state")
+    __slots__ = ("charges", "cost", "passes", "recalled", "session", "since", "started", "state")
 
     def __init__(self, session: int, state: PermitState, now: int) -> None:
         self.session = session
@@ -33,6 +35,10 @@ class Ticket:
         self.since = now - state.age_ns
         self.charges: tuple[Charge, Charge] | None = None
         """What it has taken from the request rate and the token rate. None until it is granted."""
+        self.cost = 0.0
+        """What its grant has added to its tenant's lead."""
+        self.passes = 0
+        """How often its priority had been passed over when it was granted."""
         self.started = False
         self.recalled = False
 
@@ -89,7 +95,7 @@ class FairQueue:
         """Remove the step that was chosen among `heads`, and charge its tenant and its priority."""
         self.remove(ticket)
         priority = ticket.state.priority
-        self._passes[priority] = 0
+        ticket.passes = self._passes.pop(priority, 0)
         for lower in {head.state.priority for head in heads if head.state.priority < priority}:
             self._passes[lower] = self._passes.get(lower, 0) + 1
 
@@ -97,11 +103,23 @@ class FairQueue:
         lead = waiting | self._lead.get(priority, {})
         if lead[ticket.state.tenant] > min(lead[tenant] for tenant in waiting):
             return  # rule 2 gave this permit out of turn, which must not build up a debt
+        ticket.cost = cost
         lead[ticket.state.tenant] += cost
         share = cost / len(waiting)
         self._lead[priority] = {
             tenant: ahead - share for tenant, ahead in lead.items() if tenant in waiting or ahead > share
         }
+
+    def refund(self, ticket: Ticket) -> None:
+        """Give an unused permit's priority and tenant their places back."""
+        priority = ticket.state.priority
+        self._passes[priority] = max(self._passes.get(priority, 0), ticket.passes)
+        lead = self._lead.get(priority, {})
+        if ticket.cost and ticket.state.tenant in lead:
+            lead[ticket.state.tenant] -= ticket.cost
+            # The sum must stay the same, because a new tenant starts at 0.
+            for tenant in lead:
+                lead[tenant] += ticket.cost / len(lead)
 
 
 def _line_of(ticket: Ticket) -> tuple[object, ...]:

@@ -13,6 +13,7 @@ from coordinator.leader.limits.queue import Ticket
 from protocol.control.permits import PermitState, Quota
 
 SECOND = 1_000_000_000
+DEAD_SESSION = 2
 
 
 class Service:
@@ -37,7 +38,7 @@ class Service:
     def run(self, seconds):
         end = self.now + int(seconds * SECOND)
         while self.now < end:
-            granted = self.pool.grant_next(self.now, lambda _: True)
+            granted = self.pool.grant_next(self.now, lambda session: session != DEAD_SESSION)
             if isinstance(granted, Ticket):
                 heappush(self._events, (self.now + self._plans[granted][0], granted.state.id, granted))
                 continue
@@ -48,7 +49,7 @@ class Service:
 
     def _advance(self, ticket):
         _, duration, used = self._plans[ticket]
-        if ticket.started:
+        if ticket.started or ticket.state.task == "replayed":
             ticket.state.used = used
             self.pool.remove(ticket, self.now)
             return
@@ -138,6 +139,25 @@ def test_a_stream_of_new_tenants_does_not_starve_an_old_one():
         service.submit(tenant=f"new-{number}")
         service.run(1)
     assert service.by_tenant()["old"] >= 8
+
+
+def test_a_dead_workers_permit_does_not_count_against_its_tenant():
+    service = Service(concurrency=2)
+    service.pool.hold(Ticket(DEAD_SESSION, PermitState(id=1, slot=1, limit="model", tenant="a"), 0), 0)
+    service.submit(20, tenant="a")
+    service.submit(20, tenant="b")
+    service.run(10)
+    assert service.by_tenant() == {"a": 5, "b": 5}
+
+
+@pytest.mark.parametrize(("rival_priority", "share"), [(0, 10), (1, 2)])
+def test_unused_permits_do_not_reduce_a_share(rival_priority, share):
+    service = Service(concurrency=1)
+    service.submit(30, tenant="restored", task="replayed")
+    service.submit(30, tenant="restored")
+    service.submit(30, tenant="rival", priority=rival_priority)
+    service.run(20)
+    assert service.by_tenant() == {"restored": share, "rival": 20 - share}
 
 
 def test_a_changed_rate_counts_recent_use_and_applies_at_once():
