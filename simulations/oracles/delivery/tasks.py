@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from protocol.control.tasks import TaskStatus
     from protocol.envelope import Envelope
     from simulations.cluster.cluster import SimulatedCluster
+    from simulations.cluster.participant import ParticipantProcess
 
 
 class TaskOracle:
@@ -69,11 +70,16 @@ class TaskOracle:
         for stream in truth.streams.values():
             if stream.incarnation == incarnation:
                 yield from ((f"in channel {stream}", decode_envelope(data)) for data in stream.sent[stream.delivered :])
-        for process in self._cluster.lives.values():
-            if not process.member or process.ghost.incarnation != incarnation or process.ghost.superseded:
-                continue
+        processes = [
+            process
+            for process in self._cluster.lives.values()
+            if process.member and process.ghost.incarnation == incarnation and not process.ghost.superseded
+        ]
+        for process in processes:
             yield from ((f"held at {process.name}", decode_envelope(data)) for _, data in process.ghost.unrouted)
             for host in process.ghost.sleep.hosts():
+                if _has_moved(host.id, process, processes):
+                    continue
                 yield from ((f"in the mailbox of {host.id}", message) for message, _ in host.unhandled())
                 yield from ((f"in a timer of {host.id}", timer[2]) for timer in host.timers)
 
@@ -93,3 +99,14 @@ class TaskOracle:
         """Raise the first violation, if there is one."""
         if self._violations:
             raise self._violations[0]
+
+
+def _has_moved(agent: str, process: ParticipantProcess, processes: list[ParticipantProcess]) -> bool:
+    """Whether another process has taken an agent over, so that the copy at `process` is obsolete.
+
+    The simulator retains the memory of a process that has left. Its messages count until their agent has a new host,
+    because a wait must not return while they are suspended.
+    """
+    return any(
+        other.ghost.version > process.ghost.version and other.machine.router.is_here(agent) for other in processes
+    )
