@@ -373,7 +373,11 @@ def check_run(run: Run) -> None:
         from simulations.mutants.catalog import MUTANTS
 
         _known("mutant", options.mutant, tuple(MUTANTS))
-    for name, (low, high) in BOUNDS.items():
+    bounds = dict(BOUNDS)
+    if options.workload in {"tasks", "left-out"}:
+        # These workloads need no peer, and some of their seeds generate a single participant.
+        bounds["nodes"] = (1, BOUNDS["nodes"][1])
+    for name, (low, high) in bounds.items():
         _between(name, getattr(options, name), low, high)
     for index, fault in enumerate(run.faults):
         label = f"fault {index + 1}"

@@ -337,3 +337,10 @@ def test_one_seed_has_the_faults_that_a_sweep_has_for_it(cli, ends_with, tmp_pat
     seed = next(seed for seed in range(500) if any(fault.kind == kind for fault in generate_run(seed).faults))
     cli("run", "--seed", seed, "--save", tmp_path / "run.json")
     assert decode_run((tmp_path / "run.json").read_bytes()).faults == generate_run(seed).faults
+
+
+@pytest.mark.parametrize("workload", ["tasks", "left-out"])
+def test_a_seed_with_a_single_participant_is_accepted(cli, workload):
+    seed = next(seed for seed in range(100) if generate_run(seed, workload=workload).options.nodes == 1)
+    code, _, errors = cli("run", "--workload", workload, "--seed", seed)
+    assert code == 0, errors
