@@ -1423,13 +1423,14 @@ MUTANTS: Final[dict[str, Mutant]] = {
         what="both hosts send the waiting messages of a shard",
         patch=at_shards.sent_by_both,
         **_SHARDS,
-        # Hosts return in quick succession, so shards are released while others are still moving.
+        # After the rollback, some shards need p2's effect ledger, so messages to them wait while p2 is away.
+        # Meanwhile p3 returns, and takes over their senders.
         faults=(
-            *_repeated("deploy", (1500,), for_ms=500, who="p1"),
-            *_repeated("deploy", (1500,), for_ms=800, who="p2"),
-            *_repeated("deploy", (1500,), for_ms=1100, who="p3"),
+            *_repeated("deploy", (1000,), for_ms=4500, who="p3"),
+            *_repeated("restore", (2300,)),
+            *_repeated("deploy", (2420,), for_ms=5000, who="p2"),
         ),
-        world={**_PAIR, "nodes": 4, "tick_ns": 250 * MS, "store_ns": 30 * MS, "interval_ns": SECOND},
+        world={**_PAIR, "nodes": 3, "tick_ns": 250 * MS, "interval_ns": SECOND, "faults_ns": 7 * SECOND},
     ),
     "shard-unlogged": Mutant(
         what="the turn log does not record shard changes", patch=at_shards.unlogged, **_SHARDS, turns=True
@@ -1640,8 +1641,9 @@ MUTANTS: Final[dict[str, Mutant]] = {
         what="a step makes new calls while its cancellation is pending",
         patch=at_cancels.steps_outrun_the_cancellation,
         **_SUB_AGENTS,
-        faults=_repeated("restore", range(2000, 20_000, 1500)),
-        world=_MANY_JOBS,
+        # Each crash makes cancelled jobs replay. The bug has a window of only a few loop iterations.
+        faults=_repeated("crash-at", range(1500, 6000, 900), point="effect.before_claim"),
+        world={**_MANY_JOBS, "faults_ns": 6 * SECOND, "turns": False},
     ),
     "parking-cuts-tools-off": Mutant(
         what="a step in doubt parks its turn in the middle of another tool",
