@@ -30,8 +30,8 @@ if TYPE_CHECKING:
     from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePrivateKey
 
 VALID_DAYS: Final = 3650
-"""Ten years. An expired certificate would stop the cluster, and a short life gains nothing where the authority is the
-cluster's own."""
+"""Ten years. An expired certificate would stop the cluster, and a short lifetime gains nothing where the authority is
+the cluster's own."""
 _SLACK: Final = datetime.timedelta(days=1)
 """Certificates are valid from a day ago, because clocks differ."""
 

@@ -129,7 +129,7 @@ KEPT_EPOCHS_MAX: Final = 10_000
 RETIRED_SPANS_MAX: Final = 500
 """Runs of epochs that one ledger command retires. The next round takes the rest."""
 COLLECTOR_JOBS_MAX: Final = 8
-"""Deletes that are under way at once: some 300 objects a second in a bucket."""
+"""Deletes that are in progress at once: some 300 objects a second in a bucket."""
 REPACK_BYTES_MIN: Final = 8 * KIB
 """A smaller pack is not repacked: that would free at most one block of a disk."""
 SCRUB_NS: Final = 60_000_000_000

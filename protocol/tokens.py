@@ -75,7 +75,7 @@ class Grant(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, forbi
 
 
 def new_grant(
-    cluster: str, name: str, role: str, issued: int, life_ms: int, *, kinds: Iterable[object] = (), agent: str = ""
+    cluster: str, name: str, role: str, issued: int, lifetime_ms: int, *, kinds: Iterable[object] = (), agent: str = ""
 ) -> Grant:
     """Validate a token request and create its grant.
 
@@ -89,7 +89,7 @@ def new_grant(
         raise ConfigError(
             "name", f"{name[:80]!a} is not a valid name: use up to 63 characters of a-z, 0-9, '.', '_' and '-'"
         )
-    if not 0 < life_ms <= LIFETIME_MS_MAX:
+    if not 0 < lifetime_ms <= LIFETIME_MS_MAX:
         raise ConfigError("for", f"token lifetime must be positive, and at most {LIFETIME_MS_MAX // DAY_MS} days")
     if (kinds or agent) and role != "client":
         raise ConfigError("role", f"only a client's token is bound to kinds or to an agent, not that of a {role}")
@@ -102,7 +102,9 @@ def new_grant(
     except IllegalName as error:
         raise ConfigError("agent", str(error)) from None
     named = tuple(sorted(set(map(str, kinds))))
-    return Grant(cluster=cluster, name=name, role=role, issued=issued, ends=issued + life_ms, kinds=named, agent=agent)
+    return Grant(
+        cluster=cluster, name=name, role=role, issued=issued, ends=issued + lifetime_ms, kinds=named, agent=agent
+    )
 
 
 def token_of(keys: ClusterKeys, grant: Grant) -> str:

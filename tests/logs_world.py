@@ -74,6 +74,6 @@ def lose_steps(folder: Path) -> None:
     """Take the effect ledger out of a participant's folder, as if it had been elsewhere."""
     log = LogFiles(FolderFiles(folder / "log"), LogIdentity("test", folder.name))
     log.begin(LocalFolder(folder.parent, folder.name).highest())
-    log.write({EFFECTS: RecordRun(1, 1, encode_change(Fenced(folder.name, 1, 1)), anew=True)}, sync=True)
+    log.write({EFFECTS: RecordRun(1, 1, encode_change(Fenced(folder.name, 1, 1)), resets=True)}, sync=True)
     log.close()
     (folder / "log/name.json").unlink()

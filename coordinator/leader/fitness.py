@@ -73,7 +73,7 @@ class Fitness:
         """Forget all evidence, at the start of a term."""
         self._workers: dict[int, _Worker] = {}
         self._asking: set[str] = set()
-        """Addresses of applicants whose probe is under way."""
+        """Addresses of applicants whose probe is in progress."""
         self._answers: dict[str, tuple[bool, int]] = {}
         """Address of an applicant -> whether it has answered, and when its probe ended."""
         self._contacted_until = 0

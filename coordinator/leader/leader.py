@@ -187,12 +187,12 @@ class Leader:
         self._context = LeaderContext(ledger, client=client, lease_ns=lease_ns, ages=ages, in_database=in_database)
         self._epochs = Epochs(self._context)
         self._effect_leases = EffectLeases(self._context, needed=effect_leases, is_unrivalled=is_unrivalled)
-        self._stand_ins = RecoveryWorkers(self._context)
+        self._recovery_workers = RecoveryWorkers(self._context)
         self.fitness = Fitness(self._context, can_commit=is_unrivalled)
         self._members = Members(
-            self._context, self._epochs.where, settle_ns, self._effect_leases, self._stand_ins, self.fitness
+            self._context, self._epochs.where, settle_ns, self._effect_leases, self._recovery_workers, self.fitness
         )
-        self._rollbacks = Rollbacks(self._context, fences, self._stand_ins)
+        self._rollbacks = Rollbacks(self._context, fences, self._recovery_workers)
         self._handovers = Handovers(self._context)
         self._rules = Rules(self._context)
         self.limits: Allocator | None = None
@@ -425,7 +425,7 @@ class Leader:
         self._rollbacks.begin(now)
         self.collector.begin(now)
         self._handovers.begin()
-        self._stand_ins.begin()
+        self._recovery_workers.begin()
         self._rules.begin()
         if self._ledger.state.limits:
             self._allocator(now)
@@ -627,7 +627,7 @@ class Leader:
             case ResumeReady():
                 self._handovers.ready(lease, message, now)
             case StandInFailed():
-                self._stand_ins.failed(lease, message, now)
+                self._recovery_workers.failed(lease, message, now)
             case RuleAnswered():
                 self._rules.answered(message, now)
             case StreamBroken():
@@ -774,7 +774,7 @@ class Leader:
         self._members.broadcast_tasks()
         self._members.broadcast_catalogs()
         self._epochs.reconcile(now)
-        self._stand_ins.reconcile(now)
+        self._recovery_workers.reconcile(now)
         self._rollbacks.reconcile(now)
         self.collector.reconcile(now)
         if not self._handovers.is_placing:  # one announcement covers a whole batch of placements
@@ -817,7 +817,7 @@ class Leader:
         self._rollbacks.restoring.catch_up(session, now)
         self._epochs.catch_up(session, now)
         self._handovers.catch_up(session)
-        self._stand_ins.catch_up(session)
+        self._recovery_workers.catch_up(session)
 
     def _due_at(self) -> Instant | None:
         """When the policy wants the next epoch."""
@@ -884,7 +884,7 @@ class Leader:
         if due is not None:
             yield due
         yield from self._handovers.next_instant()
-        yield from self._stand_ins.next_instant()
+        yield from self._recovery_workers.next_instant()
         yield from self._rules.next_instant()
         if self.limits is not None and self.limits_clock is None:
             yield Instant(self.limits.due)

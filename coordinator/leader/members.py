@@ -99,7 +99,7 @@ class Members:
             that epoch's unreported members.
         settle_ns: A join or leave waits this long for others.
         effect_leases: Provides the lease rule that is sent at registration.
-        stand_ins: Knows which host may register for a lost participant.
+        recovery_workers: Knows which host may register for a lost participant.
         fitness: Knows which workers cannot commit or cannot be reached.
     """
 
@@ -109,11 +109,11 @@ class Members:
         where: Where,
         settle_ns: int,
         effect_leases: EffectLeases,
-        stand_ins: RecoveryWorkers,
+        recovery_workers: RecoveryWorkers,
         fitness: Fitness,
     ) -> None:
         self._fitness = fitness
-        self._stand_ins = stand_ins
+        self._recovery_workers = recovery_workers
         self._effect_leases = effect_leases
         self._context = context
         self._where = where
@@ -245,7 +245,7 @@ class Members:
             if message.participant in self._proposed:
                 continue  # another process of this name is being registered: its outcome decides
             known = context.ledger.state.participants.get(message.participant)
-            if message.stands_in and not self._may_stand_in(known, message):
+            if message.stands_in and not self._is_assigned_recovery_worker(known, message):
                 del self._waiting[connection]
                 self._refuse(connection, "fenced", f"this process was not assigned to recover {message.participant}")
                 continue
@@ -280,10 +280,10 @@ class Members:
             self._before[message.participant] = "" if known is None else known.boot_id
             self._propose_next_part(message, 0)
 
-    def _may_stand_in(self, known: ParticipantRecord | None, message: Register) -> bool:
+    def _is_assigned_recovery_worker(self, known: ParticipantRecord | None, message: Register) -> bool:
         if known is not None and known.boot_id == message.boot_id:
             return known.stands_in == message.stands_in
-        return known is not None and not known.live and self._stand_ins.is_assigned(message)
+        return known is not None and not known.live and self._recovery_workers.is_assigned(message)
 
     def epoch_first(self, now: Instant) -> None:
         """Let the next epoch start before another participant without agents registers."""

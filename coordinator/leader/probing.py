@@ -38,13 +38,13 @@ def has_port(address: str) -> bool:
 class _Target:
     """One session's address."""
 
-    __slots__ = ("address", "answers", "pause_ns", "under_way")
+    __slots__ = ("address", "answers", "in_progress", "pause_ns")
 
     def __init__(self, address: str) -> None:
         self.address = address
         self.answers = False
         """Whether it has ever accepted a probe from this leader."""
-        self.under_way = False
+        self.in_progress = False
         self.pause_ns = PROBE_PAUSE_NS
         """The delay before the next probe."""
 
@@ -107,8 +107,8 @@ class Prober:
         for _, session in sorted(due):
             del self._due[session]
             target = self._targets[session]
-            if not target.under_way and self._context.ledger.policy.recovery != "off":
-                target.under_way = True
+            if not target.in_progress and self._context.ledger.policy.recovery != "off":
+                target.in_progress = True
                 self._context.out.append(Probe(session=session, address=target.address))
 
     def answered(self, event: Probed, now: Instant) -> Lease | None:
@@ -116,7 +116,7 @@ class Prober:
         target = self._targets.get(event.session)
         if target is None or target.address != event.address:
             return None
-        target.under_way = False
+        target.in_progress = False
         if event.found == "listens":
             target.answers = True
         lease = self._context.leases.lease(event.session)

@@ -44,7 +44,7 @@ class Proposal(msgspec.Struct, kw_only=True):
     again: EpochTriggered | RestoreRequested | None = None
     """The request to evaluate again if another entry overtakes the command."""
     retry_at: Instant | None = None
-    """None while an attempt is under way."""
+    """None while an attempt is in progress."""
 
 
 class Proposals:

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from coordinator.ledger import EpochRecord, RollbackRecord
     from protocol.control.messages import Register, StandInFailed
 
-STAND_IN_RETRY_NS: Final = 2_000_000_000
+RECOVERY_RETRY_NS: Final = 2_000_000_000
 """The delay after a recovery worker has failed or was lost."""
 
 
@@ -115,7 +115,7 @@ class RecoveryWorkers:
             return
         if (absent.asked.session, absent.record.session) == (lease.session, message.lost):
             absent.asked = None
-            absent.failed[lease.session] = None if message.final else Instant(now + STAND_IN_RETRY_NS)
+            absent.failed[lease.session] = None if message.final else Instant(now + RECOVERY_RETRY_NS)
             absent.trouble = sentence(f"{lease.participant} cannot recover {absent.record.id}: {message.cause}")
             if message.unfit:
                 absent.lacking = absent.record.needs or sentence(message.cause)
@@ -144,7 +144,7 @@ class RecoveryWorkers:
         policy = self._context.ledger.policy
         wait_ns = 0 if policy.recovery == "off" else policy.takeover_after_ns
         # A recovery worker is also lost when the participant returns and takes its log. Give it time to register.
-        return STAND_IN_RETRY_NS if absent.record.stands_in and wait_ns and not self._context.in_database else wait_ns
+        return RECOVERY_RETRY_NS if absent.record.stands_in and wait_ns and not self._context.in_database else wait_ns
 
     def _plan(self, now: Instant) -> None:
         ledger = self._context.ledger

@@ -132,10 +132,10 @@ class RestorePoints:
     def agents_of(self, epoch: int, now: Instant) -> Mapping[str, str] | None:
         """Agent -> participant that held it in this epoch; None: its manifest is being read."""
         known = self._contents.get(epoch)
-        if known is None and not self._reading.under_way and now >= self._reading.at:
+        if known is None and not self._reading.in_progress and now >= self._reading.at:
             record = self._context.ledger.epochs.get(epoch)
             assert record is not None, "a rollback to an epoch that the ledger has forgotten"
-            self._reading.under_way = True
+            self._reading.in_progress = True
             members = self._context.ledger.state.topology.members
             self._context.out.append(ReadEpoch(epoch=epoch, manifest=record.manifest, members=members))
         return known

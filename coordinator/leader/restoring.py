@@ -176,8 +176,8 @@ class Restoring:
     def _advance_fencing(self, record: RollbackRecord, now: Instant) -> None:
         for fence, raised in sorted(record.fences.items()):
             retry = self._raising.setdefault(fence, Retry())
-            if not raised and not retry.under_way and now >= retry.at:
-                retry.under_way = True
+            if not raised and not retry.in_progress and now >= retry.at:
+                retry.in_progress = True
                 self._context.out.append(RaiseFence(fence=fence, incarnation=record.incarnation, epoch=record.epoch))
 
     def _advance_restoring(self, record: RollbackRecord, now: Instant) -> None:

@@ -62,7 +62,7 @@ class Rollbacks:
     Args:
         context: State shared by the leader's components.
         fences: Names of the stores and sinks that must acknowledge each incarnation.
-        stand_ins: Knows which lost participants another host may still recover from their logs.
+        recovery_workers: Knows which lost participants another host may still recover from their logs.
 
     Attributes:
         points: The epochs that a rollback can go to.
@@ -70,8 +70,8 @@ class Rollbacks:
         waiting: A description of what is blocking the next rollback, or "".
     """
 
-    def __init__(self, context: LeaderContext, fences: tuple[str, ...], stand_ins: RecoveryWorkers) -> None:
-        self._stand_ins = stand_ins
+    def __init__(self, context: LeaderContext, fences: tuple[str, ...], recovery_workers: RecoveryWorkers) -> None:
+        self._recovery_workers = recovery_workers
         self._context = context
         self._fences = fences
         self.waiting = ""
@@ -127,7 +127,7 @@ class Rollbacks:
             self._request = event  # `answered` rechecks it, since the automatic rollback may satisfy it
         elif gone := self._not_kept(event.epoch):
             context.refuse(event.request, *gone)
-        elif (running := self._ledger.state.rollback) is not None and self._is_under_way(running, event):
+        elif (running := self._ledger.state.rollback) is not None and self._is_in_progress(running, event):
             # This rollback is running already: the answer to the first request was lost, or somebody else was faster.
             context.answer(
                 event.request, ok=True, outcome="begun", incarnation=running.incarnation, epoch=running.epoch
@@ -147,7 +147,7 @@ class Rollbacks:
             return "unknown", f"there is no epoch {epoch}"
         return None if record.kept else ("not-committed", f"epoch {epoch} is {record.fate}")
 
-    def _is_under_way(self, record: RollbackRecord, event: RestoreRequested) -> bool:
+    def _is_in_progress(self, record: RollbackRecord, event: RestoreRequested) -> bool:
         wanted = self._ledger.lineage.recovery_epoch if event.epoch is None else event.epoch
         # A request without an epoch and without renames keeps all names as they are.
         takes_names = event.epoch is None and not event.renames
@@ -341,7 +341,7 @@ class Rollbacks:
         if placement.missing or awaited or all(record.stands_in for record in live):
             self._not_placed(describe_missing(placement.missing) or awaited or "any participant")
             self.waiting += standby_hint(placement.missing, live) + rename_hint(placement.missing, live)
-            self.waiting += self._stand_ins.describe()
+            self.waiting += self._recovery_workers.describe()
             return
         moves = {} if self._request is None else dict(self._request.moves)
         present = frozenset(record.id for record in live)
@@ -422,7 +422,7 @@ class Rollbacks:
             record = ledger.state.participants.get(member.id)
             if record is None or not ledger.participants.may_resume(record):
                 return ""
-            if not reason and (needs := record.needs or self._stand_ins.lacking(member.id)):
+            if not reason and (needs := record.needs or self._recovery_workers.lacking(member.id)):
                 reason = (
                     f"its agents are waiting for code compatible with the log of {member.id}: {needs}. Start such "
                     "code, or undo all turns since the newest epoch with `cleancut epoch restore latest`"
@@ -432,7 +432,7 @@ class Rollbacks:
     def _wait_expired(self, participant: str, since: Instant, now: Instant) -> bool:
         """Whether the wait for a lost participant is over."""
         takeover_ns = self._ledger.policy.takeover_after_ns
-        return bool(takeover_ns) and now >= since + takeover_ns and not self._stand_ins.expected(participant)
+        return bool(takeover_ns) and now >= since + takeover_ns and not self._recovery_workers.expected(participant)
 
     def _keeps_renames(self) -> bool:
         """Whether the next rollback keeps what earlier ones since the epoch have renamed and given up.

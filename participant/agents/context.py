@@ -222,8 +222,8 @@ class TurnRun(Protocol):
         """Update the replay history in the turn's journal."""
         ...
 
-    def failed(self, error: BaseException, *, for_good: bool) -> None:
-        """Record that the attempt raised this error. `for_good` means that there will be no automatic retry."""
+    def failed(self, error: BaseException, *, permanent: bool) -> None:
+        """Record that the attempt raised this error. `permanent` means that there will be no automatic retry."""
         ...
 
     def close(self) -> None:

@@ -118,7 +118,7 @@ class StepRequest(NamedTuple):
     """The turn repeats work that was rolled back."""
     replays: bool
     """It accepts the entry at its position even if the arguments differ."""
-    anew: bool = False
+    is_retry: bool = False
     """It is a retry of a failed step, so it must not be given a failure from another position."""
     is_another: Callable[[Entry], bool] = lambda _: False
     """Whether an entry of the same name is that of another function."""
@@ -266,7 +266,7 @@ class UndoneEffects:
     def may_give(self, entry: Entry, wanted: StepRequest) -> bool:
         """Whether an entry with the same name and intent is still available for this call."""
         assert self._history is not None, "learned before"
-        gone = entry.token in self._taken or (wanted.anew and entry.state is State.FAILED)
+        gone = entry.token in self._taken or (wanted.is_retry and entry.state is State.FAILED)
         another = wanted.is_another(entry) or wanted.is_same(entry) is False
         return not gone and self._history.place(entry) is None and not another
 
@@ -377,7 +377,7 @@ class UndoneEffects:
             entry
             for entry in self._by_intent.get((wanted.kind, wanted.name, wanted.intent), {}).values()
             if (again or self._history.just_lost(entry))
-            and not (wanted.anew and entry.state is State.FAILED)
+            and not (wanted.is_retry and entry.state is State.FAILED)
             and not wanted.is_another(entry)
         ]
         compared = [(entry, wanted.is_same(entry)) for entry in candidates]

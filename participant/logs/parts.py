@@ -41,7 +41,7 @@ class RecordRun(NamedTuple):
     records_count: int
     data: bytes
     """The concatenated records, each one msgpack value."""
-    anew: bool = False
+    resets: bool = False
     """Whether the part restarts with these records, which invalidates all older ones regardless of number."""
 
 
@@ -80,7 +80,7 @@ class LogBackend(Protocol):
         """Discover the existing records. A previous process may still append. Does nothing after `begin`."""
         ...
 
-    def begin(self, life: WriterId) -> None:
+    def begin(self, writer_id: WriterId) -> None:
         """Become the writer: fence earlier processes and make the existing records durable.
 
         The same process may call this again, even with one of its own earlier identities.
@@ -111,7 +111,7 @@ class LogBackend(Protocol):
         ...
 
     def drop(self, part: PartName, before: int) -> None:
-        """Allow deletion of the records below this number, and of those that `RecordRun.anew` has invalidated.
+        """Allow deletion of the records below this number, and of those that `RecordRun.resets` has invalidated.
 
         Raises:
             FencedError: Another process is the writer.

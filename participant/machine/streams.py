@@ -163,7 +163,7 @@ class Streams:
         self.dirty[peer.id] = peer
 
     def end(self) -> list[tuple[Peer, int]]:
-        """End all streams, because the participant leaves for good.
+        """End all streams, because the participant leaves permanently.
 
         Returns:
             Each peer whose stream was ended, with the number of the end.

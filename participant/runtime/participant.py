@@ -481,7 +481,7 @@ class Participant(Lifecycle, UndoMethods):
             timeout: Seconds. The last three, or at most a third, are reserved for the epoch. A step or handler that
                 still runs then is interrupted, as by a crash.
             drain: First handle the messages that are here, each up to its first step, for at most a third of the time.
-            keep_agents: False: the agents end for good, with the messages that they have not handled. `drain` then
+            keep_agents: False: the agents end permanently, with the messages that they have not handled. `drain` then
                 waits until there is none.
 
         Raises:

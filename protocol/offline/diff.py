@@ -49,7 +49,7 @@ def changes_between(old: EpochReader, new: EpochReader, only: Collection[str] = 
         StoreError: As the readers do.
     """
     sides = _Side(old), _Side(new)
-    known = {agent for side in sides for agent in (*side.agents, *side.under_way)}
+    known = {agent for side in sides for agent in (*side.agents, *side.undelivered)}
     if unknown := set(only) - known:
         raise UnknownAgent(f"neither epoch holds an agent {min(unknown)!a}")
     for agent in sorted(set(only) or known):
@@ -96,7 +96,7 @@ class _Side:
     def __init__(self, reader: EpochReader, alone: str = "") -> None:
         self.reader = reader
         self.agents = frozenset([alone] if alone else reader.agents())
-        self.under_way = {} if alone else undelivered_messages(reader)
+        self.undelivered = {} if alone else undelivered_messages(reader)
         if alone:
             try:
                 reader.host_of(alone)
@@ -110,7 +110,7 @@ class _Side:
         return {field.name: field for field in self.reader.agent_snapshot(agent).fields} if agent in self.agents else {}
 
     def listed(self, agent: str) -> dict[tuple[str, bytes], dict[str, Any]]:
-        lists = (lists_of(self.reader, agent) if agent in self.agents else {}) | self.under_way.get(agent, {})
+        lists = (lists_of(self.reader, agent) if agent in self.agents else {}) | self.undelivered.get(agent, {})
         return {
             (
                 kind,

@@ -114,7 +114,7 @@ def has_table(pool: Pool, table: str) -> bool:
 
 
 def require_complete_tables(pool: Pool) -> None:
-    """Raise `StoreError` if a restore of the tables is under way, or has left some out."""
+    """Raise `StoreError` if a restore of the tables is in progress, or has left some out."""
     indexed = {row[0]: row[1] for row in pool.run(_INDEXED)}
     for together in (TABLES, _LOG_TABLES, ("cleancut_objects",)):
         if indexed.keys() & together and (lacking := [name for name in together if not indexed.get(name)]):

@@ -415,7 +415,7 @@ class SnapshotMachine:
         part.open = {channel: recording for channel, recording in part.open.items() if channel.source in awaited}
         return (*effects, *self._complete_if_closed(part))
 
-    # --- one epoch's life -------------------------------------------------------------------------------------------
+    # --- epoch lifecycle --------------------------------------------------------------------------------------------
 
     def _make_room(self, epoch: Epoch) -> list[Effect]:
         """Make room for `epoch` within the bound on open epochs, or refuse it."""

@@ -162,7 +162,7 @@ def admit_host(path: str, lacks: str) -> None:
                     "store",
                     f"{path} {lacks or 'failed the probe elsewhere'}, so it is safe for one host only, "
                     f"and {its_name!a} uses it; "
-                    f"use a bucket or NFS, or remove {other} if that host has stopped for good",
+                    f"use a bucket or NFS, or remove {other} if that host has stopped permanently",
                 )
             if lacks and its_boot != boot:
                 other.unlink(missing_ok=True)

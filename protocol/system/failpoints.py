@@ -65,7 +65,7 @@ POINTS: Final[Mapping[str, str]] = {
     "turns.base_written": "The turn log has a newer epoch as its base; the records it covers are about to be deleted.",
     # Participant: outputs and outside input.
     "output.before_deliver": "Released outputs are about to be given to their sink.",
-    "output.after_deliver": "A sink has taken outputs for good; the outbox does not know.",
+    "output.after_deliver": "A sink has durably accepted outputs; the outbox does not know.",
     "sink.file_written": "Lines are in a sink's file, not synced, and its index does not know. In a thread.",
     "sink.file_synced": "Lines are durable in a sink's file, and its index does not know. In a thread.",
     "sink.file_indexed": (
@@ -103,7 +103,7 @@ POINTS: Final[Mapping[str, str]] = {
     # Coordinator that leads, with a sealed epoch whose manifest cannot be made any more.
     "tombstone.before_put": "The key of a sealed epoch's manifest is about to be taken in the store. In a thread.",
     "tombstone.after_put": (
-        "It is taken for good, or the manifest was found there; the ledger does not know. In a thread."
+        "The tombstone is stored, or the manifest was found there; the ledger does not know. In a thread."
     ),
     "forsake.before_propose": "A sealed epoch is about to be proposed as abandoned.",
     "forsake.applied": "A sealed epoch is abandoned in the ledger, and nobody has been told.",

@@ -32,11 +32,11 @@ class AlwaysArchived(LocalEffects):
 
     async def reopen(self, *arguments):
         await super().reopen(*arguments)
-        await self._archiver._move()
+        await self._archiver._archive_finished()
 
     async def close_turn(self, *arguments):
         await super().close_turn(*arguments)
-        await self._archiver._move()
+        await self._archiver._archive_finished()
 
 
 @pytest.fixture(params=["memory", "local", "archived"])

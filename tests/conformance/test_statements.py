@@ -134,8 +134,8 @@ def change_records(random, home, records):
     runs = {}
     for part in random.sample(list(PartName), random.randint(1, 3)):
         first, values = home.extent(part).next, [random.randrange(100) for _ in range(random.randint(1, 4))]
-        runs[part] = RecordRun(first, len(values), bytes(values), anew=random.random() < 0.15)
-        records[part] = ({} if runs[part].anew else records[part]) | dict(enumerate(values, first))
+        runs[part] = RecordRun(first, len(values), bytes(values), resets=random.random() < 0.15)
+        records[part] = ({} if runs[part].resets else records[part]) | dict(enumerate(values, first))
     home.write(runs, sync=True)
     if random.random() < 0.3:
         part = random.choice(list(runs))
@@ -160,7 +160,7 @@ def draw_logs(rig):
         life = WriterId(life.incarnation + random.randrange(2), life.session + random.randrange(2))
         writer.home.begin(life)
         with pytest.raises(FencedError):
-            old.home.write({PartName.TURNS: RecordRun(1, 1, b"\x01", anew=True)}, sync=True)
+            old.home.write({PartName.TURNS: RecordRun(1, 1, b"\x01", resets=True)}, sync=True)
         for part, wanted in records.items():
             batches = writer.home.read(part, min(wanted, default=1) - 1)
             found = [pair for each in batches for pair in enumerate(msgspec.msgpack.decode(each.body), each.first)]

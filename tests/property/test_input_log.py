@@ -35,7 +35,7 @@ class Folder:
 
     def __init__(self, owner: list[WriterId]) -> None:
         self._owner = owner
-        self._life: WriterId | None = None
+        self._writer_id: WriterId | None = None
 
     def get(self, _name: str) -> None:
         """A log as short as these has no summary."""
@@ -43,10 +43,10 @@ class Folder:
     def take_over(self, life: WriterId) -> None:
         if life < self._owner[0]:
             raise FencedError("a later life owns the folder")
-        self._owner[0] = self._life = life
+        self._owner[0] = self._writer_id = life
 
     def check(self) -> None:
-        if self._owner[0] != self._life:
+        if self._owner[0] != self._writer_id:
             raise FencedError("somebody else has the folder")
 
 

@@ -136,7 +136,7 @@ class Pool:
             return max(1, quota // _FIRST_GUESS)
         return min(quota, state.tokens + max(self._excess, default=(0, 0))[0])
 
-    # --- the life of a permit -----------------------------------------------------------------------------------------
+    # --- permit lifecycle ---------------------------------------------------------------------------------------------
 
     def hold(self, ticket: Ticket, now: int, *, paced: bool = True) -> None:
         """Count a permit. One that an earlier leader granted is not `paced` again."""

@@ -389,7 +389,7 @@ class Api:
         out.counters(
             "collector_total", "Rounds of the collector, and what they removed.", "what", driver.collecting.counts
         )
-        out.gauge("store_threads_busy", "Store operations under way.", driver.store_threads_busy)
+        out.gauge("store_threads_busy", "Store operations in progress.", driver.store_threads_busy)
         for name, value in sorted(service.raft_numbers().items()):
             out.gauge(f"raft_{name}", RAFT_HELP.get(name, f"{name} of the Raft group."), value)
         return out

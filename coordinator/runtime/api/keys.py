@@ -152,9 +152,11 @@ class KeyRequests:
                 400, "bad-value", "agent or kinds is empty", "leave it out for a token that reaches all agents"
             )
         name = body.get("name", "")
-        life = body.get("life_ms", LIFETIME_MS)
+        lifetime_ms = body.get("life_ms", LIFETIME_MS)
         bound = {key: body[key] for key in ("kinds", "agent") if key in body}
-        grant = new_grant(self._service.config.cluster, name, body.get("role", ""), self._next(name), life, **bound)
+        grant = new_grant(
+            self._service.config.cluster, name, body.get("role", ""), self._next(name), lifetime_ms, **bound
+        )
         return await self._granted(request, grant, alone=False)
 
     async def renew(self, request: web.Request) -> web.Response:
@@ -178,8 +180,8 @@ class KeyRequests:
             )
         if (old := record.grant) is None or record.is_revoked:
             raise ApiError(409, "revoked", f"{name} is revoked", _HINT_OF["revoked"])
-        life = body.get("life_ms", old.ends - old.issued)
-        grant = new_grant(old.cluster, name, old.role, self._next(name), life, kinds=old.kinds, agent=old.agent)
+        lifetime_ms = body.get("life_ms", old.ends - old.issued)
+        grant = new_grant(old.cluster, name, old.role, self._next(name), lifetime_ms, kinds=old.kinds, agent=old.agent)
         return await self._granted(request, grant, alone=body.get("revoke_old", False))
 
     async def revoke(self, request: web.Request) -> web.Response:

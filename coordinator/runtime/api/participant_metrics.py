@@ -18,7 +18,7 @@ _OF_STATISTICS: Final = {
     "steps_total": ("steps_done", "Steps executed."),
     "steps_recorded_total": ("steps_replayed", "Steps and questions replayed from their recorded outcome."),
     "steps_in_doubt_total": ("steps_in_doubt", "Times that a step was found to be in doubt."),
-    "steps_running": ("steps_running", "Steps under way."),
+    "steps_running": ("steps_running", "Steps in progress."),
     "questions_open": ("questions_open", "Questions that turns wait for."),
     "dead_letters": ("dead_letters", "Dead letters of the agents here."),
     "agents_asleep": ("agents_asleep", "Agents whose state is only in the store."),

@@ -346,7 +346,7 @@ def rollback(record: RollbackRecord) -> dict[str, Any]:
         "dropped": list(record.dropped),  # agents that were given up
         "fences": dict(sorted(record.fences.items())),  # stores and sinks -> whether they refuse older writers
         "started_at_ms": milliseconds(record.started_at),  # wall-clock time
-        "ended_at_ms": milliseconds(record.ended_at) if record.ended_at else None,  # null while it is under way
+        "ended_at_ms": milliseconds(record.ended_at) if record.ended_at else None,  # null while it is in progress
         "waited_ms": milliseconds(record.waited_ns),  # until all agents had a host
         "fence_ms": milliseconds(record.fenced_ns),  # until all stores and sinks had the fence
         "took_ms": milliseconds(record.took_ns),  # total duration

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 
 class SharedBarrier:
-    """Requests that come while a barrier is under way share the next one, because the running one began before them.
+    """Requests that come while a barrier is in progress share the next one, because the running one began before them.
 
     Args:
         barrier: Runs one read barrier on the replicated log.

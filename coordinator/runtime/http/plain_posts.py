@@ -5,7 +5,7 @@ request object.
 
 A request is *plain* if it is a ``POST`` to an agent's ``messages`` in HTTP/1.1, has one ``Content-Length`` of at most
 64 kB, and names no header twice and none that changes how it is sent or answered. Nothing else is interpreted or
-refused here: with the first other request, the connection and all its unread bytes go to aiohttp for good.
+refused here: with the first other request, the connection and all its unread bytes go to aiohttp permanently.
 """
 
 from __future__ import annotations

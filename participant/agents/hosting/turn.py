@@ -313,7 +313,7 @@ class Turn(msgspec.Struct, eq=False):
             now=now,
         )
         if (run := self.context.run) is not None:
-            run.failed(error, for_good=type(outcome) is not RetryAfter)
+            run.failed(error, permanent=type(outcome) is not RetryAfter)
             run.write()
         journal = host.journals.get(self.envelope.turn_id)
         if journal and (type(outcome) is not RetryAfter or host.beginning):

@@ -22,7 +22,7 @@ Rules:
 
 What the function may raise:
     * `NotDone`: certainly nothing happened.
-    * `StepFailed`: the step failed for good. This is recorded, and raised again on each replay.
+    * `StepFailed`: the step failed permanently. This is recorded, and raised again on each replay.
     * Anything else: the step is in doubt.
 """
 
@@ -180,7 +180,7 @@ class NotDone(Exception):
 
 
 class StepFailed(Exception):
-    """Raised by a step's function: the step has failed for good. This is recorded, and raised again on each replay."""
+    """Raised by a step's function to fail the step permanently. This is recorded, and raised again on each replay."""
 
     def __init__(self, *arguments: object) -> None:  # else `inspect.signature` finds none
         super().__init__(*arguments)

@@ -107,7 +107,7 @@ class UndoneTasks:
         self.tasks = tasks
 
     def add(self, records: list[Record], timer_tasks: Collection[str], at: int) -> None:
-        """These records, from number `at` on, are undone for good. Timers of `timer_tasks` will fire again."""
+        """These records, from number `at` on, are undone permanently. Timers of `timer_tasks` will fire again."""
         inputs = [record.handled for record in records if record.handled and record.handled.begins]
         senders = {handled.origin: handled.source for handled in inputs}
         undone_from = Counter(handled.source for handled in inputs)

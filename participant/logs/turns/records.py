@@ -136,7 +136,7 @@ class AcknowledgedRecord(msgspec.Struct, array_like=True, tag=6, gc=False):
     number: int
 
 
-class LifeRecord(msgspec.Struct, array_like=True, tag=7, gc=False):
+class ProcessStartRecord(msgspec.Struct, array_like=True, tag=7, gc=False):
     """A new process of the participant begins to write. Versions before 0.3 also wrote one at each own checkpoint."""
 
     incarnation: int
@@ -305,7 +305,7 @@ Record: TypeAlias = (
     | PositionRecord
     | SentRecord
     | AcknowledgedRecord
-    | LifeRecord
+    | ProcessStartRecord
     | TakenRecord
     | DeliveredRecord
     | StreamRecord

@@ -44,9 +44,9 @@ from participant.logs.turns.records import (
     FailedRecord,
     ForgottenRecord,
     HistoryRecord,
-    LifeRecord,
     OvertakingRecord,
     PositionRecord,
+    ProcessStartRecord,
     ReceivedRecord,
     ResumedRecord,
     SentRecord,
@@ -113,7 +113,7 @@ class Replayed(NamedTuple):
     """Position in the input log up to which everything has entered."""
     lines: dict[str, int]
     """The session lineage of each peer, to which the channel positions belong."""
-    last: LifeRecord | None
+    last: ProcessStartRecord | None
     """The record of the process that wrote last; None: there is none."""
     has_history: bool
     """Whether the log contained history records."""
@@ -128,7 +128,7 @@ class BrokenLog(RecoveryError):
 
 
 def state_versions(hosts: Iterable[AgentHost]) -> dict[str, int]:
-    """See `LifeRecord.versions`."""
+    """See `ProcessStartRecord.versions`."""
     return {_versioned_as(host): host.agent.state_version for host in hosts if host.agent.state_version != NO_STATE}
 
 
@@ -169,7 +169,7 @@ class Replay:
         boot: Identifies the boot of the computer on which the first records were written (`protocol.system.uptime`).
         load_resumed: Loads agents that came after the epoch.
         shards: The shards at the epoch's cut; None: the log has none.
-        versions: `LifeRecord.versions` of the process that wrote the first records.
+        versions: `ProcessStartRecord.versions` of the process that wrote the first records.
         keys: The key table at the epoch's cut. It is updated in place.
     """
 
@@ -219,7 +219,7 @@ class Replay:
         self._keys = keys or KeyTable()
         self._has_history = False
         self._stepped: set[tuple[int, bytes]] = set()
-        self._last: LifeRecord | None = None
+        self._last: ProcessStartRecord | None = None
         # A restore may have placed an agent where messages waited for it. The router delivers those without logging.
         self._resumed([], [])
 
@@ -556,7 +556,7 @@ class Replay:
                 self._discarded(record, self._shards)
             case OvertakingRecord():
                 self._put_first(self._agent(record.agent), record.turn_id)
-            case LifeRecord():
+            case ProcessStartRecord():
                 self._process_started(record)
             case _:
                 raise BrokenLog(f"the log contains an unexpected {type(record).__name__}")
@@ -682,7 +682,7 @@ class Replay:
         elif (retried := dead_letters.retry(host, record.message)) is not None:
             self._deliver(retried[1])
 
-    def _process_started(self, record: LifeRecord) -> None:
+    def _process_started(self, record: ProcessStartRecord) -> None:
         self._last = record
         self._stepped.update((0, message) for message in record.journaled)
         self._boot = record.boot

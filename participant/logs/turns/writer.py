@@ -24,8 +24,8 @@ from participant.logs.turns.records import (
     DeliveredRecord,
     EndedRecord,
     FailedRecord,
-    LifeRecord,
     PositionRecord,
+    ProcessStartRecord,
     ReceivedRecord,
     SentRecord,
     SignalsRecord,
@@ -84,7 +84,7 @@ class TurnLogWriter:
         self, incarnation: int, session: int, versions: Mapping[str, int], build: str, boot: str = ""
     ) -> None:
         """Write this process's first record. `boot` is the operating system's boot id (`protocol.system.uptime`)."""
-        self._waiting.append(encode_record(LifeRecord(incarnation, session, dict(versions), build, boot)))
+        self._waiting.append(encode_record(ProcessStartRecord(incarnation, session, dict(versions), build, boot)))
 
     def arrived(self, record: ArrivedRecord) -> None:
         """Record that suspended agents were handed over to this participant."""

@@ -63,7 +63,7 @@ class RecoveryWorkers:
         host = self._host
         folder = self._resources.shared_log
         assert folder is not None, "the log is shared"
-        host.coordinators.stand_in = self._on_command
+        host.coordinators.on_recovery_command = self._on_command
         await asyncio.to_thread(folder.replace, BEGINNING_NAME, host.restorer.beginning.encode())
 
     def _on_command(self, command: StandIn) -> None:
@@ -136,7 +136,7 @@ async def run_recovery_worker(
 
     Raises:
         ConfigError: Its log is not in this database.
-        SnapshotError: As for the start and the life of any participant.
+        SnapshotError: Any error that can stop a participant or prevent its start.
     """
     assert resources.folder is not None, "the log is shared"
     close: Callable[[], Awaitable[None]] = partial(asyncio.to_thread, resources.folder.close)

@@ -148,7 +148,7 @@ ROWS BETWEEN UNBOUNDED PRECEDING AND 1 PRECEDING), 0) AS before
         after = f"AND ({key}) > ({', '.join(f'%(last_{column})s' for column in columns)})"
 
 
-def leave_to_stand_ins(url: str, cluster: str) -> None:
+def leave_to_recovery_workers(url: str, cluster: str) -> None:
     """Fence all logs for recovery workers. Those from a disk get an empty initial state, so the program's is used."""
     with closing(Database(url, f"{cluster}/")) as database:
         database.run(_FENCE)

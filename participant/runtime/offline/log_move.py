@@ -75,18 +75,18 @@ def move_folder(path: Path, url: str, cluster: str) -> dict[str, Any]:
                 if any(map(old.has, OLD_LOG_NAMES)):
                     take_over_old_logs(old, identity, input_bytes_max=INPUT_LOG_BYTES_MAX, turn_base=BASE_NAME)
                 LogFiles(FolderFiles(path / LOG_NAME), identity).open()  # refuses the log of another cluster
-            life = (old.highest() or WriterId(0, 0)) if redirect is None else redirect.life
-            redirect = LogRedirect.of(where, move=secrets.token_hex(8), life=life, whole=False)
+            writer_id = (old.highest() or WriterId(0, 0)) if redirect is None else redirect.life
+            redirect = LogRedirect.of(where, move=secrets.token_hex(8), writer_id=writer_id, whole=False)
             # Block starts from the destination, then fence the source, before anything is copied.
             new.replace(MOVING_NAME, b"")
             old.replace(OWNER_NAME, msgspec.json.encode(redirect))
-            new.take_over(life)
+            new.take_over(writer_id)
             counts = _copy(old, new, identity)
             if read_redirect(path) != redirect:
                 raise Refused("in-use", f"a participant has started in {path} meanwhile: end it, and move again")
             new.replace(MOVED_NAME, redirect.move.encode())
             new.remove([MOVING_NAME])
-        old.replace(OWNER_NAME, msgspec.json.encode(LogRedirect.of(where, move=redirect.move, life=redirect.life)))
+        old.replace(OWNER_NAME, msgspec.json.encode(LogRedirect.of(where, move=redirect.move, writer_id=redirect.life)))
         return {"from": str(path), "to": where, **counts}
 
 
@@ -135,7 +135,7 @@ def _copy(old: LocalFolder, new: DatabaseFolder, identity: LogIdentity) -> dict[
 def _copy_part(files: LogFiles, new: DatabaseFolder, part: PartName) -> int:
     extent = files.extent(part)
     # Epochs and the turn log's base refer to record numbers, so numbering must continue even if the log is empty.
-    new.home.write({part: RecordRun(extent.next, 0, b"", anew=True)}, sync=True)
+    new.home.write({part: RecordRun(extent.next, 0, b"", resets=True)}, sync=True)
     for run in joined(files.read(part, extent.first - 1), MIB):
         new.home.write({part: run}, sync=True)
     return extent.next - extent.first

@@ -128,11 +128,11 @@ class Check(NamedTuple):
 async def _start_and_leave(participant: Participant, report: Report) -> str:
     """Start and shut down, returning the error or "". Watches the log, since incompatible code only logs and waits."""
 
-    async def life() -> None:
+    async def start_and_leave() -> None:
         async with asyncio.timeout(_START_SECONDS), participant:
             await participant.leave(timeout=_START_SECONDS, drain=False)
 
-    task: asyncio.Task[Any] = asyncio.ensure_future(life())
+    task: asyncio.Task[Any] = asyncio.ensure_future(start_and_leave())
     while not (task.done() or report.errors):
         await asyncio.wait({task}, timeout=_POLL_SECONDS)
     task.cancel()

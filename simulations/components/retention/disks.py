@@ -69,7 +69,7 @@ class _History:
         """Return a part's records, by number, after the first `batches` batches."""
         records: dict[int, bytes] = {}
         for run in (batch[part] for batch in self.batches[:batches] if part in batch):
-            records = {} if run.anew else records
+            records = {} if run.resets else records
             records[run.first] = run.data
         return records
 
@@ -136,7 +136,7 @@ def _write(backend: LogFiles, history: _History, random: Prng) -> None:
     runs = {}
     for part in [part for part in PartName if random.chance(1, 2)]:
         data = msgspec.msgpack.encode(f"{random.below(1 << 30)} " * random.between(1, 60))
-        runs[part] = RecordRun(max(history.records(part), default=0) + 1, 1, data, anew=random.chance(1, 12))
+        runs[part] = RecordRun(max(history.records(part), default=0) + 1, 1, data, resets=random.chance(1, 12))
     history.batches.append(runs)
     sync = random.chance(2, 3)
     backend.write(runs, sync=sync)

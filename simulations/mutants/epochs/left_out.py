@@ -43,7 +43,7 @@ def _without_end(patcher: Patcher) -> None:
 def _joins_another(patcher: Patcher) -> None:
     patcher.method(
         at_leader.Rollbacks,
-        "_is_under_way",
+        "_is_in_progress",
         lambda same: lambda self, record, event: same(self, record, replace(event, leave_out=None)),
     )
 

@@ -171,7 +171,7 @@ class SimulatedFolder:
         self.disk = disk
         self.path: Path | None = ROOT / disk.participant
         """The path shown in messages. None means that the folder can hold only logs."""
-        self._life: WriterId | None = None
+        self._writer_id: WriterId | None = None
         self._owner_version = 0
         self.space = DiskSpace()
 
@@ -193,27 +193,27 @@ class SimulatedFolder:
     def highest(self) -> WriterId | None:
         return self.disk.owner
 
-    def take_over(self, life: WriterId) -> None:
-        if self._life is not None and life <= self._life:
+    def take_over(self, writer_id: WriterId) -> None:
+        if self._writer_id is not None and writer_id <= self._writer_id:
             self.check()
             return
         highest = self.disk.owner
-        if highest is not None and life < highest:
-            raise self._fenced(life)
-        self._owner_version = self.disk.take(life)
-        self._life = life
+        if highest is not None and writer_id < highest:
+            raise self._fenced(writer_id)
+        self._owner_version = self.disk.take(writer_id)
+        self._writer_id = writer_id
 
     def check(self) -> None:
-        assert self._life is not None, "taken over before"
+        assert self._writer_id is not None, "taken over before"
         if self.disk.owner_version != self._owner_version:
-            raise self._fenced(self._life)
+            raise self._fenced(self._writer_id)
 
     def is_replaced(self) -> bool:
         """Whether another process has taken the folder from this one."""
-        return self._life is not None and self.disk.owner_version != self._owner_version
+        return self._writer_id is not None and self.disk.owner_version != self._owner_version
 
     def close(self) -> None:
-        self._life = None
+        self._writer_id = None
 
     def _fenced(self, life: WriterId) -> FencedError:
         return FencedError(f"{self.path} belongs to {self.disk.owner} now; {life} must stop")
@@ -246,9 +246,9 @@ class ProcessFolder(SimulatedFolder):
         self.check_alive()
         super().set_aside(part, without=without)
 
-    def take_over(self, life: WriterId) -> None:
+    def take_over(self, writer_id: WriterId) -> None:
         self.check_alive()
-        super().take_over(life)
+        super().take_over(writer_id)
 
     def check(self) -> None:
         self.check_alive()

@@ -200,7 +200,7 @@ async def test_archived_steps_are_found_in_whatever_order_their_messages_come_ag
         first = sorted(reordered.receipts(cluster).values())
         for order in ("cba", "bac"):
             host = cluster.participants["p4"]
-            await host._effect_ledger().backend._archiver._move()
+            await host._effect_ledger().backend._archiver._archive_finished()
             assert host.statistics()["effects"] == 0
             assert sorted((await reordered.come_again(cluster, epoch, order)).values()) == first
         assert reordered.World.done == done

@@ -202,7 +202,7 @@ class Move:
             mover.move_folder(path, self._url, old.cluster)
         if old.redis:
             mover.move_redis(old.redis, self._url, old.cluster)
-        self._logs.leave_to_stand_ins(self._url, old.cluster)
+        self._logs.leave_to_recovery_workers(self._url, old.cluster)
 
     def _policy(self, policy: PolicySettings) -> PolicySettings:
         """Adapt the policy. Workers never reuse an id, so takeover and recovery must be on to keep agents' state."""

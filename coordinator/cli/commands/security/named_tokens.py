@@ -28,7 +28,13 @@ _OUT = click.option(
 
 
 def issue(
-    session: Session, name: str, role: str, life_ms: int | None = None, *, kinds: Sequence[str] = (), agent: str = ""
+    session: Session,
+    name: str,
+    role: str,
+    lifetime_ms: int | None = None,
+    *,
+    kinds: Sequence[str] = (),
+    agent: str = "",
 ) -> str:
     """Request a named token from the cluster, or sign one locally with the secret if the cluster is stopped.
 
@@ -39,9 +45,9 @@ def issue(
     from protocol.tokens import LIFETIME_MS, new_grant, token_of
 
     cluster = session.description.get("cluster") or session.env.get("CLEANCUT_CLUSTER", "")
-    life_ms = LIFETIME_MS if life_ms is None else life_ms
-    grant = new_grant(cluster, name, role, time.time_ns() // 1_000_000, life_ms, kinds=kinds, agent=agent)
-    body = {"name": name, "role": role, "life_ms": life_ms, "kinds": grant.kinds, "agent": agent}
+    lifetime_ms = LIFETIME_MS if lifetime_ms is None else lifetime_ms
+    grant = new_grant(cluster, name, role, time.time_ns() // 1_000_000, lifetime_ms, kinds=kinds, agent=agent)
+    body = {"name": name, "role": role, "life_ms": lifetime_ms, "kinds": grant.kinds, "agent": agent}
     try:
         document = session.client.call("POST", "keys", body={key: value for key, value in body.items() if value})
     except Failure as failure:
@@ -82,7 +88,7 @@ def _delivery(session: Session, out: Path | None) -> Iterator[Callable[[str, dic
 @click.command()
 @click.argument("role", type=click.Choice(["participant", "viewer", "operator", "client", "metrics"]))
 @click.option("--name", help="Name of the token's holder. A named token expires and can be revoked.")
-@click.option("--for", "life", type=DURATION, help="With --name: it expires after this long [90d].")
+@click.option("--for", "lifetime_ms", type=DURATION, help="With --name: it expires after this long [90d].")
 @click.option("--kind", "kinds", multiple=True, help="A client reaches only agents of this kind. May be repeated.")
 @click.option("--agent", metavar="KIND/NAME", help="A client reaches only this agent.")
 @click.option("--id", "participant", help="Restrict the token to this participant. Default: any participant.")
@@ -93,7 +99,7 @@ def token(
     role: str,
     *,
     name: str | None,
-    life: int | None,
+    lifetime_ms: int | None,
     kinds: tuple[str, ...],
     agent: str | None,
     participant: str | None,
@@ -110,7 +116,7 @@ def token(
       cleancut keys token client --name web --kind chat --for 30d --dir ./shop
       cleancut keys token viewer --name ann --dir ./shop
     """  # noqa: D301 - click needs a literal backspace
-    if name is None and (role in {"client", "metrics"} or life is not None or kinds or agent is not None):
+    if name is None and (role in {"client", "metrics"} or lifetime_ms is not None or kinds or agent is not None):
         raise click.UsageError(
             "give --name: only a named token has an expiry, a kind, an agent, or the role client or metrics"
         )
@@ -122,7 +128,9 @@ def token(
         raise click.UsageError("a participant's named token is for the id that --name gives: leave --id out")
     if name is not None:
         with _delivery(session, out) as deliver:
-            deliver(issue(session, name, role, life, kinds=kinds, agent=agent or ""), {"role": role, "name": name})
+            deliver(
+                issue(session, name, role, lifetime_ms, kinds=kinds, agent=agent or ""), {"role": role, "name": name}
+            )
         return
     if session.keys is None:
         raise click.UsageError("no secret is named: use --secret-file or --dir")
@@ -169,11 +177,13 @@ def _row(key: dict[str, Any]) -> tuple[object, ...]:
 
 @click.command()
 @click.argument("what", metavar="NAME|FOLDER")
-@click.option("--for", "life", type=DURATION, help="The new token expires after this long [as long as the one before].")
+@click.option(
+    "--for", "lifetime_ms", type=DURATION, help="The new token expires after this long [as long as the one before]."
+)
 @click.option("--revoke-old", is_flag=True, help="Revoke the earlier tokens of the name at once.")
 @_OUT
 @pass_session
-def renew(session: Session, what: str, *, life: int | None, revoke_old: bool, out: Path | None) -> None:
+def renew(session: Session, what: str, *, lifetime_ms: int | None, revoke_old: bool, out: Path | None) -> None:
     """Create a new token for NAME, or renew the certificates in FOLDER/tls.
 
     The new token has the same rights. Earlier ones stay valid until they expire.
@@ -181,11 +191,11 @@ def renew(session: Session, what: str, *, life: int | None, revoke_old: bool, ou
     Certificates are extended by ten years, even if expired. This needs tls/ca.key. Keys, names and hosts are unchanged,
     so old and new certificates accept each other and the cluster keeps running.
     """
-    for_token = life is not None or revoke_old or out is not None
+    for_token = lifetime_ms is not None or revoke_old or out is not None
     if not for_token and (Path(what, "tls").is_dir() or not re.fullmatch(r"[a-z0-9*][a-z0-9._*-]*", what)):
         renew_folder(Path(what), as_json=session.as_json)
         return
-    body = {"revoke_old": revoke_old} | ({} if life is None else {"life_ms": life})
+    body = {"revoke_old": revoke_old} | ({} if lifetime_ms is None else {"life_ms": lifetime_ms})
     with _delivery(session, out) as deliver:
         document = session.client.call("POST", "keys", what, "renew", body=body)
         deliver(document["token"], {"role": document["role"], "name": what})

@@ -413,8 +413,8 @@ class InputGate:
             ticket = self.log.hold(epoch=None, ancestry=machine.ancestry)
         else:
             ticket = self.log.hold(epoch=epoch, position=position, began=began, ancestry=machine.ancestry)
-        life = WriterId(machine.incarnation, machine.session)
-        restore = partial(self.log.restore, life, ticket, newest_epoch=machine.newest_epoch)
+        writer_id = WriterId(machine.incarnation, machine.session)
+        restore = partial(self.log.restore, writer_id, ticket, newest_epoch=machine.newest_epoch)
         name = "input begins" if epoch is None else "input comes again"
         self._core.tasks.spawn(self._let_in(restore, joins=epoch is None), name=name)
 

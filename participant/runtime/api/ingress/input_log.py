@@ -8,7 +8,7 @@ sender's idempotency key. Each epoch records a position, and a rollback replays 
     inputs = InputLog(folder, log, cluster=..., participant=..., enters=...)
     await inputs.open()                             # reads the log
     ticket = inputs.hold(epoch=6, position=9)       # in the step in which an incarnation is entered
-    await inputs.restore(life, ticket, newest_epoch=7)      # what came after the cut enters again
+    await inputs.restore(writer_id, ticket, newest_epoch=7)      # what came after the cut enters again
     await inputs.add(target, type, version, body, token=...)
 
 If turns are logged, input enters immediately, because everything that its turn sends waits for a later record of the
@@ -264,8 +264,8 @@ class InputLog(Part):
         await self._log.log.open()
         await self._catch_up()
 
-    async def taken_over(self, life: WriterId | None = None) -> None:
-        """Read what the previous writer appended since `open`. If `life` is given, fence that writer first.
+    async def taken_over(self, writer_id: WriterId | None = None) -> None:
+        """Read what the previous writer appended since `open`. If `writer_id` is given, fence that writer first.
 
         A supervisor may start this process while the previous one is still acknowledging input.
 
@@ -274,7 +274,7 @@ class InputLog(Part):
             StoreError: As `open`.
             FencedError: A newer process of this participant has the log.
         """
-        await (self._log.log.open() if life is None else self._log.log.begin(life))
+        await (self._log.log.open() if writer_id is None else self._log.log.begin(writer_id))
         await self._catch_up()
 
     async def _catch_up(self) -> None:
@@ -395,14 +395,14 @@ class InputLog(Part):
 
         return await asyncio.to_thread(later_inputs, self._records, epoch, rules)
 
-    async def restore(self, life: WriterId, ticket: int, *, newest_epoch: int = 0) -> int:
+    async def restore(self, writer_id: WriterId, ticket: int, *, newest_epoch: int = 0) -> int:
         """Replay the input after the position set by `hold`, then accept new input.
 
         Fresh agents get no replay, unless rollbacks undid this participant's earlier memberships while it was down.
         The idempotency keys of input that is missing from the log are forgotten. `check` detects that in advance.
 
         Args:
-            life: This process, in the new incarnation.
+            writer_id: This process, in the new incarnation.
             ticket: The ticket from `hold`.
             newest_epoch: The highest epoch that was ever started.
 
@@ -415,7 +415,7 @@ class InputLog(Part):
             StoreError: The disk does not work.
         """
         try:
-            return await self._restore(life, ticket, newest_epoch)
+            return await self._restore(writer_id, ticket, newest_epoch)
         finally:
             self._entered(ticket)
 
@@ -423,8 +423,8 @@ class InputLog(Part):
         if ticket == self._ticket:
             self._entering = False
 
-    async def _restore(self, life: WriterId, ticket: int, newest_epoch: int) -> int:
-        await self._begin(life, ticket)
+    async def _restore(self, writer_id: WriterId, ticket: int, newest_epoch: int) -> int:
+        await self._begin(writer_id, ticket)
         position = self.position
         first = self._log.extent.first
         if position >= self._log.next:
@@ -441,13 +441,13 @@ class InputLog(Part):
             self.lost = f"the restore continued without the inputs from {position + 1} to {first - 1}"
             self._index.forget(position + 1, first)
             self.position = first - 1
-        if not (self._resumed and self._index.joined_from(self._membership_from, life.incarnation)):
+        if not (self._resumed and self._index.joined_from(self._membership_from, writer_id.incarnation)):
             if self._relays and not 0 <= self.passed.position <= self.position:
                 # After the join record below, only this record shows the next process what is still to be relayed.
                 self.note_passed(RelayProgress(self.position, self.passed.waiting))
             # If a rollback undoes this incarnation and goes to an epoch without this participant, its input begins at
             # this record.
-            record = JoinRecord(newest_epoch, self._membership_from, life.incarnation, self._stored_identity())
+            record = JoinRecord(newest_epoch, self._membership_from, writer_id.incarnation, self._stored_identity())
             number = self._log.append(encode_record(record))
             self._index.apply(number, record)
             await self._log.wait_durable(number)
@@ -512,14 +512,14 @@ class InputLog(Part):
             record = TokensRecord((), passed=passed)
             self._index.apply(self._log.append(encode_record(record)), record)
 
-    async def _begin(self, life: WriterId, ticket: int) -> None:
+    async def _begin(self, writer_id: WriterId, ticket: int) -> None:
         """Wait for the disk, then write as this process in the new incarnation."""
         self._check_ticket(ticket)
         if self._truncating is not None:
             await asyncio.wait({self._truncating})
         await self._log.wait_durable()
         self._check_ticket(ticket)
-        await self.taken_over(life)
+        await self.taken_over(writer_id)
         self._check_ticket(ticket)
         self._index.enter(self._stored_identity())
         self.begun = True

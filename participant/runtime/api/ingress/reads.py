@@ -151,7 +151,7 @@ class Reads(Part):
         )
 
     def _may_come(self, agent: str) -> bool:
-        """Whether an agent is not here, and a restore or a handover that is under way may bring it."""
+        """Whether an agent is not here, and a restore or a handover that is in progress may bring it."""
         core = self._core
         machine = self._core.machine
         if self._scheduler.running and not machine.router.is_moving(agent):

@@ -131,7 +131,7 @@ class CoordinatorLink:
         """None until a step has a limit, or the leader asks for permits."""
         self.other_durability: Callable[[], None] | None = None
         """Called instead of stopping if the cluster uses the other durability mode."""
-        self.stand_in: Callable[[StandIn], None] = lambda _: None
+        self.on_recovery_command: Callable[[StandIn], None] = lambda _: None
         """Starts a recovery worker for a lost participant. Only used with a shared log."""
 
     # --- outgoing -----------------------------------------------------------------------------------------------------
@@ -218,7 +218,7 @@ class CoordinatorLink:
             return
         if isinstance(message, StandIn):
             if message.session == core.machine.session and not core.lifetime.ended.is_set():
-                self.stand_in(message)
+                self.on_recovery_command(message)
             return
         if isinstance(message, DialPeer):
             if isinstance(self._wire, ConnectsOnFirstUse):
@@ -286,7 +286,7 @@ class CoordinatorLink:
         self._events.publish(Lost(reason=reason))
 
     def control_ended(self, error: SnapshotError) -> None:
-        """The connection has ended for good."""
+        """The connection has ended permanently."""
         core = self._core
         if isinstance(error, Refused) and error.code == "left":
             core.feed(ControlArrived(message=Left(term=core.machine.term, session=core.machine.session)))

@@ -115,9 +115,9 @@ class Retention(Part):
         """After a handover, mark the shared log for later deletion if a committed epoch contains all of its input."""
         machine = self._core.machine
         if self._shared_log is not None and 0 < self._first_suspended_epoch <= self._committed:
-            life = WriterId(machine.incarnation, machine.session)
+            writer_id = WriterId(machine.incarnation, machine.session)
             try:
-                await asyncio.to_thread(self._shared_log.note_left, life, machine.newest_epoch)
+                await asyncio.to_thread(self._shared_log.note_left, writer_id, machine.newest_epoch)
             except (StoreError, FencedError) as error:
                 log.warning("%s has left, and its rows will stay in the database: %s", self._core.id, error)
 

@@ -74,11 +74,11 @@ class FolderCheck(Part):
         Raises:
             StoreError: The system's error.
         """
-        life = self._folder.highest()
+        writer_id = self._folder.highest()
         input_log = self._input_log
-        if life is None:
+        if writer_id is None:
             return NOTHING_WRITTEN
-        session = life.session
+        session = writer_id.session
         if session == self._core.machine.session:  # an operator's request has opened the effect ledger already
             session = self._core.machine.found.session
         # Corruption does not indicate a copy, and the effect ledger reports it when it is opened.

@@ -153,7 +153,7 @@ class Restorer(Part):
         self._sleepers.show_damaged(damaged)
 
     def halt(self) -> None:
-        """Give up a restore that is under way."""
+        """Give up a restore that is in progress."""
         fp("restore.halted")
         if self._loading is not None:
             self._loading.cancel()
@@ -265,7 +265,7 @@ class Restorer(Part):
 
     # --- inside -------------------------------------------------------------------------------------------------------
 
-    async def _persist(self, life: WriterId, *, late: bool) -> None:
+    async def _persist(self, writer_id: WriterId, *, late: bool) -> None:
         assert self._input_log is not None, "an incarnation is persisted only with local storage"
         try:
             if self._folder_check is not None:
@@ -273,7 +273,7 @@ class Restorer(Part):
                 await self._folder_check.check(late=late)
             if self._turns is not None:
                 await self._turns.wait_begun()
-            await self._input_log.taken_over(life)
+            await self._input_log.taken_over(writer_id)
         except FencedError as error:
             self._core.end(error)
         except SnapshotError as error:
@@ -281,11 +281,11 @@ class Restorer(Part):
                 # There is no command to fail, and no epoch can start until every member accepts the topology.
                 self._core.end(error)
                 return
-            log.warning("could not persist incarnation %d: %s", life.incarnation, error)
-            self._core.feed(LocalNotRestored(incarnation=life.incarnation, kind="store", cause=str(error)))
+            log.warning("could not persist incarnation %d: %s", writer_id.incarnation, error)
+            self._core.feed(LocalNotRestored(incarnation=writer_id.incarnation, kind="store", cause=str(error)))
         else:
             fp("restore.entered")
-            self._core.feed(IncarnationPersisted(incarnation=life.incarnation))
+            self._core.feed(IncarnationPersisted(incarnation=writer_id.incarnation))
 
     async def _restore(self, command: Restore) -> None:
         began = self._core.clock.now()

@@ -191,7 +191,7 @@ class Scrubber(Part):
         return refs_by_agent
 
     def _is_current(self, capturer: Capturer) -> bool:
-        """False after a rollback, and while one is under way."""
+        """False after a rollback, and while one is in progress."""
         return capturer is self._epoch_writer.capturer and self._scheduler.running
 
     # --- in a thread --------------------------------------------------------------------------------------------------

@@ -54,13 +54,13 @@ class Attempt:
             self._may_retry.add(position)
 
     def drop_filter(
-        self, error: BaseException, trail: ReplayHistory, calls: int, *, again: bool, behind: bool
+        self, error: BaseException, history: ReplayHistory, calls: int, *, again: bool, behind: bool
     ) -> Callable[[ReplayEvent], bool]:
         """Return a predicate that selects the replay events to drop.
 
         Args:
             error: The error that ended the attempt.
-            trail: The replay history, positioned where the run stopped.
+            history: The replay history, positioned where the run stopped.
             calls: The number of calls that the run started.
             again: The same failure happened before, or there will be no automatic retry. The handler may have converted
                 a caught error into its own, so all errors after its last call are dropped.
@@ -70,14 +70,14 @@ class Attempt:
         causes = list(_causes(error, raised, _CAUSES_MAX))
         fatal = {raised[id(cause)] for cause in causes if id(cause) in raised}
         if any(isinstance(cause, TimeoutError) and id(cause) not in raised for cause in causes):
-            fatal.update([event.of for event in trail.events[: trail.at] if event.of[0] == LIMIT][-1:])
+            fatal.update([event.of for event in history.events[: history.at] if event.of[0] == LIMIT][-1:])
         # A failed step also pins earlier events, except the one that ended this attempt: it would end the next too.
         pinned = max([self._pinned, *(number for position, number in self._failed.items() if position not in fatal)])
 
         def should_drop(event: ReplayEvent) -> bool:
-            after_last_call = event.begun >= calls and not trail.ahead
+            after_last_call = event.begun >= calls and not history.ahead
             is_fatal = event.of in fatal
-            unpinned = after_last_call or (event.begun >= pinned and not (behind or trail.ahead))
+            unpinned = after_last_call or (event.begun >= pinned and not (behind or history.ahead))
             if event.of[0] == CALL:
                 # A handler that has compensated for a call's error, say with a refund, must not succeed later.
                 return bool(event.error) and after_last_call and (is_fatal or again)

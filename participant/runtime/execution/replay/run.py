@@ -101,11 +101,11 @@ class HistoryLedger(Protocol):
         """Run a callback once `earlier` has a result."""
         ...
 
-    async def keep(self, context: Context, trail: ReplayHistory, *, durable: bool) -> None:
+    async def keep(self, context: Context, history: ReplayHistory, *, durable: bool) -> None:
         """Write a history page if one is due. Without `durable`, it becomes durable with the next step's claim."""
         ...
 
-    def keep_soon(self, context: Context, trail: ReplayHistory, *, durable: bool) -> None:
+    def keep_soon(self, context: Context, history: ReplayHistory, *, durable: bool) -> None:
         """Schedule `keep`, unless a step's claim writes the page first."""
         ...
 
@@ -936,7 +936,7 @@ class Run:
             self.cancel_if_over()
 
     def contexts_to_persist(self) -> list[Context]:
-        """This run's context and the enclosing ones, if their trails belong in the effect ledger.
+        """This run's context and the enclosing ones, if their replay histories belong in the effect ledger.
 
         A nested step may depend on what an enclosing run has seen meanwhile, such as the error of a parallel step.
         """
@@ -1091,18 +1091,18 @@ class Run:
         if history.calls or has_events or history.due or history.pages:
             history.write(self._host.journals.setdefault(message, {}), message)
 
-    def failed(self, error: BaseException, *, for_good: bool) -> None:
-        """Drop the replay events that would make the retry fail too. `for_good` means there is no automatic retry."""
+    def failed(self, error: BaseException, *, permanent: bool) -> None:
+        """Drop the replay events that would make the retry fail too. `permanent` means there is no automatic retry."""
         self.undone = True
         history = self.sequencer.history
         if history is None:
             return
-        if for_good:
+        if permanent:
             self.failed_calls(over=True)
         for run, operation in self.open_calls():
             if run is self:
                 self._note_effect(operation, None)
-        again = for_good or history.at <= self.earlier.event_count
+        again = permanent or history.at <= self.earlier.event_count
         unmatched = self.unmatched_steps(after_failures=True)
         behind = any(self.matcher.may_reach(record, history.calls, self.is_current) for record in unmatched)
         history.failed(

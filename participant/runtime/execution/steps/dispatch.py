@@ -390,7 +390,7 @@ class Dispatcher:
         run = state.run
         call = state.call
         if run.has_records and do.token in self._running.by_token:
-            # The turn may end during the waits below. Its history must still count the execution under way.
+            # The turn may end during the waits below. Its history must still count the execution in progress.
             call.course = self._running.by_token[do.token].call.course
         if run.has_records and self._may_be_closed(state) and run.reached_before(state.operation):
             await self._questions.resting.use(state.host.id, do.token)

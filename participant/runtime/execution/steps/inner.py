@@ -79,12 +79,12 @@ class InnerSteps:
             raise asyncio.CancelledError
         try:
             if calls is not None and calls.broken is not None:
-                run_of(context).failed(calls.broken, for_good=False)
+                run_of(context).failed(calls.broken, permanent=False)
                 raise calls.broken
             if calls is not None and (error is None or calls.parking is not None):
                 calls.check_over(context.self_id, run_of(context).given_up())
             elif calls is not None and isinstance(error, Exception):
-                run_of(context).failed(error, for_good=False)
+                run_of(context).failed(error, permanent=False)
         finally:
             self._end()
 

@@ -446,7 +446,7 @@ class StepRunner(Part):
         return [entry for entry in entries if entry.kind is not Kind.TRAIL]
 
     async def open_entries(self) -> list[Entry]:
-        """Open questions, and steps in doubt or under way.
+        """Open questions, and steps in doubt or in progress.
 
         A step whose outcome is known is included as long as one of its calls still runs.
         """

@@ -239,7 +239,7 @@ class TokenLookup:
             tells=call.tells,
             again=context.taken_in < self._ledger.fence().incarnation,
             replays=call.diverged == "replay",
-            anew=round_of(host.journals.get(context.turn_id, {}), call.position) > 0,
+            is_retry=round_of(host.journals.get(context.turn_id, {}), call.position) > 0,
             is_another=lambda entry: is_another(owner_in(entry.traits), call.owner),
             objects=call.objects,
             objects_of=lambda entry: objects_in(entry.traits),

@@ -4,7 +4,7 @@
 
     logger = TurnLogFile(log.turns)
     replayed = logger.recover(hosts, after=position, ...)     # blocking: in a thread; the hosts have the epoch's state
-    logger.record_writer(life, hosts)                         # turns are logged from here on
+    logger.record_writer(writer_id, hosts)                         # turns are logged from here on
     logger.writer.received(...) / .turn(...) / ...            # as things happen, on the loop
     number = logger.flush()                                   # before any of it becomes visible externally
     await log.turns.wait_durable(number)                      # now sends, acknowledgements and outputs may leave
@@ -22,7 +22,7 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from participant.logs.turns.records import LifeRecord, decode_records
+from participant.logs.turns.records import ProcessStartRecord, decode_records
 from participant.logs.turns.replay import BrokenLog, Replay, state_versions
 from participant.logs.turns.writer import TurnLogWriter
 from protocol.system.uptime import read_clocks
@@ -116,12 +116,12 @@ class TurnLogFile:
         """Read the agents' state versions from the log's first record. Blocks, and raises like `recover`."""
         for batch in self.log.read(number - 1):
             with suppress(ValueError, IndexError):
-                if isinstance(record := decode_records(batch.body)[number - batch.first], LifeRecord):
+                if isinstance(record := decode_records(batch.body)[number - batch.first], ProcessStartRecord):
                     return record.versions
             break
         raise BrokenLog(f"record {number} is not the start record that the log's base refers to")
 
-    async def claim(self, life: WriterId, hosts: Iterable[AgentHost]) -> None:
+    async def claim(self, writer_id: WriterId, hosts: Iterable[AgentHost]) -> None:
         """Durably append a record after the recovered ones. This fences any previous writer.
 
         Raises:
@@ -130,17 +130,19 @@ class TurnLogFile:
             FencedError: Another process has taken over the log.
         """
         writer = TurnLogWriter()
-        writer.process_started(life.incarnation, life.session, state_versions(hosts), __version__, read_clocks().boot)
+        writer.process_started(
+            writer_id.incarnation, writer_id.session, state_versions(hosts), __version__, read_clocks().boot
+        )
         await self.log.wait_durable(self.log.append(*writer.take()))
 
-    def start_over(self, life: WriterId, hosts: Iterable[AgentHost]) -> int:
+    def start_over(self, writer_id: WriterId, hosts: Iterable[AgentHost]) -> int:
         """Restart the log from these agents' current state. Older records become obsolete.
 
         Returns:
             The number of the first record of the restarted log.
         """
         self.writer = TurnLogWriter()
-        self.record_writer(life, hosts)
+        self.record_writer(writer_id, hosts)
         return self.log.reset_with(self.writer.take())
 
     def flush(self) -> int:
@@ -150,10 +152,12 @@ class TurnLogFile:
         # One atomic append: the records do not preserve the order of their turns, so a crash must keep all or none.
         return self.log.append(*records)
 
-    def record_writer(self, life: WriterId, hosts: Iterable[AgentHost]) -> None:
+    def record_writer(self, writer_id: WriterId, hosts: Iterable[AgentHost]) -> None:
         """Log the writer's incarnation and session, and its agents' state versions."""
         hosts = list(hosts)
         for host in hosts:
             host.state.logged = True
         versions = state_versions(hosts)
-        self.writer.add(LifeRecord(life.incarnation, life.session, versions, __version__, read_clocks().boot))
+        self.writer.add(
+            ProcessStartRecord(writer_id.incarnation, writer_id.session, versions, __version__, read_clocks().boot)
+        )

@@ -35,7 +35,7 @@ def journal_for_retry(host: AgentHost, turn: Turn) -> tuple[FinishedStep, ...] |
     if context.calls is not None:
         context.calls.failed = True
     if context.run is not None:
-        context.run.failed(error, for_good=True)
+        context.run.failed(error, permanent=True)
         context.run.write()
     journal = dict(host.journals.get(message.turn_id, {}))
     reset_failed_steps(journal, error)

@@ -381,7 +381,7 @@ class ControlClient:
             URL of the leader, if `url` is not the leader; "": not known.
 
         Raises:
-            SnapshotError: The connection has ended for good.
+            SnapshotError: The connection has ended permanently.
             OSError: The connection failed and can be tried again. Other errors of the network mean the same.
         """
         listener = self._listener

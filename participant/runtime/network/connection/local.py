@@ -62,7 +62,7 @@ class LocalControl:
         return True
 
     async def close(self) -> None:
-        """End the connection for good."""
+        """End the connection permanently."""
         self._listener = None
         self._hang_up()
 

@@ -38,7 +38,7 @@ class PacketSize:
         self._lowered_until = self._probe_until = -math.inf
         self._probe = 0
         self._unprobed = 0
-        """The largest frame that was repeated while another probe was under way."""
+        """The largest frame that was repeated while another probe was in progress."""
         self._proved = SMALL_BYTES
         self._newest: dict[str, tuple[int, ...]] = {}
         self._warned = False

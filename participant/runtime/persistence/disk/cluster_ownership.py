@@ -15,7 +15,7 @@ from protocol.errors import ConfigError
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection
 
-FOLDER_REMEDY: Final = "give each cluster a local= of its own. If the other one is gone for good, delete this folder"
+FOLDER_REMEDY: Final = "give each cluster a local= of its own. If the other one no longer exists, delete this folder"
 
 
 class ClusterOwnership:

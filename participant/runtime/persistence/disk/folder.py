@@ -54,7 +54,7 @@ ASIDE_MAX: Final = 3
 class Owner(Protocol):
     """Knows who owns the local folder."""
 
-    def take_over(self, life: WriterId) -> None:
+    def take_over(self, writer_id: WriterId) -> None:
         """Become the owner, or raise `FencedError`."""
         ...
 
@@ -67,6 +67,7 @@ class OwnerRecord(msgspec.Struct, frozen=True):
     """The content of the owner file."""
 
     life: WriterId
+    """The owner. The field's name is a key in the stored JSON."""
     format: int = DATA_FORMAT
     cluster: str = ""
     """The identity of the cluster that owns the folder, or "" if not recorded."""
@@ -89,17 +90,17 @@ class LogRedirect(msgspec.Struct, frozen=True):
     move: str
     """Id of the ``cleancut log move`` that copied the log, or "" if the log was never in this folder."""
     life: WriterId
-    """The last owner."""
+    """The last owner. The field's name is a key in the stored JSON."""
     whole: bool
     """Whether the move is complete."""
 
     @classmethod
-    def of(cls, log: str, *, move: str = "", life: WriterId = WriterId(0, 0), whole: bool = True) -> LogRedirect:  # noqa: B008 - a tuple
+    def of(cls, log: str, *, move: str = "", writer_id: WriterId = WriterId(0, 0), whole: bool = True) -> LogRedirect:  # noqa: B008 - a tuple
         """Create a redirect to the log at this location."""
         remedy = (
             "start the participant with log=, and give commands no --local" if whole else "finish `cleancut log move`"
         )
-        return cls(f"its log {'is in' if whole else 'is on its way to'} {log}: {remedy}", log, move, life, whole)
+        return cls(f"its log {'is in' if whole else 'is on its way to'} {log}: {remedy}", log, move, writer_id, whole)
 
 
 def read_redirect(path: Path) -> LogRedirect | None:
@@ -145,7 +146,7 @@ class LocalFolder:
         self._owner: int | None = None
         self._inode = 0
         """Inode number of the open owner file. A different inode at its path means that we are fenced."""
-        self._life: WriterId | None = None
+        self._writer_id: WriterId | None = None
         self._taking = threading.Lock()
         """Needed because several parts take the folder over, each in a thread of its own."""
         try:
@@ -246,7 +247,7 @@ class LocalFolder:
                 raise StoreError("open", str(self.path), note.sentence) from None
             raise CorruptLog(str(path), 0, f"invalid content: {error}") from None
 
-    def take_over(self, life: WriterId) -> None:
+    def take_over(self, writer_id: WriterId) -> None:
         """Become the owner of the folder, durably. The same process may call this again.
 
         Raises:
@@ -256,20 +257,20 @@ class LocalFolder:
         """
         with self._taking:
             # Each attempt looks for a newer owner first.
-            self.space.retry_write(self.path, partial(self._take_over, life))
+            self.space.retry_write(self.path, partial(self._take_over, writer_id))
 
-    def _take_over(self, life: WriterId) -> None:
+    def _take_over(self, writer_id: WriterId) -> None:
         # After two rollbacks in a row, a slow log may still be at the first when another has come to the second.
-        if self._life is not None and life <= self._life:
+        if self._writer_id is not None and writer_id <= self._writer_id:
             self._check()
             return
-        current = self.owned() or OwnerRecord(life)
-        new = OwnerRecord(life, current.format, current.cluster)
+        current = self.owned() or OwnerRecord(writer_id)
+        new = OwnerRecord(writer_id, current.format, current.cluster)
         if self.belonging is not None and (ours := self.belonging.owner):
             self.belonging.require_ours({current.cluster} - {""}, "local", self.path, FOLDER_REMEDY, told=ours)
-            new = OwnerRecord(life, DATA_FORMAT, ours)
-        if life < current.life:
-            raise self._fenced(life, current.life)
+            new = OwnerRecord(writer_id, DATA_FORMAT, ours)
+        if writer_id < current.life:
+            raise self._fenced(writer_id, current.life)
         data = new.encode()
         try:
             write_durably(self._owner_path, data, shared=True)
@@ -279,7 +280,7 @@ class LocalFolder:
             self._inode = os.fstat(self._owner).st_ino
         except OSError as error:
             raise store_error("put", str(self._owner_path), error) from error
-        self._life = life
+        self._writer_id = writer_id
 
     def check(self) -> None:
         """See `Owner.check`. It takes a microsecond, or waits while this process itself takes the folder over."""
@@ -289,19 +290,19 @@ class LocalFolder:
 
     def _check(self) -> None:
         assert self._owner is not None, "taken over before"
-        assert self._life is not None, "taken over before"
+        assert self._writer_id is not None, "taken over before"
         try:
             inode = os.stat(self._owner_text).st_ino
         except OSError as error:
             raise store_error("get", self._owner_text, error) from error
         if inode != self._inode:
-            raise self._fenced(self._life, self.highest())
+            raise self._fenced(self._writer_id, self.highest())
 
     def close(self) -> None:
         """Close the owner's file. The folder stays ours until somebody else takes it over."""
         with self._taking:  # a log's thread may be taking the folder over still
             self._close_owner()
-            self._life = None
+            self._writer_id = None
 
     def _close_owner(self) -> None:
         owner = self._owner
@@ -309,12 +310,13 @@ class LocalFolder:
         if owner is not None:
             os.close(owner)
 
-    def _fenced(self, life: WriterId, highest: WriterId | None) -> FencedError:
+    def _fenced(self, writer_id: WriterId, highest: WriterId | None) -> FencedError:
         other = (
             "somebody else" if highest is None else f"session {highest.session} of incarnation {highest.incarnation}"
         )
         return FencedError(
-            f"{self.path} belongs to {other} now; session {life.session} of incarnation {life.incarnation} must stop"
+            f"{self.path} belongs to {other} now; "
+            f"session {writer_id.session} of incarnation {writer_id.incarnation} must stop"
         )
 
 

@@ -5,7 +5,7 @@ One thread writes to the storage backend (`LogBackend`). While one batch is sync
 ::
 
     log = Log(home)
-    await log.begin(life)
+    await log.begin(writer_id)
     for batch in log.turns.read(after=position): ...     # blocking: in a thread
     number = log.turns.append(record)                    # on the loop, at once
     await log.turns.wait_durable(number)                 # before anything that rests on it leaves the process
@@ -61,19 +61,19 @@ _AT_ONCE_BYTES: Final = 16 * KIB
 class _Batch:
     """The records of one write."""
 
-    __slots__ = ("anew", "count", "records", "size")
+    __slots__ = ("count", "records", "reset_part", "size")
 
     def __init__(self) -> None:
         self.records: dict[PartName, tuple[int, list[bytes]]] = {}
         """For each part: the number of its first record, and the records."""
-        self.anew: PartName | None = None
+        self.reset_part: PartName | None = None
         """The part, if any, whose earlier records this batch supersedes."""
         self.count = self.size = 0
 
     def runs(self) -> dict[PartName, RecordRun]:
         runs = {}
         for part, (first, records) in self.records.items():
-            runs[part] = RecordRun(first, len(records), b"".join(records), part is self.anew)
+            runs[part] = RecordRun(first, len(records), b"".join(records), part is self.reset_part)
         return runs
 
 
@@ -107,8 +107,8 @@ class Log:
         await asyncio.to_thread(self.home.open)
         self._load_positions()
 
-    async def begin(self, life: WriterId) -> None:
-        await asyncio.to_thread(self.home.begin, life)
+    async def begin(self, writer_id: WriterId) -> None:
+        await asyncio.to_thread(self.home.begin, writer_id)
         self._load_positions()
 
     def _load_positions(self) -> None:
@@ -117,17 +117,17 @@ class Log:
                 part.next = part.extent.next
                 part.durable = part.written = part.next - 1
 
-    def add(self, part: PartName, first: int, records: Sequence[bytes], size: int, *, anew: bool) -> None:
+    def add(self, part: PartName, first: int, records: Sequence[bytes], size: int, *, resets: bool) -> None:
         """Put records into the next batch that has room. They stay together."""
         waiting = self._waiting
-        if anew or not waiting or waiting[-1].size + size > LOG_BATCH_TARGET_BYTES:
+        if resets or not waiting or waiting[-1].size + size > LOG_BATCH_TARGET_BYTES:
             waiting.append(_Batch())
         batch = waiting[-1]
         batch.records.setdefault(part, (first, []))[1].extend(records)
         batch.count += len(records)
         batch.size += size
-        if anew:
-            batch.anew = part
+        if resets:
+            batch.reset_part = part
 
     def start(self, *, sync: bool = True, last: bool = False) -> None:
         """Start writing the pending records.
@@ -302,7 +302,7 @@ class LogPart:
             LimitExceeded: The records are too long.
         """
         if records:
-            self._add(self.next, records, anew=False)
+            self._add(self.next, records, resets=False)
             if start and self._held is None:
                 self.log.start()
         return self.next - 1
@@ -316,14 +316,14 @@ class LogPart:
         """
         assert records, "at least one record is required"
         first = self.next if first is None else first
-        self._add(first, records, anew=True)
+        self._add(first, records, resets=True)
         self.durable = min(self.durable, first - 1)
         self.written = min(self.written, first - 1)
         if self._held is None:
             self.log.start()
         return self.next - 1
 
-    def _add(self, first: int, records: Sequence[bytes], *, anew: bool) -> None:
+    def _add(self, first: int, records: Sequence[bytes], *, resets: bool) -> None:
         if self.log.failure is not None:
             raise self.log.failure
         size = sum(map(len, records))
@@ -334,9 +334,9 @@ class LogPart:
         self.next = first + len(records)
         self.appended_bytes += size
         if self._held is None:
-            self.log.add(self._name, first, records, size, anew=anew)
+            self.log.add(self._name, first, records, size, resets=resets)
         else:
-            self._held.append((first, records, anew))
+            self._held.append((first, records, resets))
 
     def hold(self) -> None:
         """Keep this part's next records back until `release`, because something else must be durable first."""
@@ -345,8 +345,8 @@ class LogPart:
     def release(self, through: int | None = None) -> None:
         """Write the records that were kept back. With a number, only those up to it; the others are still held."""
         while self._held and (through is None or self._held[0][0] <= through):
-            first, records, anew = self._held.popleft()
-            self.log.add(self._name, first, records, sum(map(len, records)), anew=anew)
+            first, records, resets = self._held.popleft()
+            self.log.add(self._name, first, records, sum(map(len, records)), resets=resets)
             self.log.start()
         if through is None:
             self._held = None

@@ -135,7 +135,7 @@ class LogFiles:
         self._lock = threading.RLock()
         """Held while the fields below change, and while a segment is fetched or replaced."""
         self._dropping = threading.Lock()
-        self._life: WriterId | None = None
+        self._writer_id: WriterId | None = None
         self._segments: list[Segment] = []
         self._leftovers: list[str] = []
         self._floors = [Mark()] * len(PartName)
@@ -166,21 +166,21 @@ class LogFiles:
 
     def open(self) -> None:
         with self._lock, self._errors("get"):
-            if self._life is None:
+            if self._writer_id is None:
                 self._scan()
 
-    def begin(self, life: WriterId) -> None:
+    def begin(self, writer_id: WriterId) -> None:
         if self._owner is not None:
-            self._owner.take_over(life)
+            self._owner.take_over(writer_id)
         with self._lock, self._errors("get"):
-            if self._life is None:
+            if self._writer_id is None:
                 # Without its draft, an earlier process that is about to replace a segment cannot do so any more.
                 if drafts := [name for name in self._files.names() if name.endswith(_DRAFT)]:
                     self._files.remove(drafts)
                 self._scan()
                 if self._segments:
                     self._files.sync(self._segments[-1].name)
-            self._life = max(life, self._life or life)
+            self._writer_id = max(writer_id, self._writer_id or writer_id)
 
     def _scan(self) -> None:
         for _ in range(_RESCANS_MAX):
@@ -222,7 +222,7 @@ class LogFiles:
 
     def _fetch(self, segment: Segment) -> bytes:
         data = self._files.read(segment.name)
-        if self._life is None and not data.startswith(encode_segment_header(segment.header)[0]):
+        if self._writer_id is None and not data.startswith(encode_segment_header(segment.header)[0]):
             raise FileNotFoundError(errno.ENOENT, "the segment was replaced meanwhile", segment.name)
         return data
 
@@ -256,7 +256,7 @@ class LogFiles:
                 try:
                     contents = self._kept_effects(span, part) or self._contents(span)
                 except FileNotFoundError:
-                    if self._life is not None or (retries := retries + 1) > _RESCANS_MAX:
+                    if self._writer_id is not None or (retries := retries + 1) > _RESCANS_MAX:
                         raise
                     self._scan()
                     continue
@@ -372,7 +372,11 @@ class LogFiles:
 
     def _fits(self, runs: Mapping[PartName, RecordRun]) -> bool:
         """Whether the newest segment takes these records."""
-        if self._writes_as is None or self._writes_as != self._life or True in [run.anew for run in runs.values()]:
+        if (
+            self._writes_as is None
+            or self._writes_as != self._writer_id
+            or True in [run.resets for run in runs.values()]
+        ):
             return False
         inputs, turns, effects = self._ends
         first_input, first_turn, first_effect = self._segments[-1].header.marks
@@ -412,20 +416,20 @@ class LogFiles:
         self._written = []
 
     def _begin_segment(self, runs: Mapping[PartName, RecordRun]) -> None:
-        life = self._life
+        writer_id = self._writer_id
         ordinal = self._ordinal + 1
-        assert life is not None, "begin comes first"
+        assert writer_id is not None, "begin comes first"
         assert self._identity is not None, "it is not only read"
         marks = [Mark(end.first, end.offset, floor.start) for end, floor in zip(self._ends, self._floors, strict=True)]
-        reset_parts = [part for part, run in runs.items() if run.anew]
+        reset_parts = [part for part, run in runs.items() if run.resets]
         for part in reset_parts:
             marks[part] = Mark(runs[part].first, marks[part].offset, ordinal)
         header = SegmentHeader(
             kind=KIND,
             cluster=self._identity.cluster,
             participant=self._identity.participant,
-            incarnation=life.incarnation,
-            session=life.session,
+            incarnation=writer_id.incarnation,
+            session=writer_id.session,
             ordinal=ordinal,
             first=self._end.next,
             chain=self._end.chain,
@@ -446,7 +450,7 @@ class LogFiles:
             for part in reset_parts:
                 self._floors[part] = marks[part]
                 self._damage.pop(part, None)
-        self._writes_as = life
+        self._writes_as = writer_id
 
     @property
     def _ordinal(self) -> int:
@@ -585,8 +589,8 @@ class LogFiles:
         for batch_runs in runs or [{}]:
             batch, end = encode_batch(end, encode_runs(batch_runs), self._now())
             data.append(batch)
-        assert self._life is not None, "begin comes first"
-        draft = f"{last.name}.{self._life.session}{_DRAFT}"
+        assert self._writer_id is not None, "begin comes first"
+        draft = f"{last.name}.{self._writer_id.session}{_DRAFT}"
         self._leftovers.append(draft)
         self._nonwaiting_files.create(draft, b"".join(data))
         # A successor may need the dropped records. If it takes over after this check, it deletes the draft.

@@ -341,7 +341,7 @@ class EpochWriter(Part):
         return upload
 
     async def _bound_uploads(self, part: _Part) -> bool:
-        """Wait if too many uploads are under way, since their packs are in memory. Returns whether it had to wait."""
+        """Wait if too many uploads are in progress, since their packs are in memory. Returns whether it had to wait."""
         waited = False
         while len(part.uploads) > UPLOADS_MAX:
             waited |= not part.uploads[0].done()

@@ -31,16 +31,16 @@ if TYPE_CHECKING:
 log = logging.getLogger("cleancut.participant.steps")
 
 ARCHIVE_FILE: Final = "archive.sqlite"
-_MOVED_AT_ONCE: Final = 10_000
+_BATCH_ENTRIES_MAX: Final = 10_000
 _RETRY_SECONDS: Final = 10.0
 
 
 class Archiver:
-    """Serves one opened log.
+    """Archives and expires the entries of one open ledger, in a background task.
 
     Args:
-        ledger: What the log holds.
-        log: The steps in the log.
+        ledger: The in-memory entries, which mirror the log.
+        log: The ledger's part of the participant's log.
         folder: The participant's folder. A simulated one gets no archive, nor does one in a database: the next host
             would not have the file.
         lock: Held while the archive changes or the ledger is opened, so that a caller's fencing token stays current.
@@ -54,22 +54,22 @@ class Archiver:
         self._lock = lock
         self.archive: Archive | None = None
         self.expiring: Pruned | None = None
-        """What is still to be deleted in the archive."""
+        """An expiry whose archived rows have not all been deleted yet."""
         self.live_bytes = 0
         """Size of the log after its last compaction."""
-        self._stayed = 0
-        """Entries that the last move has left in memory."""
+        self._unarchivable = 0
+        """Number of entries that the last archiving pass had to leave in memory."""
         self._task: asyncio.Task[None] | None = None
         self._retry_at = 0.0
         self._closed = not isinstance(folder, LocalFolder) or folder.in_database  # type: ignore[redundant-expr]
 
     async def open(self) -> None:
-        """Open the archive, if there is one. A crash may have come before the log named it."""
+        """Open the archive, if there is one. After a crash, it may exist although the log does not mention it."""
         if not self._closed and (self._ledger.archived or self._path.exists()):
-            await asyncio.to_thread(self._opened)
+            await asyncio.to_thread(self._open_archive)
 
     async def stop(self) -> None:
-        """End the work in the background. The caller does not hold the lock."""
+        """Stop the background task. The caller must not hold the lock."""
         self._closed = True
         if self._task is not None:
             await asyncio.wait({self._task})
@@ -86,9 +86,9 @@ class Archiver:
             return
         for token in tokens:
             if token not in self._ledger.entries and (entry := self.archive.get(token)) is not None:
-                changes: list[Change] = (
-                    [Put(entry), Spared((token,))] if self.archive.is_spared(token) else [Put(entry)]
-                )
+                changes: list[Change] = [Put(entry)]
+                if self.archive.is_spared(token):
+                    changes.append(Spared((token,)))
                 for change in changes:
                     self._ledger.apply(change)
                 self._log.append(*map(encode_change, changes))
@@ -97,7 +97,8 @@ class Archiver:
         """See `EffectLedger.reopen`. The caller holds the lock."""
         rounds = 0
         while self.archive is not None and await asyncio.to_thread(self.archive.reopen_some, base, incarnation) > 0:
-            if (rounds := rounds + 1) == 5:
+            rounds += 1
+            if rounds == 5:
                 log.warning("the rollback to epoch %d undoes many steps; new ones wait until all are marked", base)
 
     async def forget(self, pruned: Pruned) -> int:
@@ -107,10 +108,10 @@ class Archiver:
         """
         if self.archive is None:
             return 0
-        # An older row would count again once the log has lost its entry.
+        # Otherwise a stale archived row would reappear once the log drops the entry that overrides it.
         await asyncio.to_thread(self.archive.remove, self._ledger.tokens_to_delete(pruned))
         if pruned.expired:
-            self.expiring = pruned  # it may be the steps of a whole day
+            self.expiring = pruned  # possibly a whole day's steps, too many to wait for
             self.work_if_due()
             return 0
         count = 0
@@ -148,25 +149,25 @@ class Archiver:
 
     def closed(self, count: int) -> None:
         """Record that the turns of `count` entries have committed, which may make them archivable."""
-        self._stayed = max(0, self._stayed - count)
+        self._unarchivable = max(0, self._unarchivable - count)
         self.work_if_due()
 
     def work_if_due(self) -> None:
-        """Move and delete in the background."""
+        """Start the background task if there is anything to archive or expire."""
         if self._task is None and not self._closed and (self.expiring or self._needs_archiving()):
             loop = asyncio.get_running_loop()
             if loop.time() >= self._retry_at:
                 self._task = loop.create_task(self._work(), name="archive steps", context=contextvars.Context())
 
     def _needs_archiving(self) -> bool:
-        many = len(self._ledger.entries) >= 2 * self._stayed + EFFECTS_RECENT
+        many = len(self._ledger.entries) >= 2 * self._unarchivable + EFFECTS_RECENT
         return many or self._log.extent.size >= 2 * self.live_bytes + EFFECTS_RECENT_BYTES
 
     async def _work(self) -> None:
         try:
             while not self._closed and (self.expiring or self._needs_archiving()):
                 if self._needs_archiving():
-                    await self._move()
+                    await self._archive_finished()
                 await self._expire_some()
             self._retry_at = 0.0
         except SnapshotError as error:
@@ -180,16 +181,17 @@ class Archiver:
         async with self._lock:
             pruned = self.expiring
             archive = self.archive
-            if self._closed or not (
-                pruned and archive and await asyncio.to_thread(archive.forget_some, pruned.oldest, pruned.up_to) > 0
-            ):
+            deleted = 0
+            if not self._closed and pruned and archive:
+                deleted = await asyncio.to_thread(archive.forget_some, pruned.oldest, pruned.up_to)
+            if deleted <= 0:
                 self.expiring = None
 
-    async def _move(self) -> None:
+    async def _archive_finished(self) -> None:
         ledger = self._ledger
         moved: list[tuple[Entry, RetentionClass]] = []
         entries = list(filter(self._is_archivable, ledger.entries.values()))
-        stayed = len(ledger.entries) - len(entries)
+        unarchivable = len(ledger.entries) - len(entries)
         for batch in _batches(entries):
             async with self._lock:
                 if self._closed:
@@ -200,7 +202,7 @@ class Archiver:
                     if ledger.entries.get(entry.token) is entry
                 ]
                 await self._log.wait_durable()
-                archive = await asyncio.to_thread(self._opened)
+                archive = await asyncio.to_thread(self._open_archive)
                 await asyncio.to_thread(archive.add, rows)
             moved += rows
         async with self._lock:
@@ -208,15 +210,15 @@ class Archiver:
                 return
             if self.archive is not None:
                 # Entries that changed while they were being archived must stay in memory.
-                same = (
-                    e.token
-                    for e, lasts in moved
-                    if ledger.entries.get(e.token) is e and ledger.retention_class(e) is lasts
+                unchanged = (
+                    entry.token
+                    for entry, retention in moved
+                    if ledger.entries.get(entry.token) is entry and ledger.retention_class(entry) is retention
                 )
-                change = Archived(self.archive.generation, tuple(same))
+                change = Archived(self.archive.generation, tuple(unchanged))
                 ledger.apply(change)
                 self._log.append(encode_change(change))
-            self._stayed = stayed
+            self._unarchivable = unarchivable
             await self.rewrite()
 
     def _is_archivable(self, entry: Entry) -> bool:
@@ -229,7 +231,7 @@ class Archiver:
         last = entry.assignments[-1]
         return entry.closed_after >= 0 or last.incarnation < self._ledger.fence.incarnation or not last.participant
 
-    def _opened(self) -> Archive:
+    def _open_archive(self) -> Archive:
         from participant.runtime.persistence.ledgers.archive import Archive
 
         self.archive = self.archive or Archive(self._path, self._ledger.archived, self._folder.check)
@@ -240,7 +242,7 @@ def _batches(entries: list[Entry]) -> Iterator[list[Entry]]:
     first = size = 0
     for end, entry in enumerate(entries, 1):
         size += len(entry.result)
-        if end == len(entries) or end - first == _MOVED_AT_ONCE or size >= EFFECTS_RECENT_BYTES:
+        if end == len(entries) or end - first == _BATCH_ENTRIES_MAX or size >= EFFECTS_RECENT_BYTES:
             yield entries[first:end]
             first = end
             size = 0

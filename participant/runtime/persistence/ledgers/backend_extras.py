@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 
 class BackendExtras:
-    """The only place that asks a backend what it has. `EffectBackend` says what each member means."""
+    """The only place that detects a backend's features. `EffectBackend` says what each member means."""
 
     def __init__(self, backend: EffectBackend) -> None:
         self._backend = backend
@@ -24,7 +24,9 @@ class BackendExtras:
         """A custom backend may predate ``place``. Its steps then match only at their original position in a turn."""
         self.prepare: Callable[[], None] = getattr(backend, "prepare", _nothing)
         self.came_late: Callable[[], None] = getattr(backend, "came_late", _nothing)
+        """Tells the ledger that the participant has run before, possibly with another folder."""
         self.is_a_copy: Callable[[], None] = getattr(backend, "is_a_copy", _nothing)
+        """Tells the ledger that it was restored from a backup, and so may lack recent steps."""
         self.covers: Callable[[str], bool] = getattr(backend, "covers", lambda _ledger: True)
         self.follow: Callable[[Callable[[], bool]], None] = getattr(backend, "follow", lambda _has_begun: None)
         """Only the ledger in PostgreSQL needs to know whether the participant's incarnation has begun."""
@@ -41,6 +43,7 @@ class BackendExtras:
         self.purge: Callable[[str], Coroutine[None, None, None]] | None = getattr(backend, "purge_redacted", None)
         self.spare: Callable[[Iterable[str], FencingToken], Coroutine[None, None, None]] | None
         self.spare = getattr(backend, "spare", None)
+        """Exempts entries from expiry."""
 
     def settled_with(self, reason: str) -> dict[str, str]:
         """Return the ``reason`` keyword argument for the backend's ``settle``, if it accepts one."""

@@ -52,7 +52,7 @@ log = logging.getLogger("cleancut.participant.steps")
 
 NAME_FILE: Final = "name.json"
 LATE_FILE: Final = "late"
-"""A file that says that the participant had other folders before."""
+"""Marks a folder that is not the participant's first, and so lacks its earliest steps."""
 COPY_FILE: Final = "copy"
 """Marks a folder that was restored from an older copy. Its random hex digits distinguish it from the original."""
 CLUSTER_FILE: Final = "cluster"
@@ -60,7 +60,7 @@ CLUSTER_FILE: Final = "cluster"
 _NAME_BYTES: Final = 8
 
 
-class _Named(msgspec.Struct, frozen=True):
+class _NameRecord(msgspec.Struct, frozen=True):
     """Content of the file that names the ledger."""
 
     id: str
@@ -69,7 +69,7 @@ class _Named(msgspec.Struct, frozen=True):
     """See `LedgerCoverage.adopted`."""
 
 
-_decode_named = msgspec.json.Decoder(_Named).decode
+_decode_name_record = msgspec.json.Decoder(_NameRecord).decode
 
 
 class LocalEffects(BaseEffects):
@@ -98,66 +98,65 @@ class LocalEffects(BaseEffects):
     ) -> None:
         self._folder = folder
         self._identity = LogIdentity(cluster, participant)
-        self._cluster = identity
+        self._cluster_identity = identity
         self._rewrite_bytes_min = rewrite_bytes_min
         self._ledger = EffectLedger()
         self._shared_log = log
         self._log: LogPart | None = None
-        self._life: WriterId | None = None
-        self._opening = asyncio.Lock()
+        self._writer_id: WriterId | None = None
+        self._lock = asyncio.Lock()
         self._participant = participant
         self._id = ""
-        self._reach: LedgerCoverage | None = None
-        self._untouched = False
+        self._coverage: LedgerCoverage | None = None
+        self._folder_is_new = False
         """No process has owned the folder before."""
         self._archiver: Archiver | None = None
 
     async def open(self, fence: FencingToken) -> None:
         """See `EffectBackend.open`. Takes the folder over, then reads the log."""
-        life = WriterId(fence.incarnation, fence.session)
-        async with self._opening:
-            if self._life == life:
+        writer_id = WriterId(fence.incarnation, fence.session)
+        async with self._lock:
+            if self._writer_id == writer_id:
                 return
             part = self._log
-            if part is not None and (self._shared_log is not None or await asyncio.to_thread(self._still_ours)):
-                # This process goes on in another incarnation or session. Its memory has all that is in the log.
-                await part.log.begin(life)
-                self._open_archiver().expiring = None
+            if part is not None and (self._shared_log is not None or await asyncio.to_thread(self._owns_folder)):
+                # The same process continues in a new incarnation or session, so memory already matches the log.
+                await part.log.begin(writer_id)
+                self._require_archiver().expiring = None
             else:
                 await self._close()
-                part = (
-                    self._shared_log or Log(await asyncio.to_thread(log_files_in, self._folder, self._identity))
-                ).effects
-                await part.log.begin(life)
+                whole_log = self._shared_log or Log(await asyncio.to_thread(log_files_in, self._folder, self._identity))
+                part = whole_log.effects
+                await part.log.begin(writer_id)
                 await self._reset_if_foreign(part, fence)
-                self._ledger = await asyncio.to_thread(_recovered, part)
-                archiver = Archiver(self._ledger, part, self._folder, self._opening)
+                self._ledger = await asyncio.to_thread(_read_ledger, part)
+                archiver = Archiver(self._ledger, part, self._folder, self._lock)
                 await archiver.open()
                 self._log = part
                 self._archiver = archiver
-            self._life = life
+            self._writer_id = writer_id
             fenced = self._ledger.admit(fence)
         if fenced is not None:
-            await self._keep([fenced])
+            await self._append_durably([fenced])
 
     def prepare(self) -> None:
         """Read the ledger's name, or give it one. Blocks.
 
         Raises:
             CorruptLog: The name cannot be read.
-            StoreError: The system's error.
+            StoreError: A file operation failed.
         """
-        self._untouched = self._folder.highest() is None
+        self._folder_is_new = self._folder.highest() is None
         files = self._folder.files(LOG_NAME)
         try:
             names = files.names()
             if NAME_FILE not in names:
-                adopted = not self._untouched or any(ordinal_of(name) is not None for name in names)
-                named = _Named(secrets.token_hex(_NAME_BYTES), adopted)
+                adopted = not self._folder_is_new or any(ordinal_of(name) is not None for name in names)
+                named = _NameRecord(secrets.token_hex(_NAME_BYTES), adopted)
                 # If the file exists by now, another process of this participant was first. It is the same ledger.
                 with contextlib.suppress(FileExistsError):
                     files.create(NAME_FILE, msgspec.json.encode(named))
-            stored = _decode_named(files.read(NAME_FILE))
+            stored = _decode_name_record(files.read(NAME_FILE))
         except OSError as error:
             raise store_error("open", files.where, error) from error
         except (msgspec.MsgspecError, UnicodeError, RecursionError) as error:
@@ -166,13 +165,13 @@ class LocalEffects(BaseEffects):
         self._id = stored.id
         if copy is None:
             name = f"{self._participant}/{stored.id}"
-            self._reach = LedgerCoverage(name, self._participant, adopted=stored.adopted, late=LATE_FILE in names)
+            self._coverage = LedgerCoverage(name, self._participant, adopted=stored.adopted, late=LATE_FILE in names)
         else:
-            self._reach = self._reach_of_copy(copy.decode("ascii", "replace"))
+            self._coverage = self._coverage_of_copy(copy.decode("ascii", "replace"))
 
     async def _reset_if_foreign(self, part: LogPart, fence: FencingToken) -> None:
         """Reset the ledger if it belongs to another cluster of the same name, whose results must not be reused."""
-        identity = self._identity.cluster if self._cluster is None else self._cluster()
+        identity = self._identity.cluster if self._cluster_identity is None else self._cluster_identity()
         if identity == self._identity.cluster:
             return
         known = await asyncio.to_thread(self._folder.get, CLUSTER_FILE)
@@ -204,25 +203,25 @@ class LocalEffects(BaseEffects):
         """Rename the ledger of a restored folder, since it may lack some of the original's steps. Blocking.
 
         Raises:
-            StoreError: The system's error.
+            StoreError: A file operation failed.
         """
         copy = secrets.token_hex(_NAME_BYTES)
         self._folder.replace(COPY_FILE, copy.encode())
-        self._reach = self._reach_of_copy(copy)
+        self._coverage = self._coverage_of_copy(copy)
 
-    def _reach_of_copy(self, copy: str) -> LedgerCoverage:
+    def _coverage_of_copy(self, copy: str) -> LedgerCoverage:
         return LedgerCoverage(f"{self._participant}/{self._id}.{copy}", self._participant, adopted=False, late=True)
 
     def came_late(self) -> None:
-        """Note that earlier processes of this participant may have run. Blocks.
+        """Record that this participant has run before. Blocks.
 
-        If nobody has owned this folder before, they had another one, with another ledger.
+        If this folder is new, the earlier processes used another one, and this ledger does not cover their steps.
 
         Raises:
-            StoreError: The system's error.
+            StoreError: A file operation failed.
         """
-        reach = self._reach
-        if reach is None or reach.late or not self._untouched:
+        coverage = self._coverage
+        if coverage is None or coverage.late or not self._folder_is_new:
             return
         files = self._folder.files(LOG_NAME)
         try:
@@ -230,12 +229,12 @@ class LocalEffects(BaseEffects):
                 files.create(LATE_FILE, b"")
         except OSError as error:
             raise store_error("put", files.where, error) from error
-        self._reach = reach._replace(late=True)
+        self._coverage = coverage._replace(late=True)
 
     @property
     def ledger_name(self) -> str:
         """The ledger's name, once `prepare` was called."""
-        return "" if self._reach is None else self._reach.name
+        return "" if self._coverage is None else self._coverage.name
 
     @property
     def durable_in_folder(self) -> int:
@@ -243,14 +242,14 @@ class LocalEffects(BaseEffects):
         return 0 if self._log is None else self._log.durable
 
     def covers(self, ledger: str) -> bool:
-        return self._reach is None or self._reach.covers(ledger)
+        return self._coverage is None or self._coverage.covers(ledger)
 
     async def _decide(self, what: Operation, token: str, fence: FencingToken, rule: Rule) -> Claimed | Known:
         del fence
         if what == "claim":
-            self._open_archiver().work_if_due()
-        changes, answer = rule(self._with(token))
-        part = self._open_log()
+            self._require_archiver().work_if_due()
+        changes, answer = rule(self._ledger_with_loaded(token))
+        part = self._require_log()
         kind = answer.entry.kind
         records = map(encode_change, changes)
         if what == "claim" and kind is Kind.TRAIL:
@@ -262,7 +261,7 @@ class LocalEffects(BaseEffects):
             # Steps only. A question's answer is synced, since it is acknowledged and will not be given again.
             await part.wait_written(part.append(*records, start=False))
         else:
-            await self._keep(changes)
+            await self._append_durably(changes)
         if what == "take" and not changes:
             # Writing would check the owner, but nothing is written here. A caller that confirms its claim must learn of
             # a newer process.
@@ -271,8 +270,9 @@ class LocalEffects(BaseEffects):
 
     async def entry(self, token: str) -> Entry | None:
         entry = self._view().get(token)
-        if entry is not None or not token:  # no crash can bring an entry that is not there; "" only waits for the disk
-            await self._keep(())
+        # A missing entry is also missing after a crash, so it needs no wait. Callers pass "" just to wait for the disk.
+        if entry is not None or not token:
+            await self._wait_durable()
         return entry
 
     async def entries(self, states: Collection[State] = (State.CLAIMED,)) -> list[Entry]:
@@ -281,10 +281,11 @@ class LocalEffects(BaseEffects):
             matches = by_time(self._ledger.entries.values(), states)
         else:
             matches = await asyncio.to_thread(by_time, view._replace(recent=dict(view.recent)).all(), states)
-        await self._keep(())
+        await self._wait_durable()
         return matches
 
     async def loose(self) -> list[Entry]:
+        """Return the entries whose turns have not committed, or that were reassigned to another position."""
         return [entry for entry in await self.entries(tuple(State)) if entry.loose]
 
     def archived_view(self) -> LedgerView | None:
@@ -295,108 +296,116 @@ class LocalEffects(BaseEffects):
     async def close_turn(self, tokens: Iterable[str], after: int, fence: FencingToken) -> None:
         """See `EffectBackend.close_turn`. This is written with the next batch, and nobody waits for it."""
         tokens = tuple(tokens)
-        self._append(self._with(*tokens).close(tokens, after, fence))
-        self._open_archiver().closed(len(tokens))
+        self._append(self._ledger_with_loaded(*tokens).close(tokens, after, fence))
+        self._require_archiver().closed(len(tokens))
 
     async def reopen(self, base: int, fence: FencingToken) -> None:
-        async with self._opening:
-            await self._admitted(fence).reopen(base, fence.incarnation)
+        async with self._lock:
+            await self._admit(fence).reopen(base, fence.incarnation)
             self._append(self._ledger.reopen(base, fence))
-        await self._keep(())
+        await self._wait_durable()
 
     async def prune(self, oldest: int, fence: FencingToken) -> int:
-        """See `EffectBackend.prune`. The log is rewritten when most of it does not count any more."""
+        """See `EffectBackend.prune`. The log is compacted when most of it is obsolete."""
         return await self._forget(Pruned(oldest), fence)
 
     async def expire(self, oldest: int, fence: FencingToken, *, keys: bool = False) -> None:
         await self._forget(Pruned(oldest, expired=True, keys=keys), fence)
 
     async def _forget(self, pruned: Pruned, fence: FencingToken) -> int:
-        async with self._opening:
-            archiver = self._admitted(fence)
+        async with self._lock:
+            archiver = self._admit(fence)
             count = await archiver.forget(pruned) + len(self._ledger.tokens_to_delete(pruned))
             self._append(self._ledger.forget(pruned, fence))
-            if self._open_log().extent.size >= max(self._rewrite_bytes_min, 4 * archiver.live_bytes):
+            if self._require_log().extent.size >= max(self._rewrite_bytes_min, 4 * archiver.live_bytes):
                 await archiver.rewrite()
-        await self._keep(())
+        await self._wait_durable()
         return count
 
     async def spare(self, tokens: Iterable[str], fence: FencingToken) -> None:
-        """See `EffectLedger.spare`. If a crash loses this record, it also loses the next one, which closes the turn."""
+        """Exempt entries from expiry.
+
+        This needs no sync: if a crash loses the record, it also loses the next one, which closes the turn.
+        """
         tokens = tuple(tokens)
-        self._append(self._with(*tokens).spare(tokens, fence))
+        self._append(self._ledger_with_loaded(*tokens).spare(tokens, fence))
 
     async def purge_redacted(self, agent: str) -> None:
         """Delete the older copies of an agent's entries from the archive, and drop them from the log."""
-        async with self._opening:
-            await self._open_archiver().purge(agent)
+        async with self._lock:
+            await self._require_archiver().purge(agent)
 
     async def aclose(self) -> None:
         if self._archiver is not None:
             await self._archiver.stop()
-        async with self._opening:
+        async with self._lock:
             await self._close()
 
     async def _close(self) -> None:
         part = self._log
         archiver = self._archiver
-        self._log = self._archiver = self._life = None
+        self._log = self._archiver = self._writer_id = None
         if part is not None and archiver is not None:
             await archiver.close()
             await (part.log.close() if self._shared_log is None else part.wait_settled())
 
     def statistics(self) -> dict[str, int]:
         """Counters since the log was opened."""
+        archive = self._view().archive
         return {
             "effects": len(self._ledger.entries),
-            "effects_archived": 0 if (archive := self._view().archive) is None else archive.count,
+            "effects_archived": 0 if archive is None else archive.count,
             "effect_log_syncs": 0 if self._log is None else self._log.log.syncs,
             "effect_log_bytes": 0 if self._log is None else self._log.appended_bytes,
         }
 
-    def _still_ours(self) -> bool:
+    def _owns_folder(self) -> bool:
         try:
             self._folder.check()
         except FencedError:
             return False
         return True
 
-    def _open_log(self) -> LogPart:
+    def _require_log(self) -> LogPart:
         if self._log is None:
             raise StoreError("put", str(self._folder.path / LOG_NAME), "the effect ledger is not open")
         return self._log
 
-    def _open_archiver(self) -> Archiver:
+    def _require_archiver(self) -> Archiver:
         if self._archiver is None:
-            self._open_log()
+            self._require_log()
         assert self._archiver is not None, "it is opened with the log"
         return self._archiver
 
-    def _admitted(self, fence: FencingToken) -> Archiver:
+    def _admit(self, fence: FencingToken) -> Archiver:
         """Check the caller's fencing token, and return the archiver."""
         if (fenced := self._ledger.admit(fence)) is not None:
             self._append([fenced])
-        return self._open_archiver()
+        return self._require_archiver()
 
     def _view(self) -> LedgerView:
         return LedgerView(self._ledger.entries, None if self._archiver is None else self._archiver.archive)
 
-    def _with(self, *tokens: str) -> EffectLedger:
-        """The ledger, with these entries in memory if they exist."""
-        archiver = self._open_archiver()
+    def _ledger_with_loaded(self, *tokens: str) -> EffectLedger:
+        """Return the ledger, after loading any of these entries that are archived."""
+        archiver = self._require_archiver()
         if archiver.archive is not None:
             archiver.recall(tokens)
         return self._ledger
 
     def _append(self, changes: Sequence[Change]) -> int:
-        return self._open_log().append(*map(encode_change, changes))
+        return self._require_log().append(*map(encode_change, changes))
 
-    def _keep(self, changes: Sequence[Change]) -> Awaitable[None]:
-        """Wait until these changes are durable, and all before them."""
-        return self._open_log().wait_durable(self._append(changes))
+    def _append_durably(self, changes: Sequence[Change]) -> Awaitable[None]:
+        """Append these changes now. The result completes when they and all earlier ones are durable."""
+        return self._require_log().wait_durable(self._append(changes))
+
+    def _wait_durable(self) -> Awaitable[None]:
+        """Wait for all changes so far, so that the caller never acts on an entry that a crash could lose."""
+        return self._append_durably(())
 
 
-def _recovered(part: LogPart) -> EffectLedger:
+def _read_ledger(part: LogPart) -> EffectLedger:
     """Read the ledger from the log. Runs in a thread."""
     ledger = EffectLedger()
     for batch in part.read():
@@ -404,7 +413,6 @@ def _recovered(part: LogPart) -> EffectLedger:
             for change in decode_changes(batch.body):
                 ledger.apply(change)
         except (ValueError, KeyError) as error:
-            # The checksums are right, so a later version wrote this, or we have a bug. In both cases nothing may be
-            # guessed.
+            # The checksums are right, so this is a newer format or a bug. Skipping a record could repeat a step.
             raise CorruptLog(part.where, 0, f"records from {batch.first} on cannot be decoded: {error!r}") from None
     return ledger

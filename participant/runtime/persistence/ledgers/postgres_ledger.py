@@ -92,11 +92,11 @@ class PostgresEffects(BaseEffects):
         self._log = log.effects
         self._identity = identity
         self._settled = settled
-        self._closed: Sequence[str] = ()
+        self._closed_gaps: Sequence[str] = ()
         self._names = [""]
-        self._untouched = self._late = False
+        self._folder_is_new = self._had_other_folder = False
         self._fence = FenceState()
-        self._raised = 0
+        self._fenced_incarnation = 0
         """The incarnation to which this process has raised the server's fence."""
         self._has_begun: Callable[[], bool] = lambda: True
         self._reading = asyncio.Lock()
@@ -109,7 +109,7 @@ class PostgresEffects(BaseEffects):
 
     def prepare(self) -> None:
         """See `EffectBackend`. Blocks."""
-        self._untouched = self._folder.highest() is None
+        self._folder_is_new = self._folder.highest() is None
         self._names = self._database.ledger_names(settled=self._settled)
 
     @property
@@ -119,25 +119,26 @@ class PostgresEffects(BaseEffects):
 
     def covers(self, ledger: str) -> bool:
         if is_unnamed(ledger):
-            return not (self._late and ledger.startswith(f"{self._folder.path.name}@"))
+            return not (self._had_other_folder and ledger.startswith(f"{self._folder.path.name}@"))
         return ledger == NONE or ledger in self._names
 
     def came_late(self) -> None:
-        self._late = self._untouched
+        """Record that this participant has run before. If its log is new, its earlier steps are elsewhere."""
+        self._had_other_folder = self._folder_is_new
 
     def is_a_copy(self) -> None:
-        """See `EffectBackend`. The steps of all participants are in the same older database. Blocks."""
-        if self._closed:
-            self._database.ledger_names(settled=self._closed)  # the copy may have a gap that was closed since
+        """Record a gap: the database was restored from a backup, so any participant's steps may be missing. Blocks."""
+        if self._closed_gaps:
+            self._database.ledger_names(settled=self._closed_gaps)  # the copy may have a gap that was closed since
         self._database.note_gap()
 
     def close_gaps(self, names: Sequence[str]) -> None:
-        self._closed = names
+        self._closed_gaps = names
 
     async def losses(self, _: FencingToken) -> list[Alert]:
         database = self._database
         async with self._reading:
-            gap, lags = await asyncio.to_thread(database.losses, self._closed)
+            gap, lags = await asyncio.to_thread(database.losses, self._closed_gaps)
         lost = f"{database.where} has lost commits in a failover or a restore"
         alerts = [Alert(kind=GAP, gap=gap, detail=lost)] if gap else []
         lagging = f"{database.where} has a standby for which commits do not wait"
@@ -160,7 +161,7 @@ class PostgresEffects(BaseEffects):
         self._folder.home.carry_steps = self._carry
         await self._log.log.begin(WriterId(fence.incarnation, fence.session))
         if self._has_begun():
-            self._raised = max(self._raised, fence.incarnation)
+            self._fenced_incarnation = max(self._fenced_incarnation, fence.incarnation)
             await self._change(Change("open", fence.incarnation), fence)
 
     async def _decide(self, what: Operation, token: str, fence: FencingToken, rule: Rule) -> Claimed | Known:
@@ -303,8 +304,8 @@ class PostgresEffects(BaseEffects):
 
     def _admit(self, fence: FencingToken) -> None:
         self._fence.admit(fence, "the effect ledger")
-        if fence.incarnation > self._raised and self._has_begun():
-            self._raised = fence.incarnation
+        if fence.incarnation > self._fenced_incarnation and self._has_begun():
+            self._fenced_incarnation = fence.incarnation
             self._log.append(_encode(Change("open", fence.incarnation)), start=False)
 
     async def _change(self, change: Change, fence: FencingToken) -> Sequence[Any]:

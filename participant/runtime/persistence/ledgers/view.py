@@ -27,7 +27,7 @@ _LAST: Final = 2**63 - 1
 
 
 class LedgerView(NamedTuple):
-    """A ledger to read. With an archive its methods block, and raise as `Archive` does."""
+    """A read-only view of a ledger. With an archive, its methods block and may raise `Archive`'s errors."""
 
     recent: Mapping[str, Entry]
     """In-memory entries by id, which override archived ones. Includes all unfinished ones unless `is_dormant` holds."""
@@ -39,18 +39,18 @@ class LedgerView(NamedTuple):
 
     def all(self) -> Iterator[Entry]:
         """Every entry."""
-        return chain(self.recent.values(), self._older(self.archive.all() if self.archive else ()))
+        return chain(self.recent.values(), self._not_overridden(self.archive.all() if self.archive else ()))
 
     def of_agent(self, agent: str) -> Iterator[Entry]:
         """Every entry that an agent has created."""
-        older = self._older(self.archive.newest(_LAST, agent) if self.archive else ())
-        return (entry for entry in chain(self.recent.values(), older) if entry.agent == agent)
+        archived = self._not_overridden(self.archive.newest(_LAST, agent) if self.archive else ())
+        return (entry for entry in chain(self.recent.values(), archived) if entry.agent == agent)
 
     def newest_steps(self, before: Cursor | None, agent: str, limit: int) -> list[Entry]:
         """Return a page of steps before a cursor, newest first, plus one to show whether more follow."""
         until = _LAST if before is None else min(before[0], _LAST)
-        older = self._older(self.archive.newest(until, agent) if self.archive else ())
-        merged = heapq.merge(sorted(self.recent.values(), key=cursor, reverse=True), older, key=cursor, reverse=True)
+        archived = self._not_overridden(self.archive.newest(until, agent) if self.archive else ())
+        merged = heapq.merge(sorted(self.recent.values(), key=cursor, reverse=True), archived, key=cursor, reverse=True)
         steps = (entry for entry in merged if entry.kind is Kind.STEP and agent in {"", entry.agent})
         return list(
             islice(
@@ -65,25 +65,27 @@ class LedgerView(NamedTuple):
         count = len(steps)
         if self.archive:
             for first, last in ((-1, -1), (epoch, _LAST)):
-                steps += islice(filter(_is_step, self._older(self.archive.closed(first, last))), limit)
+                steps += islice(filter(_is_step, self._not_overridden(self.archive.closed(first, last))), limit)
                 count += self.archive.count_steps(first, last, self.recent)
         return by_time(steps, tuple(State))[:limit], count
 
     def unspent_agents(self, ignored: Collection[str] = ()) -> set[str]:
         """Agents with an entry that is not `Entry.spent`, apart from the `ignored` tokens."""
-        older = self.archive.unspent_agents({*self.recent, *ignored}) if self.archive else set()
+        archived = self.archive.unspent_agents({*self.recent, *ignored}) if self.archive else set()
         recent = (entry for entry in self.recent.values() if entry.token not in ignored)
-        return older | {entry.assignments[-1].agent for entry in recent if not (entry.spent or is_dormant(entry))}
+        return archived | {entry.assignments[-1].agent for entry in recent if not (entry.spent or is_dormant(entry))}
 
     def not_closed_before(self, epoch: int | None) -> Iterator[Entry]:
         """Entries whose turns have not committed, or have since this epoch."""
         for first, last in ((-1, -1),) if epoch is None else ((-1, -1), (epoch, _LAST)):
             yield from (entry for entry in self.recent.values() if first <= entry.closed_after <= last)
-            yield from self._older(self.archive.closed(first, last) if self.archive else ())
+            yield from self._not_overridden(self.archive.closed(first, last) if self.archive else ())
 
     def first_closed(self, messages: Container[bytes], most: int) -> int:
         """The least `Entry.closed_after` of the committed turns of these messages, or `most`."""
-        entries = chain(self.recent.values(), self._older(self.archive.closed(0, most - 1) if self.archive else ()))
+        entries = chain(
+            self.recent.values(), self._not_overridden(self.archive.closed(0, most - 1) if self.archive else ())
+        )
         return min(
             [
                 most,
@@ -95,7 +97,7 @@ class LedgerView(NamedTuple):
         """Entries that a crash or rollback may have undone, by time, and whether the archive has more of them.
 
         Args:
-            lost_from: Turns since this epoch may be missing in a log of turns, although the ledger has their end.
+            lost_from: Turns since this epoch may be missing from the turn log, although the ledger has their commit.
         """
         assert self.archive, "only an archive can have too many"
         by_token: dict[str, Entry] = {}
@@ -111,7 +113,7 @@ class LedgerView(NamedTuple):
             by_token.update((entry.token, entry) for entry in self.archive.closed(lost_from, _LAST))
         return by_time({**by_token, **self.recent}.values(), tuple(State)), more
 
-    def _older(self, archived: Iterable[Entry]) -> Iterator[Entry]:
+    def _not_overridden(self, archived: Iterable[Entry]) -> Iterator[Entry]:
         return (entry for entry in archived if entry.token not in self.recent)
 
 

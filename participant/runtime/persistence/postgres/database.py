@@ -85,7 +85,7 @@ name)) AS logs
 WHERE place > 1 AND has_table_privilege(logs, 'SELECT') ORDER BY place"""
 _REMEDY: Final = (
     "give each cluster a database, or a schema, of its own (CREATE SCHEMA staging, and ?schema=staging in log=). "
-    "If the other one is gone for good, delete its rows in the tables cleancut_..."
+    "If the other one no longer exists, delete its rows in the tables cleancut_..."
 )
 _GAP: Final = f"""
 WITH noted AS (UPDATE cleancut_ledgers SET gap = %(gap)s WHERE {_OUR_LEDGER} AND gap = '' RETURNING fences, gap),
@@ -101,7 +101,7 @@ class _Head(NamedTuple):
 
     writer: str
     """Names the process; "": there was none."""
-    life: WriterId
+    writer_id: WriterId
     commits: int
 
 
@@ -164,7 +164,7 @@ class Database:
         self._belonging = belonging
         self._owns = False
         self._writer = secrets.token_hex(16)
-        self._life: WriterId | None = None
+        self._writer_id: WriterId | None = None
         self._commits = 0
         self._ctid = ""
         """The last known ctid of the head row."""
@@ -289,7 +289,7 @@ class Database:
         if unsafe:
             raise StoreError("put", self.where, loses_commits(unsafe))
         # A takeover is itself a commit, so a legitimate successor's counter is above ours.
-        was_replaced = self._life is not None and writer != self._writer
+        was_replaced = self._writer_id is not None and writer != self._writer
         if version is None or commits < self._commits + was_replaced:
             self.note_gap()
             raise StoreError(
@@ -343,33 +343,33 @@ class Database:
     @property
     def taken_over(self) -> bool:
         """Whether this process is the writer, or was."""
-        return self._life is not None
+        return self._writer_id is not None
 
     @property
     def entered(self) -> int:
         """The highest incarnation in which this process has become the writer; 0: none."""
-        return 0 if self._life is None else self._life.incarnation
+        return 0 if self._writer_id is None else self._writer_id.incarnation
 
     def highest(self) -> WriterId | None:
         """The newest process that has been the writer; None: there was none."""
         with self.lock:
             head = self._head()
-        return head.life if head.writer else None
+        return head.writer_id if head.writer else None
 
-    def take_over(self, life: WriterId) -> None:
+    def take_over(self, writer_id: WriterId) -> None:
         """Become the writer. The same process may call this again. Raises `FencedError` if a newer one is."""
         with self.lock:
             self._own()
-            while self._life is None:
+            while self._writer_id is None:
                 head = self._head()
                 if head.writer == self._writer:
-                    self._life = head.life
+                    self._writer_id = head.writer_id
                     self._commits = head.commits
-                elif head.life > life:
-                    raise _fenced(self.where, life, head.life)
+                elif head.writer_id > writer_id:
+                    raise _fenced(self.where, writer_id, head.writer_id)
                 else:
-                    self.run(_TAKE_OVER, writer=self._writer, before=head.writer, **life._asdict())
-            self._life = max(life, self._life)
+                    self.run(_TAKE_OVER, writer=self._writer, before=head.writer, **writer_id._asdict())
+            self._writer_id = max(writer_id, self._writer_id)
             self.commit()
 
     def check(self) -> None:
@@ -380,10 +380,10 @@ class Database:
             self._own_head()
 
     def _own_head(self) -> _Head:
-        assert self._life is not None, "taken over before"
+        assert self._writer_id is not None, "taken over before"
         head = self._head()
         if head.writer != self._writer:
-            raise _fenced(self.where, self._life, head.life)
+            raise _fenced(self.where, self._writer_id, head.writer_id)
         return head
 
     def commit(self, *changes: str, call: str = "", **values: object) -> list[tuple[Any, ...]] | None:
@@ -403,9 +403,9 @@ class Database:
                 raise
 
     def _commit(self, changes: tuple[str, ...], call: str, values: dict[str, object]) -> list[tuple[Any, ...]] | None:
-        assert self._life is not None, "taken over before"
+        assert self._writer_id is not None, "taken over before"
         statement = first = _statement(changes, call)
-        values |= {"writer": self._writer, **self._life._asdict()}
+        values |= {"writer": self._writer, **self._writer_id._asdict()}
         while not (rows := self.run(statement, commits=self._commits, place=self._ctid, **values)):
             if self._own_head().commits > self._commits:
                 # An attempt committed but its response was lost. A restarted server exposes it before the standbys
@@ -444,8 +444,8 @@ def connection_to(url: str) -> Connection:
     return Connection(url, tables=TABLES)
 
 
-def _fenced(where: str, life: WriterId, newer: WriterId) -> FencedError:
+def _fenced(where: str, writer_id: WriterId, newer: WriterId) -> FencedError:
     return FencedError(
         f"{where} belongs to another process now, with session {newer.session} of incarnation {newer.incarnation}; "
-        f"this one, with session {life.session} of incarnation {life.incarnation}, must stop"
+        f"this one, with session {writer_id.session} of incarnation {writer_id.incarnation}, must stop"
     )

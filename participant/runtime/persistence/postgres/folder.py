@@ -168,14 +168,14 @@ class DatabaseFolder(LocalFolder):
         self.remove([without])
 
     def highest(self) -> WriterId | None:
-        life = self.database.highest()
+        writer_id = self.database.highest()
         most = self.session_max
-        if life is not None and most is not None and life.session > most and not self.database.taken_over:
+        if writer_id is not None and most is not None and writer_id.session > most and not self.database.taken_over:
             raise FencedError(f"{self.path.name} is back")
-        return life
+        return writer_id
 
-    def take_over(self, life: WriterId) -> None:
-        self.database.take_over(life)
+    def take_over(self, writer_id: WriterId) -> None:
+        self.database.take_over(writer_id)
         # Not earlier: after a start that was refused, the folder must still be free for a log of its own.
         if self._lacks_note:
             self._lacks_note = False
@@ -184,8 +184,8 @@ class DatabaseFolder(LocalFolder):
             except StoreError as error:
                 log.info("could not record in %s that its log is in the database: %s", self.path, error)
 
-    def note_left(self, life: WriterId, epoch: int) -> None:
-        self.replace(LEFT_NAME, msgspec.json.encode(ShutdownMarker(*life, epoch)))
+    def note_left(self, writer_id: WriterId, epoch: int) -> None:
+        self.replace(LEFT_NAME, msgspec.json.encode(ShutdownMarker(*writer_id, epoch)))
 
     def delete_obsolete_logs(self, horizon: int, ancestry: Ancestry) -> None:
         """See `obsolete_logs.delete_obsolete`. It uses its own connection, so that no commit waits for a long log."""

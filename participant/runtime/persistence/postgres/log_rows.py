@@ -62,9 +62,9 @@ class LogRows:
                 extents = {part: Extent(*numbers) for part, *numbers in self._database.run(_EXTENTS)}
                 self._extents = {part: extents.get(part, Extent()) for part in PartName}
 
-    def begin(self, life: WriterId) -> None:
+    def begin(self, writer_id: WriterId) -> None:
         with self._database.lock:
-            self._take_over(life)
+            self._take_over(writer_id)
             self.open()
             self._begun = True
 
@@ -104,7 +104,7 @@ class LogRows:
         runs = {part: run._replace(data=stored_run(part, run)) for part, run in runs.items() if run is not steps}
         for part, run in runs.items():
             changes += [
-                template.format(part=int(part)) for template in ((_DELETE, _INSERT) if run.anew else (_INSERT,))
+                template.format(part=int(part)) for template in ((_DELETE, _INSERT) if run.resets else (_INSERT,))
             ]
             last = run.first + run.records_count - 1
             row = {"first": run.first, "last": last, "checksum": zlib.crc32(run.data), "data": run.data}
@@ -117,7 +117,7 @@ class LogRows:
                 self.carry_steps(steps, partial(self._database.commit, *changes, steps=end - 1, **values))
                 self._extents[PartName.EFFECTS] = Extent(end, end)
             for part, run in runs.items():
-                old = Extent(run.first) if run.anew else self._extents[part]
+                old = Extent(run.first) if run.resets else self._extents[part]
                 self._extents[part] = Extent(old.first, run.first + run.records_count, old.size + len(run.data))
 
     def drop(self, part: PartName, before: int) -> None:

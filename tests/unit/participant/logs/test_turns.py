@@ -10,8 +10,8 @@ from participant.logs.turns.history import agent_history
 from participant.logs.turns.records import (
     AcknowledgedRecord,
     DeliveredRecord,
-    LifeRecord,
     PositionRecord,
+    ProcessStartRecord,
     ReceivedRecord,
     SentRecord,
     TurnRecord,
@@ -169,7 +169,7 @@ def test_positions_markers_acknowledgements_and_outputs_come_back():
     assert found.received == {"q": 4}
     assert found.sent == {"r": 4}
     assert found.unacknowledged == {"r": [(3, world.remote[2][1], True), (4, b"marker", False)]}
-    assert found.last == LifeRecord(3, 7, {"worker/a": 1}, "0.1")
+    assert found.last == ProcessStartRecord(3, 7, {"worker/a": 1}, "0.1")
     assert found.outputs == []
     assert isinstance(decoded(world)[-1], DeliveredRecord)
     assert isinstance(decoded(world)[-2], AcknowledgedRecord)
