@@ -60,7 +60,7 @@ def pages() -> list[Path]:
     """Every page whose blocks are tested."""
     found = [path for path in ROOT.glob("*.md") if path.name != "CHANGELOG.md"]
     for folder in FOLDERS:
-        found += (ROOT / folder).rglob("*.md")
+        found += (page for page in (ROOT / folder).rglob("*.md") if "node_modules" not in page.parts)
     return sorted(found)
 
 
