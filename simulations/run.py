@@ -234,7 +234,7 @@ def _phases(cluster: SimulatedCluster, injector: Injector, spec: Run) -> None:
         cluster.api.monitor.check_views()
     cluster.oracles.collection.check_end()
     if spec.options.history:
-        cluster.oracles.turns.judge_end()
+        cluster.oracles.turns.check_end()
     check_no_leaks(cluster)
     check_corruption(cluster)
     cluster.oracles.history.check_replicas()
@@ -249,9 +249,9 @@ def _phases(cluster: SimulatedCluster, injector: Injector, spec: Run) -> None:
 
 
 def _fill(outcome: Outcome, cluster: SimulatedCluster, injector: Injector) -> None:
-    ghost = cluster.ghost
+    truth = cluster.truth
     history = cluster.oracles.history
-    outcome.events = ghost.sends + ghost.deliveries + cluster.trace.count
+    outcome.events = truth.sends + truth.deliveries + cluster.trace.count
     outcome.virtual_ns = cluster.world.now
     outcome.commits = history.commits
     outcome.aborts = history.aborts

@@ -26,7 +26,7 @@ class BadClient(Process):
         super().__init__(cluster.world, stream(cluster.options.seed, f"stranger:{name}:{number}"), name)
         self.cluster = cluster
         self.control_random = self.random
-        self.life = self
+        self.process = self
         self.sockets: dict[int, ClientSocket] = {}
 
     def begin(self) -> bool:

@@ -3,7 +3,7 @@
 A participant that exits is restarted after a delay, as under a supervisor. A crashed coordinator restarts from a
 ledger snapshot that may be several entries old. A run has a fault phase, which `SimulatedCluster.heal` ends.
 
-Terms used in names: a *life* is one process instance, from start to exit. The *ghost* log is the ground truth that
+A process object lasts from one start to its exit, and a restart creates a new one. `truth` is the ground truth that
 oracles compare the product with. A *twin* is a frozen process that has been replaced. A *line* is a control connection.
 
 Run options: `sealed` (frames are encrypted), `one_url` (database mode, with a coordinator in each worker).
@@ -126,14 +126,14 @@ class SimulatedCluster:
             self.store.preload(forked.objects)
         self.network = Network(self.world, options, self.probes)
         self.log = RowLog(self) if options.one_url else ReplicatedLog(self.world, options, self.probes)
-        self.ghost = GroundTruth()
+        self.truth = GroundTruth()
         self.operator = Operator(self)
         self.placements = Placements(self)
         self.handovers = Handovers(self)
         self.oracles = Oracles(self)
-        self.ghost.oracles = self.oracles
-        self.ghost.outputs.cluster = self
-        self.ghost.turns.cluster = self
+        self.truth.oracles = self.oracles
+        self.truth.outputs.cluster = self
+        self.truth.turns.cluster = self
         self.workload.connected(self)
         if forked is not None:
             forked.initialize_oracles(self)
@@ -143,7 +143,7 @@ class SimulatedCluster:
         self.fences = ("store", "receipts") if own_sinks else ("store",)
         """Names of the stores and sinks that must acknowledge an incarnation before agents are restored."""
         self.answers: dict[str, dict[str, Any]] = {}
-        self.lives: dict[str, ParticipantProcess] = {}
+        self.processes: dict[str, ParticipantProcess] = {}
         self.lines: list[ControlLine] = []
         self.leaving: set[str] = set()
         """Participants that were told to leave."""
@@ -167,7 +167,7 @@ class SimulatedCluster:
         self._wall_jump: dict[str, int] = {}
         self.ages: dict[str, dict[str, int]] = {}
         """Coordinator -> its persisted event timestamps (`coordinator.leader.ages`)."""
-        self._life_numbers: dict[str, int] = {}
+        self._start_counts: dict[str, int] = {}
         self._dumps: dict[str, tuple[str, int]] = {}
         self._control_blocks: dict[tuple[str, str], int] = {}
         self._line_number = 0
@@ -282,8 +282,8 @@ class SimulatedCluster:
         """Clean up after the run, so that the interpreter does not complain about tasks that were left."""
         self.acting = None
         self.over = True
-        for life in [*self.lives.values(), *self.fleet.duplicates, *self.log.lives.values()]:
-            life.die()
+        for process in [*self.processes.values(), *self.fleet.duplicates, *self.log.processes.values()]:
+            process.die()
         for loop in self.loops:
             loop.close()
 
@@ -291,24 +291,28 @@ class SimulatedCluster:
 
     def start_participant(self, name: str) -> None:
         """Start a new process for a participant, unless it is absent or already running."""
-        life = self.lives.get(name)
-        if name in self.absent or (life is not None and life.alive and life.host is None) or self.fleet.waits(name):
+        process = self.processes.get(name)
+        if (
+            name in self.absent
+            or (process is not None and process.alive and process.host is None)
+            or self.fleet.waits(name)
+        ):
             return
-        self.begin(ParticipantProcess(self, name, self.next_life(name), self._agents_of(name)))
+        self.begin(ParticipantProcess(self, name, self.next_process_number(name), self._agents_of(name)))
 
-    def next_life(self, name: str) -> int:
+    def next_process_number(self, name: str) -> int:
         """The number of a participant's next process."""
-        self._life_numbers[name] = self._life_numbers.get(name, 0) + 1
-        return self._life_numbers[name]
+        self._start_counts[name] = self._start_counts.get(name, 0) + 1
+        return self._start_counts[name]
 
-    def begin(self, life: ParticipantProcess) -> None:
-        """Start a process. If another has the same name, the new one replaces it in `lives` once it has a session."""
-        if life.host is None and self.participant(life.name) is None:
-            self.lives[life.name] = life
+    def begin(self, process: ParticipantProcess) -> None:
+        """Start a process. If another has the same name, the new one replaces it in `processes` on registering."""
+        if process.host is None and self.participant(process.name) is None:
+            self.processes[process.name] = process
         else:
-            self.fleet.duplicates.append(life)
-        self.trace.note(self.world.now, life.name, "Started", f"life {life.number}")
-        life.start()
+            self.fleet.duplicates.append(process)
+        self.trace.note(self.world.now, process.name, "Started", f"life {process.number}")
+        process.start()
 
     def _agents_of(self, name: str) -> list[Agent]:
         return [] if name in self.spares else self.workload.agents(name)
@@ -332,48 +336,48 @@ class SimulatedCluster:
 
     def crash_participant(self, name: str, restart_ns: int) -> bool:
         """Kill a participant; it starts again after a while."""
-        life = self.lives.get(name)
-        if life is None or not life.alive:
+        process = self.processes.get(name)
+        if process is None or not process.alive:
             return False
         self.trace.note(self.world.now, name, "Crashed", f"again in {restart_ns / 1e6:.0f} ms")
-        self._gone(life, "reset by peer")
+        self._gone(process, "reset by peer")
         self.world.after(restart_ns, self._random, self.start_participant, name)
         return True
 
-    def participant_ended(self, life: ParticipantProcess) -> None:
+    def participant_ended(self, process: ParticipantProcess) -> None:
         """Clean up after a process that exited by itself, and schedule its restart."""
-        replaced = life.host is not None or life in self.fleet.duplicates
-        if life.ended == "left" and not self.options.deploys and not replaced:
-            self.have_left[life.name] = None
-        if life in self.frozen:
+        replaced = process.host is not None or process in self.fleet.duplicates
+        if process.ended == "left" and not self.options.deploys and not replaced:
+            self.have_left[process.name] = None
+        if process in self.frozen:
             self.probes.hit("twin.ended")
-            self._tear_down(life, "closed")
+            self._tear_down(process, "closed")
             return
         if replaced:
-            self._tear_down(life, "closed")
-            self.world.after(20 * MS + self._random.below(500 * MS), self._random, self.start_participant, life.name)
+            self._tear_down(process, "closed")
+            self.world.after(20 * MS + self._random.below(500 * MS), self._random, self.start_participant, process.name)
             return
-        self._gone(life, "closed")
-        back_ns = self.back_after.pop(life.name, 20 * MS + self._random.below(500 * MS))
-        self.world.after(back_ns, self._random, self.start_participant, life.name)
+        self._gone(process, "closed")
+        back_ns = self.back_after.pop(process.name, 20 * MS + self._random.below(500 * MS))
+        self.world.after(back_ns, self._random, self.start_participant, process.name)
 
-    def _gone(self, life: ParticipantProcess, reason: str) -> None:
+    def _gone(self, process: ParticipantProcess, reason: str) -> None:
         self.participant_deaths += 1
-        self._tear_down(life, reason)
-        if self.disk_of(life.name).stops_with_its_process():
-            self.stop_machine(life.name)
-        self.store.died(life.name)
+        self._tear_down(process, reason)
+        if self.disk_of(process.name).stops_with_its_process():
+            self.stop_machine(process.name)
+        self.store.died(process.name)
 
-    def _tear_down(self, life: ParticipantProcess, reason: str) -> None:
-        life.die()
-        life.scheduler.stop()
-        self.network.died(life)
-        self.fleet.died(life)
-        if life.coordinator is not None and life.ended not in {"", "vanished"}:
-            life.coordinator.enter(life.coordinator.stop)
-        elif life.coordinator is not None:
-            self.end_coordinator(life.coordinator)
-        line = life.dialer.line
+    def _tear_down(self, process: ParticipantProcess, reason: str) -> None:
+        process.die()
+        process.scheduler.stop()
+        self.network.died(process)
+        self.fleet.died(process)
+        if process.coordinator is not None and process.ended not in {"", "vanished"}:
+            process.coordinator.enter(process.coordinator.stop)
+        elif process.coordinator is not None:
+            self.end_coordinator(process.coordinator)
+        line = process.dialer.line
         if line is not None:
             self.world.after(self.options.latency_ns, self._random, line.cut, reason)
 
@@ -383,14 +387,20 @@ class SimulatedCluster:
         Returns:
             The frozen process, or None if there is none to freeze.
         """
-        life = self.lives.get(name)
-        if life is None or not life.alive or life.asleep is not None or not life.ghost.session or life.host:
+        process = self.processes.get(name)
+        if (
+            process is None
+            or not process.alive
+            or process.asleep is not None
+            or not process.truth.session
+            or process.host
+        ):
             return None
-        life.suspend()
-        self.frozen.append(life)
-        del self.lives[name]
+        process.suspend()
+        self.frozen.append(process)
+        del self.processes[name]
         self.start_participant(name)
-        return life
+        return process
 
     def _kill_twin(self, twin: ParticipantProcess) -> None:
         if twin.alive:
@@ -404,62 +414,62 @@ class SimulatedCluster:
                 self._kill_twin(twin)
         self.disk_of(name).machine_stopped()
 
-    def record_command(self, life: ParticipantProcess, message: ToParticipant) -> None:
+    def record_command(self, process: ParticipantProcess, message: ToParticipant) -> None:
         """Remember a command, so that it can be redelivered to the participant's next process as a stale message."""
-        name = life.name
+        name = process.name
         if isinstance(message, Registered):
             queued = self._queued.pop(name, None)
             if (
                 queued is not None
-                and queued[0] != life.number
+                and queued[0] != process.number
                 and self._late_random.chance(self.stale_command_rate, 1000)
             ):
                 self.probes.hit("order.of_dead_session")
                 for command in queued[1]:
                     self.world.after(
-                        self._late_random.below(400 * MS), self._late_random, life.deliver_stale_command, command
+                        self._late_random.below(400 * MS), self._late_random, process.deliver_stale_command, command
                     )
         elif isinstance(message, Restore | StartEpoch | TopologyChanged):
-            number, commands = self._queued.get(name, (life.number, []))
-            commands = commands if number == life.number else []
-            self._queued[name] = (life.number, [*commands, message][-QUEUED_COMMANDS:])
+            number, commands = self._queued.get(name, (process.number, []))
+            commands = commands if number == process.number else []
+            self._queued[name] = (process.number, [*commands, message][-QUEUED_COMMANDS:])
 
     # --- coordinators -------------------------------------------------------------------------------------------------
 
     def start_coordinator(self, name: str) -> None:
         """Start a new process for a coordinator, unless it is already running."""
-        before = self.log.lives.get(name)
+        before = self.log.processes.get(name)
         if self.options.one_url or (before is not None and before.alive):
             return
-        number = self._life_numbers[name] = self._life_numbers.get(name, 0) + 1
-        life = CoordinatorProcess(self, name, number, self._dumps.get(name))
-        self.trace.note(self.world.now, name, "Started", f"life {number}, {life.applied} entries in its snapshot")
-        self.log.started(life)
+        number = self._start_counts[name] = self._start_counts.get(name, 0) + 1
+        process = CoordinatorProcess(self, name, number, self._dumps.get(name))
+        self.trace.note(self.world.now, name, "Started", f"life {number}, {process.applied} entries in its snapshot")
+        self.log.started(process)
 
     def crash_coordinator(self, name: str, restart_ns: int) -> bool:
         """Kill a coordinator; it starts again after a while."""
-        life = self.log.lives.get(name)
-        if life is None or not life.alive:
+        process = self.log.processes.get(name)
+        if process is None or not process.alive:
             return False
         if self.options.one_url:
-            self.end_coordinator(life)
-            return not life.stopping and self.crash_participant(life.place, restart_ns)
+            self.end_coordinator(process)
+            return not process.stopping and self.crash_participant(process.place, restart_ns)
         self.coordinator_deaths += 1
         if self._random.chance(1, 2):
             # Otherwise it restarts from an older snapshot, and reapplies the later entries from the log.
-            self._dumps[name] = (life.ledger.dump(), life.applied)
+            self._dumps[name] = (process.ledger.dump(), process.applied)
         self.trace.note(self.world.now, name, "Crashed", f"again in {restart_ns / 1e6:.0f} ms")
-        self.end_coordinator(life)
+        self.end_coordinator(process)
         self.log.check_leader()
         self.world.after(restart_ns, self._random, self.start_coordinator, name)
         return True
 
-    def end_coordinator(self, life: CoordinatorProcess) -> None:
+    def end_coordinator(self, process: CoordinatorProcess) -> None:
         """Kill a coordinator process, if it is alive, and reset its connections."""
-        if life.alive:
-            life.die()
-            self.store.died(life.name)
-            for line in list(life.lines.values()):
+        if process.alive:
+            process.die()
+            self.store.died(process.name)
+            for line in list(process.lines.values()):
                 self.world.after(self.options.latency_ns, self._random, line.cut, "reset by peer")
 
     def keep_dump(self, name: str, dump: tuple[str, int]) -> None:
@@ -471,11 +481,11 @@ class SimulatedCluster:
 
         Return its key, or "" if there is no suitable one or the manifest may already be stored.
         """
-        life = self.log.lives.get(leader)
+        process = self.log.processes.get(leader)
         history = self.oracles.history
-        if life is None or life is not self.log.leader:
+        if process is None or process is not self.log.leader:
             return ""
-        for record in reversed(life.ledger.epochs.open()):
+        for record in reversed(process.ledger.epochs.open()):
             if record.state == "sealed":
                 key = snapshot_key(record.members[random.pick(sorted(record.members))].snapshot)
                 # A rollback needs one intact epoch, and an idle member shares its snapshot between epochs.
@@ -539,7 +549,7 @@ class SimulatedCluster:
         """Whether there is a partition between these two."""
         blocks = self._control_blocks
         if blocks and self.options.one_url:
-            worker = self.log.lives[coordinator].place
+            worker = self.log.processes[coordinator].place
             if worker == participant or worker in self.fleet.partitioned:
                 return worker != participant
         return bool(blocks) and bool(blocks.get((participant, coordinator)) or blocks.get((participant, "")))
@@ -555,11 +565,11 @@ class SimulatedCluster:
     def probe_address(self, coordinator: str, address: str) -> Literal["listens", "refuses", ""]:
         """The result of a probe of a participant's address now."""
         name = address.removeprefix("ws://").partition(":")[0]
-        life = self.network.lives.get(name)
+        process = self.network.processes.get(name)
         if self.control_blocked(name, coordinator):
             self.probes.hit("probe.no_answer")
             return ""
-        if life is None or not life.alive:
+        if process is None or not process.alive:
             self.probes.hit("probe.refused")
             return "refuses"
         may_misreport = not self.healing and self.options.workload != "routine"
@@ -580,7 +590,7 @@ class SimulatedCluster:
         if not self._control_blocks[key]:
             del self._control_blocks[key]
         for line in self.lines:
-            if line.open and not self.control_blocked(line.client.life.place, line.coordinator.name):
+            if line.open and not self.control_blocked(line.client.process.place, line.coordinator.name):
                 line.unblocked()
 
     # --- faults of drivers --------------------------------------------------------------------------------------------
@@ -611,15 +621,17 @@ class SimulatedCluster:
 
     def _stays_lost(self, who: str) -> bool:
         """Decide whether a thread hangs forever, as on a dead mount. Few do, and only with short store timeouts."""
-        lives = [self.participant(who), *self.coordinators()]
-        life = next((process for process in lives if process is not None and process.name == who), None)
+        processes = [self.participant(who), *self.coordinators()]
+        process = next((found for found in processes if found is not None and found.name == who), None)
         own_disk = self.workload.has_external_effects or self.options.recovery
-        if isinstance(life, ParticipantProcess) and (own_disk or life.driver is None):  # a start looks for a folder
+        if isinstance(process, ParticipantProcess) and (
+            own_disk or process.driver is None
+        ):  # a start looks for a folder
             return False  # these threads also write to the process's own disk, and a disk must not hang for ever
         limits = self.limits
-        if life is None or limits.store_seconds > 4 or limits.store_threads < 6:
+        if process is None or limits.store_seconds > 4 or limits.store_threads < 6:
             return False
-        key = (who, life.number)
+        key = (who, process.number)
         if self.lost_threads.get(key, 0) >= LOST_MAX or not self._park_random.chance(1, 2):
             return False
         self.lost_threads[key] = self.lost_threads.get(key, 0) + 1
@@ -631,8 +643,8 @@ class SimulatedCluster:
 
     def half_open_control(self, name: str) -> bool:
         """Make a participant's control connection drop everything silently. Each end must detect that itself."""
-        life = self.participant(name)
-        line = life.dialer.line if life is not None else None
+        process = self.participant(name)
+        line = process.dialer.line if process is not None else None
         if line is None:
             return False
         line.dead = True
@@ -647,40 +659,46 @@ class SimulatedCluster:
         """Stop a process gracefully ("" means the leader). It is restarted afterwards."""
         if name not in self.targets:
             return self._stop_coordinator(name)
-        life = self.participant(name)
-        if life is None or life.main is None:
+        process = self.participant(name)
+        if process is None or process.main is None:
             return False
-        life.enter(life.stop)
+        process.enter(process.stop)
         return True
 
     def deploy(self, name: str, back_ns: int) -> bool:
         """Tell a participant to hand its agents over, and start it again later; returns whether it could be told."""
-        life = self.participant(name)
-        if life is None or not life.ghost.session or life.deploying or life.host or not self.options.deploys:
+        process = self.participant(name)
+        if (
+            process is None
+            or not process.truth.session
+            or process.deploying
+            or process.host
+            or not self.options.deploys
+        ):
             return False
         self.back_after[name] = back_ns
-        life.deploying = True
-        life.enter(life.leave)
+        process.deploying = True
+        process.enter(process.leave)
         return True
 
     def _stop_coordinator(self, name: str) -> bool:
-        wanted = self.log.lives.get(name) if name else self.log.leader
-        life = next((process for process in self.coordinators() if process is wanted), None)
-        if life is None or life.stopping:
+        wanted = self.log.processes.get(name) if name else self.log.leader
+        process = next((replica for replica in self.coordinators() if replica is wanted), None)
+        if process is None or process.stopping:
             return False
-        life.enter(life.stop)
+        process.enter(process.stop)
         return True
 
-    def coordinator_stopped(self, life: CoordinatorProcess) -> None:
+    def coordinator_stopped(self, process: CoordinatorProcess) -> None:
         """Schedule the restart of a coordinator that has shut down gracefully."""
-        if life.alive:
-            self.crash_coordinator(life.name, 50 * MS + self._park_random.below(SECOND))
+        if process.alive:
+            self.crash_coordinator(process.name, 50 * MS + self._park_random.below(SECOND))
 
     # --- time ---------------------------------------------------------------------------------------------------------
 
     def wall(self, name: str) -> int:
         """A machine's wall clock, ns; it may jump."""
-        if self.recorded is not None and not self.ghost.rollbacks.count:
+        if self.recorded is not None and not self.truth.rollbacks.count:
             # Hold the clock at the recorded epoch's time during startup, so that its timers keep their remaining time.
             self.wall_at_start = self.recorded.started_at - self.world.now
         return self.wall_at_start + self.world.now + self._wall_jump.get(name, 0)
@@ -706,7 +724,7 @@ class SimulatedCluster:
         for name in list(self.absent):
             if name in self.permanently_absent:
                 if self.participant(name) is None:  # otherwise a recovery worker is running for it
-                    self.lives.pop(name, None)
+                    self.processes.pop(name, None)
             elif self.operator.gives_up(name):
                 self.world.after(GIVEN_UP_NS, self._random, self.bring_back, name)
             else:
@@ -719,9 +737,9 @@ class SimulatedCluster:
         self.fleet.heal()
         self.store.heal()
         for name in self.log.names:
-            life = self.log.lives.get(name)
-            if life is not None and life.asleep is not None:
-                life.resume()
+            process = self.log.processes.get(name)
+            if process is not None and process.asleep is not None:
+                process.resume()
         self.log.heal()
         for twin in self.frozen:
             if twin.asleep is not None:
@@ -729,31 +747,31 @@ class SimulatedCluster:
             # The replacement waits while the frozen process holds the session, so kill that one as an operator would.
             self.world.after(KILLED_TWIN_NS, self._random, self._kill_twin, twin)
         for name in self.participants:
-            participant = self.lives.get(name)
+            participant = self.processes.get(name)
             if participant is not None and participant.asleep is not None:
                 participant.resume()
             if name not in self.absent and (participant is None or not participant.alive):
                 self.world.after(HEALED_START_NS, self._random, self.start_participant, name)
         for name in self.log.names:
-            coordinator = self.log.lives.get(name)
+            coordinator = self.log.processes.get(name)
             if coordinator is None or not coordinator.alive:
                 self.world.after(HEALED_START_NS, self._random, self.start_coordinator, name)
 
-    def incarnation_on_disk(self, life: ParticipantProcess) -> int:
+    def incarnation_on_disk(self, process: ParticipantProcess) -> int:
         """The highest incarnation on a participant's disk."""
-        return self.entered.get(life.name, 0)
+        return self.entered.get(process.name, 0)
 
     # --- queries ------------------------------------------------------------------------------------------------------
 
     def coordinators(self) -> list[CoordinatorProcess]:
         """The processes of coordinators that are alive."""
-        processes = [self.log.lives.get(name) for name in self.log.names]
-        return [life for life in processes if life is not None and life.alive]
+        processes = [self.log.processes.get(name) for name in self.log.names]
+        return [process for process in processes if process is not None and process.alive]
 
     def participant(self, name: str) -> ParticipantProcess | None:
         """The process of a participant that is alive."""
-        life = self.lives.get(name)
-        return life if life is not None and life.alive else None
+        process = self.processes.get(name)
+        return process if process is not None and process.alive else None
 
     def all_members(self) -> bool:
         """Whether there is an active leader and all participants are members of the same topology."""
@@ -771,12 +789,12 @@ class SimulatedCluster:
         if self.options.deploys and self._deploy_in_progress(leader.ledger.state):
             return False
         for member in topology.members:
-            life = self.lives.get(member.id)
-            if life is None or not life.alive or life.machine.session != member.session:
+            process = self.processes.get(member.id)
+            if process is None or not process.alive or process.machine.session != member.session:
                 return False
-            if life.machine.incarnation != leader.ledger.state.incarnation:
+            if process.machine.incarnation != leader.ledger.state.incarnation:
                 return False
-            if life.machine.topology is None or life.machine.topology.version != topology.version:
+            if process.machine.topology is None or process.machine.topology.version != topology.version:
                 return False
         return True
 
@@ -785,24 +803,24 @@ class SimulatedCluster:
         live = [record for record in state.participants.values() if record.live]
         declared = {agent for record in live for agent in record.declared}
         taken = 0 < self.options.takeover_ns < PATIENT_NS
-        return any(life.alive and life.deploying for life in self.lives.values()) or any(
+        return any(process.alive and process.deploying for process in self.processes.values()) or any(
             taken or not declared.isdisjoint(part.agents) for part in state.suspended
         )
 
     def idle(self) -> bool:
         """Whether no message is in flight and no participant has work."""
-        if self.options.recovery and not all(life.member for life in self.lives.values()):
+        if self.options.recovery and not all(process.member for process in self.processes.values()):
             return False  # a rollback is under way
         return all(
-            life.alive
-            and (life.driver is None or life.driver.lifetime.failure is None)  # its successor may have work
-            and not life.machine.leaving  # messages to it are lost with it
-            and not life.scheduler.busy
-            and not life.has_pending_input
-            and not life.parked_steps()
-            and not life.machine.outgoing_bytes
-            and not life.machine.flush_wanted
-            for life in self.lives.values()
+            process.alive
+            and (process.driver is None or process.driver.lifetime.failure is None)  # its successor may have work
+            and not process.machine.leaving  # messages to it are lost with it
+            and not process.scheduler.busy
+            and not process.has_pending_input
+            and not process.parked_steps()
+            and not process.machine.outgoing_bytes
+            and not process.machine.flush_wanted
+            for process in self.processes.values()
         )
 
 

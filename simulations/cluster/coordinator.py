@@ -2,7 +2,7 @@
 
 The replicated log, sockets, store, threads and clocks are simulated. A crash loses the process's memory but not the
 committed log. After a restart the coordinator loads its latest ledger snapshot and reapplies the later entries.
-In names, a *life* is one process instance and a *line* is a control connection.
+In names, a *line* is a control connection.
 """
 
 from __future__ import annotations
@@ -72,43 +72,43 @@ PACE = Pace(epochs=1, pause_ns=100_000_000, retry_ns=500_000_000, period_ns=1_00
 class ProcessClock(Clock):
     """The virtual clock of a coordinator process."""
 
-    def __init__(self, life: CoordinatorProcess) -> None:
-        self._life = life
+    def __init__(self, process: CoordinatorProcess) -> None:
+        self._process = process
 
     def now(self) -> Instant:
-        return Instant(self._life.now)
+        return Instant(self._process.now)
 
     def wall(self) -> int:
-        return self._life.cluster.wall(self._life.name)
+        return self._process.cluster.wall(self._process.name)
 
 
 class WatchedLeader:
     """Wraps the leader state machine and reports its events to the trace and the oracles."""
 
-    def __init__(self, leader: Leader, life: CoordinatorProcess) -> None:
+    def __init__(self, leader: Leader, process: CoordinatorProcess) -> None:
         self._leader = leader
-        self._life = life
-        self._reports = ReportOracle(life.ledger)
+        self._process = process
+        self._reports = ReportOracle(process.ledger)
         self._forsaking: set[int] = set()
         """Epochs that the leader has tried to abandon by writing a tombstone in place of the manifest."""
 
     def step(self, event: Event, now: Instant) -> tuple[Effect, ...]:
         effects = self._leader.step(event, now)
-        life = self._life
-        if life.alive:
-            life.cluster.trace.note(life.now, life.name, type(event).__name__, event, b"%d" % len(effects))
+        process = self._process
+        if process.alive:
+            process.cluster.trace.note(process.now, process.name, type(event).__name__, event, b"%d" % len(effects))
             self._reports.stepped(event, effects, now, leads=self._leader.leading)
-            if life.cluster.options.refusals:
-                life.refusals.stepped(event, effects)
-                pass_entry_points(life, event, effects)
+            if process.cluster.options.refusals:
+                process.refusals.stepped(event, effects)
+                pass_entry_points(process, event, effects)
             self._probe(event, effects)
         return effects
 
     def _probe(self, event: Event, effects: tuple[Effect, ...]) -> None:
         if type(event) is ManifestRefused:
-            self._life.cluster.probes.hit("manifest.refused")
+            self._process.cluster.probes.hit("manifest.refused")
         elif type(event) is ManifestStored and event.epoch in self._forsaking:
-            self._life.cluster.probes.hit("epoch.found_stored")
+            self._process.cluster.probes.hit("epoch.found_stored")
         for effect in effects:
             if type(effect) is ForsakeManifest:
                 self._forsaking.add(effect.epoch)
@@ -125,7 +125,7 @@ class WatchedLeader:
 class WatchedDriver(Driver):
     """The production driver, extended to report its store reads to the oracles."""
 
-    life: CoordinatorProcess
+    process: CoordinatorProcess
     heads: HeadsRead
     _leaderships = 0
     _at_rest: AssembleCut | None = None
@@ -136,15 +136,15 @@ class WatchedDriver(Driver):
 
     async def _assemble(self, order: AssembleCut) -> None:
         # Check only the first leadership: in later ones the driver has dropped reads that the oracle remembers.
-        if self._leaderships == 1 and self.heads.is_at_rest(order.request, self.life.ledger.state.committed):
+        if self._leaderships == 1 and self.heads.is_at_rest(order.request, self.process.ledger.state.committed):
             self._at_rest = order
         await super()._assemble(order)
 
     def _assemble_now(self, order: AssembleCut) -> CutAssembled | CutRefused | SnapshotsUnreadable:
-        cluster = self.life.cluster
-        rotten = self.life.store.corrupt_reads
+        cluster = self.process.cluster
+        rotten = self.process.store.corrupt_reads
         rotten.clear()
-        self.life.store.keys_read.clear()
+        self.process.store.keys_read.clear()
         result = super()._assemble_now(order)
         if rotten:
             cluster.rotten_reads.add(order.epoch)
@@ -154,24 +154,24 @@ class WatchedDriver(Driver):
             rewritten_key = snapshot_key(digest(result.table)) if result.table else ""
             check_noticed(cluster, order.epoch, [key for key in rotten if key != rewritten_key])
             if cluster.options.bucket:
-                self.heads.passed(order.request, self.life.store.keys_read, at_rest=order is self._at_rest)
+                self.heads.passed(order.request, self.process.store.keys_read, at_rest=order is self._at_rest)
         return result
 
 
 class SimulatedGroup:
     """The replicated log as the driver uses it."""
 
-    def __init__(self, life: CoordinatorProcess) -> None:
-        self._life = life
+    def __init__(self, process: CoordinatorProcess) -> None:
+        self._process = process
         self._waiting: dict[tuple[str, int], list[asyncio.Future[str]]] = {}
 
     async def submit(self, command: str, timeout: float) -> str:
-        life = self._life
+        process = self._process
         client, number = json.loads(command)["id"]
         identity = (str(client), int(number))
-        future: asyncio.Future[str] = life.loop.create_future()
+        future: asyncio.Future[str] = process.loop.create_future()
         self._waiting.setdefault(identity, []).append(future)
-        life.cluster.log.submit(life, command, identity)
+        process.cluster.log.submit(process, command, identity)
         try:
             async with asyncio.timeout(timeout):
                 return await future
@@ -284,7 +284,7 @@ class CoordinatorProcess(Process):
             request_liveness=self._request_liveness,
             keep_ages=self._keep_ages,
         )
-        self.driver.life, self.driver.heads = self, HeadsRead(cluster.probes)
+        self.driver.process, self.driver.heads = self, HeadsRead(cluster.probes)
         self.driver.collecting.repack_bytes_min = 0
         self.number = number
         self.stopping = False
@@ -310,11 +310,13 @@ class CoordinatorProcess(Process):
         await asyncio.sleep(cluster.probe_latency_ns() / 1e9)
         while self.now < deadline:
             # A process that joins while another worker recovers its log does not own its name yet.
-            lives = [
-                life for life in (cluster.lives.get(name), *cluster.fleet.duplicates) if life and life.name == name
+            processes = [
+                process
+                for process in (cluster.processes.get(name), *cluster.fleet.duplicates)
+                if process and process.name == name
             ]
             is_blocked = name in cluster.fleet.unreachable or cluster.control_blocked(name, self.name)
-            if not is_blocked and any(life.alive and life.asleep is None for life in lives):
+            if not is_blocked and any(process.alive and process.asleep is None for process in processes):
                 return "listens"
             await asyncio.sleep(REQUEST_SECONDS / 20)
         return ""
@@ -376,7 +378,7 @@ class CoordinatorProcess(Process):
         command = log.commands[self.applied]
         result = log.result_of(answer)
         self.applied += 1
-        self.cluster.ghost.entry_applied(self, command, result)
+        self.cluster.truth.entry_applied(self, command, result)
         self.driver.pass_applied(text)
         identity = (str(command["id"][0]), int(command["id"][1]))
         self.driver.command_applied(identity, result, old=old)
@@ -460,7 +462,7 @@ class CoordinatorProcess(Process):
             return
         self.lines[line.number] = line
         socket = self.sockets[line.number] = ServerSocket(line, self.loop)
-        bound_to = line.client.life.place  # a stand-in has the token of its host
+        bound_to = line.client.process.place  # a recovery worker uses its host's access token
         task = self.loop.create_task(self.driver.hub.run_connection(socket, bound_to=bound_to), name="conversation")
         task.add_done_callback(self._handler_finished)
 

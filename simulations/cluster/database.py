@@ -94,12 +94,12 @@ class Server:
         stack.callback(self._drop_threads)
 
     def _connect(self, _url: str) -> Connection:
-        life = cast("ParticipantProcess | None", self.cluster.acting)
-        if life is None:
+        process = cast("ParticipantProcess | None", self.cluster.acting)
+        if process is None:
             raise ProcessDied
-        log = cast("DatabaseLog", self.cluster.disk_of(life.name))
-        self.tables.logs[f"{self.cluster.name}/{life.name}"] = log.rows
-        return Connection(self, life, log)
+        log = cast("DatabaseLog", self.cluster.disk_of(process.name))
+        self.tables.logs[f"{self.cluster.name}/{process.name}"] = log.rows
+        return Connection(self, process, log)
 
     def is_down(self, process: Process) -> bool:
         """Whether the database is unreachable from this process."""
@@ -107,7 +107,7 @@ class Server:
 
     def delays(self, process: Process) -> bool:
         """Whether statements of this process are held up by an outage, a retry or a slow answer."""
-        return self.is_down(process) or any(thread.life is process and not thread.ended for thread in self._threads)
+        return self.is_down(process) or any(thread.process is process and not thread.ended for thread in self._threads)
 
     def wake_blocked(self) -> None:
         """Wake the blocked statements after an outage."""
@@ -129,7 +129,7 @@ class Server:
         if process.name not in self.cluster.participants:
             return False
         self._threads = [thread for thread in self._threads if not thread.ended]
-        if self.is_down(process) or self.break_rate or any(thread.life is process for thread in self._threads):
+        if self.is_down(process) or self.break_rate or any(thread.process is process for thread in self._threads):
             return True
         return not self.cluster.healing and self.random.chance(1, _SLOW)
 
@@ -156,15 +156,15 @@ class Connection:
     error = Failed
     where = URL
 
-    def __init__(self, server: Server, life: ParticipantProcess, log: DatabaseLog) -> None:
+    def __init__(self, server: Server, process: ParticipantProcess, log: DatabaseLog) -> None:
         self._server = server
-        self._life = life
+        self._process = process
         self._log = log
         self.is_open = False
 
     def open(self) -> None:
         """Connect, unless there is an outage."""
-        if _in_lockstep_thread() and self._server.is_down(self._life):
+        if _in_lockstep_thread() and self._server.is_down(self._process):
             self._server.cluster.probes.hit("database.refused")
             raise Broken("connection refused")
         self.is_open = True
@@ -180,13 +180,13 @@ class Connection:
     def execute(self, statement: str, values: Values) -> Rows:
         """Send a statement. Once sent, it can reach the server even if its process dies."""
         server = self._server
-        world = self._life.world
+        world = self._process.world
         random = self._server.random
-        if not self._life.alive:
+        if not self._process.alive:
             raise ProcessDied
         if not _in_lockstep_thread():
             return self._arrives(statement, values)
-        while server.is_down(self._life):
+        while server.is_down(self._process):
             if random.chance(1, 2):
                 raise Broken("the server has closed the connection")
             server.cluster.probes.hit("database.silent")
@@ -221,29 +221,29 @@ class Connection:
             server.cluster.probes.hit("database.end_refused")
             raise
         except UnknownStatement as error:
-            self._life.loop.fail(error)  # the product would only end this process
+            self._process.loop.fail(error)  # the product would only end this process
             raise
         if (head := log.rows.head) is not None and head.writer and head is not before:
             if before is None or before.writer != head.writer:
-                server.writers.setdefault(log.participant, []).append(self._life)
+                server.writers.setdefault(log.participant, []).append(self._process)
             if log.owner != (owner := WriterId(head.incarnation, head.session)):
                 log.take(owner)
         return rows
 
 
 class _Thread(Lockstep):
-    def __init__(self, life: ParticipantProcess, work: Callable[[], Any]) -> None:
-        self.life = life
-        super().__init__(life.loop, work, 0)
+    def __init__(self, process: ParticipantProcess, work: Callable[[], Any]) -> None:
+        self.process = process
+        super().__init__(process.loop, work, 0)
 
     def advance(self) -> None:
         """Run the thread with access to related loops: a failpoint may also kill recovery workers and coordinators."""
         with ExitStack() as stack:
-            for stand_in in self.life.cluster.fleet.recovery_workers:
-                for process in (stand_in, cast("ParticipantProcess", stand_in.host)):
-                    if process is not self.life:
+            for recovery_worker in self.process.cluster.fleet.recovery_workers:
+                for process in (recovery_worker, cast("ParticipantProcess", recovery_worker.host)):
+                    if process is not self.process:
                         stack.enter_context(process.loop.lent_to(self))
-            for worker in (self.life, self.life.host):
+            for worker in (self.process, self.process.host):
                 if worker is not None and worker.coordinator is not None:
                     stack.enter_context(worker.coordinator.loop.lent_to(self))
             super().advance()

@@ -2,7 +2,7 @@
 
 Coordinator ``c2`` is a thread of participant ``p2``: it starts, freezes and dies with it, and shares its database
 outages. The production `RowGroup` elects and commits with its real statements, and the production `WorkerControl`
-follows the leader. In names, a *life* is one process instance.
+follows the leader.
 """
 
 from __future__ import annotations
@@ -67,15 +67,15 @@ class RowLog(ReplicatedLog):
     def check_leader(self) -> None:
         """Do nothing: workers detect a lost leader themselves."""
 
-    def control(self, life: ParticipantProcess) -> WorkerControl:
+    def control(self, process: ParticipantProcess) -> WorkerControl:
         """Create a process's control client. A worker also gets a coordinator; a recovery worker uses its host's."""
-        if life.host is None:
-            coordinator = life.coordinator = WorkerCoordinator(self, life)
-            if (before := self.lives.get(coordinator.name)) is not None:
-                life.cluster.end_coordinator(before)  # it may still be giving its lease up
-            self.lives[coordinator.name] = coordinator
-        worker = cast("WorkerCoordinator", (life.host or life).coordinator)
-        return WorkerControl(worker.subscribe(life), "", life.dialer)
+        if process.host is None:
+            coordinator = process.coordinator = WorkerCoordinator(self, process)
+            if (before := self.processes.get(coordinator.name)) is not None:
+                process.cluster.end_coordinator(before)  # it may still be giving its lease up
+            self.processes[coordinator.name] = coordinator
+        worker = cast("WorkerCoordinator", (process.host or process).coordinator)
+        return WorkerControl(worker.subscribe(process), "", process.dialer)
 
     def execute(self, by: WorkerCoordinator, statement: str, values: dict[str, Any]) -> Rows:
         """Execute a statement on the server, and track the entries and leadership that it writes."""
@@ -147,14 +147,14 @@ class WorkerCoordinator(CoordinatorProcess):
 
     async def _probe_api(self, url: str) -> ProbeResult:
         await asyncio.sleep(self.cluster.probe_latency_ns() / 1e9)
-        other = self.log.lives.get(url.removeprefix("http://").partition(":")[0])
+        other = self.log.processes.get(url.removeprefix("http://").partition(":")[0])
         if other is None or self.cluster.control_blocked(self.place, other.name):
             return ""
         return "listens" if other.alive else "refuses"
 
-    def subscribe(self, life: ParticipantProcess) -> LeaderUpdates:
+    def subscribe(self, process: ParticipantProcess) -> LeaderUpdates:
         """Subscribe a process to leader changes. Each needs its own subscription, because it has its own loop."""
-        news = self._listeners[life] = LeaderUpdates()
+        news = self._listeners[process] = LeaderUpdates()
         news.tell(self._last_published)
         return news
 
@@ -174,8 +174,8 @@ class WorkerCoordinator(CoordinatorProcess):
         self._detect_outage()
         if (news := self.rows.whereabouts) != self._last_published:
             self._last_published = news
-            for life, listener in self._listeners.items():
-                life.enter(cast("Any", life.loop.call_soon), listener.tell, news)
+            for process, listener in self._listeners.items():
+                process.enter(cast("Any", process.loop.call_soon), listener.tell, news)
 
     def _detect_outage(self) -> None:
         head = self.rows.election.head
@@ -211,13 +211,13 @@ class _DatabaseExecutor(Executor):
 
     where = URL
 
-    def __init__(self, life: WorkerCoordinator, number: int) -> None:
-        self._life = life
-        self._server = life.cluster.fleet.server
-        self._random = stream(life.cluster.options.seed, f"rows:{life.name}:{number}")
+    def __init__(self, process: WorkerCoordinator, number: int) -> None:
+        self._process = process
+        self._server = process.cluster.fleet.server
+        self._random = stream(process.cluster.options.seed, f"rows:{process.name}:{number}")
 
     def run(self, statement: str, /, **values: object) -> Rows:
-        return self._life.log.execute(self._life, statement, values)
+        return self._process.log.execute(self._process, statement, values)
 
     def submit(self, fn: Callable[..., Any], /, *args: Any, **more: Any) -> Future[Any]:  # noqa: ANN401 - the function's own
         future: Future[Any] = Future()
@@ -226,31 +226,31 @@ class _DatabaseExecutor(Executor):
         return future
 
     def _later(self, most_ns: int, action: Callable[..., Any], *arguments: object) -> None:
-        life = self._life
-        at = max(life.now, life.world.now) + log_uniform(self._random, 100 * US, most_ns)
-        life.world.at(at, self._random, action, *arguments)
+        process = self._process
+        at = max(process.now, process.world.now) + log_uniform(self._random, 100 * US, most_ns)
+        process.world.at(at, self._random, action, *arguments)
 
     def _arrives(self, future: Future[Any], work: Callable[[], Any]) -> None:
-        life = self._life
+        process = self._process
         server = self._server
         random = self._random
-        if server.is_down(life):
+        if server.is_down(process):
             if random.chance(1, 2):
                 server.hanging.append(Future())
                 server.hanging[-1].add_done_callback(lambda _: self._arrives(future, work))
                 return
         elif not (server.break_rate and random.chance(server.break_rate, 1000)):
-            self._later(_LATENCY_NS, life.enter, future.set_result, work())
+            self._later(_LATENCY_NS, process.enter, future.set_result, work())
             return
         else:
             fate = random.pick(("statement_lost", "answer_lost", "statement_late"))
-            life.cluster.probes.hit(f"rows.{fate}")
+            process.cluster.probes.hit(f"rows.{fate}")
             if fate == "answer_lost":
                 work()
             elif fate == "statement_late":
                 self._later(_LATE_NS, work)
             if random.chance(1, 2):
-                self._later(SECOND, life.enter, self._arrives, future, work)  # the pool sends it again
+                self._later(SECOND, process.enter, self._arrives, future, work)  # the pool sends it again
                 return
         broken = StoreError("open", URL, "the connection is lost", errno_name=SERVER_UNAVAILABLE, definite=False)
-        self._later(SECOND, life.enter, future.set_exception, broken)
+        self._later(SECOND, process.enter, future.set_exception, broken)

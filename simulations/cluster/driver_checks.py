@@ -76,7 +76,7 @@ def _describe_leak(cluster: SimulatedCluster) -> str:
             return f"{coordinator.name} has {busy} threads in the store"
     if not cluster.workload.becomes_idle:
         return ""  # its handlers may have any number of tasks
-    agents = sum(len(life.ghost.sleep.hosts()) for life in cluster.lives.values())
+    agents = sum(len(process.truth.sleep.hosts()) for process in cluster.processes.values())
     for name in cluster.participants:
         participant = cluster.participant(name)
         tasks = participant.loop.tasks() if participant is not None else []

@@ -2,7 +2,7 @@
 
 A recovery worker runs inside a surviving host under a lost participant's name, recovers that participant's log, and
 hands its agents over. It shares its host's machine and access token, and dies with it. Several process instances
-("lives") can therefore have the same name. `SimulatedCluster.lives` holds the one with the newest session.
+can therefore have the same name. `SimulatedCluster.processes` holds the one with the newest session.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ class RecoveryWorkerProcess(ParticipantProcess):
         self.command = order
         self.outcome: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.error: SnapshotError | None = StoreError("open", order.participant, "the stand-in was killed")
-        super().__init__(cluster, order.participant, cluster.next_life(order.participant), ())
+        super().__init__(cluster, order.participant, cluster.next_process_number(order.participant), ())
         self.place = host.place
 
     async def _run(self) -> str:
@@ -114,34 +114,36 @@ class Fleet:
         RecoveryWorkers.run = lambda _, order, **how: self._run_recovery_worker(order, **how)  # type: ignore[method-assign]
 
     async def _run_recovery_worker(self, order: StandIn, *, use_classes: bool = True) -> None:
-        life = RecoveryWorkerProcess(cast("ParticipantProcess", self._cluster.acting), order, use_classes=use_classes)
-        self.recovery_workers.append(life)
-        self._cluster.begin(life)
+        process = RecoveryWorkerProcess(
+            cast("ParticipantProcess", self._cluster.acting), order, use_classes=use_classes
+        )
+        self.recovery_workers.append(process)
+        self._cluster.begin(process)
         if self.next_recovery_worker:
-            self.next_recovery_worker.pop()(life)
-        await life.outcome
+            self.next_recovery_worker.pop()(process)
+        await process.outcome
 
-    def registered(self, life: ParticipantProcess) -> None:
+    def registered(self, process: ParticipantProcess) -> None:
         """Route the participant's address to this process if it now has the newest session."""
         cluster = self._cluster
-        other = cluster.participant(life.name)
-        if life in self.duplicates and life.ghost.session > (0 if other is None else other.ghost.session):
-            self.duplicates.remove(life)
+        other = cluster.participant(process.name)
+        if process in self.duplicates and process.truth.session > (0 if other is None else other.truth.session):
+            self.duplicates.remove(process)
             if other is not None:
                 self.duplicates.append(other)
-            cluster.lives[life.name] = cluster.network.lives[life.name] = life
+            cluster.processes[process.name] = cluster.network.processes[process.name] = process
 
-    def died(self, life: ParticipantProcess) -> None:
+    def died(self, process: ParticipantProcess) -> None:
         """Remove a dead process and stop its recovery workers. Raises `Violation` if it was wrongly refused."""
-        check_not_refused(life)
-        if life in self.duplicates:
-            self.duplicates.remove(life)
-        if isinstance(life, RecoveryWorkerProcess) and life in self.recovery_workers:
-            self.recovery_workers.remove(life)
-            cast("ParticipantProcess", life.host).enter(life.notify_host)
-            if self._cluster.lives.get(life.name) is life:
-                del self._cluster.lives[life.name]
-        for worker in [worker for worker in self.recovery_workers if worker.host is life]:
+        check_not_refused(process)
+        if process in self.duplicates:
+            self.duplicates.remove(process)
+        if isinstance(process, RecoveryWorkerProcess) and process in self.recovery_workers:
+            self.recovery_workers.remove(process)
+            cast("ParticipantProcess", process.host).enter(process.notify_host)
+            if self._cluster.processes.get(process.name) is process:
+                del self._cluster.processes[process.name]
+        for worker in [worker for worker in self.recovery_workers if worker.host is process]:
             self._cluster.probes.hit("stand_in.lost_with_host")
             worker.end("its host has ended")
 
@@ -151,7 +153,7 @@ class Fleet:
 
     def waits(self, name: str) -> bool:
         """Whether the participant's own process is already running alongside its recovery worker."""
-        return any(life.name == name and life.host is None for life in self.duplicates)
+        return any(process.name == name and process.host is None for process in self.duplicates)
 
     def has_registered(self, name: str) -> bool:
         """Whether a participant has registered with a log in the database, so that its agents must run somewhere."""
@@ -166,15 +168,15 @@ class Fleet:
             record.log_waits for record in state.participants.values()
         )
 
-    def has_lost_log(self, ghost: ProcessRecord) -> bool:
+    def has_lost_log(self, truth: ProcessRecord) -> bool:
         """Whether that process was the writer of its log, and another one is now."""
-        writers = self.server.writers.get(ghost.name, [])
-        return any(life.ghost is ghost for life in writers) and writers[-1].ghost is not ghost
+        writers = self.server.writers.get(truth.name, [])
+        return any(process.truth is truth for process in writers) and writers[-1].truth is not truth
 
     def heal(self) -> None:
         """End all faults."""
         self.partitioned = []
         self.unreachable = []
         self.server.heal()
-        for life in self.duplicates:
-            life.resume()
+        for process in self.duplicates:
+            process.resume()

@@ -38,7 +38,7 @@ _NAMED_MAX: Final = 4
 class RunningTurn:
     """A turn that awaits."""
 
-    life: ParticipantProcess
+    process: ParticipantProcess
     loop: SimulatedLoop
     scheduler: TurnScheduler
     host: AgentHost
@@ -59,12 +59,12 @@ class RunningTurn:
         return coroutine
 
 
-def running_turns(life: ParticipantProcess, loop: SimulatedLoop, scheduler: TurnScheduler) -> list[RunningTurn]:
+def running_turns(process: ParticipantProcess, loop: SimulatedLoop, scheduler: TurnScheduler) -> list[RunningTurn]:
     """Turns that await now; none if the process is dead."""
     return [
-        RunningTurn(life, loop, scheduler, host, host.turn, worker.task, life.now)
+        RunningTurn(process, loop, scheduler, host, host.turn, worker.task, process.now)
         for worker, host in scheduler._busy.items()  # noqa: SLF001 - an oracle looks at what the driver has
-        if life.alive and host.turn is not None and worker.task is not None
+        if process.alive and host.turn is not None and worker.task is not None
     ]
 
 
@@ -84,7 +84,7 @@ def check_turns_finish(cluster: SimulatedCluster, turns: Sequence[RunningTurn], 
         return
 
     def unfinished() -> list[tuple[RunningTurn, list[asyncio.TimerHandle]]]:
-        return [(entry, timers) for entry, timers in waiting if entry.life.alive and entry.host.turn is entry.turn]
+        return [(entry, timers) for entry, timers in waiting if entry.process.alive and entry.host.turn is entry.turn]
 
     def ended() -> bool:
         return not unfinished()

@@ -35,7 +35,7 @@ import participant.runtime.persistence.disk.log_files as log_files
 import participant.runtime.persistence.epochs.writer as writer
 import participant.runtime.persistence.ledgers.local_ledger as local_ledger
 import participant.runtime.shared.resources as parts
-import protocol.history.compaction as tidy
+import protocol.history.compaction as history_compaction
 import protocol.history.segments as segments
 from coordinator.retention import Retention
 from coordinator.runtime.logs import refusals
@@ -132,7 +132,7 @@ class Limits:
             (segments, "BLOCK_TURNS", random.pick((16, segments.BLOCK_TURNS))),
             (collector, "COMPACT_EVERY", 2),
             (collector, "COMPACT_DELAY_NS", 0),
-            (tidy, "MERGED_AT", 3),
+            (history_compaction, "MERGED_AT", 3),
             *((module, "time_ns", lambda: clocks().wall) for module in (backend, ledger_client)),
         )
 

@@ -47,7 +47,7 @@ class ControlLine:
         self._unread = {True: 0, False: 0}
         """Bytes that were sent and not read yet, in each direction."""
         self._reason = ""
-        self.probes = client.life.cluster.probes
+        self.probes = client.process.cluster.probes
         self.dead = False
         """If true, both directions are silently blocked, as if a router had forgotten the connection."""
         self.client_gone = False
@@ -72,7 +72,7 @@ class ControlLine:
         if not up:
             self.coordinator.enter(self._wake_sender, up)
         else:
-            self.client.life.enter(self._wake_sender, up)
+            self.client.process.enter(self._wake_sender, up)
 
     def _wake_sender(self, up: bool) -> None:  # noqa: FBT001 - of the queue
         socket = (self.client if up else self.coordinator).sockets.get(self.number)
@@ -94,7 +94,7 @@ class ControlLine:
             self.client_gone = True
             self._held = [(is_up, data) for is_up, data in self._held if is_up]
             self.probes.hit("control.half_gone")
-            self.client.life.enter(self.client.line_lost, self, reason)
+            self.client.process.enter(self.client.line_lost, self, reason)
 
     def cut(self, reason: str) -> None:
         """The connection is gone; both sides notice."""
@@ -103,14 +103,14 @@ class ControlLine:
         self.open = False
         self._held.clear()
         self.coordinator.enter(self.coordinator.disconnected, self, reason)
-        self.client.life.enter(self.client.line_lost, self, reason)
+        self.client.process.enter(self.client.line_lost, self, reason)
 
     # --- delivery -----------------------------------------------------------------------------------------------------
 
     def blocked(self) -> bool:
         """Whether nothing gets through now."""
-        life = self.client.life
-        return self.dead or life.cluster.control_blocked(life.place, self.coordinator.name)
+        process = self.client.process
+        return self.dead or process.cluster.control_blocked(process.place, self.coordinator.name)
 
     def unblocked(self) -> None:
         """A partition is over. Messages that were held back arrive, in order."""
@@ -121,14 +121,14 @@ class ControlLine:
         for up, data in held:
             self._arrive(up, data)
         if self.client_gone:
-            life = self.client.life
-            life.world.after(_GRACE_NS, life.control_random, self.cut, "reset by peer")
+            process = self.client.process
+            process.world.after(_GRACE_NS, process.control_random, self.cut, "reset by peer")
 
     def _send(self, data: bytes | None, *, up: bool) -> None:
-        life = self.client.life
-        sender = life if up else self.coordinator
-        options = life.cluster.options
-        travel = options.latency_ns + life.control_random.below(options.jitter_ns + 1)
+        process = self.client.process
+        sender = process if up else self.coordinator
+        options = process.cluster.options
+        travel = options.latency_ns + process.control_random.below(options.jitter_ns + 1)
         at = self._last[up] = max(self._last[up] + 1, sender.now + travel)
         sender.world.at(at, sender.random, self._arrive, up, data)
 
@@ -142,15 +142,15 @@ class ControlLine:
         elif up:
             self.coordinator.enter(self.coordinator.message_arrived, self, data)
         else:
-            self.client.life.enter(self.client.heard, self, data)
+            self.client.process.enter(self.client.heard, self, data)
 
 
 class SimulatedDialer:
     """The `Dialer` of a participant's control client. It owns the client end of each connection."""
 
-    def __init__(self, cluster: SimulatedCluster, life: ParticipantProcess) -> None:
+    def __init__(self, cluster: SimulatedCluster, process: ParticipantProcess) -> None:
         self._cluster = cluster
-        self.life = life
+        self.process = process
         self.line: ControlLine | None = None
         """The most recent connection."""
         self.sockets: dict[int, ClientSocket] = {}
@@ -166,23 +166,23 @@ class SimulatedDialer:
     async def dial(self, url: str) -> ClientSocket:
         """As `Dialer.dial`."""
         cluster = self._cluster
-        life = self.life
+        process = self.process
         name = urlsplit(url).hostname or ""
         options = cluster.options
-        travel = 2 * options.latency_ns + life.control_random.below(2 * options.jitter_ns + 1)
+        travel = 2 * options.latency_ns + process.control_random.below(2 * options.jitter_ns + 1)
         await asyncio.sleep(travel / 1e9)
-        coordinator = cluster.log.lives.get(name)
+        coordinator = cluster.log.processes.get(name)
         if coordinator is None or not coordinator.alive:
             raise ConnectionRefusedError(errno.ECONNREFUSED, os.strerror(errno.ECONNREFUSED))
-        if cluster.control_blocked(life.place, name) or coordinator.asleep is not None:
-            await life.loop.create_future()
+        if cluster.control_blocked(process.place, name) or coordinator.asleep is not None:
+            await process.loop.create_future()
         line = cluster.new_line(self, coordinator)
         coordinator.enter(coordinator.connected, line)
         if not line.open:
             raise ConnectionResetError("503 of the coordinator")
-        socket = self.sockets[line.number] = ClientSocket(line, life.loop)
+        socket = self.sockets[line.number] = ClientSocket(line, process.loop)
         self.line = line
-        life.loop.call_later(PING_SECONDS, self._ping, line)
+        process.loop.call_later(PING_SECONDS, self._ping, line)
         return socket
 
     # --- from the line ------------------------------------------------------------------------------------------------
@@ -197,7 +197,7 @@ class SimulatedDialer:
         """A connection is gone."""
         socket = self.sockets.pop(line.number, None)
         if socket is not None:
-            self.life.note("ControlLost", reason)
+            self.process.note("ControlLost", reason)
             socket.lost(reason)
         if self.line is line:
             self.line = None
@@ -210,9 +210,9 @@ class SimulatedDialer:
     def _ping(self, line: ControlLine) -> None:
         if line.number in self.sockets:
             if self._silent(line):
-                self.life.loop.call_later(PONG_SECONDS, self._no_pong, line)
+                self.process.loop.call_later(PONG_SECONDS, self._no_pong, line)
             else:
-                self.life.loop.call_later(PING_SECONDS, self._ping, line)
+                self.process.loop.call_later(PING_SECONDS, self._ping, line)
 
     def _no_pong(self, line: ControlLine) -> None:
         if line.number not in self.sockets:
@@ -220,4 +220,4 @@ class SimulatedDialer:
         if self._silent(line):
             line.drop("no answer to a ping", up=True)
         else:
-            self.life.loop.call_later(PING_SECONDS, self._ping, line)
+            self.process.loop.call_later(PING_SECONDS, self._ping, line)

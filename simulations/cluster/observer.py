@@ -1,6 +1,6 @@
 """The `Observer` of a simulated participant. It reports the driver's events and effects to the trace and the oracles.
 
-`life` is the observed process instance, and `life.ghost` is the ground truth that the oracles keep about it.
+`process.truth` is the ground truth that the oracles keep about the observed process.
 """
 
 from __future__ import annotations
@@ -61,9 +61,9 @@ if TYPE_CHECKING:
 class ParticipantObserver:
     """The observer of one process."""
 
-    def __init__(self, life: ParticipantProcess) -> None:
-        self._life = life
-        self._history = life.cluster.oracles.turns
+    def __init__(self, process: ParticipantProcess) -> None:
+        self._process = process
+        self._history = process.cluster.oracles.turns
         self.frame = b""
         """The most recently received frame."""
         self._base_on_disk: TurnBase | None = None
@@ -75,28 +75,28 @@ class ParticipantObserver:
             FrameArrived: self._frame_arrives,
             IncarnationPersisted: self._incarnation_persisted,
             LocalFailed: self._part_ended,
-            LocalNotRestored: lambda event: life.cluster.probes.hit(f"restore.failed_{event.kind}"),
+            LocalNotRestored: lambda event: process.cluster.probes.hit(f"restore.failed_{event.kind}"),
             LocalPersisted: self._part_ended,
             LocalRestored: self._restored,
-            LogSynced: lambda event: self._report(life.cluster.ghost.turns.synced, life.ghost, event.number),
+            LogSynced: lambda event: self._report(process.cluster.truth.turns.synced, process.truth, event.number),
             MessageIngested: self._ingested,
             TurnCommitted: self._turns_committed,
         }
         self._effects: dict[type[Any], Callable[[Any], None]] = {
             AnnounceEpoch: self._epoch_announced,
             AnnounceRepeated: self._input_skipped,
-            ChannelsRecorded: life.probe_channels,
+            ChannelsRecorded: process.probe_channels,
             DeliverToAgents: self._delivered,
             EnterTopology: self._topology_entered,
-            ForgetResumed: lambda _: life.ghost.sleep.asleep.clear(),
+            ForgetResumed: lambda _: process.truth.sleep.asleep.clear(),
             HaltAgents: self._halted,
             KeepLocal: self._kept,
             RecordLocal: self._recorded,
             RestoreLocal: self._restore_begins,
             ResumeAgents: self._resumed,
-            ChangeShards: lambda effect: self._report(life.cluster.handovers.released, life, effect.gone),
-            AnnounceEarly: lambda effect: self._report(life.ghost.came_early, effect),
-            EndSuspended: lambda _: self._report(life.cluster.handovers.ended, life),
+            ChangeShards: lambda effect: self._report(process.cluster.handovers.released, process, effect.gone),
+            AnnounceEarly: lambda effect: self._report(process.truth.came_early, effect),
+            EndSuspended: lambda _: self._report(process.cluster.handovers.ended, process),
         }
 
     def _report(self, report: Callable[..., None], *arguments: Any) -> None:  # noqa: ANN401 - the call's own
@@ -104,16 +104,16 @@ class ParticipantObserver:
         try:
             report(*arguments)
         except Violation as violation:
-            self._life.loop.fail(violation)
+            self._process.loop.fail(violation)
 
     def begins(self, driver: Driver) -> None:
-        life = self._life
-        life.attach_driver(driver)
-        if life.cluster.options.history:
-            self._history.watch(life, driver)
-        if life.cluster.options.turns:
+        process = self._process
+        process.attach_driver(driver)
+        if process.cluster.options.history:
+            self._history.watch(process, driver)
+        if process.cluster.options.turns:
             try:
-                self._base_on_disk = read_base(cast("LocalFolder", life.folder))
+                self._base_on_disk = read_base(cast("LocalFolder", process.folder))
             except CorruptLog:
                 self._base_on_disk = None
             # Act as an operator who forces the restore after renaming or dropping agents: the old code never returns.
@@ -129,7 +129,7 @@ class ParticipantObserver:
             handler(event)
 
     def effects_ordered(self, event: Event, effects: Sequence[Effect]) -> None:
-        life = self._life
+        process = self._process
         subject: object = event
         detail: object = event
         mark = b""
@@ -141,39 +141,41 @@ class ParticipantObserver:
         elif isinstance(event, TurnCommitted):
             detail = event.sends
             mark = event.sends[-1][0].id
-        if life.alive:
-            life.cluster.trace.note(life.now, life.name, type(subject).__name__, detail, mark + b"%d" % len(effects))
+        if process.alive:
+            process.cluster.trace.note(
+                process.now, process.name, type(subject).__name__, detail, mark + b"%d" % len(effects)
+            )
         if isinstance(event, ControlArrived):
-            self._report(life.ghost.command_received, event.message, effects)
-            if life.cluster.fleet.duplicates and life.ghost.session:
-                life.cluster.fleet.registered(life)
+            self._report(process.truth.command_received, event.message, effects)
+            if process.cluster.fleet.duplicates and process.truth.session:
+                process.cluster.fleet.registered(process)
 
     def _control_arrives(self, event: ControlArrived) -> None:
-        self._life.cluster.record_command(self._life, event.message)
+        self._process.cluster.record_command(self._process, event.message)
 
     def _frame_arrives(self, event: FrameArrived) -> None:
-        self._report(self._life.parked.arrived, self._life, event.header, event.body)
+        self._report(self._process.parked.arrived, self._process, event.header, event.body)
 
     def _incarnation_persisted(self, event: IncarnationPersisted) -> None:
-        self._report(self._life.ghost.persisted, event.incarnation)
+        self._report(self._process.truth.persisted, event.incarnation)
 
     def _ingested(self, event: MessageIngested) -> None:
-        self._report(self._life.ghost.ingested, event.message)
+        self._report(self._process.truth.ingested, event.message)
 
     def _turns_committed(self, event: TurnCommitted) -> None:
-        self._report(self._life.ghost.sent, event.sends)
+        self._report(self._process.truth.sent, event.sends)
 
     def _part_ended(self, event: LocalPersisted | LocalFailed) -> None:
         if isinstance(event, LocalPersisted):
-            self._history.reported(self._life, event.epoch)
-        if self._life.participant.statistics()["capture_store_retries"]:
-            self._life.cluster.probes.hit("upload.retried")
+            self._history.reported(self._process, event.epoch)
+        if self._process.participant.statistics()["capture_store_retries"]:
+            self._process.cluster.probes.hit("upload.retried")
 
     def _restored(self, event: LocalRestored) -> None:
         command = self._restoring
         if command is not None and command.incarnation == event.incarnation:
-            driver = self._life.driver
-            sleep = self._life.ghost.sleep
+            driver = self._process.driver
+            sleep = self._process.truth.sleep
             assert driver is not None, "it has loaded agents"
             sleep.asleep.clear()
             sleep.adopted(map(driver.sleepers.record, driver.sleepers.asleep))
@@ -188,7 +190,7 @@ class ParticipantObserver:
                 SleeperIndex(),
                 Backlog(),
             )
-            self._report(self._life.ghost.restored, command, loaded)
+            self._report(self._process.truth.restored, command, loaded)
 
     # --- effects ------------------------------------------------------------------------------------------------------
 
@@ -198,64 +200,64 @@ class ParticipantObserver:
             handler(effect)
 
     def effects_done(self) -> None:
-        self._report(self._life.parked.check, self._life)
+        self._report(self._process.parked.check, self._process)
 
     def _delivered(self, effect: DeliverToAgents) -> None:
-        self._report(self._life.ghost.delivered, effect)
+        self._report(self._process.truth.delivered, effect)
 
     def _input_skipped(self, effect: AnnounceRepeated) -> None:
-        self._report(self._life.ghost.duplicate_skipped, effect)
+        self._report(self._process.truth.duplicate_skipped, effect)
 
     def _recorded(self, effect: RecordLocal) -> None:
-        life = self._life
-        self._report(life.ghost.cut, effect)
-        self._history.cut(life, effect.epoch, effect.deadline)
-        self._report(life.ghost.sleep.cut, life.driver)
-        life.cluster.trace.note(life.now, life.name, "RecordLocal", effect.epoch, b"%d" % effect.epoch)
-        life.probe_cut()
+        process = self._process
+        self._report(process.truth.cut, effect)
+        self._history.cut(process, effect.epoch, effect.deadline)
+        self._report(process.truth.sleep.cut, process.driver)
+        process.cluster.trace.note(process.now, process.name, "RecordLocal", effect.epoch, b"%d" % effect.epoch)
+        process.probe_cut()
 
     def _kept(self, effect: KeepLocal) -> None:
-        ghost = self._life.ghost
-        ghost.base_epoch = max(ghost.base_epoch, int(effect.epoch))
-        ghost.logged_commit(int(effect.epoch))
+        truth = self._process.truth
+        truth.base_epoch = max(truth.base_epoch, int(effect.epoch))
+        truth.logged_commit(int(effect.epoch))
 
     def _epoch_announced(self, effect: AnnounceEpoch) -> None:
-        self._report(self._life.ghost.announced, effect)
+        self._report(self._process.truth.announced, effect)
 
     def _topology_entered(self, effect: EnterTopology) -> None:
-        life = self._life
-        if effect.first and life.cluster.options.turns and not self._resumed_from_log:
-            self._report(life.ghost.rejoined if effect.resumed else life.ghost.will_begin)
-        self._report(life.ghost.entered, effect.topology)
-        life.parked.enters()
+        process = self._process
+        if effect.first and process.cluster.options.turns and not self._resumed_from_log:
+            self._report(process.truth.rejoined if effect.resumed else process.truth.will_begin)
+        self._report(process.truth.entered, effect.topology)
+        process.parked.enters()
         if effect.first:
-            life.member = True
+            process.member = True
             self._resumed_from_log = False
-            if life.cluster.options.history:
-                self._history.begins(life, resumed=effect.resumed)
-            self._report(life.restored_begins, effect.restored)
-            if life.host is None:
-                life.cluster.workload.begin(life)
+            if process.cluster.options.history:
+                self._history.begins(process, resumed=effect.resumed)
+            self._report(process.restored_begins, effect.restored)
+            if process.host is None:
+                process.cluster.workload.begin(process)
 
     def _halted(self, effect: HaltAgents) -> None:
         del effect
-        self._life.member = False
-        self._report(self._life.ghost.halted)
+        self._process.member = False
+        self._report(self._process.truth.halted)
 
     def _resumed(self, effect: ResumeAgents) -> None:
-        life = self._life
-        assert life.driver is not None, "it has loaded agents"
-        arrival = life.driver.arrival
-        if life.cluster.fleet.next_arrival:
-            life.cluster.fleet.next_arrival.pop()(life)
-        if not life.member:  # the first topology of a process that resumes from its log
+        process = self._process
+        assert process.driver is not None, "it has loaded agents"
+        arrival = process.driver.arrival
+        if process.cluster.fleet.next_arrival:
+            process.cluster.fleet.next_arrival.pop()(process)
+        if not process.member:  # the first topology of a process that resumes from its log
             self._resumed_from_log = True
-            self._report(life.ghost.rejoined)
-            life.cluster.probes.hit("turns.arrived_again")
-        hosts = [host for host in arrival.loaded if not host.forgotten] + life.ghost.sleep.adopted(
+            self._report(process.truth.rejoined)
+            process.cluster.probes.hit("turns.arrived_again")
+        hosts = [host for host in arrival.loaded if not host.forgotten] + process.truth.sleep.adopted(
             (*arrival.asleep.values(), *arrival.filed.records())
         )
-        self._report(life.cluster.handovers.resumed, life, effect, with_backlog(hosts, arrival.backlog))
+        self._report(process.cluster.handovers.resumed, process, effect, with_backlog(hosts, arrival.backlog))
 
     def _restore_begins(self, effect: RestoreLocal) -> None:
         self._restoring = effect.order
@@ -263,62 +265,62 @@ class ParticipantObserver:
     # --- turns --------------------------------------------------------------------------------------------------------
 
     def outputs_emitted(self, outputs: Sequence[tuple[bytes, str, bytes]]) -> None:
-        self._report(self._life.ghost.emitted, outputs)
+        self._report(self._process.truth.emitted, outputs)
 
     def turn_failed(self, outcome: DeadLettered | Stopped | Parked) -> None:
         self._report(self._turn_failed, outcome)
 
     def fell_asleep(self, host: AgentHost) -> None:
-        self._life.ghost.sleep.fell_asleep(host)
+        self._process.truth.sleep.fell_asleep(host)
 
     def woke(self, host: AgentHost) -> None:
-        self._report(self._life.ghost.sleep.woke, host)
+        self._report(self._process.truth.sleep.woke, host)
 
     def forgotten(self, agent: str) -> None:
-        self._life.ghost.sleep.forgotten(agent)
-        self._history.note(self._life, agent, b"")
+        self._process.truth.sleep.forgotten(agent)
+        self._history.note(self._process, agent, b"")
 
     def _turn_failed(self, outcome: DeadLettered | Stopped | Parked) -> None:
-        cluster = self._life.cluster
+        cluster = self._process.cluster
         if not isinstance(outcome, Parked):
-            cluster.workload.on_dead_letter(self._life, outcome)
+            cluster.workload.on_dead_letter(self._process, outcome)
         else:
-            cluster.workload.parked(self._life, outcome)
+            cluster.workload.parked(self._process, outcome)
 
     # --- the turn log -------------------------------------------------------------------------------------------------
 
     def log_recovered(self, recovered: Recovered | None, hosts: Iterable[AgentHost], number: int) -> None:
-        self._life.ghost.sleep.asleep.clear()
-        self._history.replayed(self._life, number, recovered)
+        self._process.truth.sleep.asleep.clear()
+        self._history.replayed(self._process, number, recovered)
         if recovered is None:
             details: tuple[Any, ...] = None, number, {}, (), hosts
         else:
             waking = (host.stored for host in recovered.hosts if host.stored is not None)
-            self._life.ghost.sleep.adopted(
+            self._process.truth.sleep.adopted(
                 (*recovered.shards.asleep.values(), *recovered.shards.filed.records(), *waking)
             )
-            self._life.ghost.sleep.recovered_backlog = recovered.shards.backlog
+            self._process.truth.sleep.recovered_backlog = recovered.shards.backlog
             details = recovered.base, number, recovered.streams, recovered.unrouted, hosts
-        self._report(self._life.ghost.recovered, self._base_on_disk, *details)
-        self._life.ghost.sleep.recovered_backlog = None
+        self._report(self._process.truth.recovered, self._base_on_disk, *details)
+        self._process.truth.sleep.recovered_backlog = None
 
     def log_claimed(self, number: int) -> None:
-        self._history.claimed(self._life)
-        self._report(self._life.ghost.claimed, number)
+        self._history.claimed(self._process)
+        self._report(self._process.truth.claimed, number)
 
     def log_begun(self, number: int) -> None:
-        self._report(self._life.ghost.starts_lineage, number)
+        self._report(self._process.truth.starts_lineage, number)
 
     def log_flushed(self, number: int) -> None:
-        self._report(self._life.ghost.flushed, number)
-        self._history.flushed(self._life, number)
+        self._report(self._process.truth.flushed, number)
+        self._history.flushed(self._process, number)
 
     def log_cut(self, epoch: int, number: int) -> None:
-        self._report(self._life.ghost.logged_cut, epoch, number)
+        self._report(self._process.truth.logged_cut, epoch, number)
 
     # --- the end ------------------------------------------------------------------------------------------------------
 
     def crashed(self, error: BaseException) -> None:
         """Fail the run, unless the simulator itself has just killed the process."""
         if not isinstance(error, Killed):
-            self._life.loop.fail(error)
+            self._process.loop.fail(error)

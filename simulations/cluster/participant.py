@@ -1,10 +1,9 @@
 """A simulated participant: `participant.runtime.participant.Participant`, as a user's program would run it.
 
 Connections, transport, clock, store and disk are simulated. `simulations.cluster.observer` reports what happens to the
-trace and to the ground truth (`ghost`) that the oracles use.
+trace and to the ground truth that the oracles use.
 
-A *life* is one process instance. It ends when it crashes, is fenced or leaves. The next instance has a new boot id and
-none of its memory.
+A process ends when it crashes, is fenced or leaves. Its successor has a new boot id and none of its memory.
 
 Run option: `one_url` (database mode, with a coordinator in each worker).
 """
@@ -68,23 +67,23 @@ _MANY: Final = 30
 class ProcessClock:
     """A participant's virtual clock. Each stopwatch read advances time by the duration of a turn."""
 
-    def __init__(self, life: ParticipantProcess) -> None:
-        self._life = life
-        self._turn_ns = life.cluster.options.turn_ns
-        if life.cluster.recorded is not None:
-            self.wall = lambda: life.cluster.wall_at_start + life.now
+    def __init__(self, process: ParticipantProcess) -> None:
+        self._process = process
+        self._turn_ns = process.cluster.options.turn_ns
+        if process.cluster.recorded is not None:
+            self.wall = lambda: process.cluster.wall_at_start + process.now
 
     def now(self) -> Instant:
-        return Instant(self._life.now)
+        return Instant(self._process.now)
 
     def call_at(self, at: int, callback: Callable[[], None]) -> Timer:
         """Schedule `callback` on the process's event loop at time `at`."""
-        life = self._life
-        return life.call_at(at, lambda: cast("None", life.loop.call_soon(callback)))
+        process = self._process
+        return process.call_at(at, lambda: cast("None", process.loop.call_soon(callback)))
 
     def stopwatch(self) -> int:
-        self._life.now += self._turn_ns
-        return self._life.now
+        self._process.now += self._turn_ns
+        return self._process.now
 
 
 class NoScheduler:
@@ -142,7 +141,7 @@ class ParticipantProcess(Process):
         self.ended = ""
         """Why the process exited by itself, or "" if it did not."""
         self._build()
-        self.ghost: ProcessRecord = cluster.ghost.process_started(self)
+        self.truth: ProcessRecord = cluster.truth.process_started(self)
         self.parked = EarlyFrames()
 
     def _build(self) -> None:
@@ -257,7 +256,7 @@ class ParticipantProcess(Process):
 
     def restored_begins(self, restored: bool) -> None:  # noqa: FBT001 - the effect's field
         """Record in the ground truth that the agents start running."""
-        self.ghost.begun(restored=restored)
+        self.truth.begun(restored=restored)
 
     def attach_driver(self, driver: Driver) -> None:
         """Keep references to the components of the started driver."""

@@ -32,7 +32,7 @@ class _SequentialReads(RemoteReads):
 class ProcessStore:
     """An `ObjectStore` with injected faults. Calls take no time: the simulated thread has already added the latency."""
 
-    def __init__(self, cluster: SimulatedCluster, name: str, life: int) -> None:
+    def __init__(self, cluster: SimulatedCluster, name: str, instance: int) -> None:
         self._cluster = cluster
         self._name = name
         self.corrupt_reads: list[str] = []
@@ -40,7 +40,7 @@ class ProcessStore:
         self.keys_read: set[str] = set()
         """Keys that were read in full. The oracles read and clear this."""
         self.distant = _SequentialReads() if cluster.options.bucket else None
-        self._random = stream(cluster.options.seed, f"store:{name}:{life}")
+        self._random = stream(cluster.options.seed, f"store:{name}:{instance}")
 
     @property
     def url(self) -> str:

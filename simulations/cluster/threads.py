@@ -82,7 +82,7 @@ class SimulatedThreads(Executor):
         cluster = self._cluster
         process = self._process
         if not process.alive and (
-            cluster.disk_of(process.name).power_losses != stops or cluster.lives.get(process.name) is not process
+            cluster.disk_of(process.name).power_losses != stops or cluster.processes.get(process.name) is not process
         ):
             raise ProcessDied
         return work()

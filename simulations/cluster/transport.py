@@ -27,36 +27,36 @@ def secret_of(cluster: SimulatedCluster, participant: str) -> bytes:
 class SimulatedTransport:
     """The transport of one process."""
 
-    def __init__(self, cluster: SimulatedCluster, life: ParticipantProcess) -> None:
+    def __init__(self, cluster: SimulatedCluster, process: ParticipantProcess) -> None:
         self._cluster = cluster
-        self._life = life
+        self._process = process
         self._sink: FrameSink | None = None
         self.sent = b""
         """The most recently sent frame."""
 
     @property
     def address(self) -> str:
-        return self._cluster.address_of(self._life.name)
+        return self._cluster.address_of(self._process.name)
 
     async def start(self, sink: FrameSink) -> None:
         self._sink = sink
         if self._cluster.seals is not None:
-            self._cluster.seals.watch(self._life, sink)
-        if self._life not in self._cluster.fleet.duplicates:
-            self._cluster.network.lives[self._life.name] = self._life
-        self._life.entered()
+            self._cluster.seals.watch(self._process, sink)
+        if self._process not in self._cluster.fleet.duplicates:
+            self._cluster.network.processes[self._process.name] = self._process
+        self._process.entered()
 
     def set_peers(self, peers: dict[str, str]) -> None:
-        if self._life.alive:
-            self._life.peers = dict(peers)
-            self._cluster.network.set_peers(self._life, self._life.peers)
+        if self._process.alive:
+            self._process.peers = dict(peers)
+            self._cluster.network.set_peers(self._process, self._process.peers)
 
     def send(self, peer: str, frame: bytes) -> bool:
-        if not self._life.alive or peer not in self._life.peers:
+        if not self._process.alive or peer not in self._process.peers:
             return False
         self.sent = frame
-        if not self._cluster.fleet.loses_frames(self._life.place):
-            self._cluster.network.send(self._life, peer, frame)
+        if not self._cluster.fleet.loses_frames(self._process.place):
+            self._cluster.network.send(self._process, peer, frame)
         return True
 
     async def close(self) -> None:
@@ -67,8 +67,8 @@ class SimulatedTransport:
 
     def frame_received(self, frame: bytes) -> None:
         """Pass an incoming frame to the participant, unless its machine is partitioned."""
-        if self._sink is not None and not self._cluster.fleet.loses_frames(self._life.place):
-            self._life.observer.frame = frame
+        if self._sink is not None and not self._cluster.fleet.loses_frames(self._process.place):
+            self._process.observer.frame = frame
             try:
                 if self._cluster.seals is None:
                     self._cluster.codec.verify_and_open(frame)

@@ -219,8 +219,8 @@ def _rerun_command(outcome: Outcome, mutant: str, asked: str | None) -> str:
     """The command that runs a seed of this sweep again."""
     workload = _workload_of(outcome, asked)
     only = f" --workload {workload}" if workload else ""
-    planted = f" --mutant {mutant}" if mutant else ""
-    return f"cleancut simulate run --seed {outcome.seed}{only}{planted}"
+    mutant_option = f" --mutant {mutant}" if mutant else ""
+    return f"cleancut simulate run --seed {outcome.seed}{only}{mutant_option}"
 
 
 def _file_of(outcome: Outcome, folder: Path) -> Path:

@@ -1,6 +1,6 @@
 """The ``block-loop`` fault: user code blocks a participant's event loop, while its watchdog reports it as alive.
 
-The process (`life`) is suspended, and this module sends the reports that its watchdog subprocess would send. The leader
+The process is suspended, and this module sends the reports that its watchdog subprocess would send. The leader
 must not declare the participant lost while they arrive. `Fault.other` selects a variant:
 
 * ``joining``: the block starts as soon as the process has a session.
@@ -69,60 +69,60 @@ def add_blocked_loop(run: Run) -> None:
 
 def block_loop(cluster: SimulatedCluster, fault: Fault) -> bool:
     """Start the fault. Return False if the target process is not running."""
-    life = cluster.lives.get(fault.who)
-    if life is None or not life.alive or life.asleep is not None:
+    process = cluster.processes.get(fault.who)
+    if process is None or not process.alive or process.asleep is not None:
         return False
-    _BlockedLoop(cluster, life, fault).begin()
+    _BlockedLoop(cluster, process, fault).begin()
     return True
 
 
 class _BlockedLoop:
     """One active fault, which also plays the part of the process's watchdog."""
 
-    def __init__(self, cluster: SimulatedCluster, life: ParticipantProcess, fault: Fault) -> None:
+    def __init__(self, cluster: SimulatedCluster, process: ParticipantProcess, fault: Fault) -> None:
         self._cluster = cluster
-        self._life = life
+        self._process = process
         self._fault = fault
-        self._random = stream(cluster.options.seed, f"watchdog:{life.name}:{fault.at_ns}")
+        self._random = stream(cluster.options.seed, f"watchdog:{process.name}:{fault.at_ns}")
 
     def begin(self) -> None:
         """Block the loop now or, in the ``joining`` variant, once the process has registered."""
         cluster = self._cluster
-        life = self._life
+        process = self._process
         world = self._cluster.world
-        if cluster.healing or not life.alive or life.asleep is not None:
+        if cluster.healing or not process.alive or process.asleep is not None:
             return
         if self._fault.other == "joining" and not self._session_at(cluster.log.leader):
             world.after(_POLL_NS, self._random, self.begin)
             return
-        life.suspend()
+        process.suspend()
         world.after(_FIRST_NS, self._random, self._report, world.now + self._fault.for_ns)
 
     def _session_at(self, coordinator: CoordinatorProcess | None) -> int:
-        record = None if coordinator is None else coordinator.ledger.state.participants.get(self._life.name)
-        return record.session if record is not None and record.live and record.boot_id == self._life.boot_id else 0
+        record = None if coordinator is None else coordinator.ledger.state.participants.get(self._process.name)
+        return record.session if record is not None and record.live and record.boot_id == self._process.boot_id else 0
 
     def _report(self, end: int) -> None:
         """Send a watchdog report to every reachable coordinator, and repeat until time `end`."""
         cluster = self._cluster
-        life = self._life
+        process = self._process
         world = self._cluster.world
-        if life.asleep is None:
+        if process.asleep is None:
             return  # the process has died, or the fault phase has ended
-        for name, coordinator in cluster.log.lives.items():
-            if not cluster.control_blocked(life.name, name):
+        for name, coordinator in cluster.log.processes.items():
+            if not cluster.control_blocked(process.name, name):
                 world.after(cluster.options.latency_ns, self._random, coordinator.enter, self._arrives, coordinator)
         if world.now < end:
             world.after(_REPORT_NS, self._random, self._report, end)
         elif self._fault.other == "freezes":
-            cluster.oracles.busy.frozen(life, self._session_at(cluster.log.leader))
-            world.after(DETECTION_NS + _REPORT_NS, self._random, life.resume)
+            cluster.oracles.busy.frozen(process, self._session_at(cluster.log.leader))
+            world.after(DETECTION_NS + _REPORT_NS, self._random, process.resume)
         else:
-            life.resume()
+            process.resume()
 
     def _arrives(self, coordinator: CoordinatorProcess) -> None:
         session = self._session_at(coordinator)
-        coordinator.driver.hub.on_busy_report(self._life.name)
+        coordinator.driver.hub.on_busy_report(self._process.name)
         if session and coordinator.machine.leading:
             self._cluster.oracles.busy.heartbeat_received(coordinator, session)
-            coordinator.report_busy(session, Busy(participant=self._life.name, boot_id=self._life.boot_id))
+            coordinator.report_busy(session, Busy(participant=self._process.name, boot_id=self._process.boot_id))

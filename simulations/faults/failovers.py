@@ -51,19 +51,19 @@ def generate_failover(options: Options, number: int) -> Run:
 
 def expect_failover(cluster: SimulatedCluster, fault: Fault, _injector: object) -> bool:
     """Check that a worker has no session after `for_ns`, and does not get a new one while its failure lasts."""
-    life = cluster.participant(fault.who)
-    if life is None:
+    process = cluster.participant(fault.who)
+    if process is None:
         return False
 
     def check() -> None:
         is_impaired = fault.who in (*cluster.fleet.unreachable, *cluster.fleet.server.down)
-        is_stopped = not life.alive or life.asleep is not None
+        is_stopped = not process.alive or process.asleep is not None
         leader = cluster.log.leader
         if cluster.healing or leader is None or not (is_impaired or is_stopped):
             return  # a shrunk run may lack the failure
         record = leader.ledger.state.participants.get(fault.who)
         is_worker = record is not None and record.live and not record.stands_in
-        if record is not None and is_worker and (is_impaired or record.session == life.ghost.session):
+        if record is not None and is_worker and (is_impaired or record.session == process.truth.session):
             raise LivenessViolation("I82", f"{fault.who} has a session {fault.for_ns / 1e9:g} s after it failed")
         cluster.probes.hit("failover.in_time")
 

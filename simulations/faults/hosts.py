@@ -2,7 +2,7 @@
 
 A start function returns True if the fault should be counted now; the others count themselves when they trigger. A host
 that *vanishes* never returns, so a recovery worker on another host must recover its log. `cluster.healing` is true once
-the fault phase is over, and a `life` is one process instance.
+the fault phase is over.
 """
 
 from __future__ import annotations
@@ -41,9 +41,9 @@ def _vanish(cluster: SimulatedCluster, fault: Fault, _injector: object = None) -
         return False
     cluster.absent[name] = cluster.permanently_absent[name] = None
     cluster.fleet.vanished.append(name)
-    for life in [cluster.participant(name), *cluster.fleet.duplicates, *cluster.frozen]:
-        if life is not None and life.name == name and life.host is None:
-            life.end("vanished")
+    for process in [cluster.participant(name), *cluster.fleet.duplicates, *cluster.frozen]:
+        if process is not None and process.name == name and process.host is None:
+            process.end("vanished")
     if spare is not None:
         del cluster.permanently_absent[spare]
         cluster.world.after(fault.for_ns, cluster.fleet.random, cluster.bring_back, spare)
@@ -53,12 +53,12 @@ def _vanish(cluster: SimulatedCluster, fault: Fault, _injector: object = None) -
 def _vanish_during_recovery(cluster: SimulatedCluster, fault: Fault, _injector: object) -> bool:
     """Remove the host of the next recovery worker, `rate` milliseconds after the worker starts."""
 
-    def strike(life: RecoveryWorkerProcess) -> None:
+    def strike(process: RecoveryWorkerProcess) -> None:
         if not cluster.healing:
-            _vanish(cluster, replace(fault, who=life.place))
+            _vanish(cluster, replace(fault, who=process.place))
 
-    def begun(life: RecoveryWorkerProcess) -> None:
-        cluster.world.after(fault.rate * MS, cluster.fleet.random, strike, life)
+    def begun(process: RecoveryWorkerProcess) -> None:
+        cluster.world.after(fault.rate * MS, cluster.fleet.random, strike, process)
 
     cluster.fleet.next_recovery_worker.append(begun)
     return True
@@ -71,7 +71,9 @@ def _vanish_arriving(cluster: SimulatedCluster, fault: Fault, _injector: object)
         if not cluster.healing and not (fault.rate and cluster.crash_participant(name, fault.for_ns)):
             _vanish(cluster, replace(fault, who=name))
 
-    cluster.fleet.next_arrival.append(lambda life: cluster.world.after(0, cluster.fleet.random, strike, life.name))
+    cluster.fleet.next_arrival.append(
+        lambda process: cluster.world.after(0, cluster.fleet.random, strike, process.name)
+    )
     return True
 
 
@@ -95,8 +97,14 @@ def _vanish_beginning(cluster: SimulatedCluster, fault: Fault, _injector: object
     def poll() -> None:
         state = None if cluster.log.leader is None else cluster.log.leader.ledger.state
         for member in state.topology.members if state is not None and state.incarnation_begun else ():
-            life = cluster.participant(member.id)
-            if life and life.alive and life.host is None and life.ghost.session == member.session and not life.member:
+            process = cluster.participant(member.id)
+            if (
+                process
+                and process.alive
+                and process.host is None
+                and process.truth.session == member.session
+                and not process.member
+            ):
                 wait_ns = cluster.fleet.random.pick((0, 1)) * cluster.fleet.random.below(20 * MS)
                 cluster.world.after(wait_ns, cluster.fleet.random, _lose, cluster, replace(fault, who=member.id))
                 return
@@ -111,9 +119,9 @@ def _vanish_joining(cluster: SimulatedCluster, fault: Fault, _injector: object) 
     """The next spare host that joins is lost `rate` milliseconds later."""
 
     def poll() -> None:
-        lives = (cluster.participant(name) for name in cluster.spares)
-        if life := next((spare for spare in lives if spare is not None and spare.ghost.session), None):
-            cluster.world.after(fault.rate * MS, cluster.fleet.random, _lose, cluster, replace(fault, who=life.name))
+        processes = (cluster.participant(name) for name in cluster.spares)
+        if process := next((spare for spare in processes if spare is not None and spare.truth.session), None):
+            cluster.world.after(fault.rate * MS, cluster.fleet.random, _lose, cluster, replace(fault, who=process.name))
         elif not cluster.healing:
             cluster.world.after(20 * MS, cluster.fleet.random, poll)
 
@@ -163,7 +171,7 @@ def _move_in_claim(cluster: SimulatedCluster, fault: Fault, injector: Injector) 
 
     def strike(who: str) -> None:
         leader = _leader_that_restores(cluster)
-        life = cluster.participant(who)
+        process = cluster.participant(who)
         if cluster.healing:
             return
         members = () if leader is None else leader.ledger.state.topology.members
@@ -175,31 +183,31 @@ def _move_in_claim(cluster: SimulatedCluster, fault: Fault, injector: Injector) 
             if member.id == who
             for agent in member.agents
         )
-        if leader is None or life is None or life.host is not None or not moves:
+        if leader is None or process is None or process.host is not None or not moves:
             wait()
             return
         _down(cluster, replace(fault, who=who), None)
         request = RestoreRequested(request=f"move-in-claim-{fault.at_ns}", epoch=None, reason=REASON, moves=moves)
         leader.enter(leader.feed, request)
         injector.count(fault.kind)
-        poll(life, life.machine.incarnation, world.now + fault.for_ns)
+        poll(process, process.machine.incarnation, world.now + fault.for_ns)
 
-    def poll(life: ParticipantProcess, incarnation: int, until: int) -> None:
+    def poll(process: ParticipantProcess, incarnation: int, until: int) -> None:
         if cluster.healing:
             return
-        if life.alive and life.machine.incarnation == incarnation and world.now < until:
-            world.after(5 * MS, random, poll, life, incarnation, until)
+        if process.alive and process.machine.incarnation == incarnation and world.now < until:
+            world.after(5 * MS, random, poll, process, incarnation, until)
             return
-        life.enter(lambda: life.run(_list_steps(life), name="an operator lists the steps"))
-        _end_down(cluster, replace(fault, who=life.name))
+        process.enter(lambda: process.run(_list_steps(process), name="an operator lists the steps"))
+        _end_down(cluster, replace(fault, who=process.name))
 
     wait()
     return False
 
 
-async def _list_steps(life: ParticipantProcess) -> None:
+async def _list_steps(process: ParticipantProcess) -> None:
     with suppress(SnapshotError):  # another fault may end the host meanwhile
-        await life.participant.effects()
+        await process.participant.effects()
 
 
 def _leader_that_restores(cluster: SimulatedCluster) -> CoordinatorProcess | None:

@@ -3,8 +3,8 @@
 A `Fault` has a kind, a start time, a duration and a target. `simulations.faults.swarm` generates lists of them, and
 `Injector.inject` schedules a list. `Injector.fired` counts only faults that took effect, since the others test nothing.
 
-`cluster.healing` is true once the fault phase is over; no fault may start after that. A `life` is one process instance,
-and a *point* is a named failpoint in the protocol.
+`cluster.healing` is true once the fault phase is over; no fault may start after that.
+A *point* is a named failpoint in the protocol.
 
 Run options: `elsewhere` (agents move between hosts), `disk` (the store is on a disk that may fail).
 """
@@ -145,12 +145,12 @@ def _abort(cluster: SimulatedCluster, fault: Fault, injector: Injector) -> bool:
     """An operator aborts the newest epoch: now, or when the leader passes a point."""
 
     def ask(who: str) -> None:
-        life = cluster.log.lives.get(who)
+        process = cluster.log.processes.get(who)
         newest = max(cluster.oracles.history.states, default=0)
-        if cluster.healing or life is None or not life.alive or not newest:
+        if cluster.healing or process is None or not process.alive or not newest:
             return
         injector.count("abort")
-        life.feed(AbortRequested(request=f"abort-{newest}", epoch=newest, reason=REASON))
+        process.feed(AbortRequested(request=f"abort-{newest}", epoch=newest, reason=REASON))
 
     if fault.point:
         cluster.probes.arm(fault.point, fault.nth, ask)
@@ -171,11 +171,11 @@ def _trigger(cluster: SimulatedCluster, fault: Fault, injector: Injector) -> boo
 
 
 def _pause(cluster: SimulatedCluster, fault: Fault, injector: Injector) -> bool:
-    life = cluster.lives.get(fault.who)
-    if life is None or not life.alive or life.asleep is not None:
+    process = cluster.processes.get(fault.who)
+    if process is None or not process.alive or process.asleep is not None:
         return False
-    life.suspend()
-    cluster.world.after(fault.for_ns, injector._random, life.resume)  # noqa: SLF001 - one module
+    process.suspend()
+    cluster.world.after(fault.for_ns, injector._random, process.resume)  # noqa: SLF001 - one module
     return True
 
 
@@ -185,36 +185,36 @@ def _block_loop(cluster: SimulatedCluster, fault: Fault, injector: Injector) -> 
 
 def _pause_coordinator(cluster: SimulatedCluster, fault: Fault, injector: Injector) -> bool:
     def pause(who: str) -> bool:
-        life = cluster.log.leader if not fault.who else cluster.log.lives.get(fault.who)
+        process = cluster.log.leader if not fault.who else cluster.log.processes.get(fault.who)
         if who:
-            life = cluster.log.lives.get(who)
-        if life is None or not life.alive or life.asleep is not None:
+            process = cluster.log.processes.get(who)
+        if process is None or not process.alive or process.asleep is not None:
             return False
-        life.suspend()
+        process.suspend()
         cluster.log.check_leader()
         random = injector._random  # noqa: SLF001 - one module
-        cluster.world.after(fault.for_ns, random, _wake_coordinator, cluster, life)
+        cluster.world.after(fault.for_ns, random, _wake_coordinator, cluster, process)
         return True
 
     return _now_or_at(cluster, fault, injector, pause)
 
 
-def _wake_coordinator(cluster: SimulatedCluster, life: CoordinatorProcess) -> None:
+def _wake_coordinator(cluster: SimulatedCluster, process: CoordinatorProcess) -> None:
     leader = cluster.log.leader
-    life.resume()
-    if life.alive:
-        life.apply_through(len(cluster.log.entries))
-        if leader is not None and leader is not life:
-            life.enter(life.lost_leadership, leader.name, cluster.log.term)
+    process.resume()
+    if process.alive:
+        process.apply_through(len(cluster.log.entries))
+        if leader is not None and leader is not process:
+            process.enter(process.lost_leadership, leader.name, cluster.log.term)
     cluster.log.check_leader()
 
 
 def _leave(cluster: SimulatedCluster, fault: Fault, injector: Injector) -> bool:
     def leave(_: str) -> bool:
-        life = cluster.lives.get(fault.who)
-        if life is None or not life.alive or not life.member:
+        process = cluster.processes.get(fault.who)
+        if process is None or not process.alive or not process.member:
             return False
-        life.enter(life.leave)
+        process.enter(process.leave)
         return True
 
     return _now_or_at(cluster, fault, injector, leave)
@@ -377,8 +377,8 @@ def _forge(cluster: SimulatedCluster, fault: Fault, injector: Injector) -> bool:
 
 
 def _cut_control(cluster: SimulatedCluster, fault: Fault, injector: Injector) -> bool:
-    life = cluster.lives.get(fault.who)
-    line = life.dialer.line if life is not None and life.alive else None
+    process = cluster.processes.get(fault.who)
+    line = process.dialer.line if process is not None and process.alive else None
     if line is None:
         return False
     line.cut("cut")

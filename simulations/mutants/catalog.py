@@ -30,7 +30,7 @@ from simulations.mutants.execution import dead_letters as at_letters
 from simulations.mutants.execution import limits as at_limits
 from simulations.mutants.execution import long_turns as at_long_turns
 from simulations.mutants.execution import one_turn
-from simulations.mutants.execution import replay as at_same_way
+from simulations.mutants.execution import replay as at_replay
 from simulations.mutants.execution import schedules as at_schedules
 from simulations.mutants.execution import sleep as at_sleep
 from simulations.mutants.execution import tasks as at_tasks
@@ -42,20 +42,20 @@ from simulations.mutants.hosting import drain as at_drain
 from simulations.mutants.hosting import handovers as at_handovers
 from simulations.mutants.hosting import keys as at_keys
 from simulations.mutants.hosting import mixed_versions as at_versions
-from simulations.mutants.hosting import placement as at_elsewhere
+from simulations.mutants.hosting import placement as at_placement
 from simulations.mutants.hosting import shards as at_shards
 from simulations.mutants.recovery import carried
 from simulations.mutants.recovery import detection as at_detection
 from simulations.mutants.recovery import disasters as at_disasters
 from simulations.mutants.recovery import election as at_election
 from simulations.mutants.recovery import leases as at_leases
-from simulations.mutants.recovery import recovery_workers as at_stand_ins
+from simulations.mutants.recovery import recovery_workers as at_recovery_workers
 from simulations.mutants.recovery import refusals as at_refusals
 from simulations.mutants.recovery import rollbacks as at_recovery
 from simulations.mutants.runtime import api as at_api
 from simulations.mutants.runtime import drivers as at_drivers
 from simulations.mutants.runtime import edges as at_edges
-from simulations.mutants.runtime import external as at_outside
+from simulations.mutants.runtime import external as at_external
 from simulations.mutants.runtime import layers as at_layers
 from simulations.options import PATIENT_NS, Fault
 from simulations.world.event_queue import MS, SECOND
@@ -461,7 +461,8 @@ MUTANTS: Final[dict[str, Mutant]] = {
         what="a sealed epoch can be aborted", patch=at_snapshots.sealed_aborted, faults=("abort",), world=_SMALL
     ),
     "forsaken-unasked": Mutant(
-        what="a sealed epoch is abandoned although its manifest may still be written", patch=at_store.forsaken_unasked
+        what="a sealed epoch is abandoned although its manifest may still be written",
+        patch=at_store.abandoned_too_early,
     ),
     "sealed-for-ever": Mutant(
         what="a sealed epoch whose snapshots are lost is never abandoned", patch=at_store.sealed_for_ever
@@ -605,83 +606,83 @@ MUTANTS: Final[dict[str, Mutant]] = {
     ),
     "input-of-two-hosts": Mutant(
         what="input that an agent received through another host is delivered again",
-        patch=at_elsewhere.input_of_two_hosts,
+        patch=at_placement.input_of_two_hosts,
         **_OUTSIDE,
         elsewhere=True,
     ),
     "input-had-forgotten": Mutant(
         what="a cut does not record which inputs its agents have received",
-        patch=at_elsewhere.input_had_forgotten,
+        patch=at_placement.input_had_forgotten,
         **_OUTSIDE,
         elsewhere=True,
     ),
     "input-stays-away": Mutant(
         what="a host that returns after a takeover does not replay its acknowledged input",
-        patch=at_elsewhere.input_stays_away,
+        patch=at_placement.input_stays_away,
         **_OUTSIDE,
         elsewhere=True,
     ),
     "renamed-anew": Mutant(
         what="a renamed agent that restarts derives step ids from its new name",
-        patch=at_elsewhere.renamed_anew,
+        patch=at_placement.rename_loses_identity,
         **_OUTSIDE,
         elsewhere=True,
     ),
     "input-misnamed": Mutant(
         what="replayed input goes to the agent that now has its target's old name",
-        patch=at_elsewhere.input_misnamed,
+        patch=at_placement.input_misnamed,
         **_OUTSIDE,
         elsewhere=True,
     ),
     "two-hosts": Mutant(
         what="an agent that moves also stays on its old host",
-        patch=at_elsewhere.two_hosts,
+        patch=at_placement.two_hosts,
         **_ELSEWHERE,
     ),
     "left-on-the-way": Mutant(
         what="messages in flight to a moved agent are not delivered",
-        patch=at_elsewhere.left_on_the_way,
+        patch=at_placement.left_on_the_way,
         **_ELSEWHERE,
         faults=("move",),
         world={**_BUSY, "takeover_ns": SECOND},
     ),
     "names-on-the-way": Mutant(
         what="in-flight messages keep the old names of renamed agents",
-        patch=at_elsewhere.names_on_the_way,
+        patch=at_placement.names_on_the_way,
         **_ELSEWHERE,
         faults=("swap",),
         world=_BUSY,
     ),
     "names-of-one-rollback": Mutant(
         what="only the latest rollback's renames apply, even to an older epoch",
-        patch=at_elsewhere.names_of_one_rollback,
+        patch=at_placement.names_of_one_rollback,
         **_ELSEWHERE,
     ),
     "map-unchecked": Mutant(
         what="a rename map is not validated",
-        patch=at_elsewhere.map_unchecked,
+        patch=at_placement.map_unchecked,
         **_ELSEWHERE,
     ),
     "given-is-lost": Mutant(
         what="a restarted host loses the agents that it had adopted",
-        patch=at_elsewhere.given_is_lost,
+        patch=at_placement.given_is_lost,
         **_ELSEWHERE,
     ),
     "given-up-unasked": Mutant(
         what="a restore abandons unhosted agents without the operator's consent",
-        patch=at_elsewhere.given_up_unasked,
+        patch=at_placement.given_up_unasked,
         **_ELSEWHERE,
     ),
     "begun-as-before": Mutant(
         what="an abandoned agent restarts with its old identity",
-        patch=at_elsewhere.begun_as_before,
+        patch=at_placement.begun_as_before,
         **_ELSEWHERE,
         faults=("give-up",),
         world={**_SMALL, "workload": "pipeline", "takeover_ns": 0, "spares": 0, "lease_ns": 1500 * MS},
     ),
     "behind-its-sender": Mutant(
         what="unrouted messages go to the lost host's successor instead of moving with their sender",
-        patch=at_elsewhere.behind_its_sender,
+        patch=at_placement.behind_its_sender,
         **_ELSEWHERE,
         faults=("leave", "move", "swap"),
         world={
@@ -695,7 +696,7 @@ MUTANTS: Final[dict[str, Mutant]] = {
     ),
     "policy-ignored": Mutant(
         what="a rollback falls back to an older epoch although the policy forbids it",
-        patch=at_elsewhere.policy_ignored,
+        patch=at_placement.policy_ignored,
         **_ELSEWHERE,
     ),
     "restore-behind-seal": Mutant(
@@ -718,7 +719,7 @@ MUTANTS: Final[dict[str, Mutant]] = {
     ),
     "owner-unchecked": Mutant(
         what="a log writer does not check that it still owns the log",
-        patch=at_outside.owner_unchecked,
+        patch=at_external.owner_unchecked,
         **_OUTSIDE,
         faults=tuple(
             Fault(kind="twin", at_ns=at * SECOND, for_ns=3 * SECOND, who=who) for at, who in ((2, "p1"), (5, "p2"))
@@ -737,47 +738,47 @@ MUTANTS: Final[dict[str, Mutant]] = {
     ),
     "claim-after-call": Mutant(
         what="a step is claimed only after it has run",
-        patch=at_outside.claim_after_call,
+        patch=at_external.claim_after_call,
         **_OUTSIDE,
     ),
     "token-of-chance": Mutant(
         what="a step gets a new id on each attempt",
-        patch=at_outside.token_of_chance,
+        patch=at_external.token_of_chance,
         **_OUTSIDE,
     ),
     "input-by-its-place": Mutant(
         what="an input's message id is derived from its log position",
-        patch=at_outside.input_by_its_place,
+        patch=at_external.input_by_its_place,
         **_OUTSIDE,
     ),
     "identity-is-the-name": Mutant(
         what="clusters with the same name get the same identity",
-        patch=at_outside.identity_is_the_name,
+        patch=at_external.identity_is_the_name,
         **_OUTSIDE,
     ),
     "ledger-rolls-back": Mutant(
         what="a rollback also reverts the effect ledger",
-        patch=at_outside.ledger_rolls_back,
+        patch=at_external.ledger_rolls_back,
         **_OUTSIDE,
     ),
     "undone-at-own-place": Mutant(
         what="steps of undone turns are matched only by position",
-        patch=at_outside.undone_at_own_place,
+        patch=at_external.undone_at_own_place,
         **_OUTSIDE,
     ),
     "undone-of-any-arguments": Mutant(
         what="a step reuses an undone step's result regardless of its arguments",
-        patch=at_outside.undone_of_any_arguments,
+        patch=at_external.undone_of_any_arguments,
         **_OUTSIDE,
     ),
     "log-without-sync": Mutant(
         what="a log's records are acknowledged without a sync",
-        patch=at_outside.log_without_sync,
+        patch=at_external.log_without_sync,
         **_OUTSIDE,
     ),
     "acknowledged-at-once": Mutant(
         what="a log's records are acknowledged before they are written",
-        patch=at_outside.acknowledged_at_once,
+        patch=at_external.acknowledged_at_once,
         **_OUTSIDE,
     ),
     "step-begun-unsynced": Mutant(
@@ -796,42 +797,42 @@ MUTANTS: Final[dict[str, Mutant]] = {
     ),
     "released-at-emit": Mutant(
         what="an output is released when its turn commits, before any epoch",
-        patch=at_outside.released_at_emit,
+        patch=at_external.released_at_emit,
         **_OUTSIDE,
     ),
     "released-by-the-newest": Mutant(
         what="an epoch's commit releases outputs emitted after its cut",
-        patch=at_outside.released_by_the_newest,
+        patch=at_external.released_by_the_newest,
         **_OUTSIDE,
     ),
     "outputs-forgotten": Mutant(
         what="a restore drops the epoch's pending outputs",
-        patch=at_outside.outputs_forgotten,
+        patch=at_external.outputs_forgotten,
         **_OUTSIDE,
     ),
     "sinks-unfenced": Mutant(
         what="restore commands are sent before the sinks are fenced",
-        patch=at_outside.sinks_unfenced,
+        patch=at_external.sinks_unfenced,
         **_OUTSIDE,
     ),
     "input-not-replayed": Mutant(
         what="acknowledged input is not replayed after a rollback",
-        patch=at_outside.input_not_replayed,
+        patch=at_external.input_not_replayed,
         **_OUTSIDE,
     ),
     "word-overrides": Mutant(
         what="an operator's decision overrides a step that has already finished",
-        patch=at_outside.word_overrides,
+        patch=at_external.word_overrides,
         **_OUTSIDE,
     ),
     "fork-charges": Mutant(
         what="a dry-run fork executes its steps",
-        patch=at_outside.fork_charges,
+        patch=at_external.fork_charges,
         **_OUTSIDE,
     ),
     "fork-delivers": Mutant(
         what="a dry-run fork writes to the real sinks",
-        patch=at_outside.fork_delivers,
+        patch=at_external.fork_delivers,
         **_OUTSIDE,
     ),
     "acknowledged-unlogged": Mutant(
@@ -1122,7 +1123,7 @@ MUTANTS: Final[dict[str, Mutant]] = {
         what="a retry gets the recorded failure of its step", patch=at_letters.failed_step_stays, **_FAILING
     ),
     "finished-steps-anew": Mutant(
-        what="a retry repeats finished steps", patch=at_letters.finished_steps_anew, **_FAILING
+        what="a retry repeats finished steps", patch=at_letters.finished_steps_repeated, **_FAILING
     ),
     "newest-marked-only": Mutant(
         what="the collector marks only the newest epoch",
@@ -1247,7 +1248,7 @@ MUTANTS: Final[dict[str, Mutant]] = {
     ),
     "migrations-untried": Mutant(
         what="a host gets shards although its migration raises for all their agents",
-        patch=at_elsewhere.migrations_untried,
+        patch=at_placement.migrations_untried,
         workload="mixed",
     ),
     "failover-needs-code": Mutant(
@@ -1441,7 +1442,7 @@ MUTANTS: Final[dict[str, Mutant]] = {
     "uneven-shares": Mutant(what="the last host gets too few shards", patch=at_shards.uneven, **_SHARDS, world=_SLOW),
     "older-copy-unnoticed": Mutant(
         what="an outdated copy of a participant's disk is accepted as current",
-        patch=at_outside.older_copy_unnoticed,
+        patch=at_external.older_copy_unnoticed,
         recovery=True,
         workload="orders",
         world={"losses": True},
@@ -1515,48 +1516,48 @@ MUTANTS: Final[dict[str, Mutant]] = {
     ),
     "caught-error-forgotten": Mutant(
         what="replay reruns a step whose error was caught instead of raising that error again",
-        patch=at_same_way.errors_forgotten,
+        patch=at_replay.errors_forgotten,
         **_SAME_WAY,
     ),
     "ends-as-they-come": Mutant(
-        what="replay delivers recorded outcomes in any order", patch=at_same_way.ends_as_they_come, **_SAME_WAY
+        what="replay delivers recorded outcomes in any order", patch=at_replay.ends_as_they_come, **_SAME_WAY
     ),
     "matched-by-number": Mutant(
-        what="replay matches steps only by name and start order", patch=at_same_way.matched_by_number, **_SAME_WAY
+        what="replay matches steps only by name and start order", patch=at_replay.matched_by_number, **_SAME_WAY
     ),
     "guessed-place-kept": Mutant(
         what="an abandoned step keeps the recorded position of its fallback",
-        patch=at_same_way.guessed_place_kept,
+        patch=at_replay.guessed_place_kept,
         blind=False,
         workload="sooner",
     ),
     "any-pause-ends": Mutant(
         what="a sleep that lost its race ends during replay while another task catches up",
-        patch=at_same_way.any_pause_ends,
+        patch=at_replay.any_pause_ends,
         blind=False,
         workload="sooner",
     ),
-    "lanes-unnamed": Mutant(what="`ctx.lane` has no effect", patch=at_same_way.lanes_unnamed, **_SAME_WAY),
+    "lanes-unnamed": Mutant(what="`ctx.lane` has no effect", patch=at_replay.lanes_unnamed, **_SAME_WAY),
     "code-version-ignored": Mutant(
-        what="changed code may skip the steps of a failed attempt", patch=at_same_way.code_version_ignored, **_SAME_WAY
+        what="changed code may skip the steps of a failed attempt", patch=at_replay.code_version_ignored, **_SAME_WAY
     ),
     "left-over-ignored": Mutant(
-        what="a new step runs although a recorded one is unmatched", patch=at_same_way.left_over_ignored, **_SAME_WAY
+        what="a new step runs although a recorded one is unmatched", patch=at_replay.left_over_ignored, **_SAME_WAY
     ),
     "question-keeps-token": Mutant(
-        what="an open question keeps its id when its text changes", patch=at_same_way.question_keeps_token, **_SAME_WAY
+        what="an open question keeps its id when its text changes", patch=at_replay.question_keeps_token, **_SAME_WAY
     ),
     "new-prompt-diverges": Mutant(
-        what="a repeatable step with other arguments parks its turn", patch=at_same_way.new_prompt_diverges, **_SAME_WAY
+        what="a repeatable step with other arguments parks its turn", patch=at_replay.new_prompt_diverges, **_SAME_WAY
     ),
     "time-read-anew": Mutant(
-        what="`ctx.now` reads the clock again during replay", patch=at_same_way.time_read_anew, **_SAME_WAY
+        what="`ctx.now` reads the clock again during replay", patch=at_replay.time_read_again, **_SAME_WAY
     ),
     "chance-by-attempt": Mutant(
-        what="each attempt gets different random numbers and UUIDs", patch=at_same_way.chance_by_attempt, **_SAME_WAY
+        what="each attempt gets different random numbers and UUIDs", patch=at_replay.chance_by_attempt, **_SAME_WAY
     ),
     "variables-passed-on": Mutant(
-        what="context variables of a handler reach later turns", patch=at_same_way.variables_passed_on, **_SAME_WAY
+        what="context variables of a handler reach later turns", patch=at_replay.variables_passed_on, **_SAME_WAY
     ),
     "commit-keeps-ids": Mutant(
         what="the turn after a commit has the ids of the one before", patch=at_long_turns.ids_as_before, **_LONG_TURNS
@@ -1584,7 +1585,7 @@ MUTANTS: Final[dict[str, Mutant]] = {
     ),
     "inner-steps-anew": Mutant(
         what="nested steps get different ids in each execution",
-        patch=at_long_turns.inner_steps_anew,
+        patch=at_long_turns.inner_steps_repeated,
         **_LONG_TURNS,
     ),
     "order-not-replayed": Mutant(
@@ -1652,30 +1653,30 @@ MUTANTS: Final[dict[str, Mutant]] = {
     ),
     "new-token-loses-record": Mutant(
         what="a run whose configuration has changed pays again",
-        patch=at_same_way.new_token_loses_record,
+        patch=at_replay.new_token_loses_record,
         **_ANY_ORDER,
     ),
     "settings-ignored": Mutant(
         what="a run takes the record of another system prompt without a deploy",
-        patch=at_same_way.settings_ignored,
+        patch=at_replay.settings_ignored,
         **_ANY_ORDER,
     ),
     "new-call-dismisses-record": Mutant(
         what="a reworded request pays again after another was declared new",
-        patch=at_same_way.new_call_dismisses_record,
+        patch=at_replay.new_call_dismisses_record,
         **_ANY_ORDER,
         faults=(),
         world=_MANY_JOBS,
     ),
     "retry-keeps-rejected-state": Mutant(
         what="a retried call starts from the state that its rejection committed",
-        patch=at_same_way.retry_keeps_rejected_state,
+        patch=at_replay.retry_keeps_rejected_state,
         blind=False,
         workload="token-retries",
     ),
     "retry-point-not-saved": Mutant(
         what="a rejected call cannot be retried",
-        patch=at_same_way.retry_point_not_saved,
+        patch=at_replay.retry_point_not_saved,
         blind=False,
         workload="token-retries",
     ),
@@ -1687,31 +1688,31 @@ MUTANTS: Final[dict[str, Mutant]] = {
     ),
     "borrows-without-decision": Mutant(
         what="a request gets the record of another input without an operator",
-        patch=at_same_way.borrows_without_decision,
+        patch=at_replay.borrows_without_decision,
         **_ANY_ORDER,
     ),
     "known-by-place": Mutant(
         what="a request reuses the next record of its task regardless of the input",
-        patch=at_same_way.known_by_place,
+        patch=at_replay.known_by_place,
         **_ANY_ORDER,
     ),
     "known-by-input-alone": Mutant(
         what="a reworded request counts as new although a payment depends on the old answer",
-        patch=at_same_way.known_by_input_alone,
+        patch=at_replay.known_by_input_alone,
         **_ANY_ORDER,
         faults=(),
         world=_MANY_JOBS,
     ),
     "new-after-a-move": Mutant(
         what="a request that is reordered and reworded pays again",
-        patch=at_same_way.new_after_a_move,
+        patch=at_replay.new_after_a_move,
         **_ANY_ORDER,
         faults=(),
         world=_MANY_JOBS,
     ),
     "replaced-records-count": Mutant(
         what="a reworded request takes a record that was replaced",
-        patch=at_same_way.replaced_records_count,
+        patch=at_replay.replaced_records_count,
         **_ANY_ORDER,
         faults=_repeated("crash-together", range(1500, 10_000, 700)),
         world={**_MANY_JOBS, "turns": True},
@@ -1721,45 +1722,49 @@ MUTANTS: Final[dict[str, Mutant]] = {
     ),
     "stand-in-not-awaited": Mutant(
         what="a rollback abandons a lost host while its recovery worker is starting",
-        patch=at_stand_ins.not_awaited,
+        patch=at_recovery_workers.not_awaited,
         **_FLEET,
     ),
-    "log-never-read": Mutant(what="no host recovers a lost host's log", patch=at_stand_ins.never_ordered, **_FLEET),
+    "log-never-read": Mutant(
+        what="no host recovers a lost host's log", patch=at_recovery_workers.never_ordered, **_FLEET
+    ),
     "log-not-begun": Mutant(
         what="losing a worker before its log is initialized causes a rollback",
-        patch=at_stand_ins.log_not_begun,
+        patch=at_recovery_workers.log_not_begun,
         **_ONE_URL,
     ),
     "log-begun-twice": Mutant(
-        what="a recovery worker reinitializes a log that has turns", patch=at_stand_ins.log_begun_twice, **_ONE_URL
+        what="a recovery worker reinitializes a log that has turns",
+        patch=at_recovery_workers.log_begun_twice,
+        **_ONE_URL,
     ),
     "writer-unchecked": Mutant(
         what="a replaced host treats a rejected commit as successful",
-        patch=at_stand_ins.writer_unchecked,
-        faults=at_stand_ins.CUT_OFF,
+        patch=at_recovery_workers.writer_unchecked,
+        faults=at_recovery_workers.CUT_OFF,
         **_FLEET,
     ),
     "broken-commit-believed": Mutant(
         what="a commit whose connection has broken is not sent again",
-        patch=at_stand_ins.broken_commit_believed,
-        faults=at_stand_ins.BREAKS,
+        patch=at_recovery_workers.broken_commit_believed,
+        faults=at_recovery_workers.BREAKS,
         **_FLEET,
     ),
     "other-row-ignored": Mutant(
         what="a claim counts although the database has an earlier one",
-        patch=at_stand_ins.other_row_ignored,
-        faults=at_stand_ins.RESTORES,
+        patch=at_recovery_workers.other_row_ignored,
+        faults=at_recovery_workers.RESTORES,
         **_FLEET,
     ),
     "fence-raised-early": Mutant(
         what="the first host to receive a restore command fences the effect ledger",
-        patch=at_stand_ins.fence_raised_early,
-        faults=at_stand_ins.RESTORES,
+        patch=at_recovery_workers.fence_raised_early,
+        faults=at_recovery_workers.RESTORES,
         **_FLEET,
     ),
     "arrival-forgotten": Mutant(
         what="losing a host just as it receives agents causes a rollback",
-        patch=at_stand_ins.arrival_forgotten,
+        patch=at_recovery_workers.arrival_forgotten,
         **_FLEET,
     ),
     "gap-unmarked": Mutant(
@@ -1812,7 +1817,7 @@ MUTANTS: Final[dict[str, Mutant]] = {
     ),
     "outage-unseen": Mutant(
         what="a follower mistakes a database outage for a failure of the leader's worker",
-        patch=at_stand_ins.outage_unseen,
+        patch=at_recovery_workers.outage_unseen,
         **_ONE_URL,
     ),
     "impatient-with-workers": Mutant(

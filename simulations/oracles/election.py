@@ -37,7 +37,7 @@ class ElectionOracle:
         term = values["term"]
         if term < before["term"] or (term == before["term"] and writer is not log.leader):
             raise Violation("I80", f"{writer.name} writes in term {term}; {before['holder']} has term {before['term']}")
-        for other in log.lives.values():
+        for other in log.processes.values():
             if other is not writer and other.alive and other.asleep is None and other.machine.leading:
                 # A former leader that has just been unfrozen needs a moment for its timers to fire.
                 other.later(_WAKING_NS, self._has_stopped, other, other.leads_in, term)

@@ -106,7 +106,7 @@ class EpochHistory:
         if command["kind"] == "lead":
             self.term = term
         if self._cluster.options.turns:
-            self._cluster.ghost.turns.entry_applied(coordinator, command)
+            self._cluster.truth.turns.entry_applied(coordinator, command)
         if self._cluster.options.elsewhere:
             self._cluster.placements.entry_applied(coordinator.ledger)
         self._cluster.handovers.entry_applied(coordinator.ledger, command, result)
@@ -144,7 +144,7 @@ class EpochHistory:
             self.states[number] = "aborted"
             self.ended_at[number] = cluster.world.now
         self.may_skip_numbers = True
-        cluster.ghost.turns.may_roll_back |= not must_go_on
+        cluster.truth.turns.may_roll_back |= not must_go_on
 
     def _rolled_back(self, incarnation: int, epoch: int, cause: str) -> None:
         leaps = self.may_skip_numbers
@@ -152,10 +152,10 @@ class EpochHistory:
         if incarnation <= self.incarnation or (incarnation != self.incarnation + 1 and not leaps):
             raise Violation("I10", f"incarnation {incarnation} begins after {self.incarnation}")
         self.incarnation = incarnation
-        if incarnation > 2 and not self._cluster.ghost.rollbacks.has_begun(incarnation - 1):
+        if incarnation > 2 and not self._cluster.truth.rollbacks.has_begun(incarnation - 1):
             self._cluster.probes.hit("restore.second_failure")
         if self._cluster.options.turns:
-            self._cluster.ghost.turns.rolled_back(incarnation, cause)
+            self._cluster.truth.turns.rolled_back(incarnation, cause)
         newest = self.recoverable
         self.recoverable = epoch
         if epoch in self.rolled_back_epochs:
@@ -222,7 +222,7 @@ class EpochHistory:
             Violation: I21.
         """
         digests: dict[int, str] = {}
-        for coordinator in self._cluster.log.lives.values():
+        for coordinator in self._cluster.log.processes.values():
             if coordinator.alive:
                 ledger_digest = coordinator.ledger.digest()
                 if digests.setdefault(coordinator.applied, ledger_digest) != ledger_digest:

@@ -144,8 +144,8 @@ class RecordedCut:
 class ProcessRecord:
     """What the ground truth knows of one process of a participant."""
 
-    def __init__(self, ghost: GroundTruth, process: ParticipantProcess) -> None:
-        self._truth = ghost
+    def __init__(self, truth: GroundTruth, process: ParticipantProcess) -> None:
+        self._truth = truth
         self._process = process
         self.sleep = SleepOracle(process)
         self.name = process.name
@@ -306,7 +306,7 @@ class ProcessRecord:
     def _find_sent(stream: Stream, data: bytes, index: int) -> int:
         while stream.sent[index : index + 1] != [data] or index in stream.passed_over:
             if index >= len(stream.sent):
-                raise Violation("I6", f"{stream}: an input is passed over that was never sent on it")
+                raise Violation("I6", f"{stream}: an input is skipped that was never sent on it")
             index += 1
         return index
 

@@ -74,11 +74,11 @@ def demand_all_members(cluster: SimulatedCluster) -> None:
 
 def _demand_hosted(cluster: SimulatedCluster) -> None:
     """L3: every agent that a member's program declares has a host, whether an epoch has it or not."""
-    hosted = {host.id for process in cluster.lives.values() if process.member for host in process.hosts}
+    hosted = {host.id for process in cluster.processes.values() if process.member for host in process.hosts}
     names = cluster.workload.names
     left = cluster.placements.have_left()
-    for name in sorted(cluster.lives):
-        if not cluster.lives[name].member or name in cluster.spares:
+    for name in sorted(cluster.processes):
+        if not cluster.processes[name].member or name in cluster.spares:
             continue
         for original in (first_of(agent.id) for agent in cluster.workload.agents(name)):
             # Skip agents that left with their host, were abandoned, or were renamed by an operator.
@@ -145,7 +145,7 @@ def demand_commits(cluster: SimulatedCluster, count: int) -> None:
 
 
 def _backlog(cluster: SimulatedCluster) -> int:
-    return sum(len(host.unhandled()) for process in cluster.lives.values() for host in process.hosts)
+    return sum(len(host.unhandled()) for process in cluster.processes.values() for host in process.hosts)
 
 
 def demand_quiet(cluster: SimulatedCluster) -> None:
@@ -164,11 +164,11 @@ def demand_quiet(cluster: SimulatedCluster) -> None:
             continue
         busy = {
             name: (process.machine.outgoing_bytes, process.scheduler.busy)
-            for name, process in sorted(cluster.lives.items())
+            for name, process in sorted(cluster.processes.items())
         }
         raise LivenessViolation("L2", f"messages do not arrive in a healed cluster; (bytes out, busy): {busy}")
-    for process in cluster.lives.values():
-        for stream in process.ghost.incoming.values():
+    for process in cluster.processes.values():
+        for stream in process.truth.incoming.values():
             if stream.delivered != len(stream.sent):
                 raise LivenessViolation("I6", f"{stream}: {stream.delivered} of {len(stream.sent)} messages arrived")
 
@@ -183,15 +183,15 @@ def must_commit_under_load(cluster: SimulatedCluster) -> bool:
     if options.recording_bytes_max < RECORDING_ENOUGH or load(options) > LOAD_MAX:
         return False
     waiting = 0
-    for process in cluster.lives.values():
-        behind = sum(len(stream.sent) - stream.delivered for stream in process.ghost.incoming.values())
+    for process in cluster.processes.values():
+        behind = sum(len(stream.sent) - stream.delivered for stream in process.truth.incoming.values())
         waiting = max(waiting, behind + max((len(host.unhandled()) for host in process.hosts), default=0))
     return captured_ns(options, waiting) <= options.deadline_ns // 2
 
 
 def _queued(cluster: SimulatedCluster) -> int:
     """Messages that the busiest channel still has to deliver, from the ground truth."""
-    streams = (stream for process in cluster.lives.values() for stream in process.ghost.incoming.values())
+    streams = (stream for process in cluster.processes.values() for stream in process.truth.incoming.values())
     return max((len(stream.sent) - stream.delivered for stream in streams), default=0)
 
 
@@ -203,7 +203,7 @@ def _describe(cluster: SimulatedCluster) -> str:
     members = {member.id: member.session for member in leader.ledger.state.topology.members}
     processes = {
         name: (process.machine.session, process.alive, process.ended, process.dialer.line is not None)
-        for name, process in sorted(cluster.lives.items())
+        for name, process in sorted(cluster.processes.items())
     }
     return (
         f"leader {leader.name}: {waits or 'nothing holds it back'}; members {members}; "

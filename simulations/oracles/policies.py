@@ -15,8 +15,8 @@ def all_is_saved(cluster: SimulatedCluster) -> bool:
     """Whether the newest committed epoch has each agent's state and mailbox as they are now."""
     epoch = cluster.oracles.history.committed
     forms = cluster.workload.forms
-    for process in cluster.lives.values():
-        cut = cluster.ghost.cuts.get((process.machine.session, epoch))
+    for process in cluster.processes.values():
+        cut = cluster.truth.cuts.get((process.machine.session, epoch))
         if cut is None or any(
             cut.states.get(host.id) != forms.at_cut(host)
             or cut.mailboxes[host.id] != [data for _, data in host.unhandled()]
@@ -50,14 +50,14 @@ def demand_no_epochs(cluster: SimulatedCluster) -> None:
     A few may still commit: those already open, one that saves the last turns, and one that was requested.
 
     Raises:
-        LivenessViolation: They go on, or they stop before everything is saved.
+        LivenessViolation: Epochs continue, or they stop before everything is saved.
     """
     history = cluster.oracles.history
     world = cluster.world
     options = cluster.options
 
     def work() -> list[tuple[int, int]]:
-        return [(process.machine.session, process.scheduler.turns) for process in cluster.lives.values()]
+        return [(process.machine.session, process.scheduler.turns) for process in cluster.processes.values()]
 
     before = work()
     commits = history.commits

@@ -83,8 +83,8 @@ class Oracles:
         manifest = running(with_suspended)
         reader = CachedEpochReader(self._view, manifest, self._seen)
         check_membership(self.history.started[epoch], manifest)
-        self.recorded_messages += check_channel_states(cluster.ghost, reader, cluster.workload.forms)
-        check_vector_clocks(cluster.ghost, manifest)
+        self.recorded_messages += check_channel_states(cluster.truth, reader, cluster.workload.forms)
+        check_vector_clocks(cluster.truth, manifest)
         check_conservation(cluster, reader)
         if cluster.options.deploys:
             cluster.handovers.check_manifest(with_suspended)

@@ -43,7 +43,7 @@ class ViewOracle:
 
     def _known_to_all(self) -> set[tuple[str, int]]:
         """Return the sessions that every coordinator considers live."""
-        ledgers = [process.ledger for process in self._cluster.log.lives.values()]
+        ledgers = [process.ledger for process in self._cluster.log.processes.values()]
         known = [
             {(record.id, record.session) for record in ledger.participants.all() if record.live} for ledger in ledgers
         ]
@@ -93,7 +93,7 @@ class ViewOracle:
     def members(self, response: Document) -> None:
         """Each session was given to the participant that is named with it."""
         for row in response.get("members") or response.get("participants") or ():
-            process = self._cluster.ghost.processes.get(row["session"])  # None: it has not heard of its session
+            process = self._cluster.truth.processes.get(row["session"])  # None: it has not heard of its session
             self._expect(process is None or process.name == row["id"], f"session {row['session']} is not {row['id']}'s")
 
     def events(self, events: list[Document]) -> None:
@@ -109,7 +109,7 @@ class ViewOracle:
     def _cut_with(self, epoch: int, agent: str) -> RecordedCut | None:
         """Return the cut that holds the agent, or None if it was suspended in that epoch."""
         sessions = self._history.started[epoch].sessions.values()
-        cuts = (self._cluster.ghost.cuts[session, epoch] for session in sessions)
+        cuts = (self._cluster.truth.cuts[session, epoch] for session in sessions)
         return next((cut for cut in cuts if agent in cut.states), None)
 
     def stored_agents(self, response: Document) -> None:

@@ -62,30 +62,30 @@ class Outside:
         """Return the payloads delivered to each sink so far, in order."""
         return {name: sink.values for name, sink in self.sinks.items()}
 
-    def watch(self, life: ParticipantProcess) -> None:
+    def watch(self, process: ParticipantProcess) -> None:
         """Answer the questions of a process for as long as it lives."""
         if self._answer is not None:
-            life.later(self._random.below(POLL_NS), self._poll, life, set())
+            process.later(self._random.below(POLL_NS), self._poll, process, set())
 
-    def parked(self, life: ParticipantProcess, turn: Parked) -> None:
+    def parked(self, process: ParticipantProcess, turn: Parked) -> None:
         """Handle a turn that waits for a decision. If its resolver raised, the turn is retried automatically."""
         if self._settle is None or turn.again_at:
             self._unsettled(turn.reason)
         else:
-            life.run(self._decide(life, self._settle, turn), name="operator")
+            process.run(self._decide(process, self._settle, turn), name="operator")
 
-    def _poll(self, life: ParticipantProcess, thinking: set[str]) -> None:
-        for question in life.participant.questions() if life.member else ():
+    def _poll(self, process: ParticipantProcess, thinking: set[str]) -> None:
+        for question in process.participant.questions() if process.member else ():
             if (
                 question.token not in thinking
                 and self._answers.get(_question_key(question)) is not ...
                 and self.may_decide(question.token)
             ):
                 thinking.add(question.token)
-                life.run(self._reply(life, question, thinking), name="person")
-        life.later(POLL_NS, self._poll, life, thinking)
+                process.run(self._reply(process, question, thinking), name="person")
+        process.later(POLL_NS, self._poll, process, thinking)
 
-    async def _reply(self, life: ParticipantProcess, question: Question, thinking: set[str]) -> None:
+    async def _reply(self, process: ParticipantProcess, question: Question, thinking: set[str]) -> None:
         assert self._answer is not None, "questions are polled only if answer= is set"
         await self._think()
         if _question_key(question) not in self._answers:
@@ -94,12 +94,12 @@ class Outside:
             )
         answer = self._answers[_question_key(question)]
         if answer is not ...:
-            await _submit("answer", life.participant.answer(question.token, answer), question.question)
+            await _submit("answer", process.participant.answer(question.token, answer), question.question)
         thinking.discard(question.token)
 
-    async def _decide(self, life: ParticipantProcess, settle: Callable[[Parked], object], turn: Parked) -> None:
+    async def _decide(self, process: ParticipantProcess, settle: Callable[[Parked], object], turn: Parked) -> None:
         await self._think()
-        while life.member and any(parked is turn for parked in life.participant.parked):
+        while process.member and any(parked is turn for parked in process.participant.parked):
             if not self.may_decide(turn.token):
                 await self._think()
                 continue
@@ -112,7 +112,7 @@ class Outside:
                     "settle",
                     f"returned {decision!r} for {turn.step!r}; expected Happened(result), DidNotHappen() or ...",
                 )
-            await _submit("settle", life.participant.settle(turn.token, decision), turn.step)
+            await _submit("settle", process.participant.settle(turn.token, decision), turn.step)
             await self._think()
 
     async def _think(self) -> None:

@@ -143,7 +143,7 @@ def _wait_until_idle(cluster: SimulatedCluster) -> bool:
             and not leader.ledger.epochs.open()
             and not leader.ledger.state.suspended
             and cluster.all_members()
-            and all(_is_quiet(process) for process in cluster.lives.values())
+            and all(_is_quiet(process) for process in cluster.processes.values())
         )
 
     return cluster.world.run(cluster.world.now + IDLE_WAIT_NS_MAX, until=rests)

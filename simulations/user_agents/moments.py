@@ -157,9 +157,9 @@ class MomentWorkload(HostingWorkload):
 
     _plan: MomentPlan  # type: ignore[mutable-override]  # only that plan makes this
 
-    def connect(self, life: ParticipantProcess, sinks: list[Sink]) -> None:
-        self._plan.story.cluster = life.cluster
-        super().connect(life, sinks)
+    def connect(self, process: ParticipantProcess, sinks: list[Sink]) -> None:
+        self._plan.story.cluster = process.cluster
+        super().connect(process, sinks)
 
     def check_epoch(self, cluster: SimulatedCluster, reader: EpochReader) -> None:
         self._plan.story.checked_epoch = reader.manifest.epoch
@@ -177,7 +177,7 @@ class MomentWorkload(HostingWorkload):
             self._note_unanswered(cluster)
 
     def _note_unanswered(self, cluster: SimulatedCluster) -> None:
-        asked = (question for process in cluster.lives.values() for question in process.participant.questions())
+        asked = (question for process in cluster.processes.values() for question in process.participant.questions())
         self._plan.unanswered = [
             f"{question.agent} asks {question.question!r:.200}" for question in asked if question.expires_in is None
         ]

@@ -48,8 +48,8 @@ class TurnRecorder:
 
     Attributes:
         set: Labels of the timers that turns have set.
-        came: Labels of the timers, answers and timeouts that turns have received.
-        judged: The last epoch checked against the user's rules.
+        occurred: Labels of the timers, answers and timeouts that turns have received.
+        checked_epoch: The last epoch checked against the user's rules.
     """
 
     def __init__(self) -> None:

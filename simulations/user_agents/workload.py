@@ -65,7 +65,7 @@ class Cut(EpochView):
         manifest: Manifest,
         registry: MessageRegistry,
         *,
-        ghost: GroundTruth,
+        truth: GroundTruth,
         losses: int,
         put_aside: Sequence[str],
         seconds: float,
@@ -75,7 +75,7 @@ class Cut(EpochView):
         self.losses = losses
         self.put_aside = tuple(put_aside)
         self.seconds = seconds
-        self._ghost = ghost
+        self._truth = truth
         self._outside = outside
 
     def delivered(self, sink: str) -> list[Any]:
@@ -103,7 +103,7 @@ class Cut(EpochView):
     def _non_member_messages(self) -> Iterator[tuple[bool, bytes]]:
         """Yield (sent by a member, encoded envelope) for messages exchanged with processes outside this epoch."""
         sessions = {member.session for member in self.manifest.members}
-        for cut in cuts_of(self._ghost, self.manifest).values():
+        for cut in cuts_of(self._truth, self.manifest).values():
             for stream, count in cut.sent.items():
                 if stream.target_session not in sessions:
                     yield from ((True, data) for data in stream.sent[:count])
@@ -272,45 +272,45 @@ class UserWorkload(Workload):
         """Return 0: the built-in conservation check does not apply to users' agents."""
         return 0
 
-    def sinks(self, life: ParticipantProcess) -> list[Sink]:
+    def sinks(self, process: ParticipantProcess) -> list[Sink]:
         """All processes write to the same sinks."""
         return [*self._plan.outside.sinks.values()]
 
-    def connect(self, life: ParticipantProcess, sinks: list[Sink]) -> None:
+    def connect(self, process: ParticipantProcess, sinks: list[Sink]) -> None:
         """Users' tasks run in asyncio's own order."""
-        life.loop.in_order = True
+        process.loop.in_order = True
 
     def raise_fence(self, incarnation: int) -> None:
         for sink in self._plan.outside.sinks.values():
             sink.fence.raise_fence(incarnation)
 
-    def begin(self, life: ParticipantProcess) -> None:
+    def begin(self, process: ParticipantProcess) -> None:
         """Start polling a new member for questions, and let cuts decode types that are sent but never handled."""
-        assert life.driver is not None, "it is a member"
-        life.driver.program.registry.sent = self._plan.registry.sent
-        if not life.users_started:
-            life.users_started = True
-            self._plan.outside.watch(life)
-            life.run(self._listen(life), name="listener")
+        assert process.driver is not None, "it is a member"
+        process.driver.program.registry.sent = self._plan.registry.sent
+        if not process.users_started:
+            process.users_started = True
+            self._plan.outside.watch(process)
+            process.run(self._listen(process), name="listener")
 
-    async def _listen(self, life: ParticipantProcess) -> None:
+    async def _listen(self, process: ParticipantProcess) -> None:
         """Record dead letters, including those that no turn caused, such as a message without a channel."""
         with suppress(SnapshotError):
-            async for event in life.participant.events():
+            async for event in process.participant.events():
                 if isinstance(event, DeadLettered):
                     self._plan.put_aside.append(event.reason)
-                    life.note("DeadLetter", event.reason)
+                    process.note("DeadLetter", event.reason)
 
-    def parked(self, life: ParticipantProcess, turn: Parked) -> None:
+    def parked(self, process: ParticipantProcess, turn: Parked) -> None:
         """Pass a parked turn to the simulated operator. A crash can legitimately leave a user's step in doubt."""
-        life.note("Parked", turn.reason)
-        self._plan.outside.parked(life, turn)
+        process.note("Parked", turn.reason)
+        self._plan.outside.parked(process, turn)
 
-    def on_dead_letter(self, life: ParticipantProcess, letter: DeadLettered | Stopped | DeadLetter) -> None:
+    def on_dead_letter(self, process: ParticipantProcess, letter: DeadLettered | Stopped | DeadLetter) -> None:
         """Record a stopped agent. Users' handlers may raise; their invariant checks the consequences."""
         if isinstance(letter, Stopped):
             self._plan.put_aside.append(letter.reason)
-            life.note("Stopped", letter.reason)
+            process.note("Stopped", letter.reason)
 
     def losses(self, cluster: SimulatedCluster, reader: EpochReader) -> int | None:
         """Count members that lost their state. Return None to skip an epoch that lacks some agents."""
@@ -319,7 +319,7 @@ class UserWorkload(Workload):
         members = reader.manifest.members
         if len(members) != len(cluster.participants):
             return None
-        return sum(1 for member in members if cluster.ghost.processes[member.session].number > 1)
+        return sum(1 for member in members if cluster.truth.processes[member.session].number > 1)
 
     def check_epoch(self, cluster: SimulatedCluster, reader: EpochReader) -> None:
         """Check the invariants, and the `eventually` conditions if the run is waiting for them.
@@ -340,7 +340,7 @@ class UserWorkload(Workload):
             cluster.store.as_written,
             reader.manifest,
             plan.registry,
-            ghost=cluster.ghost,
+            truth=cluster.truth,
             losses=losses,
             put_aside=plan.put_aside,
             seconds=cluster.world.now / SECOND,
@@ -382,9 +382,9 @@ class UserWorkload(Workload):
     def _demand_turns_end(self, cluster: SimulatedCluster) -> None:
         running = [
             turn
-            for life in cluster.lives.values()
-            if life.driver is not None
-            for turn in running_turns(life, life.loop, life.driver.scheduler)
+            for process in cluster.processes.values()
+            if process.driver is not None
+            for turn in running_turns(process, process.loop, process.driver.scheduler)
         ]
         try:
             check_turns_finish(cluster, running, self._plan.patience_ns)
@@ -396,8 +396,8 @@ class UserWorkload(Workload):
         """List the likely reasons why agents make no progress."""
         lines = [*self._plan.handlers.only_failed().values()]
         lines += [f"put aside: {reason}" for reason in dict.fromkeys(self._plan.put_aside)]
-        for life in cluster.lives.values():
-            for asked in life.participant.questions():
+        for process in cluster.processes.values():
+            for asked in process.participant.questions():
                 lines.append(f"{asked.agent} asks {asked.question!r}; pass answer=... to simulate to answer it")
         return lines[:_AGENTS_SHOWN]
 
@@ -437,7 +437,7 @@ def first_broken(conditions: Sequence[Callable[[Any], Any]], cut: EpochView, *, 
 
 def _is_quiescent(cluster: SimulatedCluster) -> bool:
     """Whether only timers are left: no message waits for a turn or for its retry, and no output for its sink."""
-    hosts = (host for life in cluster.lives.values() for host in life.hosts)
+    hosts = (host for process in cluster.processes.values() for host in process.hosts)
     return cluster.idle() and not any(host.outputs or host.next_retry() is not None for host in hosts)
 
 

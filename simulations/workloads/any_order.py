@@ -74,30 +74,30 @@ class AnyOrder(Cancels):
         self._paying: set[bytes] = set()
         """Ids of the messages whose node has started a payment."""
 
-    def parked(self, life: ParticipantProcess, turn: Parked) -> None:
+    def parked(self, process: ParticipantProcess, turn: Parked) -> None:
         """A request may need an operator only if the requests have changed and a payment was started."""
         is_justified = turn.message.id in self._changed and turn.message.id in self._paying
         if turn.cause != "diverged" or not turn.step.startswith("model") or not is_justified:
-            super().parked(life, turn)
+            super().parked(process, turn)
             return
-        life.run(self._decide(life, turn), name="operator")
+        process.run(self._decide(process, turn), name="operator")
 
-    async def _decide(self, life: ParticipantProcess, turn: Parked) -> None:
+    async def _decide(self, process: ParticipantProcess, turn: Parked) -> None:
         """Answer truthfully, using only what the parked turn shows."""
         recorded, wanted = re.findall(r"<(\w+)>", turn.reason)
         if recorded == wanted:
             self._accepted.add(turn.token)
         while True:
             await asyncio.sleep(0.1)
-            if turn not in life.participant.parked:
+            if turn not in process.participant.parked:
                 return
             with suppress(SnapshotError):  # the next iteration tries again
-                await life.settle(turn.token, TakeRecorded() if recorded == wanted else DidNotHappen())
+                await process.settle(turn.token, TakeRecorded() if recorded == wanted else DidNotHappen())
 
     async def book_and_wait(self, ctx: Context, work: Work, run: JobRun) -> None:
         variant = _WAYS[ctx.message_id[2] % len(_WAYS)]
         job = work.name
-        expect = self.judged.expect
+        expect = self.oracle.expect
         # A power cut may lose a step's outcome until the next step starts. With a new random id in its prompt, the
         # repeated request then has a different step id.
         unsynced: dict[tuple[str, str], str] = {}

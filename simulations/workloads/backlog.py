@@ -48,7 +48,7 @@ class Job(Agent, kind="job"):
     """Runs one step per message."""
 
     got = keyed(str, int)
-    life: ParticipantProcess
+    process: ParticipantProcess
 
     def __init__(self, name: str, workload: Bursts) -> None:
         super().__init__(name)
@@ -60,7 +60,7 @@ class Job(Agent, kind="job"):
         if visit.number:
             expected = self.got[ctx.source] = self.got.get(ctx.source, 0) + 1
             problem = f"{self.id} gets message {visit.number} of {ctx.source} instead of {expected}"
-            self._workload.judged.expect(visit.number == expected, problem)
+            self._workload.oracle.expect(visit.number == expected, problem)
         choice = ctx.message_id[0] % 12
 
         async def delegate() -> None:
@@ -69,7 +69,7 @@ class Job(Agent, kind="job"):
         if choice == 0:
             await ctx.step(delegate, repeatable=True)
             return
-        with self._workload.oracle.turn(self.life):
+        with self._workload.admission_oracle.turn(self.process):
             await ctx.step(self._work, repeatable=True)
         if choice == 1 and visit.number:
             ctx.after(2, Visit(0, 0))
@@ -80,7 +80,7 @@ class Job(Agent, kind="job"):
         await ctx.step(self._work, repeatable=True)
 
     async def _work(self) -> None:
-        with self._workload.oracle.step(self.life):
+        with self._workload.admission_oracle.step(self.process):
             await asyncio.sleep(0.15)
 
 
@@ -95,15 +95,15 @@ class Bursts(Customers):
         super().__init__(options, targets)
         self.settings["max_steps"] = self._random.pick((1, 1, 2))
         self.idle_after = self._random.pick((0.2, 0.2, 60.0))
-        self.oracle = AdmissionOracle(self.settings["max_steps"], self.judged.expect)
+        self.admission_oracle = AdmissionOracle(self.settings["max_steps"], self.oracle.expect)
 
     def take(self, agent: str) -> Agent:
         kind, _, name = agent.partition("/")
         return Job(name, self) if kind == Job.kind else Feeder(name)
 
-    def begin(self, life: ParticipantProcess) -> None:
+    def begin(self, process: ParticipantProcess) -> None:
         """There is no outside input."""
 
     def check_liveness(self, cluster: SimulatedCluster) -> None:
         super().check_liveness(cluster)
-        self.judged.raise_deferred()
+        self.oracle.raise_deferred()

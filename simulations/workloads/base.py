@@ -1,7 +1,7 @@
 """The base class of workloads. A workload supplies a simulated cluster's agents, its users and its own checks.
 
-The simulator calls these hooks during a run: first while it injects faults, then after all faults have ended. A `life`
-argument is one process instance of a participant. Codes such as I5 name invariants in `docs/design/invariants.md`.
+The simulator calls these hooks during a run: first while it injects faults, then after all faults have ended.
+Codes such as I5 name invariants in `docs/design/invariants.md`.
 
 Run option: `settled` (an operator decides steps in doubt).
 """
@@ -99,11 +99,11 @@ class Workload(ABC):
         """Create an agent that is taken over (`kinds`) or hosted on demand (`hosted`)."""
         raise NotImplementedError
 
-    def take_at(self, life: ParticipantProcess, agent: str) -> Agent:
+    def take_at(self, process: ParticipantProcess, agent: str) -> Agent:
         """Like `take`, but with the code version that this process runs."""
         return self.take(agent)
 
-    def hosted_by(self, life: ParticipantProcess) -> tuple[type[Agent], ...]:
+    def hosted_by(self, process: ParticipantProcess) -> tuple[type[Agent], ...]:
         """Like `hosted`, but for the code version that this process runs."""
         return self.hosted
 
@@ -114,17 +114,17 @@ class Workload(ABC):
     def connected(self, cluster: SimulatedCluster) -> None:  # noqa: B027 - most have nothing to do here
         """Called when the cluster has been created, before anything runs."""
 
-    def sinks(self, life: ParticipantProcess) -> list[Sink]:
+    def sinks(self, process: ParticipantProcess) -> list[Sink]:
         """Create the output sinks of a process."""
         return []
 
-    def connect(self, life: ParticipantProcess, sinks: list[Sink]) -> None:  # noqa: B027 - as above
+    def connect(self, process: ParticipantProcess, sinks: list[Sink]) -> None:  # noqa: B027 - as above
         """Called when a process has been created, before it runs."""
 
-    def taken(self, life: ParticipantProcess, agent: Agent) -> None:  # noqa: B027 - as above
+    def taken(self, process: ParticipantProcess, agent: Agent) -> None:  # noqa: B027 - as above
         """Called when a process has created an agent with `take_at`."""
 
-    def effect_ledger(self, life: ParticipantProcess) -> EffectBackend | None:
+    def effect_ledger(self, process: ParticipantProcess) -> EffectBackend | None:
         """Return a process's effect ledger, or None to keep it on the participant's local disk."""
         return None
 
@@ -149,21 +149,21 @@ class Workload(ABC):
         """Whether a fault may remove this participant permanently now."""
         return True
 
-    def begin(self, life: ParticipantProcess) -> None:  # noqa: B027 - most have nothing to do here
+    def begin(self, process: ParticipantProcess) -> None:  # noqa: B027 - most have nothing to do here
         """Called when a process becomes a member. The start messages are already in its agents' mailboxes."""
 
     def use_api(self, api: ApiWorld) -> None:  # noqa: B027 - as above
         """Start users who call the HTTP API, in runs that have it."""
 
-    def on_dead_letter(self, life: ParticipantProcess, letter: DeadLettered | Stopped | DeadLetter) -> None:
+    def on_dead_letter(self, process: ParticipantProcess, letter: DeadLettered | Stopped | DeadLetter) -> None:
         """Handle a dead letter or a stopped agent. By default handlers never raise, so this is a violation.
 
         Raises:
             Violation: I6.
         """
-        raise Violation("I6", f"{life.name}: unexpected dead letter or stopped agent: {letter.reason}")
+        raise Violation("I6", f"{process.name}: unexpected dead letter or stopped agent: {letter.reason}")
 
-    def parked(self, life: ParticipantProcess, turn: Parked) -> None:
+    def parked(self, process: ParticipantProcess, turn: Parked) -> None:
         """Handle a turn that is parked until an operator settles one of its steps.
 
         Raises:
@@ -171,7 +171,7 @@ class Workload(ABC):
         """
         if not (self.options.settled and turn.cause == "in-doubt"):
             raise Violation("I29", f"{turn.agent} is parked: {turn.reason}")
-        life.cluster.probes.hit("turn.parked")
+        process.cluster.probes.hit("turn.parked")
 
     def check_epoch(self, cluster: SimulatedCluster, reader: EpochReader) -> None:  # noqa: B027 - as above
         """Check an epoch whose manifest has become visible. This runs after the general oracles."""

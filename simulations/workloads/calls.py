@@ -1,7 +1,7 @@
 """Workload `calls`: client agents request numbers from counters and from each other, and so do external callers.
 
 Calls run concurrently, time out, become dead letters and form cycles. Some turns fail after their calls and are
-retried. `simulations.oracles.delivery.calls` checks the results. A `life` is one process instance of a participant.
+retried. `simulations.oracles.delivery.calls` checks the results.
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ class Counter(Agent, kind="counter"):
     def __init__(self, name: str, workload: Calls) -> None:
         super().__init__(name)
         self._workload = workload
-        self.life: ParticipantProcess
+        self.process: ParticipantProcess
 
     @handler
     async def on_draw(self, ctx: Context, draw: Draw) -> int:
@@ -76,11 +76,11 @@ class Counter(Agent, kind="counter"):
         await asyncio.sleep(ctx.message_id[1] % 4 * 0.03)
         if draw.refused:
             raise ValueError(_REFUSED)
-        run = self.life.now
+        run = self.process.now
         for number in range(_PIECES if draw.name.endswith(_STREAMED) else 0):
             ctx.stream([run, number])
             await asyncio.sleep(0.05)
-        self.given[draw.name] = [*self.given.get(draw.name, ()), self.life.now]
+        self.given[draw.name] = [*self.given.get(draw.name, ()), self.process.now]
         return self.given[draw.name][-1]
 
     @handler(read_only=True)
@@ -116,11 +116,11 @@ class Client(Counter, kind="client"):
         self, ctx: Context, n: int, kind: str, *, refused: bool = False, seconds: float | None = None
     ) -> None:
         workload = self._workload
-        hit = self.life.cluster.probes.hit
+        hit = self.process.cluster.probes.hit
         name = f"{ctx.message_id.hex()[:12]}.{n}"
         participants = names_of(workload.options)
         first_name = f"{kind}/{participants[ctx.message_id[n] % len(participants)]}"
-        target = workload.names.name_in(int(self.life.machine.incarnation), first_name)
+        target = workload.names.name_in(int(self.process.machine.incarnation), first_name)
         if target == self.id:
             return
         call = asyncio.ensure_future(ctx.call(target, Draw(name, refused), timeout=seconds))
@@ -134,17 +134,19 @@ class Client(Counter, kind="client"):
             hit("call.timed_out")
         except CallDeadlock as error:
             hit("call.circle")
-            workload.judged.expect(kind == "client", f"false deadlock on a counter, which makes no calls: {error}")
+            workload.oracle.expect(kind == "client", f"false deadlock on a counter, which makes no calls: {error}")
         except CallFailed as error:
             hit("call.failed")
-            workload.judged.expect(refused, f"a call fails without cause: {error}")
+            workload.oracle.expect(refused, f"a call fails without cause: {error}")
         finally:
             call.cancel()
 
     def _is_gone(self, agent: str) -> bool:
         """Whether an agent is unroutable or was abandoned. Abandoning drops its mailbox, even if the name is reused."""
-        rollbacks = self.life.cluster.placements.begun.values()
-        return agent not in self.life.machine.router.routes or any(agent in rollback.dropped for rollback in rollbacks)
+        rollbacks = self.process.cluster.placements.begun.values()
+        return agent not in self.process.machine.router.routes or any(
+            agent in rollback.dropped for rollback in rollbacks
+        )
 
 
 class Calls(WorkloadWithoutTotal):
@@ -157,7 +159,7 @@ class Calls(WorkloadWithoutTotal):
     def __init__(self, options: Options, targets: dict[str, tuple[str, ...]]) -> None:
         super().__init__(options, targets)
         self.tick = max(options.tick_ns, 400 * MS) / SECOND
-        self.judged = CallOracle(agents=2 * options.nodes, logged=options.turns)
+        self.oracle = CallOracle(agents=2 * options.nodes, logged=options.turns)
         self._random = stream(options.seed, "calls")
 
     def agents(self, participant: str) -> list[Agent]:
@@ -167,34 +169,34 @@ class Calls(WorkloadWithoutTotal):
         kind, _, name = agent.partition("/")
         return (Client if kind == Client.kind else Counter)(name, self)
 
-    def connect(self, life: ParticipantProcess, sinks: list[Sink]) -> None:
-        for agent in life.agents:
-            self.taken(life, agent)
+    def connect(self, process: ParticipantProcess, sinks: list[Sink]) -> None:
+        for agent in process.agents:
+            self.taken(process, agent)
 
-    def taken(self, life: ParticipantProcess, agent: Agent) -> None:
-        cast("Counter", agent).life = life
+    def taken(self, process: ParticipantProcess, agent: Agent) -> None:
+        cast("Counter", agent).process = process
 
     # --- external callers ---------------------------------------------------------------------------------------------
 
-    def begin(self, life: ParticipantProcess) -> None:
-        if not life.users_started:
-            life.users_started = True
-            life.later(self._random.below(SECOND // 2), self._visit, life)
+    def begin(self, process: ParticipantProcess) -> None:
+        if not process.users_started:
+            process.users_started = True
+            process.later(self._random.below(SECOND // 2), self._visit, process)
 
-    def _visit(self, life: ParticipantProcess) -> None:
-        if life.now >= self.options.faults_ns:
+    def _visit(self, process: ParticipantProcess) -> None:
+        if process.now >= self.options.faults_ns:
             return
-        if life.member and life.hosts and life.driver is not None:
-            agent = self._random.pick([host.id for host in life.hosts])
+        if process.member and process.hosts and process.driver is not None:
+            agent = self._random.pick([host.id for host in process.hosts])
             # Include the cluster name: a fork inherits its origin's state, but not its idempotency keys.
-            token = f"{life.cluster.name} {agent} {self._random.below(3)}"
-            first = self.names.first_in(int(life.machine.incarnation), agent)
+            token = f"{process.cluster.name} {agent} {self._random.below(3)}"
+            first = self.names.first_in(int(process.machine.incarnation), agent)
             if first != first_of(agent):
                 token += f" of {first}"  # a swap gives the name to another agent, which needs its own idempotency key
-            life.run(self._call(life, life.driver, agent, token), name="caller")
-        life.later(1 + self._random.below(2 * SECOND), self._visit, life)
+            process.run(self._call(process, process.driver, agent, token), name="caller")
+        process.later(1 + self._random.below(2 * SECOND), self._visit, process)
 
-    async def _call(self, life: ParticipantProcess, driver: Driver, agent: str, token: str) -> None:
+    async def _call(self, process: ParticipantProcess, driver: Driver, agent: str, token: str) -> None:
         """Submit a call and wait for its reply, as the HTTP API does."""
         try:
             taken = await driver.input.take(agent, Draw(token), token, call=True)
@@ -202,10 +204,10 @@ class Calls(WorkloadWithoutTotal):
         except SnapshotError:
             return  # the participant is shutting down; a later caller reuses the idempotency key
         if outcome.answer is not None:
-            life.cluster.probes.hit("call.replied_again" if taken.duplicate else "call.replied")
+            process.cluster.probes.hit("call.replied_again" if taken.duplicate else "call.replied")
         elif self.names.was_renamed(agent):
             return  # the name may now belong to a different agent
-        self.judged.replied(life.ghost.incarnation, token, outcome)
+        self.oracle.replied(process.truth.incarnation, token, outcome)
 
     # --- over the HTTP API --------------------------------------------------------------------------------------------
 
@@ -213,12 +215,14 @@ class Calls(WorkloadWithoutTotal):
         """Start more callers, which use a `Client` or a participant that may not host the agent."""
 
         async def call_once() -> None:
-            lives = [
-                life for life in api.clients.cluster.lives.values() if life.alive and life.member and not life.host
+            processes = [
+                process
+                for process in api.clients.cluster.processes.values()
+                if process.alive and process.member and not process.host
             ]
-            if lives and api.clients.random.chance(1, 4):
-                life = api.clients.random.pick(lives)
-                life.enter(lambda: life.run(self._call_anywhere(api, life.participant), name="caller"))
+            if processes and api.clients.random.chance(1, 4):
+                process = api.clients.random.pick(processes)
+                process.enter(lambda: process.run(self._call_anywhere(api, process.participant), name="caller"))
             else:
                 await self._call_anywhere(api, api.clients.any())
 
@@ -240,14 +244,14 @@ class Calls(WorkloadWithoutTotal):
             # A rollback may undo a reply, if an operator goes further back or a log is lost.
             if incarnation != clients.incarnation():
                 incarnation = 0
-            self.judged.replied_with(incarnation, name, number)
+            self.oracle.replied_with(incarnation, name, number)
             given = await caller.call(agent, Peek(name), timeout=1)
             if incarnation and incarnation == clients.incarnation():
-                self.judged.expect(
+                self.oracle.expect(
                     given == [number], f"the reply to {name} is {number}, and a read finds {given}", "I45"
                 )
         except CallFailed as error:
-            self.judged.expect(not incarnation or incarnation != clients.incarnation(), f"call {name}: {error}", "I45")
+            self.oracle.expect(not incarnation or incarnation != clients.incarnation(), f"call {name}: {error}", "I45")
         except (SnapshotError, CallTimeout):
             return
 
@@ -273,21 +277,21 @@ class Calls(WorkloadWithoutTotal):
 
     # --- checks -------------------------------------------------------------------------------------------------------
 
-    def on_dead_letter(self, life: ParticipantProcess, letter: DeadLettered | Stopped | DeadLetter) -> None:
+    def on_dead_letter(self, process: ParticipantProcess, letter: DeadLettered | Stopped | DeadLetter) -> None:
         """Check that only deliberately refused requests become dead letters.
 
         Raises:
             Violation: I44.
         """
         if not isinstance(letter, DeadLettered) or _REFUSED not in letter.reason:
-            raise Violation("I44", f"unexpected dead letter or stopped agent on {life.name}: {letter.reason}")
+            raise Violation("I44", f"unexpected dead letter or stopped agent on {process.name}: {letter.reason}")
 
     def check_epoch(self, cluster: SimulatedCluster, reader: EpochReader) -> None:
-        self.judged.check_epoch(cluster, reader)
+        self.oracle.check_epoch(cluster, reader)
 
     def check_liveness(self, cluster: SimulatedCluster) -> None:
         self.switch.on = False
-        self.judged.demand_answered(cluster)
+        self.oracle.demand_answered(cluster)
 
     def check_final_state(self, cluster: SimulatedCluster) -> None:
-        self.judged.raise_deferred()
+        self.oracle.raise_deferred()

@@ -1,8 +1,8 @@
 """Workload `cancels`: users submit jobs to their chat agents, and cancel most of them.
 
 A job runs a ``book`` step, waits, and runs a ``send`` step. It waits for a model, a sleep, its own retry, a question
-that is never answered, or an aide agent that asks such a question. Some jobs commit before booking, and some refund
-when cancelled. `simulations.oracles.delivery.cancels` checks the results. A `life` is one process instance.
+that is never answered, or a helper agent that asks such a question. Some jobs commit before booking, and some refund
+when cancelled. `simulations.oracles.delivery.cancels` checks the results.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ class Line(msgspec.Struct, frozen=True):
     name: str
 
 
-class Aide(Agent, kind="aide"):
+class Helper(Agent, kind="aide"):
     """Ends a turn only when its caller is cancelled."""
 
     @handler
@@ -70,7 +70,7 @@ class Chat(Agent, kind="chat"):
     def __init__(self, name: str, workload: Cancels) -> None:
         super().__init__(name)
         self._workload = workload
-        self.life: ParticipantProcess
+        self.process: ParticipantProcess
 
     @handler
     def on_line(self, ctx: Context, line: Line) -> None:
@@ -80,8 +80,8 @@ class Chat(Agent, kind="chat"):
     @handler
     async def on_work(self, ctx: Context, work: Work) -> None:
         workload = self._workload
-        judged = self._workload.judged
-        run = judged.begins(work.name)
+        oracle = self._workload.oracle
+        run = oracle.begins(work.name)
         _RUN.set(run)
         if work.commits and not ctx.committed:
             self.ends[work.name] = BEGUN
@@ -92,9 +92,9 @@ class Chat(Agent, kind="chat"):
             await ctx.step(workload.tool, "send", work.name, idempotent=True)
         except asyncio.CancelledError:
             if ctx.cancelled:
-                judged.cancelled(run)
-                judged.check_knowledge(run)
-                self.life.cluster.probes.hit(f"cancel.in_{work.waits}")
+                oracle.cancelled(run)
+                oracle.check_knowledge(run)
+                self.process.cluster.probes.hit(f"cancel.in_{work.waits}")
             if not (ctx.cancelled and work.tidies):
                 raise
             await ctx.step(workload.tool, "refund", work.name, idempotent=True)
@@ -102,14 +102,14 @@ class Chat(Agent, kind="chat"):
 
 
 class Cancels(WorkloadWithoutTotal):
-    """The workload: a chat, its user and an aide at each participant."""
+    """The workload: a chat, its user and a helper at each participant."""
 
     messages: ClassVar[tuple[type, ...]] = (Work, Line)
     has_external_effects: ClassVar[bool] = True
-    kinds: ClassVar[tuple[type[Agent], ...]] = (Chat, Aide)
+    kinds: ClassVar[tuple[type[Agent], ...]] = (Chat, Helper)
 
     def connected(self, cluster: SimulatedCluster) -> None:
-        self.judged = CancelOracle(cluster)
+        self.oracle = CancelOracle(cluster)
         self._random = stream(self.options.seed, "cancels")
         self._names: dict[bytes, str] = {}
         """Jobs by the ids of their messages."""
@@ -119,11 +119,11 @@ class Cancels(WorkloadWithoutTotal):
         self._checked = 0
 
     def agents(self, participant: str) -> list[Agent]:
-        return [Chat(participant, self), Aide(participant)]
+        return [Chat(participant, self), Helper(participant)]
 
-    def connect(self, life: ParticipantProcess, sinks: list[Sink]) -> None:
-        life.loop.in_order = True
-        cast("Chat", life.agents[0]).life = life
+    def connect(self, process: ParticipantProcess, sinks: list[Sink]) -> None:
+        process.loop.in_order = True
+        cast("Chat", process.agents[0]).process = process
 
     async def book_and_wait(self, ctx: Context, work: Work, run: JobRun) -> None:
         """Run the booking step and the wait. Most cancellations arrive during this part."""
@@ -149,50 +149,50 @@ class Cancels(WorkloadWithoutTotal):
     async def tool(self, tool: str, job: str, token: str) -> None:
         """Simulate a tool call, and report it to the oracle. All steps use this function."""
         run = _RUN.get()
-        self.judged.called(run, tool, token)
+        self.oracle.called(run, tool, token)
         await asyncio.sleep(self._seconds(800 if tool == "model" else 100))
         if tool == "model" and run.cancelled:
             await asyncio.sleep(0.001)  # the cancellation may be on its way here
-            self.judged.expect(False, f"the model answers {job}, which is cancelled")  # noqa: FBT003 - a condition
+            self.oracle.expect(False, f"the model answers {job}, which is cancelled")  # noqa: FBT003 - a condition
 
     def _seconds(self, most_ms: int) -> float:
         return log_uniform(self._random, most_ms // 50, most_ms) / 1000
 
     # --- users --------------------------------------------------------------------------------------------------------
 
-    def begin(self, life: ParticipantProcess) -> None:
-        if not life.users_started:
-            life.users_started = True
-            life.run(self._use(life), name="user")
+    def begin(self, process: ParticipantProcess) -> None:
+        if not process.users_started:
+            process.users_started = True
+            process.run(self._use(process), name="user")
 
-    async def _use(self, life: ParticipantProcess) -> None:
+    async def _use(self, process: ParticipantProcess) -> None:
         """Submit and cancel jobs sequentially, so that a cancellation can never refer to a later job."""
-        assert life.driver is not None, "it is a member"
-        agent = f"chat/{life.name}"
-        gate = life.driver.input
+        assert process.driver is not None, "it is a member"
+        agent = f"chat/{process.name}"
+        gate = process.driver.input
         random = self._random
-        while not life.driver.lifetime.ended.is_set():
+        while not process.driver.lifetime.ended.is_set():
             await asyncio.sleep(self._seconds(600))
             with suppress(SnapshotError):
-                if life.now < self.options.faults_ns:
-                    self._asking.add(life)
-                    await (self._give(life, gate, agent) if random.chance(1, 2) else self._cancel(gate, agent))
+                if process.now < self.options.faults_ns:
+                    self._asking.add(process)
+                    await (self._give(process, gate, agent) if random.chance(1, 2) else self._cancel(gate, agent))
                 elif not self.switch.on:
-                    for message in sorted(self._endless & _waiting(life)):
+                    for message in sorted(self._endless & _waiting(process)):
                         await self._cancel(gate, agent, self._names[message])
-            self._asking.discard(life)
+            self._asking.discard(process)
 
-    async def _give(self, life: ParticipantProcess, gate: InputGate, agent: str) -> None:
+    async def _give(self, process: ParticipantProcess, gate: InputGate, agent: str) -> None:
         random = self._random
-        judged = self.judged
-        name = f"job {len(judged.jobs)}"
+        oracle = self.oracle
+        name = f"job {len(oracle.jobs)}"
         work = Work(name, random.pick(WAITS), bool(random.chance(1, 2)), bool(random.chance(1, 3)))
         when_busy = cast("WhenBusy", random.pick(("wait", "wait", "wait", "cancel", "refuse")))
         if when_busy == "cancel":
-            judged.target_all(agent)
-        assert life.driver is not None, "it is a member"
-        message = token_message_id(token_hash(life.driver.core.cluster_identity(), name))
-        job = judged.jobs.setdefault(name, Job(agent, work.tidies, work.commits))
+            oracle.target_all(agent)
+        assert process.driver is not None, "it is a member"
+        message = token_message_id(token_hash(process.driver.core.cluster_identity(), name))
+        job = oracle.jobs.setdefault(name, Job(agent, work.tidies, work.commits))
         self._names[message] = name
         payload = Line(name) if random.chance(1, 4) else work
         if payload is work and work.waits in _ENDLESS:
@@ -200,30 +200,30 @@ class Cancels(WorkloadWithoutTotal):
         if when_busy == "wait" and random.chance(1, 5):
             job.targeted = True
             await gate.cancel(agent, name)  # the cancellation arrives before its input
-            judged.hit(name)
+            oracle.hit(name)
             await asyncio.sleep(self._seconds(2000))
-        judged.note("Gives", f"{payload} {when_busy}")
+        oracle.note("Gives", f"{payload} {when_busy}")
         await gate.take(agent, payload, name, call=bool(random.chance(1, 2)), when_busy=when_busy)
         job.acknowledged = True
 
     async def _cancel(self, gate: InputGate, agent: str, token: str = "") -> None:
-        judged = self.judged
-        recent_jobs = [name for name, job in judged.jobs.items() if job.agent == agent][-3:]
+        oracle = self.oracle
+        recent_jobs = [name for name, job in oracle.jobs.items() if job.agent == agent][-3:]
         if not token and recent_jobs and self._random.chance(1, 2):
             token = self._random.pick(recent_jobs)
         if token:
-            judged.jobs[token].targeted = True
-        others = [] if token else judged.target_all(agent)
-        judged.note("Cancels", token or agent)
+            oracle.jobs[token].targeted = True
+        others = [] if token else oracle.target_all(agent)
+        oracle.note("Cancels", token or agent)
         if cancelled_id := await gate.cancel(agent, token):
             for job in others:
                 job.targeted = False
-            judged.hit(self._names[cancelled_id])
+            oracle.hit(self._names[cancelled_id])
 
     # --- checks -------------------------------------------------------------------------------------------------------
 
     def check_liveness(self, cluster: SimulatedCluster) -> None:
-        """Let users cancel the jobs that would wait forever, then check that all turns end, including the aides'.
+        """Let users cancel the jobs that would wait forever, then check that all turns end, including the helpers'.
 
         Raises:
             Violation: I47.
@@ -231,25 +231,29 @@ class Cancels(WorkloadWithoutTotal):
         self.switch.on = False
 
         def busy() -> list[str]:
-            users = [f"the user of {life.name}" for life in cluster.lives.values() if life in self._asking]
-            return users + [host.id for life in cluster.lives.values() for host in life.hosts if host.unhandled()]
+            users = [f"the user of {process.name}" for process in cluster.processes.values() if process in self._asking]
+            return users + [
+                host.id for process in cluster.processes.values() for host in process.hosts if host.unhandled()
+            ]
 
         if not cluster.world.run(cluster.world.now + _DONE_NS, until=lambda: not busy() and cluster.idle()):
             raise LivenessViolation("I47", f"turns of {busy()} do not end")
-        lives = list(cluster.lives.values())
-        self.judged.check_end({job: end for life in lives for job, end in cast("Chat", life.agents[0]).ends.items()})
-        for life in lives:
-            life.run(self._check_withdrawn(life), name="operator")
-        cluster.world.run(cluster.world.now + _DONE_NS, until=lambda: self._checked == len(lives))
+        processes = list(cluster.processes.values())
+        self.oracle.check_end(
+            {job: end for process in processes for job, end in cast("Chat", process.agents[0]).ends.items()}
+        )
+        for process in processes:
+            process.run(self._check_withdrawn(process), name="operator")
+        cluster.world.run(cluster.world.now + _DONE_NS, until=lambda: self._checked == len(processes))
 
-    async def _check_withdrawn(self, life: ParticipantProcess) -> None:
-        while life.participant.busy:  # noqa: ASYNC110 - nothing tells when the effect ledger has been written
+    async def _check_withdrawn(self, process: ParticipantProcess) -> None:
+        while process.participant.busy:  # noqa: ASYNC110 - nothing tells when the effect ledger has been written
             await asyncio.sleep(0.05)
         with suppress(SnapshotError):
-            if open_questions := [entry.shown for entry in await life.participant.effects() if entry.payload]:
+            if open_questions := [entry.shown for entry in await process.participant.effects() if entry.payload]:
                 raise Violation("I47", f"all turns have ended, and these questions are open: {open_questions}")
         self._checked += 1
 
 
-def _waiting(life: ParticipantProcess) -> set[bytes]:
-    return {message.id for host in life.hosts for message, _ in host.unhandled()}
+def _waiting(process: ParticipantProcess) -> set[bytes]:
+    return {message.id for host in process.hosts for message, _ in host.unhandled()}

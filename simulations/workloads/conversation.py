@@ -2,8 +2,9 @@
 
 If two participants have channels in both directions, their talkers alternate: whoever holds the *floor* speaks next.
 With a channel in one direction only, one lectures and the other listens. A participant without channels has two local
-talkers. A talk belongs to one pair of *lives* (process instances): a restarted talker introduces itself and starts a
-new one. An alternating talk is named like ``p1.1-p2.3``, and a lecture like ``p1.1>p2``, with the life after the dot.
+talkers. A talk belongs to one pair of process instances: a restarted talker introduces itself and starts a
+new one. An alternating talk is named like ``p1.1-p2.3``, and a lecture like ``p1.1>p2``, with the instance number after
+the dot. The serialized field `life` holds that number; renaming it would change the saved runs.
 
 Model and tool calls (`simulations.workloads.external.tools`) make turns long, so cuts occur in the middle of turns. An
 approval arrives as external input seconds after it is needed, and the talker keeps the floor until then.
@@ -112,7 +113,7 @@ class Talker(Agent, kind="talker"):
         self,
         name: str,
         *,
-        life: int,
+        instance: int,
         partners: tuple[str, ...],
         audience: tuple[str, ...],
         think_ns: int,
@@ -120,20 +121,20 @@ class Talker(Agent, kind="talker"):
         switch: Switch,
     ) -> None:
         super().__init__(name)
-        self._life = life
+        self._instance = instance
         self._partners = partners
         self._audience = audience
         self._think_ns = think_ns
         self._tick = tick_ns / SECOND
         self._switch = switch
         self.tools: Tools | None = None
-        """The tools. They are connected when the life begins."""
+        """The tools. They are connected when the process starts."""
 
     async def on_start(self, ctx: Context) -> None:
         """Introduce this talker to its partners."""
-        self.life = self._life
+        self.life = self._instance
         for partner in self._partners:
-            ctx.send(f"talker/{partner}", Hello(self._life, back=False))
+            ctx.send(f"talker/{partner}", Hello(self._instance, back=False))
         if self._audience:
             ctx.after(self._tick, Lecture())
 
@@ -150,13 +151,13 @@ class Talker(Agent, kind="talker"):
         else:
             self.talks[name] = Talk(partner)
             if not hello.back:
-                ctx.send(ctx.source, Hello(self._life, back=True))
+                ctx.send(ctx.source, Hello(self._instance, back=True))
 
-    def _meets(self, partner: str, life: int) -> bool:
-        """End any talk with an earlier life of the partner. Return False if a later life is already known."""
+    def _meets(self, partner: str, instance: int) -> bool:
+        """End any talk with an earlier instance of the partner. Return False if a later instance is already known."""
         for old, talk in list(self.talks.items()):
             if talk.partner == partner and ">" not in old:
-                if _life_in(old, partner) > life:
+                if _instance_in(old, partner) > instance:
                     return False
                 self.strays += talk.floor
                 del self.talks[old]
@@ -175,9 +176,9 @@ class Talker(Agent, kind="talker"):
             return
         if talk is None:
             partner = ctx.source.partition("/")[2]
-            life = _life_in(said.talk, partner)
-            if said.talk != self._name_of(partner, life) or not self._meets(partner, life):
-                self.strays += 1  # it was for an earlier life of this talker
+            instance = _instance_in(said.talk, partner)
+            if said.talk != self._name_of(partner, instance) or not self._meets(partner, instance):
+                self.strays += 1  # it was for an earlier instance of this talker
                 return
             talk = Talk(partner)
         self.wrong += said.number != talk.count
@@ -198,7 +199,7 @@ class Talker(Agent, kind="talker"):
             return
         text = await self._think(ctx, "")
         for listener in self._audience:
-            name = f"{ctx.self_id[7:]}.{self._life}>{listener}"
+            name = f"{ctx.self_id[7:]}.{self._instance}>{listener}"
             talk = self.talks.get(name) or Talk(listener)
             ctx.send(f"talker/{listener}", Said(name, talk.count, text, turns=False))
             self.talks[name] = talk.with_text(talk.count, text, floor=False)
@@ -231,7 +232,7 @@ class Talker(Agent, kind="talker"):
         return blake3(ctx.message_id + heard.encode()).hexdigest(length=6)
 
     async def _use_tools(self, ctx: Context, calls: int, text: str, *, together: bool) -> None:
-        assert self.tools is not None, "a life is connected before its turns begin"
+        assert self.tools is not None, "a process is connected before its turns begin"
         requests = (self.tools.call(ctx.self_id, ctx.message_id, number, f"{text} {number}") for number in range(calls))
         results = await asyncio.gather(*requests) if together else [await request for request in requests]
         self.calls += calls
@@ -240,13 +241,13 @@ class Talker(Agent, kind="talker"):
         for token in list(self.receipts)[: len(self.receipts) - RECEIPTS]:
             del self.receipts[token]
 
-    def _name_of(self, partner: str, life: int) -> str:
+    def _name_of(self, partner: str, instance: int) -> str:
         me = self.id.partition("/")[2]
-        return "-".join(sorted((f"{me}.{self._life}", f"{partner}.{life}")))
+        return "-".join(sorted((f"{me}.{self._instance}", f"{partner}.{instance}")))
 
 
-def _life_in(name: str, who: str) -> int:
-    """Extract one talker's life number from the name of an alternating talk."""
+def _instance_in(name: str, who: str) -> int:
+    """Extract one talker's instance number from the name of an alternating talk."""
     return next(int(side[len(who) + 1 :]) for side in _sides(name) if side.startswith(f"{who}."))
 
 
@@ -278,11 +279,11 @@ class Conversation(AwaitedWorkload):
         self._latency_ns = log_uniform(random, 10 * MS, 800 * MS)
         self._patience_ns = log_uniform(random, SECOND, 8 * SECOND)
         self._human = stream(options.seed, "human")
-        self._lives: dict[str, int] = {}
+        self._starts: dict[str, int] = {}
 
     def agents(self, participant: str) -> list[Agent]:
         """A talker that knows its partners and its audience."""
-        self._lives[participant] = self._lives.get(participant, 0) + 1
+        self._starts[participant] = self._starts.get(participant, 0) + 1
         known = self.targets[participant]
         partners = tuple(other for other in known if participant in self.targets[other])
         audience = tuple(other for other in known if other not in partners)
@@ -292,7 +293,7 @@ class Conversation(AwaitedWorkload):
         return [
             Talker(
                 name,
-                life=self._lives[participant],
+                instance=self._starts[participant],
                 partners=partners or tuple(other for other in names if other != name),
                 audience=audience if name == participant else (),
                 think_ns=self._think_ns,
@@ -302,19 +303,19 @@ class Conversation(AwaitedWorkload):
             for name in names
         ]
 
-    def begin(self, life: ParticipantProcess) -> None:
+    def begin(self, process: ParticipantProcess) -> None:
         """Give the new member's agents their tools, and a human who approves utterances."""
-        tools = Tools(self.effects, life, there_ns=self._latency_ns)
-        for agent in life.agents:
+        tools = Tools(self.effects, process, there_ns=self._latency_ns)
+        for agent in process.agents:
             assert isinstance(agent, Talker)
             agent.tools = tools
-        life.later(self._human.below(POLL_NS), self._poll, life, {})
+        process.later(self._human.below(POLL_NS), self._poll, process, {})
 
-    def _poll(self, life: ParticipantProcess, seen: dict[tuple[str, str, int], int]) -> None:
+    def _poll(self, process: ParticipantProcess, seen: dict[tuple[str, str, int], int]) -> None:
         """Approve waiting utterances after a while, now and then twice."""
         if not self.switch.on:
             return
-        for host in life.hosts:
+        for host in process.hosts:
             agent = host.agent
             assert isinstance(agent, Talker)
             if host.turn is not None:
@@ -323,15 +324,15 @@ class Conversation(AwaitedWorkload):
                 if not talk.asks:
                     continue
                 key = (host.id, name, talk.count)
-                asked_at = seen.setdefault(key, life.now)
+                asked_at = seen.setdefault(key, process.now)
                 if (
-                    life.now - asked_at >= self._patience_ns
-                    and life.ingest(host.id, Approved(name, talk.count)) is None
+                    process.now - asked_at >= self._patience_ns
+                    and process.ingest(host.id, Approved(name, talk.count)) is None
                 ):
                     # Usually mark it as approved. Otherwise the next poll may send a duplicate approval.
                     seen[key] = 1 << 62 if self._human.chance(7, 8) else asked_at
-                    life.cluster.probes.hit("input.approved")
-        life.later(POLL_NS, self._poll, life, seen)
+                    process.cluster.probes.hit("input.approved")
+        process.later(POLL_NS, self._poll, process, seen)
 
     # --- checks -------------------------------------------------------------------------------------------------------
 
@@ -349,10 +350,10 @@ class Conversation(AwaitedWorkload):
         for name in sorted({name for fields in states.values() for name in fields.get("talks", {})}):
             turns = ">" not in name
             sides = []
-            for who, life in _ends(name):
+            for who, instance in _ends(name):
                 state = states.get(f"talker/{who}")
-                if state is None or (life and state.get("life") != life):
-                    break  # the talk has ended, because this side's life is not in the cut
+                if state is None or (instance and state.get("life") != instance):
+                    break  # the talk has ended, because this side's instance is not in the cut
                 talk = state.get("talks", {}).get(name)
                 sides.append(
                     Side(f"talker/{who}", 0, ())
@@ -366,7 +367,7 @@ class Conversation(AwaitedWorkload):
                 check_conversation(epoch, name, sides[0], sides[1], pending, turns=turns)
 
     def share(self, participant: str) -> int:
-        """A fresh life adds nothing: a new floor counts as a debt of the agent that created it."""
+        """A fresh instance adds nothing: a new floor counts as a debt of the agent that created it."""
         return 0
 
     def held(self, fields: dict[str, Any]) -> int:
@@ -381,13 +382,13 @@ class Conversation(AwaitedWorkload):
 
 
 def _ends(name: str) -> list[tuple[str, int]]:
-    """Both sides of a talk and their lives; 0: any life."""
+    """Both sides of a talk and their instance numbers; 0 means any instance."""
     if ">" in name:
         speaker, _, listener = name.partition(">")
-        who, _, life = speaker.rpartition(".")
-        return [(who, int(life)), (listener, 0)]
+        who, _, instance = speaker.rpartition(".")
+        return [(who, int(instance)), (listener, 0)]
     sides = [side.rpartition(".") for side in _sides(name)]
-    return [(who, int(life)) for who, _, life in sides]
+    return [(who, int(instance)) for who, _, instance in sides]
 
 
 def _utterances(reader: EpochReader) -> list[tuple[str, Utterance]]:

@@ -3,7 +3,7 @@
 All participants host customers, so every start, deploy and loss moves shards. Customers run steps, call tellers, set
 timers, emit outputs and receive input. `simulations.oracles.recovery.shards` checks the results.
 
-A `life` is one process instance. A *zombie* is a process that was declared lost but is still running.
+A *zombie* is a process that was declared lost but is still running.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ class Once(msgspec.Struct, frozen=True):
 
 
 class _Simulated(Agent, kind="simulated"):
-    life: ParticipantProcess
+    process: ParticipantProcess
 
     def __init__(self, name: str, workload: Customers) -> None:
         super().__init__(name)
@@ -90,7 +90,7 @@ class Teller(_Simulated, kind="teller"):
     def on_once(self, ctx: Context, once: Once) -> int:
         """Count the message."""
         self.handled[once.name] = self.handled.get(once.name, 0) + 1
-        self._workload.judged.expect(self.handled[once.name] == 1, f"{self.id} handles {once.name} twice")
+        self._workload.oracle.expect(self.handled[once.name] == 1, f"{self.id} handles {once.name} twice")
         return self.starts
 
 
@@ -110,7 +110,7 @@ class Customer(Teller, kind="customer"):
     async def on_visit(self, ctx: Context, visit: Visit) -> None:
         """Handle a visit. Choices derive from the message id, so that a rerun makes the same ones."""
         entropy = ctx.message_id
-        expect = self._workload.judged.expect
+        expect = self._workload.oracle.expect
         expect(self.starts == 1, f"{self.id} handles a message after {self.starts} starts")
         if visit.number:
             expected = self.got[ctx.source] = self.got.get(ctx.source, 0) + 1
@@ -142,17 +142,17 @@ class Customer(Teller, kind="customer"):
         await ctx.step(self._charge, what, resolve=self._find, retry=_AGAIN)
 
     async def _charge(self, what: str, *, token: str) -> bool:
-        life = self.life
+        process = self.process
         # A zombie's local effect ledger cannot fence it, so the bank does.
-        if life.ghost.superseded or life.machine.incarnation < life.cluster.oracles.history.incarnation:
+        if process.truth.superseded or process.machine.incarnation < process.cluster.oracles.history.incarnation:
             raise ConnectionError("the bank does not serve zombies")
-        self._workload.judged.charged(what, token)
+        self._workload.oracle.charged(what, token)
         await asyncio.sleep(0.03)
         return True
 
     async def _find(self, token: str) -> bool | DidNotHappen:
-        self.life.cluster.probes.hit("shards.step_resolved")
-        return token in self._workload.judged.charges.values() or DidNotHappen()
+        self.process.cluster.probes.hit("shards.step_resolved")
+        return token in self._workload.oracle.charges.values() or DidNotHappen()
 
 
 class Customers(WorkloadWithoutTotal):
@@ -166,7 +166,7 @@ class Customers(WorkloadWithoutTotal):
     def __init__(self, options: Options, targets: dict[str, tuple[str, ...]]) -> None:
         super().__init__(options, targets)
         self.tick = min(max(options.tick_ns, 250 * MS), 500 * MS) / SECOND
-        self.judged = ShardOracle()
+        self.oracle = ShardOracle()
         self._random = stream(options.seed, "customers")
         self.shared = bool(self._random.chance(1, 2)) or options.database
         """Whether all participants have one effect ledger."""
@@ -182,39 +182,39 @@ class Customers(WorkloadWithoutTotal):
         kind, _, name = agent.partition("/")
         return next(cls for cls in (Door, Customer, Teller) if cls.kind == kind)(name, self)
 
-    def sinks(self, life: ParticipantProcess) -> list[Sink]:
+    def sinks(self, process: ParticipantProcess) -> list[Sink]:
         sink = ArchiveSink()
-        sink.ways = Ways(self._outside, life)
+        sink.ways = Ways(self._outside, process)
         return [sink]
 
     def raise_fence(self, incarnation: int) -> None:
         self._outside.archive.raise_fence(incarnation)
 
-    def effect_ledger(self, life: ParticipantProcess) -> SharedEffects | None:
-        return SharedEffects(self._ledger, Ways(self._outside, life)) if self.shared else None
+    def effect_ledger(self, process: ParticipantProcess) -> SharedEffects | None:
+        return SharedEffects(self._ledger, Ways(self._outside, process)) if self.shared else None
 
-    def connect(self, life: ParticipantProcess, sinks: list[Sink]) -> None:
-        for agent in life.agents:
-            self.taken(life, agent)
+    def connect(self, process: ParticipantProcess, sinks: list[Sink]) -> None:
+        for agent in process.agents:
+            self.taken(process, agent)
 
-    def taken(self, life: ParticipantProcess, agent: Agent) -> None:
-        cast("_Simulated", agent).life = life
+    def taken(self, process: ParticipantProcess, agent: Agent) -> None:
+        cast("_Simulated", agent).process = process
 
-    def begin(self, life: ParticipantProcess) -> None:
-        if not life.users_started:
-            life.users_started = True
-            life.later(self._random.below(SECOND), self._post, life)
+    def begin(self, process: ParticipantProcess) -> None:
+        if not process.users_started:
+            process.users_started = True
+            process.later(self._random.below(SECOND), self._post, process)
 
-    def _post(self, life: ParticipantProcess) -> None:
+    def _post(self, process: ParticipantProcess) -> None:
         """Periodically submit duplicates of the same few inputs, on every participant."""
-        if life.now < self.options.faults_ns:
-            if life.member:
-                life.run(self._give(life, self._random.pick(CUSTOMERS[::3])), name="input")
-            life.later(1 + self._random.below(2 * SECOND), self._post, life)
+        if process.now < self.options.faults_ns:
+            if process.member:
+                process.run(self._give(process, self._random.pick(CUSTOMERS[::3])), name="input")
+            process.later(1 + self._random.below(2 * SECOND), self._post, process)
 
-    async def _give(self, life: ParticipantProcess, agent: str) -> None:
+    async def _give(self, process: ParticipantProcess, agent: str) -> None:
         with suppress(SnapshotError):  # the participant leaves or ends
-            await life.submit(agent, Once("input"), agent)
+            await process.submit(agent, Once("input"), agent)
 
     def use_api(self, api: ApiWorld) -> None:
         """The same inputs come from clients, too, which have to find the host of a shard."""
@@ -227,11 +227,11 @@ class Customers(WorkloadWithoutTotal):
         api.clients.repeat(give)
 
     def check_epoch(self, cluster: SimulatedCluster, reader: EpochReader) -> None:
-        self.judged.check_epoch(cluster, reader.manifest.epoch)
+        self.oracle.check_epoch(cluster, reader.manifest.epoch)
 
     def check_liveness(self, cluster: SimulatedCluster) -> None:
         self.switch.on = False
-        self.judged.demand_settled(cluster)
+        self.oracle.demand_settled(cluster)
 
     def check_final_state(self, cluster: SimulatedCluster) -> None:
-        self.judged.raise_deferred()
+        self.oracle.raise_deferred()

@@ -2,7 +2,6 @@
 
 There is one worker kind per failure policy: keep retrying, dead-letter, or stop. At random times an operator retries or
 drops dead letters and resumes stopped agents. `simulations.oracles.delivery.dead_letters` checks the results.
-A `life` is one process instance of a participant.
 
 Run option: `elsewhere` (agents move between hosts).
 """
@@ -61,7 +60,7 @@ class Worker(Agent, kind="patient"):
     def __init__(self, name: str, workload: Failing) -> None:
         super().__init__(name)
         self._workload = workload
-        self.life: ParticipantProcess
+        self.process: ParticipantProcess
 
     async def on_start(self, ctx: Context) -> None:
         """Start the timer."""
@@ -77,7 +76,7 @@ class Worker(Agent, kind="patient"):
         participants = workload.reach(first_of(self.id.partition("/")[2]))
         other = f"{self.kind}/{participants[ctx.message_id[0] % len(participants)]}"
         ctx.send(self.id, Job(self.origin, self.made))
-        ctx.send(workload.names.name_in(int(self.life.machine.incarnation), other), Job(self.origin, self.made + 1))
+        ctx.send(workload.names.name_in(int(self.process.machine.incarnation), other), Job(self.origin, self.made + 1))
         self.made += 2
         ctx.after(workload.tick, Due())
 
@@ -85,7 +84,7 @@ class Worker(Agent, kind="patient"):
     async def on_job(self, ctx: Context, job: Job) -> None:
         """Process a job, or fail if the service is down."""
         workload = self._workload
-        workload.judged.attempt(self.life, ctx, cast("Retry", self.failure).backoff)
+        workload.oracle.attempt(self.process, ctx, cast("Retry", self.failure).backoff)
         if self.kind != Worker.kind and job.number % 4 == 0:
             await ctx.step(workload.call, f"reserve {job}", idempotent=True)
             await ctx.step(workload.call, f"charge {job}", idempotent=True)
@@ -119,7 +118,7 @@ class Failing(WorkloadWithoutTotal):
     def __init__(self, options: Options, targets: dict[str, tuple[str, ...]]) -> None:
         super().__init__(options, targets)
         self.tick = max(options.tick_ns, 600 * MS) / SECOND
-        self.judged = FailureOracle(Job, unordered=Hasty.kind)
+        self.oracle = FailureOracle(Job, unordered=Hasty.kind)
         self._random = stream(options.seed, "failing")
         self._outage_ns = log_uniform(self._random, 400 * MS, 3 * SECOND)
         self._look_ns = log_uniform(self._random, 300 * MS, 2 * SECOND)
@@ -138,12 +137,12 @@ class Failing(WorkloadWithoutTotal):
         kind, _, name = agent.partition("/")
         return _KINDS[kind](name, self)
 
-    def connect(self, life: ParticipantProcess, sinks: list[Sink]) -> None:
-        for agent in life.agents:
-            self.taken(life, agent)
+    def connect(self, process: ParticipantProcess, sinks: list[Sink]) -> None:
+        for agent in process.agents:
+            self.taken(process, agent)
 
-    def taken(self, life: ParticipantProcess, agent: Agent) -> None:
-        cast("Worker", agent).life = life
+    def taken(self, process: ParticipantProcess, agent: Agent) -> None:
+        cast("Worker", agent).process = process
 
     def reach(self, home: str) -> list[str]:
         """The participants whose workers get jobs from this one's."""
@@ -161,49 +160,49 @@ class Failing(WorkloadWithoutTotal):
         if self._refused.setdefault(token, what.startswith("charge") and self.is_down()):
             self._cluster.probes.hit("letter.step_failed")
             raise StepFailed("refused")
-        self.judged.carried_out(what, token)
+        self.oracle.carried_out(what, token)
 
     # --- the operator -------------------------------------------------------------------------------------------------
 
-    def begin(self, life: ParticipantProcess) -> None:
-        self.judged.begins(life)
-        if not life.users_started:
-            life.users_started = True
-            life.later(self._random.below(self._look_ns), self._poll, life)
+    def begin(self, process: ParticipantProcess) -> None:
+        self.oracle.begins(process)
+        if not process.users_started:
+            process.users_started = True
+            process.later(self._random.below(self._look_ns), self._poll, process)
 
-    def _poll(self, life: ParticipantProcess) -> None:
-        for host in life.hosts if life.member else ():
+    def _poll(self, process: ParticipantProcess) -> None:
+        for host in process.hosts if process.member else ():
             if host.dead or host.letters:
-                life.run(self._decide(life, host), name="operator")
-        life.later(1 + self._random.below(2 * self._look_ns), self._poll, life)
+                process.run(self._decide(process, host), name="operator")
+        process.later(1 + self._random.below(2 * self._look_ns), self._poll, process)
 
-    async def _decide(self, life: ParticipantProcess, host: AgentHost) -> None:
+    async def _decide(self, process: ParticipantProcess, host: AgentHost) -> None:
         if host.dead:
-            await self.judged.decided(life, ResumeAgent(agent=host.id), ())
+            await self.oracle.decided(process, ResumeAgent(agent=host.id), ())
             return
         chosen = [letter for letter in host.letters.all() if not self.switch.on or self._random.chance(2, 3)]
         ids = tuple(letter.message.id.hex() for letter in chosen)
         request = DecideLetters(retry=bool(self._random.chance(3, 4)), ids=ids, agent=host.id)
-        await self.judged.decided(life, request, chosen)
+        await self.oracle.decided(process, request, chosen)
 
     # --- checks -------------------------------------------------------------------------------------------------------
 
-    def on_dead_letter(self, life: ParticipantProcess, letter: DeadLettered | Stopped | DeadLetter) -> None:
+    def on_dead_letter(self, process: ParticipantProcess, letter: DeadLettered | Stopped | DeadLetter) -> None:
         """Check that only `Hasty` and `Strict` workers give up, and only after all their attempts.
 
         Raises:
             Violation: I41.
         """
         if isinstance(letter, DeadLetter) or letter.agent.startswith(Worker.kind) or letter.attempts != ATTEMPTS:
-            raise Violation("I41", f"{life.name} gives a message up too early: {letter}")
-        life.cluster.probes.hit("agent.stopped" if isinstance(letter, Stopped) else "letter.made")
+            raise Violation("I41", f"{process.name} gives a message up too early: {letter}")
+        process.cluster.probes.hit("agent.stopped" if isinstance(letter, Stopped) else "letter.made")
 
     def check_epoch(self, cluster: SimulatedCluster, reader: EpochReader) -> None:
-        self.judged.check_epoch(reader)
+        self.oracle.check_epoch(reader)
 
     def check_liveness(self, cluster: SimulatedCluster) -> None:
         self.switch.on = False
-        self.judged.demand_recovered(cluster)
+        self.oracle.demand_recovered(cluster)
 
     def check_final_state(self, cluster: SimulatedCluster) -> None:
-        self.judged.raise_deferred()
+        self.oracle.raise_deferred()

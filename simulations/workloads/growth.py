@@ -5,7 +5,7 @@ The seed picks segment and pack sizes, from a few entries up to the production s
 chunks and packs, and refers to many more from older epochs.
 
 Each archive counts the bytes that it writes, and `simulations.oracles.stored.growth` compares each epoch's new bytes
-with that count. `life` numbers an archive's process instance, so that a restarted one generates different data.
+with that count. `instance` numbers an archive's processes, so that a restarted one generates different data.
 """
 
 from __future__ import annotations
@@ -67,7 +67,7 @@ class Archive(Agent, kind="archive"):
         self,
         name: str,
         *,
-        life: int,
+        instance: int,
         others: tuple[str, ...],
         entry_bytes: int,
         most: int,
@@ -76,7 +76,7 @@ class Archive(Agent, kind="archive"):
         switch: Switch,
     ) -> None:
         super().__init__(name)
-        self._life = life
+        self._instance = instance
         self._others = others
         self._entry_bytes = entry_bytes
         self._most = most
@@ -129,7 +129,7 @@ class Archive(Agent, kind="archive"):
 
     def _add(self) -> tuple[str, bytes]:
         self.number += 1
-        key = f"{self.id[8:]}.{self._life}.{self.number}"
+        key = f"{self.id[8:]}.{self._instance}.{self.number}"
         data = self._bytes(key, self._entry_bytes // 2 + self.number * 37 % self._entry_bytes)
         self._put(key, data)
         return key, data
@@ -148,7 +148,7 @@ class Archive(Agent, kind="archive"):
 
     def _bytes(self, name: str, size: int) -> bytes:
         """Incompressible bytes that depend only on the name."""
-        return blake3(f"{self.id} {self._life} {name}".encode()).digest(length=size)
+        return blake3(f"{self.id} {self._instance} {name}".encode()).digest(length=size)
 
 
 class Growth(Workload):
@@ -164,7 +164,7 @@ class Growth(Workload):
 
     def __init__(self, options: Options, targets: dict[str, tuple[str, ...]]) -> None:
         super().__init__(options, targets)
-        self._lives = 0
+        self._starts = 0
         self._large = options.segment_bytes == SEGMENT_TARGET_BYTES
         """Whether entries are as large as production's segments and packs expect."""
         self.chunks = ChunkLedger()
@@ -172,11 +172,11 @@ class Growth(Workload):
 
     def agents(self, participant: str) -> list[Agent]:
         """An archive, with the archives of the targets as partners."""
-        self._lives += 1
+        self._starts += 1
         return [
             Archive(
                 participant,
-                life=self._lives,
+                instance=self._starts,
                 others=self.targets[participant],
                 entry_bytes=2000 if self._large else 200,
                 most=80 if self._large else 160,

@@ -107,7 +107,7 @@ class Guest(Teller, kind="guest"):
         self._check(reminder.start)
 
     def _check(self, start: str) -> None:
-        expect = self._workload.judged.expect
+        expect = self._workload.oracle.expect
         expect(start == self.start and not self.left, f"{self.id} has data from a forgotten instance", "I51")
         expect(self._ready, f"{self.id} handles a message before on_start or on_restored", "I51")
 
@@ -128,35 +128,35 @@ class Guests(Customers):
         agent_class = next((cls for cls in (Bell, Guest) if cls.kind == kind), None)
         return super().take(agent) if agent_class is None else agent_class(name, self)
 
-    def _post(self, life: ParticipantProcess) -> None:
-        super()._post(life)
-        if life.member and life.now < self.options.faults_ns:
-            life.run(self._forget(life, self._random.pick(STRANGERS)), name="operator")
+    def _post(self, process: ParticipantProcess) -> None:
+        super()._post(process)
+        if process.member and process.now < self.options.faults_ns:
+            process.run(self._forget(process, self._random.pick(STRANGERS)), name="operator")
 
-    async def _forget(self, life: ParticipantProcess, agent: str) -> None:
-        await life.consult(ForgetAgent(agent=agent))
+    async def _forget(self, process: ParticipantProcess, agent: str) -> None:
+        await process.consult(ForgetAgent(agent=agent))
 
     def check_epoch(self, cluster: SimulatedCluster, reader: EpochReader) -> None:
         """Check that the epoch has no deleted guest, and has lost no message that was queued for one."""
         epoch = reader.manifest.epoch
         intact = EpochReader.open(cluster.store.as_written, epoch)
-        for name, cut in cuts_of(cluster.ghost, reader.manifest).items():
+        for name, cut in cuts_of(cluster.truth, reader.manifest).items():
             unexpected = [
                 stored.id
                 for stored in intact.snapshot(name).agents
                 if stored.id not in cut.states and (stored.fields or not stored.outputs)
             ]
-            self.judged.expect(
+            self.oracle.expect(
                 not unexpected, f"epoch {epoch} has {unexpected} at {name}, which were not there at its cut", "I51"
             )
         open_stays: Counter[str] = Counter()
         for agent in intact.agents():
             state = intact.state(agent).fields
-            self.judged.expect(not state.get("left"), f"epoch {epoch} has {agent}, which is forgotten", "I51")
+            self.oracle.expect(not state.get("left"), f"epoch {epoch} has {agent}, which is forgotten", "I51")
             open_stays.update(state.get("invited"))
             open_stays.subtract(state.get("handled"))
         waiting = (message for message in messages_in(intact) if message.type in {"Stay", "Once"})
         open_stays.subtract(msgspec.msgpack.decode(message.body)["name"] for message in waiting)
         wrong = {name: count for name, count in open_stays.items() if count and name.startswith("stay")}
-        self.judged.expect(not wrong, f"epoch {epoch} lacks {wrong}", "I51")
+        self.oracle.expect(not wrong, f"epoch {epoch} lacks {wrong}", "I51")
         super().check_epoch(cluster, reader)

@@ -3,7 +3,7 @@
 External clients submit jobs to a gate agent on each participant, or sometimes directly to the hot agent. Gates number
 their jobs and forward them. The hot agent runs on the participant with the most incoming channels, and handles one job
 at a time. Its mailbox therefore grows, as do the channel states while it is unreachable. No job may be lost, and each
-gate's jobs must arrive in order. A gate is identified by its *life*, the number of its process instance.
+gate's jobs must arrive in order. A gate is identified by the number of its process instance.
 
 A participant refuses external input while it has too much in flight, which bounds a gate's memory whatever the clients
 do. The hot agent's mailbox has no limit for messages from other participants.
@@ -58,15 +58,15 @@ class Gate(Agent, kind="gate"):
 
     passed = value(int, default=0)
 
-    def __init__(self, name: str, *, life: int, hot: str) -> None:
+    def __init__(self, name: str, *, instance: int, hot: str) -> None:
         super().__init__(name)
-        self._life = life
+        self._instance = instance
         self._hot = hot
 
     @handler
     def on_job(self, ctx: Context, job: Job) -> None:
         """Give the job the next number, and pass it on."""
-        ctx.send(self._hot, Piece(self._life, self.passed, job.load))
+        ctx.send(self._hot, Piece(self._instance, self.passed, job.load))
         self.passed += 1
 
 
@@ -74,7 +74,7 @@ class Hot(Agent, kind="hot"):
     """The hot agent. It takes long for each job, and checks their order."""
 
     next = keyed(int, int)
-    """Life of a gate -> number of its next job."""
+    """Instance number of a gate -> number of its next job."""
     taken = value(int, default=0)
     direct = value(int, default=0)
     """Number of jobs that came directly from clients."""
@@ -117,7 +117,7 @@ class HotSpot(AwaitedWorkload):
         self._work_ns = log_uniform(random, 2 * MS, 60 * MS)
         self._load_bytes = random.pick((10, 100, 1000))
         self.in_flight_bytes_max = log_uniform(random, 1_000, 40_000)
-        self._lives = 0
+        self._starts = 0
         self._held_up: dict[str, int] = {}
         self._left = JOBS_MAX
         self.accepted = 0
@@ -125,37 +125,39 @@ class HotSpot(AwaitedWorkload):
 
     def agents(self, participant: str) -> list[Agent]:
         """A gate, and on one participant the hot agent."""
-        self._lives += 1
-        agents: list[Agent] = [Gate(participant, life=self._lives, hot=f"hot/{self.home}")]
+        self._starts += 1
+        agents: list[Agent] = [Gate(participant, instance=self._starts, hot=f"hot/{self.home}")]
         if participant == self.home:
             agents.append(Hot(self.home, work_ns=self._work_ns))
         return agents
 
-    def begin(self, life: ParticipantProcess) -> None:
+    def begin(self, process: ParticipantProcess) -> None:
         """Let clients use the new member, if it can reach the hot agent."""
-        if life.name == self.home or self.home in self.targets[life.name]:
-            life.later(self._clients.below(self.options.tick_ns), self._give, life)
+        if process.name == self.home or self.home in self.targets[process.name]:
+            process.later(self._clients.below(self.options.tick_ns), self._give, process)
 
-    def _give(self, life: ParticipantProcess) -> None:
+    def _give(self, process: ParticipantProcess) -> None:
         """Give some jobs, or many if the client is greedy."""
         random = self._clients
         if not self.switch.on or self._left <= 0:
             return
-        held_up = self._held_up.get(life.name, 0)
-        check_memory(life, self.in_flight_bytes_max, growth=GROWTH, bounded=life.name != self.home, held_up=held_up)
+        held_up = self._held_up.get(process.name, 0)
+        check_memory(
+            process, self.in_flight_bytes_max, growth=GROWTH, bounded=process.name != self.home, held_up=held_up
+        )
         for _ in range(GREEDY if random.chance(1, 6) else 1 + random.below(self.options.burst)):
             direct = random.chance(1, 6)
-            target = f"hot/{self.home}" if direct else f"gate/{life.name}"
-            refusal = life.ingest(target, Job(bytes(self._load_bytes)))
+            target = f"hot/{self.home}" if direct else f"gate/{process.name}"
+            refusal = process.ingest(target, Job(bytes(self._load_bytes)))
             if refusal is None:
                 self.accepted += 1
                 self._left -= 1
-                self._held_up[life.name] = held_up_bytes(life)
+                self._held_up[process.name] = held_up_bytes(process)
             else:
                 self.refused += 1
                 if isinstance(refusal, Overloaded):
-                    life.cluster.probes.hit("input.overloaded")
-        life.later(self.options.tick_ns // 2 + random.below(self.options.tick_ns), self._give, life)
+                    process.cluster.probes.hit("input.overloaded")
+        process.later(self.options.tick_ns // 2 + random.below(self.options.tick_ns), self._give, process)
 
     def check_epoch(self, cluster: SimulatedCluster, reader: EpochReader) -> None:
         """Check the order of jobs, which the hot agent has recorded.
@@ -173,8 +175,8 @@ class HotSpot(AwaitedWorkload):
         Raises:
             Violation: I6, I33.
         """
-        for life in cluster.lives.values():
-            check_memory(life, 0, growth=GROWTH)
+        for process in cluster.processes.values():
+            check_memory(process, 0, growth=GROWTH)
 
     def share(self, participant: str) -> int:
         """Return 0: a forwarded job counts negatively for its gate, so the total starts and stays at zero."""

@@ -50,7 +50,7 @@ class Till(Agent, kind="till"):
     def on_serve(self, ctx: Context, serve: Serve) -> int:
         """Issue the next number."""
         workload = self._workload
-        workload.oracle.expect(serve.call not in self.served, f"{self.id} handles call {serve.call} twice", "I80")
+        workload.key_oracle.expect(serve.call not in self.served, f"{self.id} handles call {serve.call} twice", "I80")
         workload.issued += 1
         self.served[serve.call] = bytes(ctx.message_id), workload.issued
         return workload.issued
@@ -69,7 +69,7 @@ class Keys(WorkloadWithoutTotal):
         self._keep_seconds = self._random.pick((None, None, 2))
         self.settings = {"keep_tokens": self._keep_seconds}
         self.idle_after = self._random.pick((None, 0.5))
-        self.oracle = KeyOracle((self._keep_seconds or KEYS_KEPT_SECONDS) * SECOND)
+        self.key_oracle = KeyOracle((self._keep_seconds or KEYS_KEPT_SECONDS) * SECOND)
         self.issued = 0
         self._calls: list[int] = []
 
@@ -79,38 +79,40 @@ class Keys(WorkloadWithoutTotal):
     def take(self, agent: str) -> Agent:
         return Till(agent.partition("/")[2], self)
 
-    def begin(self, life: ParticipantProcess) -> None:
-        if not life.users_started:
-            life.users_started = True
-            life.later(self._random.below(100 * MS), self._visit, life)
+    def begin(self, process: ParticipantProcess) -> None:
+        if not process.users_started:
+            process.users_started = True
+            process.later(self._random.below(100 * MS), self._visit, process)
 
-    def _visit(self, life: ParticipantProcess) -> None:
-        if life.now >= self.options.faults_ns + SECOND:
+    def _visit(self, process: ParticipantProcess) -> None:
+        if process.now >= self.options.faults_ns + SECOND:
             return
-        if life.member and life.driver is not None:
+        if process.member and process.driver is not None:
             is_new = not self._calls or bool(self._random.chance(1, 3))
             if is_new:
-                self._calls.append(life.now)
-            call = life.now if is_new else self._random.pick(self._calls)
+                self._calls.append(process.now)
+            call = process.now if is_new else self._random.pick(self._calls)
             # A fault can delay a duplicate beyond a short lifetime, so those runs only ask for the reply again.
-            life.run(self._call(life, life.driver, call, submit=is_new or not self._keep_seconds), name="caller")
-        life.later(1 + self._random.below(600 * MS), self._visit, life)
+            process.run(
+                self._call(process, process.driver, call, submit=is_new or not self._keep_seconds), name="caller"
+            )
+        process.later(1 + self._random.below(600 * MS), self._visit, process)
 
-    async def _call(self, life: ParticipantProcess, driver: Driver, call: int, *, submit: bool) -> None:
+    async def _call(self, process: ParticipantProcess, driver: Driver, call: int, *, submit: bool) -> None:
         agent = f"till/{call % _TILLS}"
         message = token_message_id(token_hash(driver.core.cluster_identity(), str(call)))
         with suppress(SnapshotError):  # the participant is shutting down
             if submit:
                 await driver.input.take(agent, Serve(call), str(call), call=True)
             outcome = await driver.replies.wait(agent, message, 1)
-            if not life.ghost.superseded:
-                self.oracle.replied(call, outcome, incarnation=life.ghost.incarnation, now=life.now)
+            if not process.truth.superseded:
+                self.key_oracle.replied(call, outcome, incarnation=process.truth.incarnation, now=process.now)
 
     def check_epoch(self, cluster: SimulatedCluster, reader: EpochReader) -> None:
-        self.oracle.check_epoch(cluster, reader.manifest.epoch)
+        self.key_oracle.check_epoch(cluster, reader.manifest.epoch)
 
     def check_liveness(self, cluster: SimulatedCluster) -> None:
-        self.oracle.demand_settled(cluster)
+        self.key_oracle.demand_settled(cluster)
 
     def check_final_state(self, cluster: SimulatedCluster) -> None:
-        self.oracle.raise_deferred()
+        self.key_oracle.raise_deferred()

@@ -1,7 +1,6 @@
 """Workload `left-out`: an operator restores earlier epochs and skips later input, while users send and retry calls.
 
-`simulations.oracles.recovery.left_out` checks which inputs were handled and what their callers were told. A `life` is
-one process instance of a participant.
+`simulations.oracles.recovery.left_out` checks which inputs were handled and what their callers were told.
 """
 
 from __future__ import annotations
@@ -52,13 +51,13 @@ class Scribe(Agent, kind="scribe"):
     def __init__(self, name: str, workload: LeavingOut) -> None:
         super().__init__(name)
         self._workload = workload
-        self.life: ParticipantProcess
+        self.process: ParticipantProcess
 
     @handler
     async def on_entry(self, ctx: Context, entry: Entry) -> None:
         """Run a step and sometimes ask a question, so that a reverted turn leaves records in the effect ledger."""
         submission = self._workload.given[entry.name]
-        submission.last_run_in = max(submission.last_run_in, self.life.machine.incarnation)
+        submission.last_run_in = max(submission.last_run_in, self.process.machine.incarnation)
         await ctx.step(_look_up, entry.name, repeatable=True)
         if entry.name[-1] in "147":
             with suppress(QuestionExpired):
@@ -86,28 +85,28 @@ class LeavingOut(WorkloadWithoutTotal):
     def agents(self, participant: str) -> list[Agent]:
         return [Scribe(participant, self)]
 
-    def connect(self, life: ParticipantProcess, sinks: list[Sink]) -> None:
-        life.loop.in_order = True
-        cast("Scribe", life.agents[0]).life = life
+    def connect(self, process: ParticipantProcess, sinks: list[Sink]) -> None:
+        process.loop.in_order = True
+        cast("Scribe", process.agents[0]).process = process
 
-    def begin(self, life: ParticipantProcess) -> None:
-        if not life.users_started:
-            life.users_started = True
-            life.run(self._use(life), name="user")
+    def begin(self, process: ParticipantProcess) -> None:
+        if not process.users_started:
+            process.users_started = True
+            process.run(self._use(process), name="user")
 
-    async def _use(self, life: ParticipantProcess) -> None:
-        assert life.driver is not None, "it is a member"
+    async def _use(self, process: ParticipantProcess) -> None:
+        assert process.driver is not None, "it is a member"
         random = self._random
-        while life.now < self.options.faults_ns and not life.driver.lifetime.ended.is_set():
-            sent_here = [name for name, earlier in self.given.items() if earlier.receiver == life.name]
+        while process.now < self.options.faults_ns and not process.driver.lifetime.ended.is_set():
+            sent_here = [name for name, earlier in self.given.items() if earlier.receiver == process.name]
             name = random.pick(sent_here) if sent_here and random.chance(1, 3) else f"entry {len(self.given)}"
             agent = f"scribe/{random.pick(names_of(self.options))}"
-            submission = self.given.setdefault(name, SubmittedInput(life.name, agent, life.machine.incarnation))
-            self._asking.add(life)
+            submission = self.given.setdefault(name, SubmittedInput(process.name, agent, process.machine.incarnation))
+            self._asking.add(process)
             with suppress(SnapshotError):
-                await life.driver.input.take(submission.agent, Entry(name), name, call=True)
-                submission.acknowledged_in = submission.acknowledged_in or life.machine.incarnation
-            self._asking.discard(life)
+                await process.driver.input.take(submission.agent, Entry(name), name, call=True)
+                submission.acknowledged_in = submission.acknowledged_in or process.machine.incarnation
+            self._asking.discard(process)
             await asyncio.sleep(log_uniform(random, 30, 500) / 1000)
 
     # --- the operator -------------------------------------------------------------------------------------------------
@@ -157,10 +156,10 @@ class LeavingOut(WorkloadWithoutTotal):
             Violation: I70.
         """
         self._wait_until_idle()
-        lives = list(cluster.lives.values())
-        for life in lives:
-            self._asking.add(life)
-            life.run(self._fetch(life), name="callers")
+        processes = list(cluster.processes.values())
+        for process in processes:
+            self._asking.add(process)
+            process.run(self._fetch(process), name="callers")
         self._wait_until_idle()
         assert cluster.log.leader is not None, "the world is healed"
         incarnations = {
@@ -170,7 +169,9 @@ class LeavingOut(WorkloadWithoutTotal):
             restore.incarnation = incarnations.get(name) or cluster.answers.get(name, {}).get("incarnation", 0)
             if any(restore.skips(token, submission.acknowledged_in) for token, submission in self.given.items()):
                 cluster.probes.hit("left_out.by_token" if restore.tokens else "left_out.all")
-        handled = {name: count for life in lives for name, count in cast("Scribe", life.agents[0]).counts.items()}
+        handled = {
+            name: count for process in processes for name, count in cast("Scribe", process.agents[0]).counts.items()
+        }
         check_left_out(self.given, self._restores.values(), handled)
         if self._open:
             raise Violation("I70", f"all turns have ended, and the questions of {self._open} are open")
@@ -179,18 +180,22 @@ class LeavingOut(WorkloadWithoutTotal):
         cluster = self._cluster
 
         def busy() -> list[str]:
-            lives = cluster.lives.values()
-            return [life.name for life in lives if life in self._asking or any(host.unhandled() for host in life.hosts)]
+            processes = cluster.processes.values()
+            return [
+                process.name
+                for process in processes
+                if process in self._asking or any(host.unhandled() for host in process.hosts)
+            ]
 
         if not cluster.world.run(cluster.world.now + _DONE_NS, until=lambda: not busy() and cluster.idle()):
             raise LivenessViolation("I70", f"{busy()} did not finish processing their input")
 
-    async def _fetch(self, life: ParticipantProcess) -> None:
-        assert life.driver is not None, "it is a member"
+    async def _fetch(self, process: ParticipantProcess) -> None:
+        assert process.driver is not None, "it is a member"
         for name, submission in self.given.items():
-            if submission.acknowledged_in and submission.agent == life.agents[0].id:
-                message = token_message_id(token_hash(life.driver.core.cluster_identity(), name))
-                outcome = await life.driver.replies.wait(submission.agent, message, 20)
+            if submission.acknowledged_in and submission.agent == process.agents[0].id:
+                message = token_message_id(token_hash(process.driver.core.cluster_identity(), name))
+                outcome = await process.driver.replies.wait(submission.agent, message, 20)
                 submission.response = outcome.reason or outcome.state
-        self._open += [entry.origin for entry in await life.participant.effects() if entry.payload]
-        self._asking.discard(life)
+        self._open += [entry.origin for entry in await process.participant.effects() if entry.payload]
+        self._asking.discard(process)

@@ -146,10 +146,10 @@ class Limited(WorkloadWithoutTotal):
         readers = [Reader(f"{tenant}-{participant}", self) for tenant in ("large", "small")]
         return [*readers, UrgentReader(f"chat-{participant}", self)]
 
-    def connect(self, life: ParticipantProcess, sinks: list[Sink]) -> None:
-        for agent in life.agents:
+    def connect(self, process: ParticipantProcess, sinks: list[Sink]) -> None:
+        for agent in process.agents:
             assert isinstance(agent, Reader)
-            agent.process = life
+            agent.process = process
 
     def _plan(self, worker: str, tenant: str, count: int, delay_ns: int) -> None:
         random = self._random

@@ -4,7 +4,7 @@ It covers everything that a rollback must not repeat: a charge is a step, a huma
 receipt is an output. Some orders come from external customers, who retry with the same idempotency key (`token`) until
 they get an acknowledgement. An order's id derives from its message, so a repeated message is the same order.
 
-A `life` is one process instance of a participant. An agent's *first name* is its name before any rename.
+An agent's *first name* is its name before any rename.
 """
 
 from __future__ import annotations
@@ -98,7 +98,7 @@ class Till(Agent, kind="till"):
             return
         for number in range(self._burst):
             desk = self._desks[(ctx.message_id[0] + number) % len(self._desks)]
-            assert self.ways is not None, "a life is connected before its turns begin"
+            assert self.ways is not None, "a process is connected before its turns begin"
             ctx.send(self._names.name_in(self.ways.incarnation, desk), Order(1 + ctx.message_id[1]))
             self.made -= 1
         self._begin_pair(ctx)
@@ -106,7 +106,7 @@ class Till(Agent, kind="till"):
 
     def _begin_pair(self, ctx: Context) -> None:
         """Schedule both halves with random delays, so that they may arrive in the opposite order after a rollback."""
-        assert self.ways is not None, "a life is connected before its turns begin"
+        assert self.ways is not None, "a process is connected before its turns begin"
         desk = self._desks[ctx.message_id[4] % len(self._desks)]
         for side in (1, 2):
             ctx.after(self.ways.pause(), Half(f"pair {ctx.message_id.hex()}", desk, side))
@@ -114,7 +114,7 @@ class Till(Agent, kind="till"):
     @handler
     def on_half(self, ctx: Context, half: Half) -> None:
         """Forward a delayed half to its desk."""
-        assert self.ways is not None, "a life is connected before its turns begin"
+        assert self.ways is not None, "a process is connected before its turns begin"
         ctx.send(self._names.name_in(self.ways.incarnation, half.desk), half)
 
 
@@ -144,7 +144,7 @@ class Desk(Agent, kind="desk"):
     async def on_order(self, ctx: Context, order: Order) -> None:
         """Charge an order, perhaps ask a human, and emit a receipt."""
         ways = self.ways
-        assert ways is not None, "a life is connected before its turns begin"
+        assert ways is not None, "a process is connected before its turns begin"
         name = order.name or ctx.message_id.hex()
         draw = ctx.message_id[2]
         answer = ""
@@ -168,7 +168,7 @@ class Desk(Agent, kind="desk"):
     async def on_half(self, ctx: Context, half: Half) -> None:
         """Charge the pair if this half completes it."""
         ways = self.ways
-        assert ways is not None, "a life is connected before its turns begin"
+        assert ways is not None, "a process is connected before its turns begin"
         self.halves[half.pair] = self.halves.get(half.pair, 0) | half.side
         if self.halves[half.pair] != 3:
             return
@@ -248,25 +248,25 @@ class Orders(AwaitedWorkload):
         """Return 0: a fresh agent adds nothing to the total."""
         return 0
 
-    def effect_ledger(self, life: ParticipantProcess) -> SharedEffects | None:
+    def effect_ledger(self, process: ParticipantProcess) -> SharedEffects | None:
         shared = self.options.elsewhere and not self.options.own_ledgers
-        return SharedEffects(self._ledger, Ways(self.outside, life)) if shared else None
+        return SharedEffects(self._ledger, Ways(self.outside, process)) if shared else None
 
-    def sinks(self, life: ParticipantProcess) -> list[Sink]:
+    def sinks(self, process: ParticipantProcess) -> list[Sink]:
         return [ArchiveSink()]
 
-    def connect(self, life: ParticipantProcess, sinks: list[Sink]) -> None:
+    def connect(self, process: ParticipantProcess, sinks: list[Sink]) -> None:
         """Give a new process's agents and sinks their client for external services."""
-        ways = Ways(self.outside, life)
+        ways = Ways(self.outside, process)
         for sink in sinks:
             assert isinstance(sink, ArchiveSink)
             sink.ways = ways
-        for agent in life.agents:
+        for agent in process.agents:
             self._connect(agent, ways)
-        self._ways[life] = ways
+        self._ways[process] = ways
 
-    def taken(self, life: ParticipantProcess, agent: Agent) -> None:
-        self._connect(agent, self._ways[life])
+    def taken(self, process: ParticipantProcess, agent: Agent) -> None:
+        self._connect(agent, self._ways[process])
 
     def _connect(self, agent: Agent, ways: Ways) -> None:
         assert isinstance(agent, Till | Desk)
@@ -303,71 +303,73 @@ class Orders(AwaitedWorkload):
                 "I23", f"restore commands of incarnation {incarnation} were sent, but {archive.name} is not fenced"
             )
 
-    def begin(self, life: ParticipantProcess) -> None:
+    def begin(self, process: ParticipantProcess) -> None:
         """Give the new member customers, and a human who answers its questions."""
-        if life.users_started:
+        if process.users_started:
             return  # the process has rejoined after a rollback, and its users are still running
-        life.users_started = True
-        life.later(self._human.below(POLL_NS), self._poll, life, {})
-        life.later(self._customers.below(self._pause_ns), self._customer, life)
+        process.users_started = True
+        process.later(self._human.below(POLL_NS), self._poll, process, {})
+        process.later(self._customers.below(self._pause_ns), self._customer, process)
         if self.options.losses:
-            life.later(self._strangers.below(self._pause_ns), self._stranger, life)
+            process.later(self._strangers.below(self._pause_ns), self._stranger, process)
         if self._settler is not None:
-            self._settler.begin(life)
+            self._settler.begin(process)
 
     # --- external input -----------------------------------------------------------------------------------------------
 
-    def _customer(self, life: ParticipantProcess) -> None:
+    def _customer(self, process: ParticipantProcess) -> None:
         """Submit a new order, retry an unacknowledged one, or occasionally repeat an acknowledged one."""
-        waiting = self.waiting.setdefault(life.name, [])
+        waiting = self.waiting.setdefault(process.name, [])
         if self.switch.on and not waiting:
-            number = self._numbers[life.name] = self._numbers.get(life.name, 0) + 1
-            waiting.append((f"{life.name}-{number}", self._customers.pick(self._desks(life.name)), 1 + number))
-        home = life.name
+            number = self._numbers[process.name] = self._numbers.get(process.name, 0) + 1
+            waiting.append((f"{process.name}-{number}", self._customers.pick(self._desks(process.name)), 1 + number))
+        home = process.name
         if self.options.elsewhere:
             # A participant also serves customers of others.
             homes = [name for name, orders in self.waiting.items() if orders]
             home = self._customers.pick(homes) if homes and self._customers.chance(1, 2) else home
-        if self.waiting[home] and life.member:
-            life.run(self._submit(life, home, *self.waiting[home][0]), name="customer")
+        if self.waiting[home] and process.member:
+            process.run(self._submit(process, home, *self.waiting[home][0]), name="customer")
         else:
-            life.later(self._pause_ns, self._customer, life)
+            process.later(self._pause_ns, self._customer, process)
 
-    def _stranger(self, life: ParticipantProcess) -> None:
+    def _stranger(self, process: ParticipantProcess) -> None:
         """Submit an order without an idempotency key, and never retry it."""
-        if self.switch.on and life.member:
-            name = f"{life.name}-stranger-{life.now}"
-            life.run(self._submit_once(life, name, self._strangers.pick(self._desks(life.name))), name="stranger")
-        life.later(1 + self._strangers.below(2 * self._pause_ns), self._stranger, life)
+        if self.switch.on and process.member:
+            name = f"{process.name}-stranger-{process.now}"
+            process.run(
+                self._submit_once(process, name, self._strangers.pick(self._desks(process.name))), name="stranger"
+            )
+        process.later(1 + self._strangers.below(2 * self._pause_ns), self._stranger, process)
 
-    async def _submit_once(self, life: ParticipantProcess, name: str, desk: str) -> None:
+    async def _submit_once(self, process: ParticipantProcess, name: str, desk: str) -> None:
         try:
             async with asyncio.timeout(3):
-                await life.submit(desk, Order(1 + len(self.acknowledged), name), "")
+                await process.submit(desk, Order(1 + len(self.acknowledged), name), "")
         except (SnapshotError, TimeoutError):
             return  # the outcome is unknown
-        self.acknowledged[name] = (desk, [life.name])
+        self.acknowledged[name] = (desk, [process.name])
 
-    async def _submit(self, life: ParticipantProcess, home: str, token: str, desk: str, cents: int) -> None:
-        name = self.names.name_in(int(life.machine.incarnation), desk)
+    async def _submit(self, process: ParticipantProcess, home: str, token: str, desk: str, cents: int) -> None:
+        name = self.names.name_in(int(process.machine.incarnation), desk)
         taken: Taken | None
         try:
             async with asyncio.timeout(3):
-                taken = await life.submit(name, Order(cents, token), token)
+                taken = await process.submit(name, Order(cents, token), token)
         except (SnapshotError, TimeoutError) as error:
             # The desk has been renamed, so another agent has the order.
             is_conflict = isinstance(error, Refused) and error.code == "token-conflict"
             taken = Taken(MessageId(b""), 0, duplicate=True) if is_conflict and name != desk else None
-        if name != self.names.name_in(int(life.machine.incarnation), desk):
+        if name != self.names.name_in(int(process.machine.incarnation), desk):
             # A rollback renamed the desk meanwhile. If the order was accepted afterwards, its target does not exist.
             self.waiting[home] = [order for order in self.waiting[home] if order[0] != token]
         elif taken is not None:
-            probe = life.cluster.probes.hit
+            probe = process.cluster.probes.hit
             if taken.duplicate:
                 probe("input.duplicate")
             _, logs = self.acknowledged.setdefault(token, (desk, []))
-            if taken.position and life.name not in logs:
-                logs.append(life.name)
+            if taken.position and process.name not in logs:
+                logs.append(process.name)
                 if len(logs) > 1:
                     probe("input.in_two_logs")
             elif not taken.position:
@@ -375,7 +377,7 @@ class Orders(AwaitedWorkload):
             probe("input.acknowledged")
             if self._customers.chance(7, 8):
                 self.waiting[home] = [order for order in self.waiting[home] if order[0] != token]
-        life.later(1 + self._customers.below(self._pause_ns), self._customer, life)
+        process.later(1 + self._customers.below(self._pause_ns), self._customer, process)
 
     # --- over the HTTP API --------------------------------------------------------------------------------------------
 
@@ -414,29 +416,29 @@ class Orders(AwaitedWorkload):
 
     # --- the human ----------------------------------------------------------------------------------------------------
 
-    def _poll(self, life: ParticipantProcess, seen: dict[str, int]) -> None:
+    def _poll(self, process: ParticipantProcess, seen: dict[str, int]) -> None:
         """Answer open questions after a random, sometimes long delay, and occasionally twice."""
-        for token, order in life.open_questions():
-            asked_at = seen.setdefault(token, life.now)
+        for token, order in process.open_questions():
+            asked_at = seen.setdefault(token, process.now)
             patience = self._human.below(round(self._patience * SECOND) * 2)
-            if life.now - asked_at >= patience or not self.switch.on:
-                seen[token] = life.now + SECOND
+            if process.now - asked_at >= patience or not self.switch.on:
+                seen[token] = process.now + SECOND
                 answer = self._human.pick(("yes", "no"))
-                life.run(self._answer(life, token, order, answer), name="human")
+                process.run(self._answer(process, token, order, answer), name="human")
                 if self._human.chance(1, 6):
-                    life.run(self._answer(life, token, order, "twice"), name="human again")
-        life.later(POLL_NS, self._poll, life, seen)
+                    process.run(self._answer(process, token, order, "twice"), name="human again")
+        process.later(POLL_NS, self._poll, process, seen)
 
-    async def _answer(self, life: ParticipantProcess, token: str, order: str, answer: str) -> None:
+    async def _answer(self, process: ParticipantProcess, token: str, order: str, answer: str) -> None:
         try:
             if self._settler is not None and self._human.chance(1, 2):
-                status = await answered_by_consulting(life, token, answer)
+                status = await answered_by_consulting(process, token, answer)
             else:
-                status = await life.answer(token, answer)
+                status = await process.answer(token, answer)
         except (Refused, SnapshotError):
             return
-        life.cluster.probes.hit(f"question.{status}")
-        if status == "taken" and not self._ways[life].asks_again:
+        process.cluster.probes.hit(f"question.{status}")
+        if status == "taken" and not self._ways[process].asks_again:
             self.told.setdefault(order, answer)
 
     # --- checks -------------------------------------------------------------------------------------------------------

@@ -1,7 +1,8 @@
 """Workload `pipeline`: sources send numbers, and sinks check that each arrives once, in order and unchanged.
 
 Every participant has a source and a sink. A source sends to the sinks of its participant's targets. A sink identifies a
-source by its *life*, a random number chosen at its start, so a source that restarts with fresh state counts as new.
+source by its instance number (the serialized field `life`). It is chosen at random, so a source that restarts with
+fresh state counts as new.
 """
 
 from __future__ import annotations
@@ -82,7 +83,7 @@ class Sink(Agent, kind="sink"):
     """A sink. It checks that each source's numbers arrive once, in order, with their header and their own bytes."""
 
     seen = keyed(int, int)
-    """Life of a source -> its next number."""
+    """Instance number of a source -> its next number."""
     gaps = keyed(str, int)
     taken = value(int, default=0)
     late = value(int, default=0)
@@ -100,9 +101,9 @@ class Sink(Agent, kind="sink"):
         self.twice += wrong == "twice"
 
 
-def padding_of(life: int, number: int) -> bytes:
+def padding_of(instance: int, number: int) -> bytes:
     """The contents of a parcel, different for each one and of many lengths."""
-    return blake3(b"%d %d" % (life, number)).digest(length=1 + number % 300)
+    return blake3(b"%d %d" % (instance, number)).digest(length=1 + number % 300)
 
 
 class Pipeline(Workload):

@@ -1,6 +1,6 @@
 """Workload `rota`: extends `customers` with sleeping `Watch` agents whose declared schedules change between releases.
 
-Each process (`life`) runs a random release. An agent must adopt the schedules of its current host's release (I61).
+Each process runs a random release. An agent must adopt the schedules of its current host's release (I61).
 """
 
 from __future__ import annotations
@@ -34,8 +34,8 @@ class Watch(Teller, kind="watch"):
     def on_once(self, ctx: Context, once: Once) -> None:  # type: ignore[override]
         """Check that the agent has its own release's schedules before it handles a message."""
         del once
-        host = next(hosted for hosted in self.life.hosts if hosted.id == self.id)
-        self._workload.judged.expect(_days(host) == self.days, f"{self.id} works with schedules {_days(host)}", "I61")
+        host = next(hosted for hosted in self.process.hosts if hosted.id == self.id)
+        self._workload.oracle.expect(_days(host) == self.days, f"{self.id} works with schedules {_days(host)}", "I61")
         ctx.emit("receipts", ctx.message_id.hex())
 
 
@@ -64,23 +64,23 @@ class Rota(Customers):
         super().__init__(options, targets)
         self.idle_after = log_uniform(self._random, 100 * MS, SECOND) / SECOND
 
-    def _release(self, life: ParticipantProcess) -> type[Watch]:
-        life = life.host or life
-        return stream(self.options.seed, f"rota:{life.name}:{life.number}").pick((Watch, _Daily, _Weekly))
+    def _release(self, process: ParticipantProcess) -> type[Watch]:
+        process = process.host or process
+        return stream(self.options.seed, f"rota:{process.name}:{process.number}").pick((Watch, _Daily, _Weekly))
 
-    def hosted_by(self, life: ParticipantProcess) -> tuple[type[Agent], ...]:
-        return *Customers.hosted, self._release(life)
+    def hosted_by(self, process: ParticipantProcess) -> tuple[type[Agent], ...]:
+        return *Customers.hosted, self._release(process)
 
     def take(self, agent: str) -> Agent:
         return Watch(agent.partition("/")[2], self) if agent in WATCHMEN else super().take(agent)
 
-    def take_at(self, life: ParticipantProcess, agent: str) -> Agent:
-        return self._release(life)(agent.partition("/")[2], self) if agent in WATCHMEN else self.take(agent)
+    def take_at(self, process: ParticipantProcess, agent: str) -> Agent:
+        return self._release(process)(agent.partition("/")[2], self) if agent in WATCHMEN else self.take(agent)
 
-    def _post(self, life: ParticipantProcess) -> None:
-        super()._post(life)
-        if life.member and life.now < self.options.faults_ns:
-            life.run(self._give(life, self._random.pick(WATCHMEN)), name="input")
+    def _post(self, process: ParticipantProcess) -> None:
+        super()._post(process)
+        if process.member and process.now < self.options.faults_ns:
+            process.run(self._give(process, self._random.pick(WATCHMEN)), name="input")
 
     def check_liveness(self, cluster: SimulatedCluster) -> None:
         """Check that every `Watch` agent eventually has its host's schedules, even if no message has woken it."""
@@ -93,7 +93,7 @@ class Rota(Customers):
     def _behind(self, cluster: SimulatedCluster) -> list[str]:
         return [
             host.id
-            for life in cluster.lives.values()
-            for host in life.ghost.sleep.hosts()
-            if host.id in WATCHMEN and _days(host) != self._release(life).days
+            for process in cluster.processes.values()
+            for host in process.truth.sleep.hosts()
+            if host.id in WATCHMEN and _days(host) != self._release(process).days
         ]

@@ -85,7 +85,7 @@ class Ruled(Orders):
         super().check_final_state(cluster)
         if self._wrong_sum:
             raise Violation("I53", self._wrong_sum)
-        for ledger in (life.ledger for life in cluster.coordinators()):
+        for ledger in (process.ledger for process in cluster.coordinators()):
             saved = ledger.savepoints.get(savepoint_of("gate"))
             if saved is not None and not (saved.epoch in self._held and ledger.state.epochs[saved.epoch].kept):
                 raise Violation("I53", f"the rule's savepoint is epoch {saved.epoch}: it is gone, or has not held")

@@ -5,7 +5,7 @@ The operator asks the bank and passes the outcome to the participant, directly o
 true, so it is sometimes delayed. A second operator may contradict it afterwards, which must have no effect. Processes
 may crash at any time.
 
-A `life` is one process instance, and a `token` is a step id or question id.
+A `token` is a step id or question id.
 """
 
 from __future__ import annotations
@@ -45,38 +45,38 @@ class Settler:
         self._settled: dict[str, int] = {}
         """Token -> result, for steps whose decision "it happened" was acknowledged."""
 
-    def begin(self, life: ParticipantProcess) -> None:
+    def begin(self, process: ParticipantProcess) -> None:
         """Start polling a process for parked steps."""
-        life.later(self._random.below(POLL_NS), self._poll, life, {})
+        process.later(self._random.below(POLL_NS), self._poll, process, {})
 
-    def _poll(self, life: ParticipantProcess, seen: dict[str, int]) -> None:
-        for token in life.parked_steps():
-            since = seen.setdefault(token, life.now)
-            if life.now - since >= self._random.below(2 * self._patience):
-                seen[token] = life.now + SECOND
-                life.run(self._settle(life, token), name="operator")
-        life.later(POLL_NS, self._poll, life, seen)
+    def _poll(self, process: ParticipantProcess, seen: dict[str, int]) -> None:
+        for token in process.parked_steps():
+            since = seen.setdefault(token, process.now)
+            if process.now - since >= self._random.below(2 * self._patience):
+                seen[token] = process.now + SECOND
+                process.run(self._settle(process, token), name="operator")
+        process.later(POLL_NS, self._poll, process, seen)
 
-    async def _settle(self, life: ParticipantProcess, token: str) -> None:
-        receipt = self._orders.outside.bank.find(token, at=life.cluster.world.now)
+    async def _settle(self, process: ParticipantProcess, token: str) -> None:
+        receipt = self._orders.outside.bank.find(token, at=process.cluster.world.now)
         if receipt is not None and self._random.chance(1, 2):
             await asyncio.sleep(self._random.below(500 * MS) / SECOND)
-        if not await self._submit(life, token, receipt) or receipt is None:
+        if not await self._submit(process, token, receipt) or receipt is None:
             return
         before = self._settled.setdefault(token, receipt)
         if before != receipt:
             raise Violation("I19", f"step {token} was settled with {before}, and then with {receipt}")
         if self._random.chance(1, CONTRADICTED_ONE_OF):
-            if await self._submit(life, token, receipt + 1):
+            if await self._submit(process, token, receipt + 1):
                 raise Violation("I29", f"step {token} was settled with {receipt}, and then with {receipt + 1}")
-            life.cluster.probes.hit("operator.too_late")
+            process.cluster.probes.hit("operator.too_late")
 
-    async def _submit(self, life: ParticipantProcess, token: str, result: int | None) -> bool:
+    async def _submit(self, process: ParticipantProcess, token: str, result: int | None) -> bool:
         """Settle a step with `result`, or as not having happened if that is None. Return whether it was accepted."""
-        probe = life.cluster.probes.hit
+        probe = process.cluster.probes.hit
         try:
             if self._random.chance(1, 2):
-                entry = await life.settle(token, DidNotHappen() if result is None else Happened(result))
+                entry = await process.settle(token, DidNotHappen() if result is None else Happened(result))
                 accepted = bool(
                     entry.state is State.RELEASED
                     if result is None
@@ -85,7 +85,7 @@ class Settler:
             else:
                 how = DID_NOT_HAPPEN if result is None else HAPPENED
                 request = SettleEffect(token=token, how=how, result=msgspec.json.encode(result), by="operator")
-                accepted = not (await life.consult(request)).code
+                accepted = not (await process.consult(request)).code
         except (Refused, SnapshotError):
             return False
         if accepted:
@@ -93,9 +93,9 @@ class Settler:
         return accepted
 
 
-async def answered_by_consulting(life: ParticipantProcess, token: str, answer: str) -> str:
+async def answered_by_consulting(process: ParticipantProcess, token: str, answer: str) -> str:
     """Answer a question through the coordinators, and return the status as `ParticipantProcess.answer` does."""
-    response: Consulted = await life.consult(AnswerQuestion(token=token, answer=msgspec.json.encode(answer)))
+    response: Consulted = await process.consult(AnswerQuestion(token=token, answer=msgspec.json.encode(answer)))
     if response.code:
         return response.code
     body: dict[str, Any] = msgspec.json.decode(response.body)

@@ -69,19 +69,19 @@ class SubAgents(Cancels):
         self._acting: dict[str, str] = {}
         """Agent -> the job whose latest execution has an unfinished ``insure`` step inside an ``act``."""
 
-    def parked(self, life: ParticipantProcess, turn: Parked) -> None:
+    def parked(self, process: ParticipantProcess, turn: Parked) -> None:
         if turn.cause != "in-doubt":
-            super().parked(life, turn)
-        life.cluster.probes.hit("turn.parked")
+            super().parked(process, turn)
+        process.cluster.probes.hit("turn.parked")
         job = self._acting.get(turn.agent)
-        self.judged.expect(job is None, f"{job} is parked in the middle of another tool, which is now in doubt, too")
-        life.run(self._settle(life, turn.token), name="operator")
+        self.oracle.expect(job is None, f"{job} is parked in the middle of another tool, which is now in doubt, too")
+        process.run(self._settle(process, turn.token), name="operator")
 
-    async def _settle(self, life: ParticipantProcess, token: str) -> None:
+    async def _settle(self, process: ParticipantProcess, token: str) -> None:
         await asyncio.sleep(self._seconds(300))
-        while token in life.parked_steps():
+        while token in process.parked_steps():
             with suppress(SnapshotError):
-                await life.settle(token, DidNotHappen())
+                await process.settle(token, DidNotHappen())
                 return
             await asyncio.sleep(self._seconds(300))
 
@@ -125,7 +125,7 @@ class SubAgents(Cancels):
         self._acting.pop(ctx.self_id, None)
         first, second = (_NESTINGS[byte % len(_NESTINGS)] for byte in ctx.message_id[2:4])
         if work.waits == "call" and first[-1] == "act":
-            # A cancelled act's call is not repeated after a rollback, so the aide's question would stay in its ledger.
+            # A cancelled call is not repeated after a rollback, so the helper's question would stay in its ledger.
             first = (*first[:-1], "tool")
         await inside(("node",) if ctx.message_id[5] % 3 == 0 else (), "both", tools)
 

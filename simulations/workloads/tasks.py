@@ -1,8 +1,7 @@
 """Workload `tasks`: users start tasks, pause or cancel some, and wait for all of them.
 
 A task is one message that hops between on-demand agents, so it is often only in a channel or in the timer of a sleeping
-agent. That is the hard case for termination detection. `simulations.oracles.delivery.tasks` checks it. A `life` is one
-process instance of a participant.
+agent. That is the hard case for termination detection. `simulations.oracles.delivery.tasks` checks it.
 """
 
 from __future__ import annotations
@@ -48,19 +47,19 @@ class Relay(Agent, kind="relay"):
     def __init__(self, name: str, oracle: TaskOracle) -> None:
         super().__init__(name)
         self._oracle = oracle
-        self.life: ParticipantProcess
+        self.process: ParticipantProcess
 
     @handler
     async def on_hop(self, ctx: Context, hop: Hop) -> None:
         oracle = self._oracle
-        oracle.turn_started(hop.task, self.life.ghost.incarnation)
+        oracle.turn_started(hop.task, self.process.truth.incarnation)
         way = hop.ways[0]
         rest = Hop(hop.task, hop.ways[1:])
         if way in {"step", "called"}:
             for number in (2 * len(hop.ways), 2 * len(hop.ways) + 1):
                 _STOPPED_BY.set(oracle.stopped.get(hop.task))
                 await ctx.step(self.act, hop.task, number, idempotent=True)
-                oracle.last_step_epoch = self.life.machine.newest_epoch
+                oracle.last_step_epoch = self.process.machine.newest_epoch
         elif way == "call":
             await ctx.call("relay/aide", Hop(hop.task, ("called", *rest.ways)), timeout=None)
         elif way == "child":
@@ -76,8 +75,8 @@ class Relay(Agent, kind="relay"):
             self._oracle.expected[child] = 2
             ctx.send("relay/1-0", Hop(child, ("send", "send", "step")), task=child)
             await ctx.commit()
-        self._oracle.wait_returned(await ctx.wait_task(child), self.life.ghost.incarnation)
-        self.life.cluster.probes.hit("task.awaited_by_agent")
+        self._oracle.wait_returned(await ctx.wait_task(child), self.process.truth.incarnation)
+        self.process.cluster.probes.hit("task.awaited_by_agent")
 
     async def act(self, task: str, number: int) -> None:
         """The function of all steps."""
@@ -108,37 +107,37 @@ class Tasks(Customers):
     def take(self, agent: str) -> Agent:
         return Relay(agent.partition("/")[2], self._oracle)
 
-    def sinks(self, life: ParticipantProcess) -> list[Sink]:
+    def sinks(self, process: ParticipantProcess) -> list[Sink]:
         return []
 
-    def begin(self, life: ParticipantProcess) -> None:
-        if not life.users_started and life.host is None:
-            life.users_started = True
-            life.run(self._use(life), name="user")
+    def begin(self, process: ParticipantProcess) -> None:
+        if not process.users_started and process.host is None:
+            process.users_started = True
+            process.run(self._use(process), name="user")
 
-    async def _use(self, life: ParticipantProcess) -> None:
-        await asyncio.sleep(max(0, 1200 * MS - life.now) / SECOND)
+    async def _use(self, process: ParticipantProcess) -> None:
+        await asyncio.sleep(max(0, 1200 * MS - process.now) / SECOND)
         with suppress(SnapshotError):  # the participant leaves or ends
             if self._acknowledged and self.switch.on:
                 # A new process waits at once, while input may still be replayed.
-                await self._wait(life, self._acknowledged[-1])
-            while life.now < self.options.faults_ns and self._started < _TASKS_MAX:
+                await self._wait(process, self._acknowledged[-1])
+            while process.now < self.options.faults_ns and self._started < _TASKS_MAX:
                 await asyncio.sleep(self._random.below(500) / 1000)
-                task = await self._start(life)
-                await asyncio.gather(self._wait(life, task), self._control(life, task))
+                task = await self._start(process)
+                await asyncio.gather(self._wait(process, task), self._control(process, task))
 
-    async def _start(self, life: ParticipantProcess) -> str:
+    async def _start(self, process: ParticipantProcess) -> str:
         random = self._random
         self._started += 1
         task = f"task {self._started}"
         ways = [random.pick(_WAYS) for _ in range(random.below(4))]
         ways += ["send"] * random.pick((0, 0, 8)) + ["step"]
         self._oracle.expected[task] = 2 * (ways.count("step") + ways.count("call"))
-        await life.submit(f"relay/0-{random.below(_RELAYS)}", Hop(task, tuple(ways)), task)
+        await process.submit(f"relay/0-{random.below(_RELAYS)}", Hop(task, tuple(ways)), task)
         self._acknowledged.append(task)
         return task
 
-    async def _control(self, life: ParticipantProcess, task: str) -> None:
+    async def _control(self, process: ParticipantProcess, task: str) -> None:
         plans: tuple[tuple[TaskAction, ...], ...] = ((), ("cancel",), ("pause", "resume"), ("pause", "cancel"))
         for number, action in enumerate(self._random.pick(plans)):
             await asyncio.sleep(self._random.below(1000 if number else 150) / 1000)
@@ -148,14 +147,14 @@ class Tasks(Customers):
                 self._oracle.stopped.pop(task, None)
             elif action == "cancel":
                 self._oracle.may_be_cancelled.add(task)
-            status = await _request(life, task, action)
+            status = await _request(process, task, action)
             if status.state in {"paused", "cancelled"} and not status.unanswered and self.switch.on:
                 self._oracle.stopped.setdefault(task, object())
-                life.cluster.probes.hit(f"task.{status.state}")
+                process.cluster.probes.hit(f"task.{status.state}")
 
-    async def _wait(self, life: ParticipantProcess, task: str) -> TaskStatus:
-        status = await _request(life, task, "wait")
-        self._oracle.wait_returned(status, life.ghost.incarnation)
+    async def _wait(self, process: ParticipantProcess, task: str) -> TaskStatus:
+        status = await _request(process, task, "wait")
+        self._oracle.wait_returned(status, process.truth.incarnation)
         return status
 
     def check_epoch(self, cluster: SimulatedCluster, reader: EpochReader) -> None:
@@ -169,27 +168,27 @@ class Tasks(Customers):
         """
         self.switch.on = False
         self._unfinished = {"last"}
-        life = next(life for life in cluster.lives.values() if life.member)
-        life.run(self._finish(life), name="operator")
+        process = next(process for process in cluster.processes.values() if process.member)
+        process.run(self._finish(process), name="operator")
         finished = cluster.world.run(cluster.world.now + _DONE_NS, until=lambda: not self._unfinished)
         self._oracle.raise_deferred()
         if not finished:
             raise LivenessViolation("I95", f"waits for {sorted(self._unfinished)} do not return")
 
-    async def _finish(self, life: ParticipantProcess) -> None:
+    async def _finish(self, process: ParticipantProcess) -> None:
         self._unfinished.update(self._acknowledged)
         self._oracle.stopped.clear()
 
         async def finish(task: str) -> None:
             with suppress(Refused):  # it is cancelled
-                await _request(life, task, "resume")
-            await self._wait(life, task)
+                await _request(process, task, "resume")
+            await self._wait(process, task)
             self._unfinished.remove(task)
 
         await asyncio.gather(*map(finish, self._acknowledged))
         self._oracle.expected["last"] = 2
-        await life.submit("relay/0-0", Hop("last", ("send", "step")), "last")
-        status = await self._wait(life, "last")
+        await process.submit("relay/0-0", Hop("last", ("send", "step")), "last")
+        status = await self._wait(process, "last")
         if status.epoch > self._oracle.last_step_epoch + 2:
             self._oracle.fail(
                 "I95", f"a task ended in epoch {self._oracle.last_step_epoch}, its wait in {status.epoch}"
@@ -200,6 +199,6 @@ class Tasks(Customers):
         self._oracle.raise_deferred()
 
 
-async def _request(life: ParticipantProcess, task: str, action: TaskAction) -> TaskStatus:
-    assert life.driver is not None, "it is a member"
-    return await life.driver.local_tasks().requests.send(task, action, None)
+async def _request(process: ParticipantProcess, task: str, action: TaskAction) -> TaskStatus:
+    assert process.driver is not None, "it is a member"
+    return await process.driver.local_tasks().requests.send(task, action, None)

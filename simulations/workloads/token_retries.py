@@ -75,31 +75,31 @@ class TokenRetries(Cancels):
     def agents(self, participant: str) -> list[Agent]:
         return [*super().agents(participant), Cashier(participant, self)]
 
-    def begin(self, life: ParticipantProcess) -> None:
-        if not life.users_started:
-            life.run(self._shop(life), name="customer")
-        super().begin(life)
+    def begin(self, process: ParticipantProcess) -> None:
+        if not process.users_started:
+            process.run(self._shop(process), name="customer")
+        super().begin(process)
 
     async def pay(self, item: str, token: str) -> None:
         """Charge for an item. The bank deduplicates by step id."""
-        self.judged.expect(self._payments.setdefault(item, token) == token, f"{item} is paid twice")
+        self.oracle.expect(self._payments.setdefault(item, token) == token, f"{item} is paid twice")
         await asyncio.sleep(self._seconds(100))
 
-    async def _shop(self, life: ParticipantProcess) -> None:
+    async def _shop(self, process: ParticipantProcess) -> None:
         rejections: Counter[tuple[str, int]] = Counter()
-        while life.now < self.options.faults_ns:
+        while process.now < self.options.faults_ns:
             await asyncio.sleep(self._seconds(600))
-            number = self._purchased[life.name]
-            item = f"item {number} of {life.name}"
+            number = self._purchased[process.name]
+            item = f"item {number} of {process.name}"
             purchase = Purchase(item, commits=number % 2 == 0)
             with suppress(SnapshotError, CallTimeout):  # the customer calls again
                 try:
-                    runs = await life.participant.call(f"cashier/{life.name}", purchase, token=item, timeout=2)
+                    runs = await process.participant.call(f"cashier/{process.name}", purchase, token=item, timeout=2)
                 except Rejected:
                     self.in_stock.add(item)
-                    attempt = item, life.machine.incarnation
+                    attempt = item, process.machine.incarnation
                     rejections[attempt] += 1
-                    self.judged.expect(rejections[attempt] <= _REJECTIONS_MAX, f"{item} cannot be retried")
+                    self.oracle.expect(rejections[attempt] <= _REJECTIONS_MAX, f"{item} cannot be retried")
                 else:
-                    self.judged.expect(runs == 1, f"the retry of {item} sees the changes of the rejected run")
-                    self._purchased[life.name] += 1
+                    self.oracle.expect(runs == 1, f"the retry of {item} sees the changes of the rejected run")
+                    self._purchased[process.name] += 1

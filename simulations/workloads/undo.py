@@ -1,7 +1,7 @@
 """Workload `undo`: users submit jobs to desk agents, which forward them, and concurrently undo, redo and copy state.
 
 A desk's fields and timers can all be derived from its `seen` list, which lets `simulations.oracles.recovery.undo` check
-that an undo restored them consistently. A `life` is one process instance of a participant.
+that an undo restored them consistently.
 """
 
 from __future__ import annotations
@@ -49,9 +49,9 @@ class Desk(Agent, kind="desk", undo=4):
     restores = value(list[str], default=[])
     """Large enough to be stored as deltas, each of which depends on all earlier changes."""
 
-    def __init__(self, name: str, judge: UndoOracle) -> None:
+    def __init__(self, name: str, oracle: UndoOracle) -> None:
         super().__init__(name)
-        self._judge = judge
+        self._oracle = oracle
         self.restores = ["-" * 600]
 
     async def on_restored(self, ctx: Context, what: Restoration) -> None:
@@ -59,7 +59,7 @@ class Desk(Agent, kind="desk", undo=4):
         self.restores.insert(0, "")
 
     def on_undone(self) -> None:
-        self._judge.moved(self)
+        self._oracle.moved(self)
 
     @handler
     async def on_job(self, ctx: Context, job: Job) -> None:
@@ -93,7 +93,7 @@ class Undoing(WorkloadWithoutTotal):
         super().__init__(options, targets)
         self._random = stream(options.seed, "undo users")
         # The oracle also encodes agent state for comparison with stored epochs.
-        self.forms = self._judge = UndoOracle(cancels=bool(self._random.chance(1, 4)))
+        self.forms = self._oracle = UndoOracle(cancels=bool(self._random.chance(1, 4)))
         self._given: dict[str, list[str]] = {}
         self._payments = Payments(options.seed) if options.seed % 4 == 3 else None
         """Every fourth seed uses `Payer` agents instead of desks."""
@@ -104,35 +104,35 @@ class Undoing(WorkloadWithoutTotal):
         self._asking: set[ParticipantProcess] = set()
 
     def connected(self, cluster: SimulatedCluster) -> None:
-        self._judge.probes = cluster.probes
+        self._oracle.probes = cluster.probes
 
     def agents(self, participant: str) -> list[Agent]:
         if self._payments is not None:
             return [Payer(participant, self._payments)]
-        return [Desk(participant + suffix, self._judge) for suffix in ("", "-aide", "-copy")]
+        return [Desk(participant + suffix, self._oracle) for suffix in ("", "-aide", "-copy")]
 
-    def begin(self, life: ParticipantProcess) -> None:
-        if not life.users_started:
-            life.users_started = True
-            life.run(self._use(life), name="user")
+    def begin(self, process: ParticipantProcess) -> None:
+        if not process.users_started:
+            process.users_started = True
+            process.run(self._use(process), name="user")
 
-    async def _use(self, life: ParticipantProcess) -> None:
-        assert life.driver is not None, "it is a member"
-        self._asking.add(life)
-        while life.now < self.options.faults_ns and not life.driver.lifetime.ended.is_set():
+    async def _use(self, process: ParticipantProcess) -> None:
+        assert process.driver is not None, "it is a member"
+        self._asking.add(process)
+        while process.now < self.options.faults_ns and not process.driver.lifetime.ended.is_set():
             if self._payments is not None:
-                await self._payments.converse(life)
+                await self._payments.converse(process)
                 await asyncio.sleep(0.05)
                 continue
             self._count += 1
-            agent, message, token = self._draw(f"desk/{life.name}", f"m{self._count}")
-            cancels = self._judge.cancels and self._random.chance(1, 2)
+            agent, message, token = self._draw(f"desk/{process.name}", f"m{self._count}")
+            cancels = self._oracle.cancels and self._random.chance(1, 2)
             with suppress(SnapshotError):
-                await life.driver.input.take(
+                await process.driver.input.take(
                     agent, message, token, call=True, when_busy="cancel" if cancels else "wait"
                 )
             await asyncio.sleep(log_uniform(self._random, 10, 600) / 1000)
-        self._asking.discard(life)
+        self._asking.discard(process)
 
     def _draw(self, agent: str, token: str) -> tuple[str, object, str]:
         random = self._random
@@ -151,10 +151,10 @@ class Undoing(WorkloadWithoutTotal):
         route = tuple(desk for desk in dict.fromkeys(random.pick(others) for _ in range(2)) if desk != agent)
         token += ALARM * bool(random.chance(1, 4))
         submitted.append(token)
-        self._judge.routes[token] = agent, *route
+        self._oracle.routes[token] = agent, *route
         return (
             agent,
-            Job(token, route, bool(random.chance(2, 3)), self._judge.cancels or bool(random.chance(1, 3))),
+            Job(token, route, bool(random.chance(2, 3)), self._oracle.cancels or bool(random.chance(1, 3))),
             token,
         )
 
@@ -162,8 +162,8 @@ class Undoing(WorkloadWithoutTotal):
         """Wait for all turns and timers to finish, then check the final state. Raises `Violation`."""
 
         def busy() -> list[str]:
-            hosts = [host for life in cluster.lives.values() for host in life.hosts]
-            users = [f"the user of {life.name}" for life in cluster.lives.values() if life in self._asking]
+            hosts = [host for process in cluster.processes.values() for host in process.hosts]
+            users = [f"the user of {process.name}" for process in cluster.processes.values() if process in self._asking]
             return users + [host.id for host in hosts if host.unhandled() or host.timers]
 
         if not cluster.world.run(cluster.world.now + _DONE_NS, until=lambda: not busy() and cluster.idle()):
@@ -171,4 +171,4 @@ class Undoing(WorkloadWithoutTotal):
         if self._payments is not None:
             self._payments.check_end()
             return
-        self._judge.check_end([host.agent for life in cluster.lives.values() for host in life.hosts])
+        self._oracle.check_end([host.agent for process in cluster.processes.values() for host in process.hosts])

@@ -57,9 +57,9 @@ class Payments:
         self._wanted: dict[str, int] = {}
         self._acknowledged: set[str] = set()
 
-    async def converse(self, life: ParticipantProcess) -> None:
+    async def converse(self, process: ParticipantProcess) -> None:
         """Send the messages about one new bill. A user who gets an error gives up."""
-        assert life.driver is not None, "it is a member"
+        assert process.driver is not None, "it is a member"
         name = f"bill-{len(self._wanted)}"
         bill = Bill(name)
         first = Undo(f"{name}.0")
@@ -72,7 +72,7 @@ class Payments:
         self._wanted[name], messages = self._random.pick(scripts)
         with suppress(SnapshotError):
             for number, message in enumerate(messages):
-                await life.driver.input.take(f"payer/{life.name}", message, f"{name}.{number}", call=True)
+                await process.driver.input.take(f"payer/{process.name}", message, f"{name}.{number}", call=True)
                 await asyncio.sleep(log_uniform(self._random, 10, 300) / 1000)
             self._acknowledged.add(name)
 

@@ -2,7 +2,7 @@
 
 The agents go to sleep during the wait, and their turns are replayed when they wake. Users submit the jobs, answer each
 question slowly and only once, and cancel some jobs. `simulations.oracles.recovery.waiting` checks the results.
-A `life` is one process instance. A *zombie* is a process that was declared lost but is still running.
+A *zombie* is a process that was declared lost but is still running.
 """
 
 from __future__ import annotations
@@ -76,11 +76,11 @@ class Case(Agent, kind="case", sleeps_while_waiting=True):
     """Runs jobs, and may go to sleep while one of them waits."""
 
     ends = keyed(str, str)
-    life: ParticipantProcess
+    process: ParticipantProcess
 
     def __init__(self, name: str, workload: Waiters) -> None:
         super().__init__(name)
-        self._judged = workload.judged
+        self._oracle = workload.oracle
 
     @handler
     async def on_job(self, ctx: Context, job: Job) -> str:
@@ -88,7 +88,7 @@ class Case(Agent, kind="case", sleeps_while_waiting=True):
         if job.way == "nothing":
             return ""
         if not ctx.committed:
-            self._judged.require(job.name not in self.ends, f"{self.id} handles {job.name} twice")
+            self._oracle.require(job.name not in self.ends, f"{self.id} handles {job.name} twice")
             self.ends[job.name] = ""
             if ctx.message_id[0] % 3:
                 await self._pay(ctx, f"before {job.name}")
@@ -130,7 +130,7 @@ class Case(Agent, kind="case", sleeps_while_waiting=True):
         return "done"
 
     async def _ask(self, name: str) -> None:
-        self._judged.seen(self.life, name, await current().ask(name, answer=int))
+        self._oracle.seen(self.process, name, await current().ask(name, answer=int))
 
     async def _ask_awake(self, name: str, *, whole_turn: bool) -> None:
         """Wait as an adapter does while it holds something that a replay could not rebuild."""
@@ -141,7 +141,7 @@ class Case(Agent, kind="case", sleeps_while_waiting=True):
         try:
             await self._ask(name)
         except asyncio.CancelledError:
-            self._judged.require(host.away is None, f"{self.id} sleeps although its turn must stay awake")
+            self._oracle.require(host.away is None, f"{self.id} sleeps although its turn must stay awake")
             raise
 
     async def _node(self, name: str) -> None:
@@ -153,22 +153,22 @@ class Case(Agent, kind="case", sleeps_while_waiting=True):
         try:
             await self._ask(name)
         except asyncio.CancelledError:
-            self._judged.require(host.away is None, f"{self.id} is suspended inside a step that must not be repeated")
+            self._oracle.require(host.away is None, f"{self.id} is suspended inside a step that must not be repeated")
             raise
 
     async def _pay(self, ctx: Context, what: str) -> None:
         await ctx.step(self._charge, what, resolve=self._find, retry=_AGAIN)
 
     async def _charge(self, what: str, *, token: str) -> bool:
-        life = self.life
+        process = self.process
         # A zombie's local effect ledger cannot fence it, so the bank does.
-        if life.ghost.superseded or life.machine.incarnation < life.cluster.oracles.history.incarnation:
+        if process.truth.superseded or process.machine.incarnation < process.cluster.oracles.history.incarnation:
             raise ConnectionError("the bank does not serve zombies")
-        self._judged.charged(what, token)
+        self._oracle.charged(what, token)
         return True
 
     async def _find(self, token: str) -> bool | DidNotHappen:
-        return token in self._judged.charges.values() or DidNotHappen()
+        return token in self._oracle.charges.values() or DidNotHappen()
 
 
 class Folder(Case, kind="folder"):
@@ -184,11 +184,11 @@ class Waiters(Customers):
     messages: ClassVar[tuple[type, ...]] = (Job,)
     kinds: ClassVar[tuple[type[Agent], ...]] = ()
     hosted: ClassVar[tuple[type[Agent], ...]] = (Case, Folder)
-    judged: WaitingOracle  # type: ignore[mutable-override]  # it is set once
+    oracle: WaitingOracle  # type: ignore[mutable-override]  # it is set once
 
     def __init__(self, options: Options, targets: dict[str, tuple[str, ...]]) -> None:
         super().__init__(options, targets)
-        self.judged = WaitingOracle(shared=self.shared)
+        self.oracle = WaitingOracle(shared=self.shared)
         self.idle_after = log_uniform(self._random, 250 * MS, 600 * MS) / SECOND
         self._due: dict[str, int] = {}
         """Question text -> when a user will answer it."""
@@ -202,59 +202,59 @@ class Waiters(Customers):
         kind, _, name = agent.partition("/")
         return (Case if kind == Case.kind else Folder)(name, self)
 
-    def sinks(self, life: ParticipantProcess) -> list[Sink]:
+    def sinks(self, process: ParticipantProcess) -> list[Sink]:
         """Return no sinks: the agents emit nothing."""
         return []
 
-    def begin(self, life: ParticipantProcess) -> None:
+    def begin(self, process: ParticipantProcess) -> None:
         """Start the users when a process first becomes a member."""
-        if not life.users_started and life.host is None:
-            life.users_started = True
-            life.later(self._random.below(_POLL_NS), self._visit, life, set())
+        if not process.users_started and process.host is None:
+            process.users_started = True
+            process.later(self._random.below(_POLL_NS), self._visit, process, set())
 
-    def _visit(self, life: ParticipantProcess, answering: set[str]) -> None:
-        life.later(_POLL_NS, self._visit, life, answering)
-        if not life.member:
+    def _visit(self, process: ParticipantProcess, answering: set[str]) -> None:
+        process.later(_POLL_NS, self._visit, process, answering)
+        if not process.member:
             return
         random = self._random
-        now = life.cluster.world.now
-        if now < self.options.faults_ns and life.machine.router.is_here(case := random.pick(CASES)):
-            life.run(self._use(life, case), name="user")
-        for asked in life.participant.questions():
+        now = process.cluster.world.now
+        if now < self.options.faults_ns and process.machine.router.is_here(case := random.pick(CASES)):
+            process.run(self._use(process, case), name="user")
+        for asked in process.participant.questions():
             due = self._due.setdefault(asked.question, now + random.below(3 * SECOND))
-            wanted = not asked.question.startswith("nobody") and not self.judged.has_answer(life, asked.token)
+            wanted = not asked.question.startswith("nobody") and not self.oracle.has_answer(process, asked.token)
             if wanted and now >= due and asked.token not in answering:
-                others = [peer for peer in life.cluster.lives.values() if peer.member and self.shared]
-                target = random.pick([life, life, *others])
-                if target is life:
+                others = [peer for peer in process.cluster.processes.values() if peer.member and self.shared]
+                target = random.pick([process, process, *others])
+                if target is process:
                     answering.add(asked.token)
                 target.run(self._answer(target, asked, answering), name="person")
 
-    async def _use(self, life: ParticipantProcess, case: str) -> None:
-        assert life.driver is not None, "it is a member"
-        asleep = [message.token for message in life.driver.sleepers.messages_of(case) if message.token]
+    async def _use(self, process: ParticipantProcess, case: str) -> None:
+        assert process.driver is not None, "it is a member"
+        asleep = [message.token for message in process.driver.sleepers.messages_of(case) if message.token]
         with suppress(SnapshotError):  # the participant leaves or ends
             if asleep and self._random.chance(1, 4):
                 name = self._random.pick(asleep)
-                self.judged.cancelled.add(name)
-                await life.driver.input.cancel(case, name)
-                life.cluster.probes.hit("waiting.cancelled")
+                self.oracle.cancelled.add(name)
+                await process.driver.input.cancel(case, name)
+                process.cluster.probes.hit("waiting.cancelled")
             elif self._jobs < _JOBS_MAX:
                 self._jobs += 1
                 job = Job(f"j{self._jobs}", self._random.pick(WAYS))
-                await life.driver.input.take(case, job, job.name)
-                self.judged.given.add(job.name)
+                await process.driver.input.take(case, job, job.name)
+                self.oracle.given.add(job.name)
 
-    async def _answer(self, life: ParticipantProcess, asked: Question, answering: set[str]) -> None:
+    async def _answer(self, process: ParticipantProcess, asked: Question, answering: set[str]) -> None:
         self._answers += 1
         value = self._answers
         with suppress(SnapshotError):  # if the question is still open, the next poll retries
-            result = await life.participant.answer(asked.token, value)
-            self.judged.answered(life, asked, value if result is AnswerResult.TAKEN else None)
+            result = await process.participant.answer(asked.token, value)
+            self.oracle.answered(process, asked, value if result is AnswerResult.TAKEN else None)
         answering.discard(asked.token)
 
     def check_epoch(self, cluster: SimulatedCluster, reader: EpochReader) -> None:
-        self.judged.raise_deferred()
+        self.oracle.raise_deferred()
 
     def check_liveness(self, cluster: SimulatedCluster) -> None:
-        self.judged.demand_done(cluster)
+        self.oracle.demand_done(cluster)

@@ -6,7 +6,7 @@ connection if it lasts too long. A half-open connection drops frames until one e
 
 Broker: there are no connections, and faults can duplicate, reorder or lose frames.
 
-The network keeps past frames, so that faults can replay them or derive forged ones. A `life` is one process instance.
+The network keeps past frames, so that faults can replay them or derive forged ones.
 """
 
 from __future__ import annotations
@@ -94,7 +94,7 @@ class Network:
         self._options = options
         self._probes = probes
         self._pipes: dict[tuple[str, str], Pipe] = {}
-        self.lives: dict[str, ParticipantProcess] = {}
+        self.processes: dict[str, ParticipantProcess] = {}
         """Address -> the process currently listening there."""
         self.frames = 0
         self.zombies = 0
@@ -116,22 +116,22 @@ class Network:
 
     # --- what a transport does ----------------------------------------------------------------------------------------
 
-    def set_peers(self, life: ParticipantProcess, peers: Mapping[str, str]) -> None:
+    def set_peers(self, process: ParticipantProcess, peers: Mapping[str, str]) -> None:
         """Connect a process to its peers, and disconnect it from former ones."""
         if self.zombies or self._world.now < self.takeover_until:
-            self._late_frames(life.name)
+            self._late_frames(process.name)
         for peer in peers:
-            pipe = self.pipe(life.name, peer)
-            if pipe.connected is not life:
-                self._dial(pipe, life, 0)
+            pipe = self.pipe(process.name, peer)
+            if pipe.connected is not process:
+                self._dial(pipe, process, 0)
         for pipe in self.pipes():
-            if pipe.connected is life and pipe.target not in peers:
+            if pipe.connected is process and pipe.target not in peers:
                 self._break(pipe, "no peer any more")
 
-    def send(self, life: ParticipantProcess, target: str, frame: bytes) -> None:
+    def send(self, process: ParticipantProcess, target: str, frame: bytes) -> None:
         """Send a frame."""
-        pipe = self.pipe(life.name, target)
-        if pipe.connected is not life:
+        pipe = self.pipe(process.name, target)
+        if pipe.connected is not process:
             self._probes.hit("network.not_connected")
             return
         self.frames += 1
@@ -142,7 +142,7 @@ class Network:
             beginning = frame[: pipe.random.below(len(frame))]
             self._world.after(self._options.latency_ns, pipe.random, self._inject, target, beginning)
             self._world.at(
-                life.now, pipe.random, self._break_if_current, pipe, pipe.generation, "cut in the middle of a frame"
+                process.now, pipe.random, self._break_if_current, pipe, pipe.generation, "cut in the middle of a frame"
             )
             return
         if pipe.first_wanted:
@@ -153,7 +153,7 @@ class Network:
             return
         options = self._options
         random = pipe.random
-        at = life.now + options.latency_ns + pipe.slow + random.next() % (options.jitter_ns + 1)
+        at = process.now + options.latency_ns + pipe.slow + random.next() % (options.jitter_ns + 1)
         if options.broker:
             if pipe.lose and random.chance(pipe.lose, 1000):
                 self._probes.hit("network.lost")
@@ -182,7 +182,7 @@ class Network:
             else:
                 pipe.held.append((generation, frame))
             return
-        target = self.lives.get(pipe.target)
+        target = self.processes.get(pipe.target)
         if target is None or not target.alive:
             return
         target.enter(target.frame_received, frame)
@@ -198,57 +198,57 @@ class Network:
 
     # --- connections --------------------------------------------------------------------------------------------------
 
-    def _dial(self, pipe: Pipe, life: ParticipantProcess, attempt: int) -> None:
+    def _dial(self, pipe: Pipe, process: ParticipantProcess, attempt: int) -> None:
         if pipe.dialing:
             return
         pipe.dialing = True
         delay = self._options.latency_ns * 2 + pipe.random.below(REDIAL_NS << min(attempt, 4))
-        self._world.after(delay, pipe.random, self._dialed, pipe, life, attempt)
+        self._world.after(delay, pipe.random, self._dialed, pipe, process, attempt)
 
-    def _dialed(self, pipe: Pipe, life: ParticipantProcess, attempt: int) -> None:
+    def _dialed(self, pipe: Pipe, process: ParticipantProcess, attempt: int) -> None:
         pipe.dialing = False
-        current = self.lives.get(pipe.source)
+        current = self.processes.get(pipe.source)
         if current is None or not current.alive:
             return
-        if current is not life:
-            life = current
+        if current is not process:
+            process = current
             attempt = 0
-        if pipe.connected is life or pipe.target not in life.peers:
+        if pipe.connected is process or pipe.target not in process.peers:
             return
-        target = self.lives.get(pipe.target)
+        target = self.processes.get(pipe.target)
         if not self._options.broker and (target is None or not target.alive or pipe.blocked):
-            self._dial(pipe, life, attempt + 1)
+            self._dial(pipe, process, attempt + 1)
             return
-        pipe.connected = life
+        pipe.connected = process
         pipe.half_open = 0
         pipe.first_wanted = 4
         pipe.generation += 1
         pipe.last_at = max(pipe.last_at, self._world.now)
-        life.enter(life.peer_connected, pipe.target)
+        process.enter(process.peer_connected, pipe.target)
 
     def _break(self, pipe: Pipe, reason: str, *, survivors_ns: int = 0) -> None:
         """End a connection. Frames that are on their way arrive only if they do so within `survivors_ns`."""
-        life = pipe.connected
-        if life is None:
+        process = pipe.connected
+        if process is None:
             return
         pipe.connected = None
         pipe.threshold = self._world.now + survivors_ns
         pipe.generation += 1
         pipe.held.clear()
         pipe.half_open = 0
-        if life.alive:
-            life.enter(life.peer_disconnected, pipe.target, reason)
-            self._dial(pipe, life, 0)
+        if process.alive:
+            process.enter(process.peer_disconnected, pipe.target, reason)
+            self._dial(pipe, process, 0)
 
-    def died(self, life: ParticipantProcess) -> None:
+    def died(self, process: ParticipantProcess) -> None:
         """Break a dead process's outgoing connections now, and its incoming ones after the network latency."""
         for pipe in self.pipes():
-            if pipe.connected is life:
+            if pipe.connected is process:
                 pipe.connected = None
                 pipe.threshold = self._world.now + pipe.random.below(self._options.latency_ns * 2)
                 pipe.generation += 1
                 pipe.held.clear()
-            elif pipe.target == life.name and pipe.connected is not None and not self._options.broker:
+            elif pipe.target == process.name and pipe.connected is not None and not self._options.broker:
                 self._world.after(
                     self._options.latency_ns,
                     pipe.random,
@@ -338,9 +338,9 @@ class Network:
         return bool(old)
 
     def _inject(self, target: str, frame: bytes) -> None:
-        life = self.lives.get(target)
-        if life is not None and life.alive:
-            life.enter(life.frame_received, frame)
+        process = self.processes.get(target)
+        if process is not None and process.alive:
+            process.enter(process.frame_received, frame)
 
     def heal(self) -> None:
         """End all faults."""

@@ -6,7 +6,7 @@ under the next leader, or twice. Every replica applies committed entries in orde
 A new leader takes over only after applying all previously committed entries. A deposed leader finds out late. A
 follower may give a stale leader hint. A replica that was unavailable may receive a snapshot instead of entries.
 
-Replicas pass the production failpoints for journal writes, votes and compaction. A `life` is one process instance.
+Replicas pass the production failpoints for journal writes, votes and compaction.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ class ReplicatedLog:
         self._probes = probes
         self._random = stream(options.seed, "log")
         self.names = [f"c{number + 1}" for number in range(options.coordinators)]
-        self.lives: dict[str, CoordinatorProcess] = {}
+        self.processes: dict[str, CoordinatorProcess] = {}
         self.entries: list[str] = []
         self.commands: list[dict[str, Any]] = []
         """The same entries, decoded, for readers that do not change them."""
@@ -61,12 +61,14 @@ class ReplicatedLog:
 
     # --- elections ----------------------------------------------------------------------------------------------------
 
-    def healthy(self, life: CoordinatorProcess) -> bool:
+    def healthy(self, process: CoordinatorProcess) -> bool:
         """Whether this coordinator could lead or vote now."""
-        return life.alive and life.asleep is None and not self.isolated.get(life.name)
+        return process.alive and process.asleep is None and not self.isolated.get(process.name)
 
     def _majority(self) -> list[CoordinatorProcess]:
-        up = [self.lives[name] for name in self.names if name in self.lives and self.healthy(self.lives[name])]
+        up = [
+            self.processes[name] for name in self.names if name in self.processes and self.healthy(self.processes[name])
+        ]
         return up if 2 * len(up) > len(self.names) else []
 
     def check_leader(self) -> None:
@@ -78,7 +80,7 @@ class ReplicatedLog:
 
     def depose(self) -> bool:
         """Elect another leader although the current one is healthy. The old one finds out after a delay."""
-        others = [life for life in self._majority() if life is not self.leader]
+        others = [process for process in self._majority() if process is not self.leader]
         if self.leader is None or not others:
             return False
         self._elect(others[self._random.below(len(others))].name)
@@ -88,12 +90,15 @@ class ReplicatedLog:
         self._election_due = False
         if not wanted and self.leader is not None and self.healthy(self.leader):
             return
-        for life in self._majority():
-            life.point("journal.before_vote_sync")
+        for process in self._majority():
+            process.point("journal.before_vote_sync")
         voters = self._majority()
         if not voters:
             return  # `check_leader` is called again when a coordinator comes back
-        chosen = next((life for life in voters if life.name == wanted), None) or voters[self._random.below(len(voters))]
+        chosen = (
+            next((process for process in voters if process.name == wanted), None)
+            or voters[self._random.below(len(voters))]
+        )
         old = self.leader
         self.term += 1
         self.leader = chosen
@@ -103,37 +108,37 @@ class ReplicatedLog:
             self._world.after(notice, self._random, old.enter, old.lost_leadership, chosen.name, self.term)
         # In the same step, so that nothing is committed between catching up and leading.
         chosen.enter(chosen.became_leader, self.term, len(self.entries))
-        for life in voters:
-            if life is not chosen:
-                self._world.after(10 * MS, self._random, life.enter, life.leader_known, chosen.name)
+        for process in voters:
+            if process is not chosen:
+                self._world.after(10 * MS, self._random, process.enter, process.leader_known, chosen.name)
 
     # --- proposals ----------------------------------------------------------------------------------------------------
 
-    def submit(self, life: CoordinatorProcess, text: str, identity: tuple[str, int]) -> None:
+    def submit(self, process: CoordinatorProcess, text: str, identity: tuple[str, int]) -> None:
         """Propose a command with this id. The coordinator gets the answer as an event, or none."""
-        life.cluster.oracles.busy.proposed(life, text)
+        process.cluster.oracles.busy.proposed(process, text)
         world = self._world
         random = self._random
-        if self.isolated.get(life.name):
-            self._give_up_later(life, identity)
+        if self.isolated.get(process.name):
+            self._give_up_later(process, identity)
             if random.chance(1, 2):
                 self._probes.hit("log.late")
                 world.after(random.below(8 * SECOND), random, self._append, text)
             return
         if self.leader is None or not self.healthy(self.leader) or not self._majority():
             if random.chance(1, 2):
-                world.after(5 * MS, random, life.enter, life.command_refused, identity)
+                world.after(5 * MS, random, process.enter, process.command_refused, identity)
             else:
-                self._give_up_later(life, identity)
+                self._give_up_later(process, identity)
             return
         draw = random.below(1000)
         for name in ("refuse", "lose", "silent", "late", "twice"):
             chances: int = getattr(self, name)
             if draw < chances:
-                self._inject_failure(name, life, text, identity)
+                self._inject_failure(name, process, text, identity)
                 return
             draw -= chances
-        self._give_up_later(life, identity)
+        self._give_up_later(process, identity)
         world.after(self._latency_ns(), random, self._append, text)
 
     def result_of(self, answer: str) -> Result:
@@ -143,29 +148,29 @@ class ReplicatedLog:
             result = self._results[answer] = parse_result(answer)
         return result
 
-    def _give_up_later(self, life: CoordinatorProcess, identity: tuple[str, int]) -> None:
+    def _give_up_later(self, process: CoordinatorProcess, identity: tuple[str, int]) -> None:
         """Tell the proposer that the outcome is unknown if it has had no answer by now, as the real `submit` does."""
-        self._world.after(SUBMIT_NS, self._random, life.enter, life.command_overdue, identity)
+        self._world.after(SUBMIT_NS, self._random, process.enter, process.command_overdue, identity)
 
     def _latency_ns(self) -> int:
         return self._options.latency_ns + self._random.below(2 * MS)
 
-    def _inject_failure(self, fate: str, life: CoordinatorProcess, text: str, identity: tuple[str, int]) -> None:
+    def _inject_failure(self, fate: str, process: CoordinatorProcess, text: str, identity: tuple[str, int]) -> None:
         world = self._world
         random = self._random
         self._probes.hit(f"log.{fate}")
         if fate == "refuse":
-            world.after(2 * MS, random, life.enter, life.command_refused, identity)
+            world.after(2 * MS, random, process.enter, process.command_refused, identity)
             return
         if fate == "lose":
-            self._give_up_later(life, identity)
+            self._give_up_later(process, identity)
             return
         world.after(random.below(6 * SECOND) if fate == "late" else self._latency_ns(), random, self._append, text)
         if fate == "twice":
-            self._give_up_later(life, identity)
+            self._give_up_later(process, identity)
             world.after(self._latency_ns() + random.below(SECOND), random, self._append, text)
         elif fate in {"silent", "late"}:
-            world.after(random.below(SECOND), random, life.enter, life.command_ambiguous, identity)
+            world.after(random.below(SECOND), random, process.enter, process.command_ambiguous, identity)
 
     def _append(self, text: str) -> None:
         if not self._majority():
@@ -175,22 +180,22 @@ class ReplicatedLog:
         self.commands.append(msgspec.json.decode(text))
         index = len(self.entries)
         for name in self.names:
-            life = self.lives.get(name)
-            if life is None or not life.alive or self.isolated.get(name):
+            process = self.processes.get(name)
+            if process is None or not process.alive or self.isolated.get(name):
                 continue
-            lag = 0 if life is self.leader else self._random.below(3 * MS)
-            if self.lag and life is not self.leader:
+            lag = 0 if process is self.leader else self._random.below(3 * MS)
+            if self.lag and process is not self.leader:
                 lag += self._random.below(self.lag)
-            self._world.after(lag, self._random, life.enter, life.entries_arrived, index)
+            self._world.after(lag, self._random, process.enter, process.entries_arrived, index)
 
-    def hint(self, life: CoordinatorProcess) -> str:
+    def hint(self, process: CoordinatorProcess) -> str:
         """Return the coordinator that this one believes to be the leader, or "" if it knows of none."""
-        if self.isolated.get(life.name):
+        if self.isolated.get(process.name):
             return ""
         if self.stale and self._random.chance(self.stale, 1000):
             self._probes.hit("log.stale_hint")
             return self.names[self._random.below(len(self.names))]
-        return self.leader.name if self.leader is not None and self.leader is not life else ""
+        return self.leader.name if self.leader is not None and self.leader is not process else ""
 
     # --- partitions ---------------------------------------------------------------------------------------------------
 
@@ -202,24 +207,26 @@ class ReplicatedLog:
     def rejoin(self, name: str) -> None:
         """End a partition: the coordinator catches up and learns who leads."""
         self.isolated[name] -= 1
-        life = self.lives.get(name)
-        if self.isolated[name] or life is None or not life.alive:
+        process = self.processes.get(name)
+        if self.isolated[name] or process is None or not process.alive:
             self.check_leader()
             return
-        if name in self.wants_snapshot and self.leader is not None and self.leader is not life:
+        if name in self.wants_snapshot and self.leader is not None and self.leader is not process:
             self.wants_snapshot.discard(name)
-            self._world.after(self._latency_ns(), self._random, life.enter, life.install, self.leader)
-        self._world.after(self._latency_ns(), self._random, life.enter, life.apply_through, len(self.entries))
-        if self.leader is not None and self.leader is not life:
-            self._world.after(20 * MS, self._random, life.enter, life.lost_leadership, self.leader.name, self.term)
+            self._world.after(self._latency_ns(), self._random, process.enter, process.install, self.leader)
+        self._world.after(self._latency_ns(), self._random, process.enter, process.apply_through, len(self.entries))
+        if self.leader is not None and self.leader is not process:
+            self._world.after(
+                20 * MS, self._random, process.enter, process.lost_leadership, self.leader.name, self.term
+            )
         self.check_leader()
 
-    def started(self, life: CoordinatorProcess) -> None:
+    def started(self, process: CoordinatorProcess) -> None:
         """Register a started or restarted coordinator, and let it catch up."""
-        self.lives[life.name] = life
-        self._world.after(self._latency_ns(), self._random, life.enter, life.apply_through, len(self.entries))
-        if self.leader is not None and self.leader.alive and self.leader is not life:
-            self._world.after(20 * MS, self._random, life.enter, life.leader_known, self.leader.name)
+        self.processes[process.name] = process
+        self._world.after(self._latency_ns(), self._random, process.enter, process.apply_through, len(self.entries))
+        if self.leader is not None and self.leader.alive and self.leader is not process:
+            self._world.after(20 * MS, self._random, process.enter, process.leader_known, self.leader.name)
         self.check_leader()
 
     def heal(self) -> None:

@@ -101,7 +101,7 @@ def test_deposed_leader_that_does_not_know_it_proposes_in_vain(step):
     from coordinator.leader.events import BecameLeader
 
     new.feed(BecameLeader(term=world.term))
-    # The participants leave the old leader, which goes on with what it has.
+    # The participants leave the old leader, which continues with stale state.
     for participant in world.participants.values():
         participant.disconnect("reset")
         participant.connect()
@@ -181,7 +181,7 @@ def test_epochs_every_second_while_leaders_come_and_go(seed):
     world.fate_odds = 0.0
     committed = world.ledger.state.committed
     world.run(12)
-    assert world.ledger.state.committed >= committed + 5, "epochs go on"
+    assert world.ledger.state.committed >= committed + 5, "epochs continue"
     assert all(not r.open or r.epoch >= world.ledger.state.epoch for r in world.ledger.state.epochs.values())
     assert world.replicas_agree()
     for participant in world.participants.values():

@@ -85,9 +85,9 @@ def check_names(world: World, asked: Asked) -> None:
     assert all(world.state_of(record.epoch) == "committed" for record in savepoints.values())
     for name in "xyz":
         answers = [world.answers.get(request, {"code": "none"}) for each, request in asked if each == name]
-        if any(each.get("code") in {"none", "unknown-outcome"} for each in answers):
+        if any(answer.get("code") in {"none", "unknown-outcome"} for answer in answers):
             continue
-        done = [each for each in answers if each["ok"]]
+        done = [answer for answer in answers if answer["ok"]]
         expected = done[-1]["epoch"] if done and "outcome" in done[-1] else None
         assert (savepoints[name].epoch if name in savepoints else None) == expected
 

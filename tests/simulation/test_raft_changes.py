@@ -64,7 +64,7 @@ def only(world, *sides):
 
 def leader_and_others(world):
     first = leader(world)
-    return first, *(each for each in world.founders if each != first)
+    return first, *(founder for founder in world.founders if founder != first)
 
 
 def two_changes_at_once():

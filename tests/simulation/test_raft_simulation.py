@@ -29,7 +29,7 @@ def outcomes(kind: str, seeds: range = SEEDS) -> list[Outcome]:
 
 def violations(kind: str, results: list[Outcome]) -> list[str]:
     again = "python -m simulations.raft run --kind"
-    return [f"{each.violations[0]}: {again} {kind} --seed {each.seed}" for each in results if each.violations]
+    return [f"{result.violations[0]}: {again} {kind} --seed {result.seed}" for result in results if result.violations]
 
 
 def first_violation(kind: str, seeds: range, word: str = "") -> str | None:
@@ -46,7 +46,7 @@ def first_violation(kind: str, seeds: range, word: str = "") -> str | None:
 
 
 def test_the_stock_library_loses_acknowledged_commands_when_a_leader_crashes():
-    """If this fails the simulation has lost its teeth, or the library is mended and the guards can go."""
+    """If this fails the simulation misses the bug, or the library is fixed and the guards can be removed."""
     lost = [text for text in violations("stock-leader-crash", outcomes("stock-leader-crash")) if "lost" in text]
     assert len(lost) >= 2
 
@@ -64,7 +64,7 @@ def test_the_stock_library_diverges_under_cuts_and_restarts():
 def test_our_shell_loses_and_doubles_nothing_over_the_same_seeds(kind):
     results = outcomes(kind)
     assert violations(kind, results) == []
-    assert all(each.acknowledged > 0 for each in results)
+    assert all(result.acknowledged > 0 for result in results)
 
 
 @pytest.mark.thorough
@@ -128,4 +128,4 @@ def test_a_schedule_is_the_same_in_every_process():
 def test_a_group_of_one_survives_power_losses():
     options = replace(KINDS["storage"], size=1, crashes=0, link_faults=0)
     results = [run_schedule(seed, options) for seed in range(5)]
-    assert [each.violations for each in results] == [[]] * 5
+    assert [result.violations for result in results] == [[]] * 5

@@ -53,7 +53,7 @@ class World:
     async def answer(self, order, memory):
         status, before, now = self.ends[order], self.asked_at.get(order), asyncio.get_running_loop().time()
         self.asked_at[order] = now
-        self.expect({each for each in self.paid if each < order} <= {*memory}, f"at {order}, a payment is forgotten")
+        self.expect({paid for paid in self.paid if paid < order} <= {*memory}, f"at {order}, a payment is forgotten")
         if before is not None and not self.crashes:
             self.expect(status != 400, "a refused request is made again")
             self.expect(status != 429 or now - before >= PAUSE, "the server's pause is not kept")
@@ -74,10 +74,12 @@ class World:
         if cut.mailbox("desk/ann") or len(self.asked_at) < len(ORDERS):
             return False
         lines = cut.state("desk/ann")["lines"]
-        said = {role: [each["text"] for each in lines if each["role"] == role] for role in ("user", "assistant")}
+        said = {role: [line["text"] for line in lines if line["role"] == role] for role in ("user", "assistant")}
         assert said["user"] == ORDERS, "a message is forgotten"
-        assert said["assistant"] == [f"{each} is done" for each in ORDERS if self.ends[each] != 400], "input is used up"
-        return {*self.paid} == {each for each in ORDERS if self.tools[each] is not only_asks}
+        assert said["assistant"] == [f"{order} is done" for order in ORDERS if self.ends[order] != 400], (
+            "input is used up"
+        )
+        return {*self.paid} == {order for order in ORDERS if self.tools[order] is not only_asks}
 
 
 world = World()
@@ -107,7 +109,7 @@ class Desk(Conversation, kind="desk"):
     memory = value(list[str], default=[])
 
     async def remember(self, answers):
-        self.memory += [call.id for each in answers or () for call in each.calls]
+        self.memory += [call.id for answer in answers or () for call in answer.calls]
 
     @handler
     async def on_say(self, ctx: Context, say: Say) -> None:
@@ -141,7 +143,7 @@ def _framework(tmp_path, monkeypatch):
 
 def run(seed, crashes):
     simulate(
-        lambda: [[Desk("ann"), *(User(each[-1]) for each in ORDERS)]],
+        lambda: [[Desk("ann"), *(User(order[-1]) for order in ORDERS)]],
         start=[("user/0", Say(ORDERS[0]))],
         seeds=[seed],
         crash_points=[],
@@ -162,7 +164,7 @@ async def nothing(*_):
     pass
 
 
-PLANTED = {
+MUTANTS = {
     "the end of a run is not recorded": (resumable_tools, "run_has_ended", nothing, True, "paid twice"),
     "an act is overlooked": (
         "cleancut.adapters.tools.read",
@@ -170,7 +172,7 @@ PLANTED = {
         True,
         "paid twice",
     ),
-    "no tool goes on": (resumable_tools, "is_resumable", lambda _: False, True, "asked for nothing"),
+    "no tool resumes": (resumable_tools, "is_resumable", lambda _: False, True, "asked for nothing"),
     "a message overtakes a failed one": (Conversation, "_protect_uncommitted_calls", nothing, False, "is forgotten"),
     "a refused message is left out": (Transcript, "led_to_something", False, False, "is forgotten"),
     "a refusal counts as an outage": (edge, "rejection_for", lambda *_: None, False, "made again"),
@@ -180,9 +182,9 @@ PLANTED = {
 
 
 @pytest.mark.thorough(but=["the end of a run is not recorded", "Retry-After is not read"])
-@pytest.mark.parametrize("bug", PLANTED)
+@pytest.mark.parametrize("bug", MUTANTS)
 def test_a_mutant_is_found(monkeypatch, bug):
-    *patch, crashes, finding = PLANTED[bug]
+    *patch, crashes, finding = MUTANTS[bug]
     monkeypatch.setattr(*patch)
     with pytest.raises(AssertionError, match=finding):
         [run(seed, crashes) for seed in range(60)]

@@ -41,6 +41,6 @@ def test_blocking_handlers_give_the_same_run_for_the_same_seed():
             invariant=lambda cut: balances.append(cut.state("account/b")["balance"]),
         )
         assert min(balances) < 0
-        return balances, [each.digest for each in done.outcomes]
+        return balances, [outcome.digest for outcome in done.outcomes]
 
     assert run() == run()

@@ -48,7 +48,7 @@ def test_users_agents_call_each_other():
         if len(cut.agents()) == 2 and not cut.losses:
             seen.append(cut.state("payer/a")["paid"])
             assert cut.state("till/a")["total"] - seen[-1] in {0, 1}
-            assert all(isinstance(each, Pay | Tick) for each in cut.messages())
+            assert all(isinstance(message, Pay | Tick) for message in cut.messages())
 
     simulate(lambda: [Payer("a"), Till("a")], seeds=(1,), faults=["cut"], invariant=invariant)
     assert max(seen) > 5

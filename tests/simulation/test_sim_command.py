@@ -262,7 +262,7 @@ def test_a_passing_run_cannot_be_shrunk(cli, file):
 
 
 def test_a_failure_shrinks_to_the_faults_that_it_needs_and_the_smaller_one_breaks_the_same_invariant(cli, tmp_path):
-    """A planted bug that needs no fault at all: every fault goes, and the world becomes the plainest."""
+    """A mutant that needs no fault at all: every fault goes, and the world becomes the plainest."""
     path = tmp_path / "failure.json"
     code, _, _ = cli("run", "--seed", "1", "--mutant", "told-at-seal", "--save", path)
     assert code == 4

@@ -64,7 +64,7 @@ def test_an_upload_that_hangs_costs_its_epoch_and_no_later_one():
 
 
 def test_drivers_that_are_told_to_end_leave_nothing_behind():
-    """Tasks are cancelled in the middle of an epoch; the next life begins with none of them."""
+    """Tasks are cancelled in the middle of an epoch; the next process starts with none of them."""
     told = [Fault(kind="stop", at_ns=(2 + at) * SECOND, who=f"p{1 + at % 2}") for at in range(4)]
     told += [Fault(kind="stop-coordinator", at_ns=2500 * MS + at * SECOND) for at in range(4)]
     options = Options(seed=1, nodes=2, faults_ns=8 * SECOND, interval_ns=200 * MS)

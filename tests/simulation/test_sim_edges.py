@@ -13,9 +13,9 @@ pytestmark = pytest.mark.simulation
 
 def test_ordinary_seeds_generate_each_edge():
     worlds = [generate_run(seed).options for seed in range(60)]
-    assert any(each.sealed for each in worlds)
-    assert any(each.reader for each in worlds)
-    assert {each.broker for each in worlds if each.transports} == {False, True}
+    assert any(world.sealed for world in worlds)
+    assert any(world.reader for world in worlds)
+    assert {world.broker for world in worlds if world.transports} == {False, True}
 
 
 @pytest.mark.parametrize("broker", [False, True])

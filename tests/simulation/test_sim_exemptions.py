@@ -70,9 +70,9 @@ def test_no_operator_ends_a_wait_for_agents_whose_own_host_is_back(monkeypatch):
 def test_a_participant_that_has_left_excuses_only_its_own_agents():
     with running(recovery=True, elsewhere=True) as cluster:
         cluster.have_left["p2"] = None
-        cluster.lives["p2"].hosts = []
+        cluster.processes["p2"].hosts = []
         demand_all_members(cluster)
-        cluster.lives["p1"].hosts = []
+        cluster.processes["p1"].hosts = []
         with pytest.raises(Violation, match="account/p1-0 runs nowhere"):
             demand_all_members(cluster)
 
@@ -99,16 +99,16 @@ def test_a_result_may_change_only_if_it_never_became_durable_and_nothing_outside
     options = SimpleNamespace(seed=0, turns=True, elsewhere=False, database=False)
     world, folder, log = World(trace, steps_max=100), SimulatedFolder(disk), disk.files(LOG_NAME)
     cluster = SimpleNamespace(world=world, trace=trace, probes=Probes(), options=options, disk_of=lambda _: disk)
-    life = SimpleNamespace(cluster=cluster, name="p1", now=0, alive=True, folder=folder)
+    process = SimpleNamespace(cluster=cluster, name="p1", now=0, alive=True, folder=folder)
     folder.take_over(WriterId(1, 1))
     log.create("segment", b"header")
-    judge = ReplayOracle(cluster)
-    first, second = (judge.begins(life, SimpleNamespace(closed=False), "job", "a step") for _ in range(2))
+    oracle = ReplayOracle(cluster)
+    first, second = (oracle.begins(process, SimpleNamespace(closed=False), "job", "a step") for _ in range(2))
     happen = {
         "write": lambda: log.append("segment", b"result", 6),
         "sync": lambda: log.sync("segment"),
         "see": lambda: first.saw("a", "a", "a #1"),
-        "call": lambda: judge.reached_outside(first.so_far()),
+        "call": lambda: oracle.reached_outside(first.so_far()),
         "power": disk.machine_stopped,
         "replace": lambda: SimulatedFolder(disk).take_over(WriterId(1, 2)),
         "share": lambda: setattr(options, "elsewhere", True),
@@ -129,16 +129,16 @@ def test_a_result_may_change_only_if_it_never_became_durable_and_nothing_outside
 def test_the_log_of_a_process_that_was_overtaken_must_take_nothing(monkeypatch):
     goes_on = Turns.goes_on
 
-    def and_is_not_fenced(turns, ghost):
-        goes_on(turns, ghost)
-        if ghost.superseded:
-            ghost._process.observer.log_flushed(1_000)
-            ghost._process.observer.event_arrives(LogSynced(1_000))
+    def and_is_not_fenced(turns, truth):
+        goes_on(turns, truth)
+        if truth.superseded:
+            truth._process.observer.log_flushed(1_000)
+            truth._process.observer.event_arrives(LogSynced(1_000))
 
     monkeypatch.setattr(Turns, "goes_on", and_is_not_fenced)
     # Whether a run with these faults comes to that depends on its timing. The search starts at a seed that does.
     outcomes = (replay("twin-that-goes-on-after-its-successor", other_seed=more) for more in range(30, 90))
-    outcome = next(each for each in outcomes if each.probes.get("turns.overtaken"))
+    outcome = next(outcome for outcome in outcomes if outcome.probes.get("turns.overtaken"))
     assert (outcome.invariant, "was overtaken" in outcome.text) == ("I22", True), outcome.text
 
 
@@ -157,13 +157,13 @@ def test_a_damaged_disk_or_segment_excuses_only_the_records_that_were_in_it(monk
         else:
             assert cluster.store.spoil(next(cluster.store.now.list("history/")))
         demand_commits(cluster, 1)
-        cluster.oracles.turns.judge_end()
+        cluster.oracles.turns.check_end()
         monkeypatch.setattr(
             recording.Recorder, "_buffer", lambda self, *turn: self._core.id == "p1" or keep(self, *turn)
         )
         demand_commits(cluster, 2)
         with pytest.raises(Violation, match="the history of account/p1-0 lacks the standing turn"):
-            cluster.oracles.turns.judge_end()
+            cluster.oracles.turns.check_end()
 
 
 @pytest.mark.parametrize("waits", [True, False])
@@ -178,7 +178,7 @@ def test_a_crash_may_take_records_only_if_their_epoch_has_waited_for_the_store(m
         monkeypatch.undo()
         demand_commits(cluster, 1)
         with nullcontext() if waits else pytest.raises(Violation, match="account/p1-0 lacks the standing turn"):
-            cluster.oracles.turns.judge_end()
+            cluster.oracles.turns.check_end()
 
 
 # --- replies, renames and cancellations -------------------------------------------------------------------------------
@@ -209,8 +209,8 @@ def test_a_rollback_excuses_only_logged_replies_after_its_cut(turns, epoch_has_r
     with running(recovery=True, turns=turns) as cluster:
         demand_commits(cluster, 1)
         oracle = MixedOracle(cluster)
-        oracle.cancels.jobs["job"] = Job("account/p1-0", tidies=False, commits=False)
-        oracle.replied(cluster.lives["p1"], "job", msgspec.msgpack.encode("done"))
+        oracle.cancels.jobs["job"] = Job("account/p1-0", cleans_up=False, commits=False)
+        oracle.replied(cluster.processes["p1"], "job", msgspec.msgpack.encode("done"))
         if epoch_has_reply:
             demand_commits(cluster, 1)
         history = cluster.oracles.history
@@ -235,11 +235,11 @@ def test_swapped_names_excuse_only_the_agents_that_shared_them(agents, excused):
     [("p2", 2, False, True), ("p1", 2, False, False), ("p2", 1, False, False), ("p2", 2, True, False)],
 )
 def test_a_cancellation_may_be_late_only_at_another_host_after_a_rollback(host, incarnation, has_refunded, excused):
-    first = SimpleNamespace(name="p1", ghost=SimpleNamespace(incarnation=1))
-    second = SimpleNamespace(name=host, ghost=SimpleNamespace(incarnation=incarnation))
+    first = SimpleNamespace(name="p1", truth=SimpleNamespace(incarnation=1))
+    second = SimpleNamespace(name=host, truth=SimpleNamespace(incarnation=incarnation))
     with running(recovery=True) as cluster:
         oracle = MixedOracle(cluster)
-        oracle.cancels.jobs["job"] = Job("desk/p1", tidies=True, commits=False)
+        oracle.cancels.jobs["job"] = Job("desk/p1", cleans_up=True, commits=False)
         oracle.job_begins(first, "job", 1, "a handler")
         oracle.cancellation_acknowledged(first, "job")
         if has_refunded:

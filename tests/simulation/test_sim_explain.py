@@ -82,7 +82,7 @@ def manifests(recorder):
 
 
 def test_exactly_the_messages_that_the_manifest_holds_as_in_flight_are_emphasised():
-    """What the picture says comes from the ghost log, what it is compared with from the product's store."""
+    """The picture is drawn from the ground truth, and compared with the product's store."""
     recorder, outcome = recorded(small_run())
     assert outcome.ok, outcome.text
     total = 0
@@ -108,8 +108,16 @@ def test_each_channel_has_its_marker_and_each_member_its_dot():
         f"{channel.source} → {channel.target}" for channel in reader.manifest.channels
     )
     assert all(", arrived " in title for title in markers)
-    dots = [each for each in ElementTree.fromstring(picture).iter(f"{SVG}g") if each.find(f"{SVG}circle") is not None]
-    cuts = [each.findtext(f"{SVG}title", "") for each in dots if each.find(f"{SVG}circle[@class='cut']") is not None]
+    dots = [
+        element
+        for element in ElementTree.fromstring(picture).iter(f"{SVG}g")
+        if element.find(f"{SVG}circle") is not None
+    ]
+    cuts = [
+        element.findtext(f"{SVG}title", "")
+        for element in dots
+        if element.find(f"{SVG}circle[@class='cut']") is not None
+    ]
     assert [cut.split(" records")[0] for cut in cuts if " records" in cut] != []
     assert {cut.split(" records")[0] for cut in cuts if " records" in cut} == {"p1", "p2", "p3"}
 
@@ -149,7 +157,7 @@ def test_crash_pause_and_partition_are_in_the_picture_and_in_its_legend():
     ]
     recorder, outcome = recorded(small_run(faults=faults))
     picture = draw(scene_of(recorder, outcome, begin=900 * MS, end=1300 * MS))
-    words = {each.text for each in ElementTree.fromstring(picture).iter(f"{SVG}text")}
+    words = {element.text for element in ElementTree.fromstring(picture).iter(f"{SVG}text")}
     assert {"crash", "paused", "cut off from others", "not running", "partition p1"} <= words
     assert any(word.endswith("crashed") for word in words if word)
     found = [
@@ -161,7 +169,7 @@ def test_crash_pause_and_partition_are_in_the_picture_and_in_its_legend():
 
 
 def test_a_violation_shows_its_epoch_and_what_broke(tmp_path):
-    """A planted bug: what is in flight is not recorded."""
+    """A mutant: what is in flight is not recorded."""
     recorder, outcome = recorded(small_run(mutant="late-marker"))
     assert outcome.kind == "safety"
     assert "epoch" in outcome.text
@@ -215,8 +223,8 @@ def test_hostile_names_are_text_and_nothing_else():
     picture = draw(scene)
     tree = ElementTree.fromstring(picture.encode())
     assert not list(tree.iter(f"{SVG}script"))
-    assert not [each for each in tree.iter() if "onload" in each.attrib]
-    assert HOSTILE[0] in [each.text for each in tree.iter(f"{SVG}text")]
+    assert not [element for element in tree.iter() if "onload" in element.attrib]
+    assert HOSTILE[0] in [element.text for element in tree.iter(f"{SVG}text")]
 
 
 def test_a_trace_file_is_drawn_as_the_run_that_wrote_it(tmp_path):

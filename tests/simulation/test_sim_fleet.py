@@ -1,4 +1,4 @@
-"""Hosts with their logs in a database vanish, and others stand in for them."""
+"""Hosts with their logs in a database vanish, and others recover their logs."""
 
 from collections import Counter
 from pathlib import Path
@@ -30,7 +30,7 @@ def test_nothing_is_lost_or_undone_in_any_kind_of_world():
     assert worlds == {"orders", "calls", "customers", True, False}
     assert reached["stand_in.left"] > 5
     troubles = ("refused", "silent", "statement_lost", "statement_late", "answer_lost")
-    assert {f"database.{each}" for each in troubles} <= reached.keys()
+    assert {f"database.{trouble}" for trouble in troubles} <= reached.keys()
     assert {
         "stand_in.lost_with_host",
         *(
@@ -59,9 +59,9 @@ def test_a_run_fails_if_the_end_of_a_step_that_nobody_has_settled_ends_a_host(mo
 def test_only_logs_of_departed_hosts_are_deleted(monkeypatch):
     deleted, delete = [], tables._CLUSTER_STATEMENTS[obsolete_logs._DELETE]
 
-    def noting_too_early(self, life, take_over=DatabaseFolder.take_over):
-        take_over(self, life)
-        self.note_left(life, 0)
+    def noting_too_early(self, process, take_over=DatabaseFolder.take_over):
+        take_over(self, process)
+        self.note_left(process, 0)
 
     def collecting(seed):
         what = generate_run(seed, workload="fleet")
@@ -78,4 +78,4 @@ def test_only_logs_of_departed_hosts_are_deleted(monkeypatch):
             break
     assert deleted
     monkeypatch.setattr(DatabaseFolder, "take_over", noting_too_early)
-    assert not all(collecting(each).ok for each in range(seed, seed + 6))
+    assert not all(collecting(next_seed).ok for next_seed in range(seed, seed + 6))

@@ -68,4 +68,4 @@ def test_users_agents_commit_and_take_steps_from_threads_in_the_same_way_for_a_s
         )
         for _ in range(2)
     )
-    assert [each.digest for each in first.outcomes] == [each.digest for each in second.outcomes]
+    assert [outcome.digest for outcome in first.outcomes] == [outcome.digest for outcome in second.outcomes]

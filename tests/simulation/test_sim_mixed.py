@@ -28,7 +28,7 @@ def test_a_seed_with_real_threads_gives_the_same_run_under_other_hash_seeds():
         "outcome = run_seed(74, workload='mixed')\n"
         "print(outcome.digest, outcome.probes['way.in_thread'])"
     )
-    first, second = (each.stdout for each in run_under_two_hash_seeds(code))
+    first, second = (child.stdout for child in run_under_two_hash_seeds(code))
     assert first == second
 
 

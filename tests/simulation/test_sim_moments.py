@@ -1,4 +1,4 @@
-"""A recorded epoch goes on in `simulate`, in `Cluster.at` and under `cleancut simulate from`."""
+"""A recorded epoch is resumed in `simulate`, in `Cluster.at` and under `cleancut simulate from`."""
 
 import asyncio
 import json

@@ -1,6 +1,6 @@
-"""The simulator is judged by planted bugs: each is caught, and by an oracle that is there for it.
+"""Mutants test the simulator: each must be caught by its intended oracle.
 
-If a test has become slow, the seed in the table catches its bug no more. This command finds another one:
+If a test has become slow, the seed in the table no longer catches its mutant. This command finds another one:
 ``cleancut simulate mutants --write simulations/mutants/README.md``
 """
 
@@ -19,12 +19,12 @@ pytestmark = [pytest.mark.simulation, pytest.mark.timeout(600)]
 
 KNOWN = read_table((Path(__file__).parents[2] / "simulations/mutants/README.md").read_text(encoding="utf-8"))
 SEEDS = 200
-OF_THE_EDGES = ("edges", "refusals", "api")
+EDGE_MODULES = ("edges", "refusals", "api")
 SLOW = ("old-read-counts", "failed-step-stays", "lease-not-outwaited")
 """Each takes about ten seconds to catch, and its oracle has a quicker bug."""
 IN_CI = {
     *{caught.by: name for name, caught in KNOWN.items() if name not in SLOW}.values(),
-    *(name for name, mutant in MUTANTS.items() if getattr(mutant.patch, "__module__", "").endswith(OF_THE_EDGES)),
+    *(name for name, mutant in MUTANTS.items() if getattr(mutant.patch, "__module__", "").endswith(EDGE_MODULES)),
     *(name for name, mutant in MUTANTS.items() if mutant.workload in {"mixed", "mixed-unchanged"}),
 }
 """One bug for each oracle, and all bugs of the transports, the log's reader, the operator's refusals, the API and the
@@ -34,7 +34,7 @@ mixed world.
 
 @pytest.mark.thorough(but=sorted(IN_CI))
 @pytest.mark.parametrize("name", MUTANTS)
-def test_a_mutant_is_caught_by_the_oracle_that_is_there_for_it(name):
+def test_a_mutant_is_caught_by_its_intended_oracle(name):
     caught = search(name, KNOWN[name].seed if name in KNOWN else 0, SEEDS)
     assert caught, f"{name}: {MUTANTS[name].what}: not caught as {EXPECTED_INVARIANTS.get(name)} within {SEEDS} seeds"
 
@@ -52,7 +52,7 @@ def test_a_patch_is_undone_when_the_run_is_over():
     assert SendingEnd.put is before
 
 
-def test_a_patcher_puts_back_what_it_replaced_twice():
+def test_a_patcher_restores_what_it_replaced_twice():
     class Thing:
         value = 1
 
@@ -82,7 +82,7 @@ def test_a_mutant_that_does_not_take_the_calls_is_reported():
     Patcher().method(Thing, "ack", lambda _: lambda *args, **more: 0)
 
 
-def test_the_table_has_each_mutant_with_an_oracle_that_is_there_for_it():
+def test_the_table_has_each_mutant_with_an_intended_oracle():
     assert KNOWN.keys() == MUTANTS.keys() == EXPECTED_INVARIANTS.keys()
     assert [name for name, caught in KNOWN.items() if caught.by not in EXPECTED_INVARIANTS[name].split()] == []
 

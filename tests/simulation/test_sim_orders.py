@@ -155,11 +155,11 @@ def test_a_machine_that_stops_takes_the_frozen_process_on_it_too():
     frozen = {}
     for name in cluster.participants:
         cluster.start_participant(name)
-        frozen[name] = cluster.lives.pop(name)
+        frozen[name] = cluster.processes.pop(name)
         frozen[name].suspend()
         cluster.frozen.append(frozen[name])
     cluster.stop_machine("p1")
-    assert [life.alive for life in frozen.values()] == [False, True]
+    assert [process.alive for process in frozen.values()] == [False, True]
     frozen["p1"].resume()
     assert not frozen["p1"].alive
     cluster.unwind()

@@ -29,6 +29,6 @@ def test_clients_that_go_straight_to_a_replaced_host_are_sent_elsewhere():
 
 def test_sweeps_have_such_worlds_and_leases_wherever_there_are_rollbacks():
     worlds = [generate_run(seed).options for seed in range(400)]
-    assert any(each.own_ledgers for each in worlds)
-    assert any(each.api and each.listens and each.own_ledgers for each in worlds)
-    assert all(each.leases == each.recovery for each in worlds)
+    assert any(world.own_ledgers for world in worlds)
+    assert any(world.api and world.listens and world.own_ledgers for world in worlds)
+    assert all(world.leases == world.recovery for world in worlds)

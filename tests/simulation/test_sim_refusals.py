@@ -29,7 +29,7 @@ HANDLERS = {
 }
 OF_ALL_ROUTES = {"busy", "unknown"}
 OF_A_BACKUP = {"epoch-committed"}
-"""No simulated store is put back from a copy."""
+"""No simulated store is restored from a copy."""
 
 
 def test_the_oracle_and_the_manual_list_the_same_refusals():

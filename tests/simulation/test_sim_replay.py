@@ -1,4 +1,4 @@
-"""Drawn handlers take the same way when their turn runs again (P11), and the judge notices when they do not."""
+"""Randomly generated handlers replay deterministically (P11), and the oracle notices when they do not."""
 
 import json
 from collections import Counter
@@ -42,7 +42,7 @@ def test_a_seed_gives_the_same_run_under_other_hash_seeds():
         "from simulations.sweeps.seeds import run_seed\n"
         "print(*(run_seed(seed, workload='same-way').digest for seed in range(5)))"
     )
-    first, second = (each.stdout.split() for each in run_under_two_hash_seeds(code))
+    first, second = (child.stdout.split() for child in run_under_two_hash_seeds(code))
     assert first == second
     assert len(set(first)) == 5
 
@@ -61,8 +61,8 @@ def test_the_workload_is_opt_in(capsys):
     assert json.loads(capsys.readouterr().out)["digest"] == run(generate_replay(3)).digest
 
 
-class Judged:
-    """A judge, and the runs of one job."""
+class ObservedJob:
+    """An oracle, and the runs of one job."""
 
     def __init__(self):
         trace = Trace()
@@ -70,31 +70,31 @@ class Judged:
         cluster = SimpleNamespace(
             world=self.world, trace=trace, probes=Probes(), options=SimpleNamespace(seed=0, turns=False)
         )
-        self.life = SimpleNamespace(cluster=cluster, name="p1", now=0, alive=True)
-        self.judge = ReplayOracle(cluster)
+        self.process = SimpleNamespace(cluster=cluster, name="p1", now=0, alive=True)
+        self.oracle = ReplayOracle(cluster)
 
     def run(self, *places):
-        turn = self.judge.begins(self.life, SimpleNamespace(closed=False), "job", "a race")
+        turn = self.oracle.begins(self.process, SimpleNamespace(closed=False), "job", "a race")
         for place in places:
             turn.saw(place, place, f"{place} #1")
         return turn
 
 
 def test_another_order_counts_only_if_something_outside_depends_on_the_first():
-    judged = Judged()
-    judged.run("a", "b")
-    judged.judge.reached_outside(judged.run("b", "a").so_far())
-    judged.run("b", "a", "c")
-    judged.world.run(1)
-    judged.run("a")
+    observed = ObservedJob()
+    observed.run("a", "b")
+    observed.oracle.reached_outside(observed.run("b", "a").so_far())
+    observed.run("b", "a", "c")
+    observed.world.run(1)
+    observed.run("a")
     with pytest.raises(Violation, match=r"run 4, sees .* as end 0; run 2 saw"):
-        judged.world.run(2)
+        observed.world.run(2)
 
 
 @pytest.mark.parametrize(("result", "words"), [("a #2", "an earlier run got 'a #1'"), ("b #1", "gets 'b #1' for 'a'")])
 def test_a_result_is_that_of_its_own_call_and_stays_the_same(result, words):
-    judged = Judged()
-    judged.run("a")
-    judged.run().saw("a", "a", result)
+    observed = ObservedJob()
+    observed.run("a")
+    observed.run().saw("a", "a", result)
     with pytest.raises(Violation, match=words):
-        judged.world.run(1)
+        observed.world.run(1)

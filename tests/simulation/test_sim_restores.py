@@ -1,4 +1,4 @@
-"""The small world in which a database is put back, copied and promoted."""
+"""The small world in which a database is restored, copied and promoted."""
 
 import pytest
 

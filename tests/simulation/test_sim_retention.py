@@ -1,4 +1,4 @@
-"""The collector's own simulated world: it passes, its oracles catch each planted bug, and a month stays flat."""
+"""The collector's own simulated world: it passes, its oracles catch each mutant, and a month stays flat."""
 
 from collections import Counter
 
@@ -35,8 +35,8 @@ CAUGHT = {
 
 def test_worlds_pass_and_reach_the_rare_states():
     outcomes = [run_seed(seed) for seed in range(60)]
-    assert [each for each in outcomes if each.violation] == []
-    counts = sum((each.counts for each in outcomes), Counter())
+    assert [outcome for outcome in outcomes if outcome.violation] == []
+    counts = sum((outcome.counts for outcome in outcomes), Counter())
     assert counts.keys() >= {"jobs killed", "jobs that slept", "repacks", "retire: stale-term", "retire: still-kept"}
     assert counts.keys() >= {"snapshots on layers", "repeated snapshots", "member tables", "failed fsyncs"}
     assert run_seed(7) == outcomes[7]

@@ -33,7 +33,9 @@ def test_the_same_seed_is_the_same_run_in_two_processes_with_other_hash_seeds():
     found = run_under_two_hash_seeds(code)
     assert found[0].stdout == found[1].stdout
     assert len(set(found[0].stdout.split())) == 4
-    assert [each.stderr for each in found] == ["", ""], "nothing of a run is left for the interpreter to complain about"
+    assert [result.stderr for result in found] == ["", ""], (
+        "nothing of a run is left for the interpreter to complain about"
+    )
 
 
 @pytest.mark.parametrize("workload", ["mixed", "waiters", "keys", "undo"])

@@ -26,7 +26,7 @@ def test_agents_get_the_schedules_of_each_process_that_hosts_them():
 
 def test_turns_sleep_through_crashes_with_both_homes_of_the_log():
     worlds = [generate_waiters(seed) for seed in range(4)]
-    outcomes = [run(each) for each in worlds]
-    assert [each.text for each in outcomes if not each.ok] == []
-    assert {each.options.database for each in worlds} == {False, True}
-    assert {"waiting.adopted", "waiting.filed"} <= {probe for each in outcomes for probe in each.probes}
+    outcomes = [run(world) for world in worlds]
+    assert [outcome.text for outcome in outcomes if not outcome.ok] == []
+    assert {world.options.database for world in worlds} == {False, True}
+    assert {"waiting.adopted", "waiting.filed"} <= {probe for outcome in outcomes for probe in outcome.probes}

@@ -57,22 +57,22 @@ class Unready:
 
 
 def outcomes(seeds, **options):
-    return [each for each in run_here(iter(seeds), **options) if each is not None]
+    return [outcome for outcome in run_here(iter(seeds), **options) if outcome is not None]
 
 
 @pytest.mark.thorough(but=["1"])
 @pytest.mark.parametrize("jobs", [1, 3])
 def test_a_process_that_is_killed_is_named_with_its_seed_and_the_others_continue(jobs):
-    found = {each.seed: each for each in outcomes(range(8), jobs=jobs, run_one=killed_at_three)}
+    found = {outcome.seed: outcome for outcome in outcomes(range(8), jobs=jobs, run_one=killed_at_three)}
     assert sorted(found) == list(range(8))
     lost = found.pop(3)
     assert (lost.kind, lost.invariant) == ("crash", LOST)
     assert lost.text == "ProcessLost: the process that ran it was killed by SIGKILL (out of memory?)"
-    assert all(each.ok for each in found.values())
+    assert all(outcome.ok for outcome in found.values())
 
 
 def test_a_process_that_ends_by_itself_is_named_with_its_exit_code():
-    found = {each.seed: each.text for each in outcomes(range(4), jobs=2, run_one=gone_at_two)}
+    found = {outcome.seed: outcome.text for outcome in outcomes(range(4), jobs=2, run_one=gone_at_two)}
     assert found == {0: "", 1: "", 2: "ProcessLost: the process that ran it ended with exit code 7", 3: ""}
 
 
@@ -88,7 +88,7 @@ def test_processes_leave_an_interrupt_to_their_parent():
 
 def test_whoever_stops_early_leaves_no_process_behind():
     running = run_here(iter(range(1000)), jobs=2, run_one=quick)
-    next(each for each in running if each is not None)
+    next(outcome for outcome in running if outcome is not None)
     workers = running.gi_frame.f_locals["workers"]
     processes = [worker.process for worker in workers]
     running.close()
@@ -123,8 +123,8 @@ def test_in_which_order_outcomes_come_makes_no_difference():
         for each in order:
             totals.add(each)
         found.append(totals)
-    assert all(each == found[0] for each in found)
-    assert [each.seed for each in found[0].failures] == [2, 3]
+    assert all(result == found[0] for result in found)
+    assert [failure.seed for failure in found[0].failures] == [2, 3]
     assert found[0].failures_count == 2
 
 
@@ -132,7 +132,7 @@ def test_of_many_failures_those_of_the_smallest_seeds_are_kept():
     totals = Totals()
     for seed in range(100, 0, -1):
         totals.add(Outcome(seed=seed, kind="safety", invariant="I1"))
-    assert [each.seed for each in totals.failures] == list(range(1, 21))
+    assert [failure.seed for failure in totals.failures] == list(range(1, 21))
     assert totals.failures_count == 100
 
 
@@ -197,8 +197,8 @@ def test_among_all_workloads_half_of_the_seeds_have_those_that_no_seed_draws_and
     assert chosen.keys() == {"", *OPT_IN_WORKLOADS}
     assert 0.42 < 1 - chosen[""] / len(seeds) < 0.55
     worlds = [generate_run(seed, workload=workload_among_all(seed)).options for seed in seeds]
-    assert 0.05 < sum(not each.recovery for each in worlds) / len(seeds) < 0.13
-    assert sum(each.turns for each in worlds) / len(seeds) > 0.28
+    assert 0.05 < sum(not world.recovery for world in worlds) / len(seeds) < 0.13
+    assert sum(world.turns for world in worlds) / len(seeds) > 0.28
 
 
 def test_a_sweep_of_all_workloads_reaches_every_registered_one():

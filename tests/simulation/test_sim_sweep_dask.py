@@ -124,8 +124,8 @@ def test_a_cluster_gives_the_same_numbers_as_this_machine(tree, tmp_path):
         )
         assert json.loads(remote) == json.loads(local)
         # Failures come home as well, and with them the exit code and the replay files.
-        planted = ["--seeds", SEEDS, "--mutant", "late-marker", "--stop-at", "1", "--dask", address]
-        failed = sweep(tree, *planted, "--save", str(tmp_path / "failures"))
+        mutated = ["--seeds", SEEDS, "--mutant", "late-marker", "--stop-at", "1", "--dask", address]
+        failed = sweep(tree, *mutated, "--save", str(tmp_path / "failures"))
         assert failed.returncode == 4, failed.stderr
         assert list((tmp_path / "failures").glob("seed-*.json"))
 

@@ -103,7 +103,7 @@ def test_agents_come_back_under_other_names_and_keep_them_over_crashes():
 
 @pytest.mark.parametrize("workload", ["bank", "pipeline"])
 def test_agents_are_given_up_only_because_an_operator_says_so(workload):
-    """And when they begin anew, nobody takes what they send for what they had sent."""
+    """After they restart with fresh state, their new messages are not mistaken for duplicates."""
     away = fault("give-up", 2.5, "p2", for_s=5.0)
     probes = carried_out(world(4, away, takeover_ns=0, lease_ns=1500 * MS, workload=workload, faults_ns=12 * SECOND))
     assert probes["operator.give-up"]
@@ -140,7 +140,7 @@ def test_an_operator_settles_what_nothing_else_can():
 def test_a_world_of_before_is_the_same_but_for_what_is_new():
     what = decode_run(encode_run(generate_swarm_run(2, recovery=True, elsewhere=False)))
     assert not what.options.elsewhere
-    assert not any(each.kind in ELSEWHERE_ONLY for each in what.faults)
+    assert not any(fault.kind in ELSEWHERE_ONLY for fault in what.faults)
     assert {*ELSEWHERE_ONLY} <= KINDS.keys()
 
 

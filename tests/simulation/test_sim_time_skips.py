@@ -54,7 +54,7 @@ def test_futures_come_to_later_timers_sleeps_and_timeouts(futures, rule, message
     assert f"breaks {rule}" in futures("--seeds 1..9 --faults none", rule, message)[1]
 
 
-def test_what_came_in_no_future_is_said_and_so_is_a_stand_in_that_only_later_timers_need(futures, monkeypatch):
+def test_unreached_timers_and_their_missing_stand_ins_are_reported(futures, monkeypatch):
     monkeypatch.delattr(app, "stand_ins")
     code, said = futures("--seeds 2..2 --faults none", "paid_in_time")
     assert code == 0, said

@@ -163,4 +163,4 @@ def test_a_killed_process_writes_nothing_any_more():
 def test_an_incarnation_begins_only_for_the_reason_that_there_is(cause, justified):
     cluster = SimulatedCluster(Options(seed=1, recovery=True, turns=True), Trace())
     with nullcontext() if justified else pytest.raises(Violation, match="starts with an unnecessary rollback"):
-        cluster.ghost.turns.rolled_back(2, cause)
+        cluster.truth.turns.rolled_back(2, cause)

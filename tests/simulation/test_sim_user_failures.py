@@ -120,7 +120,7 @@ def command_of(verb, text):
 
 
 def stored_file(shell):
-    (file,) = [each for each in (shell.folder / ".cleancut").glob("*.json") if ".small" not in each.name]
+    (file,) = [path for path in (shell.folder / ".cleancut").glob("*.json") if ".small" not in path.name]
     return file
 
 

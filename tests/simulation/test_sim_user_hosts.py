@@ -77,7 +77,7 @@ def run(customer, **more):
 
 def test_on_demand_agents_keep_their_coins_through_sleep_moves_and_crashes():
     found = run(Customer, seeds=[5, 10, 21, 27])
-    happened = sum((Counter(each.probes) + Counter(each.fired) for each in found.outcomes), Counter())
+    happened = sum((Counter(outcome.probes) + Counter(outcome.fired) for outcome in found.outcomes), Counter())
     assert found.cuts > 10
     assert {"sleep.woken_by_message", "sleep.adopted", "deploy", "crash"} <= set(happened)
 

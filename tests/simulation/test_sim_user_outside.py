@@ -105,7 +105,7 @@ def under_crashes(services, work, **options):
 
 
 def happened(found):
-    return sum((Counter(each.probes) + Counter(each.fired) for each in found.outcomes), Counter())
+    return sum((Counter(outcome.probes) + Counter(outcome.fired) for outcome in found.outcomes), Counter())
 
 
 @pytest.mark.parametrize("durability", ["epoch", "turn"])

@@ -69,7 +69,7 @@ class Viewer(Agent, kind="viewer"):
 
 def whole_turns_are_seen(cut):
     states = [cut.state(agent) for agent in cut.agents()]
-    pairs = [each for state in states for each in (state.get("counts", [0, 0]), *state.get("seen", {}).values())]
+    pairs = [pair for state in states for pair in (state.get("counts", [0, 0]), *state.get("seen", {}).values())]
     return all(first == second for first, second in pairs) and not any("nobody" in agent for agent in cut.agents())
 
 

@@ -89,7 +89,7 @@ def test_the_same_seed_is_the_same_run_here_and_in_processes_with_other_hash_see
         "from simulations import simulate; from tests.simulation.async_agents import accounts\n"
         "print(*(one.digest for one in simulate(accounts, seeds=(2, 5)).outcomes))"
     )
-    found = [each.stdout.split() for each in run_under_two_hash_seeds(code)]
+    found = [child.stdout.split() for child in run_under_two_hash_seeds(code)]
     here = [one.digest for one in simulate(accounts, seeds=(2, 5)).outcomes]
     assert found[0] == found[1] == here
     assert len(set(here)) == 2
@@ -97,7 +97,7 @@ def test_the_same_seed_is_the_same_run_here_and_in_processes_with_other_hash_see
 
 @pytest.mark.thorough
 def test_what_is_lost_with_a_crash_is_accounted_for_and_judged_only_on_demand():
-    """Fresh lives begin with their own money; what went to and came from dead lives is known."""
+    """Restarted processes bring new money, and transfers to and from crashed ones are accounted for."""
     losses = []
 
     def look(cut):
@@ -120,7 +120,7 @@ def test_agents_that_crash_come_back_with_their_money():
         return conserved(cut) and not cut.losses
 
     found = simulate(accounts, invariant=nothing_is_lost, seeds=(1, 2), faults=["crash"], durability="epoch")
-    assert all(each.probes["restore.loaded_epoch"] for each in found.outcomes)
+    assert all(outcome.probes["restore.loaded_epoch"] for outcome in found.outcomes)
     assert max(incarnations) > 1
 
 
@@ -396,7 +396,7 @@ def test_work_started_by_a_killed_task_causes_no_warning(loop_world):
     with warnings.catch_warnings(record=True) as said:
         warnings.simplefilter("always")
         loop_world.loop.close()
-    assert [str(each.message) for each in said] == []
+    assert [str(warning.message) for warning in said] == []
 
 
 def test_virtual_time_passes_at_once(loop_world):

@@ -36,7 +36,7 @@ class Waiter(Agent, kind="waiter"):
 
 
 class Neighbour(Agent, kind="neighbour"):
-    """Is at work, so that the world goes on."""
+    """Stays busy, so that the simulation continues."""
 
     calls = value(int, default=0)
 

@@ -1,4 +1,4 @@
-"""Workloads in whole clusters: nothing breaks, rare states are reached, and planted bugs of the product are seen by
+"""Workloads in whole clusters: nothing breaks, rare states are reached, and mutants of the product are seen by
 their own oracles.
 """
 
@@ -60,7 +60,7 @@ def test_nothing_breaks_under_the_faults_of_some_seeds_and_rare_states_are_reach
 @pytest.mark.thorough(but=["conversation-isolated", "conversation-ring", "hot-spot-one-way", "hot-spot-random"])
 @pytest.mark.parametrize("topology", ["isolated", "one-way", "line", "ring", "random"])
 @pytest.mark.parametrize("workload", ["conversation", "hot-spot"])
-def test_a_workload_lives_on_any_topology(workload, topology):
+def test_a_workload_runs_on_any_topology(workload, topology):
     options = world(workload, topology=topology, nodes=4)
     outcome = run(Run(options=options, faults=[]))
     assert outcome.ok, outcome.text
@@ -125,7 +125,7 @@ def test_a_topology_is_drawn_for_each_seed_if_asked_for_and_one_that_does_not_ex
         simulate(peers, topology="circle")
 
 
-# --- planted bugs
+# --- mutants
 # ---------------------------------------------------------------------------------------------------------
 
 

@@ -30,7 +30,7 @@ class Scribe(Agent, kind="scribe"):
         await ctx.sleep(0.05)
         await ctx.step(append, self.files / own, own, repeatable=True)
         self.words.append(own)
-        wanted = {each: f"{each} ".encode() for each in self.words}
+        wanted = {word: f"{word} ".encode() for word in self.words}
         if (found := read(self.files.path)) != wanted | {"all": b"".join(wanted.values())}:
             self.wrong = f"the folder has {found} after {self.words}"
         if word.hops:
@@ -43,7 +43,7 @@ def files_are_as_the_state_says(cut):
 
 
 def all_words_are_written(cut):
-    assert sum(len(each.get("words", ())) for each in map(cut.state, cut.agents())) == 24
+    assert sum(len(state.get("words", ())) for state in map(cut.state, cut.agents())) == 24
 
 
 def run(seeds):

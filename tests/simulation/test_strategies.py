@@ -1,4 +1,4 @@
-"""Ways of checkpointing side by side: their runs, what is measured of them, and their planted bugs."""
+"""Ways of checkpointing side by side: their runs, what is measured of them, and their mutants."""
 
 import re
 from collections import Counter
@@ -119,7 +119,7 @@ def test_the_advice_follows_the_time_between_failures(monkeypatch):
     often, rarely = (compared(Setup(workload("bank", 2), mtbf=mtbf)) for mtbf in (20, 1e7))
     assert 'durability="turn"' in summary.advice(often)[1]
     assert 'durability="epoch"' in summary.advice(rarely)[1]
-    assert ["keep runs short" in "".join(summary.caveats(each)) for each in (often, rarely)] == [False, True]
+    assert ["keep runs short" in "".join(summary.caveats(result)) for result in (often, rarely)] == [False, True]
 
 
 def test_nothing_is_advised_where_no_strategy_keeps_up(monkeypatch):
@@ -146,5 +146,5 @@ def test_the_exact_interval_is_the_best_and_dalys_is_as_published():
 
 
 def test_the_pictures_of_the_page_are_what_the_simulator_draws():
-    stored = {each.stem: each.read_text() for each in (DOCS / "strategies").iterdir()}
+    stored = {path.stem: path.read_text() for path in (DOCS / "strategies").iterdir()}
     assert stored == dict(pictures()), "the code has changed: run `make docs`"

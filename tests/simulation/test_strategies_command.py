@@ -89,12 +89,12 @@ def test_table_plot_and_report_show_the_same(cli, tmp_path):
     assert code == 0
     assert out.startswith("ring: 3 participants")
     assert "states of 2.0 MB, a turn changes 20.0 kB" in out
-    texts = {each.text for each in ElementTree.parse(tmp_path / "a.svg").iter()}
+    texts = {element.text for element in ElementTree.parse(tmp_path / "a.svg").iter()}
     page = (tmp_path / "a.html").read_text()
     rows = [line for line in out.splitlines() if line.startswith(tuple(STRATEGIES))]
     assert len(rows) == 24
     for row in rows:
-        cells = [each.strip() for each in row.split("  ") if each]
+        cells = [cell.strip() for cell in row.split("  ") if cell]
         assert set(cells) <= texts
         assert "</td><td>".join(cells) in page
     assert out.splitlines()[-2] in page
@@ -106,8 +106,8 @@ def test_a_store_gives_its_pattern_and_sizes(cli, store):
     found = json.loads(out)
     assert found["workload"] == "epochs 1 to 5"
     assert found["interval_seconds"] == pytest.approx(100, rel=0.2)
-    (channel,) = [each for each in found["channels"] if each["rate"]]
-    sizes = {each["name"]: each["state_bytes"] for each in found["participants"]}
+    (channel,) = [channel for channel in found["channels"] if channel["rate"]]
+    sizes = {participant["name"]: participant["state_bytes"] for participant in found["participants"]}
     assert sizes == pytest.approx({channel["source"]: 0, channel["target"]: 40_000}, rel=0.05)
     assert "Left out: 1 interval" in found["notes"][0]
     assert list(found["strategies"]) == list(STRATEGIES)
@@ -116,7 +116,7 @@ def test_a_store_gives_its_pattern_and_sizes(cli, store):
 def test_markers_are_not_taken_for_messages(store):
     opened = open_store(str(store), "test", writable=False)
     seconds = (read_outline(opened, 5).started_at - read_outline(opened, 1).started_at) / 1e9
-    assert sum(each.rate for each in observe(opened, 5).traffic.flows) * seconds == pytest.approx(40)
+    assert sum(flow.rate for flow in observe(opened, 5).traffic.flows) * seconds == pytest.approx(40)
 
 
 @pytest.mark.parametrize(

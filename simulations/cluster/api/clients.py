@@ -75,9 +75,9 @@ class Clients(ClientProcess):
     def incarnation(self) -> int:
         """Return the incarnation shared by the ledger and all live processes, or 0 if they differ (in a rollback)."""
         cluster = self.cluster
-        lives = (*cluster.lives.values(), *cluster.frozen, *cluster.fleet.duplicates)
+        processes = (*cluster.processes.values(), *cluster.frozen, *cluster.fleet.duplicates)
         newest = cluster.oracles.history.incarnation
-        return newest if all(life.ghost.incarnation == newest for life in lives if life.alive) else 0
+        return newest if all(process.truth.incarnation == newest for process in processes if process.alive) else 0
 
     async def close(self) -> None:
         """Close all clients."""

@@ -209,7 +209,7 @@ class Connections:
         cluster = self._cluster
         client = cast("Endpoint", cluster.acting)
         await asyncio.sleep(2 * self.latency_ns() / SECOND)
-        server = cluster.log.lives.get(name) or cluster.network.lives.get(name)
+        server = cluster.log.processes.get(name) or cluster.network.processes.get(name)
         if server is not None and self._are_partitioned(client, server):
             await client.loop.create_future()
         if server is None or not server.alive or not _listens(server):

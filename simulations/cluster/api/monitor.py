@@ -177,7 +177,7 @@ class MonitoringClient(ClientProcess):
         history = self.cluster.oracles.history
         random = self.random
         committed = [number for number, state in history.states.items() if state == "committed"][-2:] or [1]
-        hosted = [str(host.id) for life in self.cluster.lives.values() for host in life.hosts]
+        hosted = [str(host.id) for process in self.cluster.processes.values() for host in process.hosts]
         agent = quote(random.pick(hosted or ["nobody/here"]), safe="")
         token = quote(random.pick(self._tokens[-3:] or ["none"]), safe="")
         return line.format(
@@ -192,7 +192,7 @@ class MonitoringClient(ClientProcess):
         at_host &= not cluster.keys.separate  # then a host takes only tickets, which the customers' clients fetch
         name, (method, path) = self.random.pick(cluster.participants if at_host else cluster.log.names), line.split()
         token = INVALID_CREDENTIAL if request is _UNAUTHORIZED else cluster.keys.token("operator")
-        judge = ViewOracle(cluster, f"{line} at {name}")
+        oracle = ViewOracle(cluster, f"{line} at {name}")
         headers = {"Authorization": f"Bearer {token}"}
         try:
             async with (
@@ -200,7 +200,7 @@ class MonitoringClient(ClientProcess):
                 session.request(method, f"http://{name}:1{path}", json=request.body, headers=headers) as response,
             ):
                 if request is _EVENTS and response.ok:
-                    await self._follow(response, judge)
+                    await self._follow(response, oracle)
                     return ""
                 body = await response.read()
         except aiohttp.ClientError:
@@ -212,14 +212,14 @@ class MonitoringClient(ClientProcess):
         if not response.ok:
             return str(json.loads(body).get("error", {}).get("code", response.status))
         if request.check is not None:
-            request.check(judge, json.loads(body))
+            request.check(oracle, json.loads(body))
         return ""
 
-    async def _follow(self, response: aiohttp.ClientResponse, judge: ViewOracle) -> None:
+    async def _follow(self, response: aiohttp.ClientResponse, oracle: ViewOracle) -> None:
         events = []
         with suppress(TimeoutError):
             async with asyncio.timeout(0.1 if self.cluster.healing else 2):
                 async for line in response.content:
                     if line.startswith(b"data: "):
                         events.append(json.loads(line[6:]))  # noqa: PERF401 - the timeout ends the loop
-        judge.events(events)
+        oracle.events(events)

@@ -35,59 +35,59 @@ class _Group:
 
     is_ready = True
 
-    def __init__(self, life: CoordinatorProcess, changes: Changes) -> None:
-        self._life = life
-        self._log = life.cluster.log
+    def __init__(self, process: CoordinatorProcess, changes: Changes) -> None:
+        self._process = process
+        self._log = process.cluster.log
         self._changes = changes
         self.members = Members(seats={name: Seat(raft=f"{name}:2", http=f"{name}:1") for name in self._log.names})
 
     @property
     def leader(self) -> str | None:
-        return self._log.hint(self._life) or None
+        return self._log.hint(self._process) or None
 
     def status(self) -> dict[str, Any]:
         log = self._log
         peers = {
-            name: {"connected": log.healthy(life) and log.healthy(self._life), "acknowledged": life.applied}
-            for name, life in log.lives.items()
+            name: {"connected": log.healthy(process) and log.healthy(self._process), "acknowledged": process.applied}
+            for name, process in log.processes.items()
         }
-        return {"applied": self._life.applied, "peers": peers}
+        return {"applied": self._process.applied, "peers": peers}
 
     async def barrier(self, timeout: float) -> None:
-        life = self._life
+        process = self._process
         log = self._log
-        await asyncio.sleep(2 * life.cluster.options.latency_ns / SECOND)
-        led = log.leader is not None and log.healthy(log.leader) and log.healthy(life)
+        await asyncio.sleep(2 * process.cluster.options.latency_ns / SECOND)
+        led = log.leader is not None and log.healthy(log.leader) and log.healthy(process)
         committed = len(log.entries)
-        if not await self._changes.wait_until(lambda: led and life.applied >= committed, timeout):
+        if not await self._changes.wait_until(lambda: led and process.applied >= committed, timeout):
             raise Unreachable(f"no answer within {timeout:.0f} s")
 
 
 class SimulatedService(Service):
     """Overrides only startup and shutdown, because the production versions open files and ports."""
 
-    def __init__(self, life: CoordinatorProcess) -> None:
-        cluster = life.cluster
-        self._life = life
+    def __init__(self, process: CoordinatorProcess) -> None:
+        cluster = process.cluster
+        self._process = process
         self.config = CoordinatorConfig(
-            id=CoordinatorId(life.name),
+            id=CoordinatorId(process.name),
             cluster=cluster.name,
             data_dir=Path("/simulated"),
             store="memory:simulated",  # so large states are decoded here, and not by a child process
-            http=Address(life.name, 1),
+            http=Address(process.name, 1),
             secret_file=Path("/simulated/secret"),
             allow_plain_http=True,
         )
-        self.clock = ProcessClock(life)
-        self.boot_id = f"{life.name}.{life.number}"
+        self.clock = ProcessClock(process)
+        self.boot_id = f"{process.name}.{process.number}"
         self.keys = cluster.keys
-        self.store = life.store
-        self.ledger = life.ledger
-        self.driver = life.driver
+        self.store = process.store
+        self.ledger = process.ledger
+        self.driver = process.driver
         self.events, self.changes = EventLog(self.boot_id), Changes()
-        self.group = cast("Any", _Group(life, self.changes))
+        self.group = cast("Any", _Group(process, self.changes))
         self.listener = cast("Any", SimpleNamespace(turned_away=0))
-        self.forward = LeaderClient(life.name, lambda: self.leader_url, seconds_max=60.0)
+        self.forward = LeaderClient(process.name, lambda: self.leader_url, seconds_max=60.0)
         self._admission = cast("Any", SimpleNamespace(waiting=""))
         self._ledger_events = LedgerEvents(self.ledger, self.events, level_max=logging.DEBUG)
         self._ended = asyncio.Event()
@@ -96,7 +96,7 @@ class SimulatedService(Service):
         self._runner = web.AppRunner(
             build_app(self), access_log=None, keepalive_timeout=IDLE_SECONDS_MAX, shutdown_timeout=1.0
         )
-        self._set_up = life.loop.create_task(self._runner.setup(), name="start of the API")
+        self._set_up = process.loop.create_task(self._runner.setup(), name="start of the API")
 
     def entry_applied(self, text: str, result: Result) -> None:
         """Publish the API events for an applied log entry."""
@@ -105,7 +105,7 @@ class SimulatedService(Service):
 
     def replica_changed(self) -> None:
         """Wake the requests that wait for the ledger."""
-        self._caught_up = self._life.applied >= self._life.entries_at_start
+        self._caught_up = self._process.applied >= self._process.entries_at_start
         self.changes.changed()
 
     async def accept(self, end: ConnectionEnd) -> None:
@@ -114,7 +114,7 @@ class SimulatedService(Service):
         if self._runner.server is None:
             end.close()
         else:
-            await self._life.loop.connect_accepted_socket(self._runner.server, end)
+            await self._process.loop.connect_accepted_socket(self._runner.server, end)
 
     async def stop(self) -> None:
         """Shut the components down in the same sequence as `Service`."""

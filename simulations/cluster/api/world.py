@@ -86,9 +86,9 @@ class ApiWorld:
         self.monitor.repeat(self.monitor.send_random_request, SECOND // 2)
 
     @staticmethod
-    def service(life: CoordinatorProcess) -> SimulatedService:
+    def service(process: CoordinatorProcess) -> SimulatedService:
         """Create the API service for a starting coordinator."""
-        return SimulatedService(life)
+        return SimulatedService(process)
 
     def check_requests_complete(self) -> None:
         """Run the fault-free cluster until every customer request has completed.

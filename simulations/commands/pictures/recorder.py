@@ -1,6 +1,6 @@
 """Records when everything happened in a run, for its picture (`simulations.commands.explain`).
 
-The simulator's ground truth (``cluster.ghost``) knows what was sent and delivered, and where each cut falls. The
+The simulator's ground truth (``cluster.truth``) knows what was sent and delivered, and where each cut falls. The
 recorder is a trace that adds timestamps. It does not affect the run, whose digest is the same with or without it.
 """
 
@@ -70,7 +70,7 @@ class Recorder(Trace):
         """(epoch, participant) -> when the command to start the epoch arrived."""
         self.stored: dict[tuple[int, str], int] = {}
         """Epoch, participant -> when its local snapshot was durable."""
-        self.lives: dict[str, list[tuple[int, str, str]]] = {}
+        self.process_events: dict[str, list[tuple[int, str, str]]] = {}
         """Participant or coordinator -> (time, ``Started`` | ``Crashed`` | ``Ended``, description)."""
         self.faults: list[tuple[int, Fault]] = []
         """Faults in the order in which they began, without those that had no effect."""
@@ -84,7 +84,7 @@ class Recorder(Trace):
     def attach(self, cluster: SimulatedCluster) -> None:
         """Record this cluster, whose run has not begun."""
         self.cluster = cluster
-        cluster.ghost.history = _StampedHistory(self)
+        cluster.truth.history = _StampedHistory(self)
 
     def note(self, now: int, who: str, what: str, detail: Any = "", mark: bytes = b"") -> None:  # noqa: ANN401 - as its base
         """See `Trace.note`; also keeps what a picture shows."""
@@ -97,7 +97,7 @@ class Recorder(Trace):
             case "LocalPersisted":
                 self.stored.setdefault((int(detail.epoch), who), now)
             case "Started" | "Crashed" | "Ended":
-                self.lives.setdefault(who, []).append((now, what, str(detail)))
+                self.process_events.setdefault(who, []).append((now, what, str(detail)))
                 self._awaited.pop(who, None)
             case "BecameLeader":
                 self.leaders.append((now, who))
@@ -117,22 +117,22 @@ class Recorder(Trace):
         if times is None:
             times = self.times[stream] = Times()
         if kind == "send":
-            times.put += [self.cluster.lives[stream.source].now] * count
+            times.put += [self.cluster.processes[stream.source].now] * count
         else:
-            times.delivered += [self.cluster.lives[stream.target].now] * count
+            times.delivered += [self.cluster.processes[stream.target].now] * count
 
     def _cut(self, now: int, who: str, epoch: int) -> None:
-        process = self.cluster.lives[who]
-        ghost = self.cluster.ghost
-        session = process.ghost.session
-        self.cuts.setdefault(epoch, {})[who] = ghost.cuts[session, epoch]
-        for stream in process.ghost.outgoing.values():
+        process = self.cluster.processes[who]
+        truth = self.cluster.truth
+        session = process.truth.session
+        self.cuts.setdefault(epoch, {})[who] = truth.cuts[session, epoch]
+        for stream in process.truth.outgoing.values():
             key = (epoch, stream.source_session, stream.target_session)
             self._deferred[key] = MarkerSeen(epoch=epoch, source=who, target=stream.target, put=now)
-        self._awaited.setdefault(who, {})[epoch] = list(process.ghost.incoming)
+        self._awaited.setdefault(who, {})[epoch] = list(process.truth.incoming)
 
     def _deferred_left(self, now: int, who: str) -> None:
-        process = self.cluster.lives.get(who) if self._deferred else None
+        process = self.cluster.processes.get(who) if self._deferred else None
         for key, marker in [item for item in self._deferred.items() if item[1].source == who]:
             if process is None or not process.alive or marker.epoch not in process.machine.open_epochs:
                 del self._deferred[key]
@@ -142,7 +142,7 @@ class Recorder(Trace):
 
     def _markers(self, now: int, who: str) -> None:
         """Infer which markers have arrived from the channels that the participant is still recording."""
-        process = self.cluster.lives[who]
+        process = self.cluster.processes[who]
         recording = {int(progress.epoch): progress.open_channels for progress in process.machine.still_recording()}
         open_epochs = {int(epoch) for epoch in process.machine.open_epochs}
         waiting = self._awaited[who]
@@ -152,7 +152,7 @@ class Recorder(Trace):
                 continue
             open_channels = recording.get(epoch, ())
             for source in waiting[epoch]:
-                stream = process.ghost.incoming.get(source)
+                stream = process.truth.incoming.get(source)
                 if source in open_channels or stream is None:
                     continue
                 key = (epoch, stream.source_session, stream.target_session)
@@ -180,7 +180,7 @@ class Recorder(Trace):
                 seen.why = self._why(number)
 
     def _why(self, number: int) -> str:
-        for coordinator in self.cluster.log.lives.values():
+        for coordinator in self.cluster.log.processes.values():
             record = coordinator.ledger.epochs.get(number)
             if record is not None and record.abort is not None:
                 return f"{record.abort.phase}: {record.abort.cause}"
@@ -191,7 +191,7 @@ class Recorder(Trace):
         if not isinstance(fault, Fault):
             return
         if fault.kind == "pause":
-            process = self.cluster.lives.get(fault.who)
+            process = self.cluster.processes.get(fault.who)
             if process is None or not process.alive or process.asleep is not None:
                 return
         self.faults.append((now, fault))

@@ -152,7 +152,7 @@ class _SceneBuilder:
             end=self.end,
             participants=list(self.recorder.cluster.participants),
             arrows=arrows,
-            marks=self._cut_marks() + self._life_marks() + self._log_marks(),
+            marks=self._cut_marks() + self._process_marks() + self._log_marks(),
             spans=self._alive() + self._fault_spans(),
             broken_at=None if self.outcome.ok else self.outcome.virtual_ns,
             notes=notes,
@@ -278,10 +278,10 @@ class _SceneBuilder:
                 marks.append(Mark(who=who, at=at, kind="stored", title=title))
         return marks
 
-    def _life_marks(self) -> list[Mark]:
+    def _process_marks(self) -> list[Mark]:
         marks: list[Mark] = []
         participants = self.recorder.cluster.participants
-        for who, events in self.recorder.lives.items():
+        for who, events in self.recorder.process_events.items():
             for at, event, detail in events:
                 if not self.begin <= at <= self.end:
                     continue
@@ -316,7 +316,7 @@ class _SceneBuilder:
         spans: list[Span] = []
         for who in self.recorder.cluster.participants:
             since: int | None = None
-            for at, event, _ in self.recorder.lives.get(who, []):
+            for at, event, _ in self.recorder.process_events.get(who, []):
                 if event == "Started":
                     since = at
                 elif since is not None:
@@ -336,7 +336,9 @@ class _SceneBuilder:
                 continue
             title = f"{_fault_label(fault)}\n{_ms(at)}" + (f" to {_ms(ends_at)}" if lasts else "")
             if fault.kind == "pause":
-                ends = [moment for moment, event, _ in self.recorder.lives.get(fault.who, []) if event != "Started"]
+                ends = [
+                    moment for moment, event, _ in self.recorder.process_events.get(fault.who, []) if event != "Started"
+                ]
                 ends_at = min([ends_at, *(moment for moment in ends if moment >= at)])
                 spans.append(Span(who=fault.who, begin=at, end=ends_at, kind="pause", title=title))
                 continue

@@ -84,15 +84,15 @@ def add_asks(run: Run) -> None:
     run.faults.sort(key=lambda fault: (fault.at_ns, fault.kind))
 
 
-def pass_entry_points(life: CoordinatorProcess, event: Event, effects: tuple[Effect, ...]) -> None:
+def pass_entry_points(process: CoordinatorProcess, event: Event, effects: tuple[Effect, ...]) -> None:
     """Pass the `ENTRY_POINTS` of one step of a coordinator's machine."""
-    if type(event) is CommandApplied and life.machine.leading:
-        kind = life.cluster.log.commands[life.applied - 1]["kind"]
+    if type(event) is CommandApplied and process.machine.leading:
+        kind = process.cluster.log.commands[process.applied - 1]["kind"]
         if kind in _ENTRIES:
-            life.point(f"entry.{kind}.applied")
+            process.point(f"entry.{kind}.applied")
     for effect in effects:
         if type(effect) is Propose and effect.command.kind in _ENTRIES:
-            life.point(f"entry.{effect.command.kind}.proposed")
+            process.point(f"entry.{effect.command.kind}.proposed")
 
 
 def ask(cluster: SimulatedCluster, fault: Fault, injector: Injector) -> bool:
@@ -101,15 +101,15 @@ def ask(cluster: SimulatedCluster, fault: Fault, injector: Injector) -> bool:
 
     def strike(who: str) -> None:
         # Ask the coordinator that passed the failpoint, even if it is no longer the leader.
-        life = cluster.log.lives.get(who) or cluster.log.leader
-        if cluster.healing or life is None or not life.alive:
+        process = cluster.log.processes.get(who) or cluster.log.leader
+        if cluster.healing or process is None or not process.alive:
             return
         injector.count("ask")
         if fault.other in GOALS:
             cluster.operator.add_goal(Goal(kind=fault.other, variant=fault.rate))
         else:
-            life.enter(life.feed, _request(cluster, fault, name))
-        cluster.operator.advance_goals(life)  # also retries the goals that were waiting for this participant
+            process.enter(process.feed, _request(cluster, fault, name))
+        cluster.operator.advance_goals(process)  # also retries the goals that were waiting for this participant
 
     if fault.other not in GOALS or cluster.options.elsewhere:
         if fault.other in ("restore", *GOALS) and fault.rate % 4:

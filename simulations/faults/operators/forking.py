@@ -2,7 +2,7 @@
 
 The production `make_fork` creates the fork in the middle of a run, and must not change the original's store. After that
 run, the fork runs without faults, on its own coordinators, participants and disks. Its agents must match the ground
-truth (`ghost`) at the cut (I26), its epochs must commit, and it must not touch the original's external bank or archive.
+truth at the cut (I26), its epochs must commit, and it must not touch the original's external bank or archive.
 """
 
 from __future__ import annotations
@@ -66,9 +66,9 @@ class Forked(NamedTuple):
         history.states[epoch] = "committed"
         history.started[epoch] = self.started
         history.manifests[epoch], history.sealed[epoch] = manifest, digest(manifest)
-        cluster.ghost.cuts.update(self.cuts)
+        cluster.truth.cuts.update(self.cuts)
         if self.total is not None:
-            cluster.ghost.rollbacks.totals[epoch] = self.total
+            cluster.truth.rollbacks.totals[epoch] = self.total
 
 
 def take_fork(cluster: SimulatedCluster) -> Forked | None:
@@ -101,12 +101,12 @@ def take_fork(cluster: SimulatedCluster) -> Forked | None:
     if not verification.ok:
         raise Violation("I37", f"the fork of epoch {epoch} fails verification: {verification.findings[0]}")
     history = cluster.oracles.history
-    ghost = cluster.ghost
+    truth = cluster.truth
     started = history.started[epoch]
     names = target.keys()
     objects = {key: target.find(key) or b"" for key in names}
-    cuts = {(session, epoch): ghost.cuts[session, epoch] for session in started.sessions.values()}
-    return Forked(report.fork, objects, started, cuts, ghost.rollbacks.totals.get(epoch))
+    cuts = {(session, epoch): truth.cuts[session, epoch] for session in started.sessions.values()}
+    return Forked(report.fork, objects, started, cuts, truth.rollbacks.totals.get(epoch))
 
 
 def _fingerprint(cluster: SimulatedCluster) -> str:
@@ -152,6 +152,6 @@ def run_fork(cluster: SimulatedCluster) -> None:
     touched = cluster.workload.external_requests()
     if touched:
         raise Violation("I37", f"a dry-run fork had {len(touched)} external effects; the first: {touched[0]}")
-    if not cluster.ghost.rollbacks.count:
+    if not cluster.truth.rollbacks.count:
         raise Violation("I37", f"the fork never restored its initial epoch {forked.fork.epoch}")
     cluster.probes.hit("fork.run")

@@ -20,8 +20,8 @@ if TYPE_CHECKING:
 
 def records(cluster: SimulatedCluster) -> list[EpochRecord]:
     """All epochs, from the most advanced replica."""
-    lives = [life for life in cluster.log.lives.values() if life.alive]
-    ledger = max(lives, key=lambda life: life.applied).ledger
+    processes = [process for process in cluster.log.processes.values() if process.alive]
+    ledger = max(processes, key=lambda process: process.applied).ledger
     return [record for _, record in sorted(ledger.state.epochs.items())]
 
 
@@ -45,14 +45,14 @@ def require_intact(cluster: SimulatedCluster, epoch: int) -> None:
 def require_no_stale_epochs(cluster: SimulatedCluster) -> None:
     """No participant still takes part in an epoch that ended a while ago."""
     ended = cluster.oracles.history.ended_at
-    for life in cluster.lives.values():
-        if life.alive and life.asleep is None and life.dialer.line is not None:
+    for process in cluster.processes.values():
+        if process.alive and process.asleep is None and process.dialer.line is not None:
             stuck = [
                 epoch
-                for epoch in life.machine.open_epochs
+                for epoch in process.machine.open_epochs
                 if ended.get(epoch, 1 << 62) < cluster.world.now - 4 * SECOND
             ]
-            require(not stuck, f"{life.name} still takes part in epochs {stuck}, which have ended")
+            require(not stuck, f"{process.name} still takes part in epochs {stuck}, which have ended")
 
 
 # --- one for each scenario --------------------------------------------------------------------------------------------
@@ -115,7 +115,7 @@ def long_call(cluster: SimulatedCluster, injector: Injector) -> None:
 
 def slow_consumer(cluster: SimulatedCluster, injector: Injector) -> None:
     """D3: a slow consumer's mailbox is part of its state. No epoch waits until it is empty."""
-    waiting = max(len(host.unhandled()) for life in cluster.lives.values() for host in life.hosts)
+    waiting = max(len(host.unhandled()) for process in cluster.processes.values() for host in process.hosts)
     require(waiting > 50, f"the longest mailbox has only {waiting} messages, so no consumer is slow")
     took = [record.took_ns for record in in_state(cluster, "committed")]
     require(len(took) >= 4, f"only {len(took)} epochs committed with a slow consumer")
@@ -135,10 +135,10 @@ def recording_limit(cluster: SimulatedCluster, injector: Injector) -> None:
         assert record.abort is not None
         require(record.abort.participant.startswith("p"), f"the abort names no participant: {record.abort}")
     require(cluster.participant_deaths == 0, "a participant exited because of the recording limit")
-    for life in cluster.lives.values():
-        held = life.machine.statistics().get("snapshot_recorded_bytes", 0)
-        require(held <= limit, f"{life.name} still holds {held} recorded bytes")
-    require(cluster.ghost.deliveries > 500, "agents were held up")
+    for process in cluster.processes.values():
+        held = process.machine.statistics().get("snapshot_recorded_bytes", 0)
+        require(held <= limit, f"{process.name} still holds {held} recorded bytes")
+    require(cluster.truth.deliveries > 500, "agents were held up")
 
 
 def sleeping_leader(cluster: SimulatedCluster, injector: Injector) -> None:
@@ -153,7 +153,7 @@ def sleeping_leader(cluster: SimulatedCluster, injector: Injector) -> None:
     ]
     require(len(during) >= 2, f"only epochs {during} committed while the old leader was paused")
     require(len(history.manifests) >= history.commits, "an epoch is committed without a manifest")
-    leading = [name for name, life in cluster.log.lives.items() if life.alive and life.machine.leading]
+    leading = [name for name, process in cluster.log.processes.items() if process.alive and process.machine.leading]
     require(len(leading) == 1, f"{leading} believe that they lead")
     open_long = [
         record.epoch for record in records(cluster) if record.state == "sealed" and record.took_ns > 5 * SECOND
@@ -179,8 +179,8 @@ def membership_changes(cluster: SimulatedCluster, injector: Injector) -> None:
     """D14: an epoch keeps its initial members. A leaving member finishes it, a crash aborts it, and nothing stalls."""
     for kind, times in (("leave", 2), ("crash", 1)):
         require(injector.fired.get(kind, 0) == times, f"{kind} happened {injector.fired.get(kind, 0)} times")
-    sessions = {life.session: life for life in cluster.ghost.processes.values()}
-    first = {life.name: life.session for life in reversed(list(sessions.values()))}
+    sessions = {process.session: process for process in cluster.truth.processes.values()}
+    first = {process.name: process.session for process in reversed(list(sessions.values()))}
     require(len(sessions) >= 7, f"a participant did not rejoin; sessions: {sorted(sessions)}")
     epochs = records(cluster)
     left = [record for record in epochs if record.state == "committed" and _open_at(cluster, record, 2 * SECOND)]
@@ -193,7 +193,7 @@ def membership_changes(cluster: SimulatedCluster, injector: Injector) -> None:
         any(record.abort is not None and "p3" in f"{record.abort.participant} {record.abort.cause}" for record in died),
         f"no epoch was aborted because p3 died: {[record.abort for record in died]}",
     )
-    new_sessions = [session for session, life in sessions.items() if life.name == "p3" and session != first["p3"]]
+    new_sessions = [session for session, process in sessions.items() if process.name == "p3" and session != first["p3"]]
     for record in epochs:
         member = record.members.get("p3")
         if member is not None and member.session in new_sessions:

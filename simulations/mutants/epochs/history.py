@@ -38,10 +38,10 @@ def cut_not_noted(patcher: Patcher) -> None:
 def awaited_for_ever(patcher: Patcher) -> None:
     """No epoch commits while the store refuses the history."""
 
-    async def planted(self: Recorder, epoch: int, _give_up: Callable[[], int]) -> None:
+    async def mutated(self: Recorder, epoch: int, _give_up: Callable[[], int]) -> None:
         await self._wait_uploaded(self._cuts.get(epoch, (0, 0)), 3600)
 
-    patcher.method(Recorder, "wait_stored", lambda _: planted)
+    patcher.method(Recorder, "wait_stored", lambda _: mutated)
 
 
 def gap_untold(patcher: Patcher) -> None:

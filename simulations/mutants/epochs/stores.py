@@ -187,7 +187,7 @@ def aborted_named(patcher: Patcher) -> None:
 # --- sealed epochs ----------------------------------------------------------------------------------------------------
 
 
-def forsaken_unasked(patcher: Patcher) -> None:
+def abandoned_too_early(patcher: Patcher) -> None:
     """A sealed epoch is abandoned although its manifest may still be written."""
     import coordinator.runtime.driver as driver
 

@@ -92,7 +92,7 @@ def failed_step_stays(patcher: Patcher) -> None:
     patcher.method(turns, "reset_failed_steps", lambda _: lambda journal, error: None)
 
 
-def finished_steps_anew(patcher: Patcher) -> None:
+def finished_steps_repeated(patcher: Patcher) -> None:
     """A retry repeats finished steps."""
 
     def give_up(journal: Any, error: BaseException) -> None:  # noqa: ANN401 - as the original

@@ -62,7 +62,7 @@ def commit_made_again(patcher: Patcher) -> None:
     patcher.method(Run, "is_behind", lambda _: lambda self: False)
 
 
-def inner_steps_anew(patcher: Patcher) -> None:
+def inner_steps_repeated(patcher: Patcher) -> None:
     """Nested steps get different ids in each execution."""
 
     def inside(original: Any) -> Any:

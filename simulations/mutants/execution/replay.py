@@ -40,7 +40,9 @@ def ends_as_they_come(patcher: Patcher) -> None:
     """Replay delivers recorded outcomes in any order."""
 
     def hand_out(original: Any) -> Any:
-        return lambda self, trail: self._deliver_new([*self._ready.values()]) if self._ready else original(self, trail)
+        return lambda self, history: (
+            self._deliver_new([*self._ready.values()]) if self._ready else original(self, history)
+        )
 
     patcher.method(Sequencer, "_advance", hand_out)
 
@@ -111,7 +113,7 @@ def new_prompt_diverges(patcher: Patcher) -> None:
     patcher.method(StepRunner, "step", step)
 
 
-def time_read_anew(patcher: Patcher) -> None:
+def time_read_again(patcher: Patcher) -> None:
     """`ctx.now` reads the clock again during replay."""
     patcher.method(ReplayHistory, "time", lambda _: lambda self, of, first: first)
 

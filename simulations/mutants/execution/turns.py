@@ -157,11 +157,11 @@ def believed_unsynced(patcher: Patcher) -> None:
     from participant.runtime.persistence.disk.log_files import LogFiles
 
     def make(begin: Any) -> Any:
-        def trusting(self: Any, life: Any) -> None:
+        def trusting(self: Any, writer_id: Any) -> None:
             files = self._files
             self._files = NoSync(self._files)
             try:
-                begin(self, life)
+                begin(self, writer_id)
             finally:
                 self._files = files
 

@@ -31,7 +31,7 @@ async def _nobody(*_: object) -> list[object]:
     return []
 
 
-_ORDER = handlers._CommandTurn  # noqa: SLF001 - bugs are planted inside
+_ORDER = handlers._CommandTurn  # noqa: SLF001 - mutants patch internals
 
 BUGS = {
     "undo-goes-alone": ("an undo does not reach downstream agents", _instead(_ORDER, "_pass_on", _nobody)),

@@ -138,7 +138,7 @@ def input_stays_away(patcher: Patcher) -> None:
     patcher.method(InputIndex, "position_since", lambda _: lambda _self, _ancestry, end: end)
 
 
-def renamed_anew(patcher: Patcher) -> None:
+def rename_loses_identity(patcher: Patcher) -> None:
     """A renamed agent that restarts derives step ids from its new name."""
     from protocol.restore.ancestry import Ancestry
 

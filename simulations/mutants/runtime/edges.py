@@ -90,11 +90,11 @@ def close_unconfirmed(patcher: Patcher) -> None:
     from participant.runtime.network.transports.mqtt import MqttTransport
 
     def make(close: Any) -> Any:
-        async def planted(self: Any) -> None:
+        async def mutated(self: Any) -> None:
             self._round_trip = lambda _: asyncio.sleep(0)
             await close(self)
 
-        return planted
+        return mutated
 
     patcher.method(MqttTransport, "close", make)
 
@@ -104,11 +104,11 @@ def subscribed_once(patcher: Patcher) -> None:
     from participant.runtime.network.transports.mqtt import MqttTransport
 
     def make(subscribe: Any) -> Any:
-        async def planted(self: Any, client: Any) -> None:
+        async def mutated(self: Any, client: Any) -> None:
             if not self._counts["connections"]:
                 await subscribe(self, client)
 
-        return planted
+        return mutated
 
     patcher.method(MqttTransport, "_subscribe", make)
 

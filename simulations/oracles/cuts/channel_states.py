@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 _encode = msgspec.msgpack.encode
 
 
-def cuts_of(ghost: GroundTruth, manifest: Manifest) -> dict[str, RecordedCut]:
+def cuts_of(truth: GroundTruth, manifest: Manifest) -> dict[str, RecordedCut]:
     """Participant -> its cut of the manifest's epoch, from the ground truth.
 
     Raises:
@@ -35,7 +35,7 @@ def cuts_of(ghost: GroundTruth, manifest: Manifest) -> dict[str, RecordedCut]:
     """
     cuts: dict[str, RecordedCut] = {}
     for member in manifest.members:
-        cut = ghost.cuts.get((member.session, manifest.epoch))
+        cut = truth.cuts.get((member.session, manifest.epoch))
         if cut is None:
             raise Violation(
                 "I7",
@@ -45,7 +45,7 @@ def cuts_of(ghost: GroundTruth, manifest: Manifest) -> dict[str, RecordedCut]:
     return cuts
 
 
-def check_channel_states(ghost: GroundTruth, reader: EpochReader, forms: StateForms) -> int:
+def check_channel_states(truth: GroundTruth, reader: EpochReader, forms: StateForms) -> int:
     """Check one manifest.
 
     Returns:
@@ -56,11 +56,11 @@ def check_channel_states(ghost: GroundTruth, reader: EpochReader, forms: StateFo
     """
     manifest = reader.manifest
     epoch = manifest.epoch
-    cuts = cuts_of(ghost, manifest)
+    cuts = cuts_of(truth, manifest)
     sessions = {member.participant: member.session for member in manifest.members}
     in_flight = 0
     for channel in manifest.channels:
-        stream = ghost.stream(
+        stream = truth.stream(
             channel.source,
             sessions[channel.source],
             channel.target,

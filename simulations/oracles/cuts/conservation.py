@@ -29,10 +29,10 @@ def check_conservation(cluster: SimulatedCluster, reader: EpochReader) -> None:
         Violation: I5.
     """
     workload = cluster.workload
-    ghost = cluster.ghost
+    truth = cluster.truth
     manifest = reader.manifest
     # Streams name their ends by lineage: the first of the sessions that continue from one turn log.
-    lineages = {ghost.turns.line(member.session, manifest.incarnation) for member in manifest.members}
+    lineages = {truth.turns.line(member.session, manifest.incarnation) for member in manifest.members}
     total = 0
     for agent in reader.agents():
         total += workload.held(reader.state(agent).fields)
@@ -42,8 +42,8 @@ def check_conservation(cluster: SimulatedCluster, reader: EpochReader) -> None:
     expected = 0
     for member in manifest.members:
         total += sum(map(workload.carried, reader.unrouted(member.participant)))
-        expected += opening_share(cluster, ghost.processes[member.session])
-    for cut in cuts_of(ghost, manifest).values():
+        expected += opening_share(cluster, truth.processes[member.session])
+    for cut in cuts_of(truth, manifest).values():
         for stream, count in cut.sent.items():
             if stream.target_session not in lineages:
                 expected -= sum(workload.carried_bytes(data) for data in stream.sent[:count])
@@ -52,4 +52,4 @@ def check_conservation(cluster: SimulatedCluster, reader: EpochReader) -> None:
                 expected += sum(workload.carried_bytes(data) for data in stream.sent[:count])
     if total != expected:
         raise Violation("I5", f"epoch {manifest.epoch} holds {total} of {expected}")
-    ghost.rollbacks.totals[manifest.epoch] = total
+    truth.rollbacks.totals[manifest.epoch] = total

@@ -17,13 +17,13 @@ if TYPE_CHECKING:
 
 def check_idle(process: ParticipantProcess, message: AwaitMarkers) -> None:
     """Check each incoming channel that the leader's message omits and thereby declares idle."""
-    cuts = process.cluster.ghost.cuts
+    cuts = process.cluster.truth.cuts
     topology = process.machine.topology
     own_cut = cuts.get((message.session, message.epoch))
-    if own_cut is None or topology is None or own_cut.topology != topology.version or process.ghost.superseded:
+    if own_cut is None or topology is None or own_cut.topology != topology.version or process.truth.superseded:
         return
     for member in topology.members:
-        stream = process.ghost.incoming.get(member.id)
+        stream = process.truth.incoming.get(member.id)
         if stream is None or member.id in message.sources:
             continue
         cut = cuts.get((member.session, message.epoch))

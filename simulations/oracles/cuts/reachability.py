@@ -34,18 +34,18 @@ def check_reachable(cluster: SimulatedCluster, reader: EpochReader) -> None:
     workload = cluster.workload
     epoch = manifest.epoch
     lineage_of = {
-        member.session: cluster.ghost.turns.line(member.session, manifest.incarnation) for member in manifest.members
+        member.session: cluster.truth.turns.line(member.session, manifest.incarnation) for member in manifest.members
     }
     members = {lineage_of[member.session]: member.participant for member in manifest.members}
     sent: dict[Stream, int] = {}
     received: dict[Stream, int] = {}
-    processes = cluster.ghost.processes
+    processes = cluster.truth.processes
     balances = {
         lineage_of[member.session]: opening_share(cluster, processes[member.session]) for member in manifest.members
     }
     cut: set[int] = set()
     post_cut_events: list[tuple[str, Stream, int, int]] = []
-    for kind, lineage, stream, first, count in cluster.ghost.history:
+    for kind, lineage, stream, first, count in cluster.truth.history:
         if kind == "cut":
             if first == epoch:
                 cut.add(lineage)
@@ -108,7 +108,7 @@ def _compare(
     workload = cluster.workload
     lineages = {participant: lineage for lineage, participant in members.items()}
     for channel in manifest.channels:
-        stream = cluster.ghost.stream(
+        stream = cluster.truth.stream(
             channel.source,
             lineages[channel.source],
             channel.target,

@@ -15,13 +15,13 @@ if TYPE_CHECKING:
     from simulations.oracles.ground_truth import GroundTruth
 
 
-def check_vector_clocks(ghost: GroundTruth, manifest: Manifest) -> None:
+def check_vector_clocks(truth: GroundTruth, manifest: Manifest) -> None:
     """Check one manifest.
 
     Raises:
         Violation: I3.
     """
-    cuts = cuts_of(ghost, manifest)
+    cuts = cuts_of(truth, manifest)
     for name, cut in cuts.items():
         for other, other_cut in cuts.items():
             observed = cut.clock.get(other_cut.line, 0)

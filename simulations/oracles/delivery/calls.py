@@ -120,7 +120,7 @@ class CallOracle:
 
         def waiting() -> list[str]:
             hosts = {
-                str(host.id): host for process in cluster.lives.values() if process.alive for host in process.hosts
+                str(host.id): host for process in cluster.processes.values() if process.alive for host in process.hosts
             }
             return [name for name, host in hosts.items() if host.unhandled() or host.timers or host.journals]
 

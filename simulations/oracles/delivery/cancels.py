@@ -44,7 +44,7 @@ class Job:
     """One input, whether its handler cleans up and commits, and its cancellation status."""
 
     agent: str
-    tidies: bool
+    cleans_up: bool
     commits: bool
     acknowledged: bool = False
     targeted: bool = False
@@ -140,7 +140,7 @@ class CancelOracle:
                 problem = "was cancelled, and is done"
             elif job.acknowledged and not job.targeted and outcome != DONE:
                 problem = "is not done, although it was never cancelled"
-            elif job.tidies and f"book {name}" in self._tokens and outcome in {None, BEGUN}:
+            elif job.cleans_up and f"book {name}" in self._tokens and outcome in {None, BEGUN}:
                 problem = "has booked, and is cancelled without its refund"
             elif job.commits and f"book {name}" in self._tokens and outcome is None:
                 problem = "has lost what it had committed"

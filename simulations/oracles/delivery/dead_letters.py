@@ -90,7 +90,7 @@ class FailureOracle:
 
     def attempt(self, process: ParticipantProcess, ctx: Context, backoff: Backoff) -> None:
         """Check that a retry waited for its backoff, unless a restart or rollback intervened."""
-        key = (process.ghost.session, process.ghost.incarnation, ctx.message_id)
+        key = (process.truth.session, process.truth.incarnation, ctx.message_id)
         before = self._attempts.get(key)
         self._attempts[key] = process.now
         if ctx.attempt == 1:
@@ -111,20 +111,20 @@ class FailureOracle:
     async def decided(
         self, process: ParticipantProcess, decision: DecideLetters | ResumeAgent, letters: Sequence[Letter]
     ) -> None:
-        """Pass an operator's decision on, and judge the answer.
+        """Pass an operator's decision on, and check the answer.
 
         Raises:
             Violation: I42.
         """
         cluster = process.cluster
-        session = process.ghost.session
-        incarnation = process.ghost.incarnation
+        session = process.truth.session
+        incarnation = process.truth.incarnation
         probe = "agent.resumed"
         if isinstance(decision, DecideLetters):
             probe = "letter.retried" if decision.retry else "letter.dropped"
             if not decision.retry:
                 self._dropped.update(self._named(letter.message) for letter in letters)
-        earlier = set(cluster.ghost.cuts)
+        earlier = set(cluster.truth.cuts)
         answer = await process.consult(decision)
         if answer.code or not (result := msgspec.json.decode(answer.body))["count"]:
             return
@@ -132,7 +132,7 @@ class FailureOracle:
         if not result["durable"]:
             return
         self._promised.update((incarnation, letter) for letter in letters)
-        later_epochs = [cut[1] for cut in cluster.ghost.cuts if cut[0] == session and cut not in earlier]
+        later_epochs = [cut[1] for cut in cluster.truth.cuts if cut[0] == session and cut not in earlier]
         if not cluster.options.turns and "committed" not in map(cluster.oracles.history.states.get, later_epochs):
             raise Violation("I42", f"{process.name} calls {decision} durable, and no committed epoch has it")
 
@@ -140,7 +140,7 @@ class FailureOracle:
         """When agents start, check that no dead letter has returned after a durable decision in this incarnation."""
         for letter in (letter for host in process.hosts for letter in host.letters.all()):
             process.cluster.probes.hit("letter.came_back")
-            if (process.ghost.incarnation, letter) in self._promised:
+            if (process.truth.incarnation, letter) in self._promised:
                 self._deferred.append(
                     Violation("I42", f"{process.name}: dead letter {letter.message.id.hex()} is back")
                 )
@@ -175,7 +175,7 @@ class FailureOracle:
         """
 
         def troubled() -> list[str]:
-            hosts = (host for process in cluster.lives.values() if process.alive for host in process.hosts)
+            hosts = (host for process in cluster.processes.values() if process.alive for host in process.hosts)
             return [host.id for host in hosts if host.dead or host.letters or host.mailbox or host.retries]
 
         if not cluster.world.run(cluster.world.now + RECOVERED_NS, until=lambda: not troubled()):

@@ -35,8 +35,8 @@ def check_effects(
     Raises:
         Violation: I29.
     """
-    cut = cuts_of(cluster.ghost, reader.manifest)[reader.host_of(agent)]
-    process = cluster.ghost.processes[cut.session]
+    cut = cuts_of(cluster.truth, reader.manifest)[reader.host_of(agent)]
+    process = cluster.truth.processes[cut.session]
     done = effects.by_agent.get((effects.origin(process.boot_id), agent), [])
     running = [bytes(envelope.id) for envelope in reader.mailbox(agent)[:1]]
     check_recorded(f"epoch {reader.manifest.epoch}, {agent}", done, fields, at=cut.at, running=running)

@@ -57,7 +57,7 @@ class FormerWriters:
         """Check that a replaced process does not charge after its successor has queried the bank."""
         other = self._asked.get(token, process)
         writer = process.cluster.disk_of(process.name).owner
-        if other is not process and writer is not None and writer.session > process.ghost.session:
+        if other is not process and writer is not None and writer.session > process.truth.session:
             text = (
                 f"{process.name} has been replaced, and charges {token} after {other.name} has asked the bank about it"
             )

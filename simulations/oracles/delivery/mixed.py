@@ -41,7 +41,7 @@ class RequestedStep(NamedTuple):
 
     run: JobRun
     what: str
-    tidies: bool
+    cleans_up: bool
     after_cancellation: bool
 
 
@@ -114,7 +114,7 @@ class MixedOracle(ReplayOracle):
     def called(self, asked: RequestedStep) -> None:
         """Check that a step whose function is starting is allowed to run."""
         self.last_activity_at = self._world.now
-        if not asked.tidies:
+        if not asked.cleans_up:
             text = f"a cancelled turn begins something new: {asked.what}, in {self._handlers[asked.run.name]}"
             self.require(not asked.after_cancellation, "I47", text)
             self.require(
@@ -141,7 +141,7 @@ class MixedOracle(ReplayOracle):
 
     def cancellation_acknowledged(self, process: ParticipantProcess, job: str) -> None:
         """Record that an acknowledged cancellation matched this job."""
-        self._cancelled_at[job] = (process.name, process.ghost.incarnation)
+        self._cancelled_at[job] = (process.name, process.truth.incarnation)
         self.cancels.hit(job)
 
     def _cancellation_may_be_late(self, process: ParticipantProcess, job: str) -> bool:
@@ -150,7 +150,7 @@ class MixedOracle(ReplayOracle):
         The request then follows the agent, whose new host may start the turn first (`docs/reference/long-turns.md`).
         """
         participant, incarnation = self._cancelled_at[job]
-        if participant == process.name or incarnation >= process.ghost.incarnation:
+        if participant == process.name or incarnation >= process.truth.incarnation:
             return False
         # Cleanup with an external effect proves that the turn itself has recorded the cancellation.
         return not any(what.startswith(f"{job}/tidy ") for what in (*self._paid, *self._questions))
@@ -163,7 +163,7 @@ class MixedOracle(ReplayOracle):
     def replied(self, process: ParticipantProcess, job: str, reply: bytes) -> None:
         """Record the reply that a user received."""
         process.cluster.probes.hit("mixed.replied")
-        self._replies[job] = _Reply(msgspec.msgpack.decode(reply), process.ghost.incarnation, process.now)
+        self._replies[job] = _Reply(msgspec.msgpack.decode(reply), process.truth.incarnation, process.now)
 
     # --- the end ------------------------------------------------------------------------------------------------------
 

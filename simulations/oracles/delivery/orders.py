@@ -84,7 +84,7 @@ def demand_orders(cluster: SimulatedCluster, orders: Orders) -> None:
         host.id: {
             name: dict(value) if isinstance(value, list) else value for name, value in agent_fields(host.agent).items()
         }
-        for process in cluster.lives.values()
+        for process in cluster.processes.values()
         if process.member
         for host in process.hosts
         if host.id.startswith("desk/")

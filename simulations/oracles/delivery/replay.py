@@ -82,8 +82,8 @@ class SeenSoFar(NamedTuple):
 class TurnRun:
     """What one run of a turn has seen."""
 
-    def __init__(self, judge: ReplayOracle, process: ParticipantProcess, ctx: Context, job: str, known: _Job) -> None:
-        self._oracle = judge
+    def __init__(self, oracle: ReplayOracle, process: ParticipantProcess, ctx: Context, job: str, known: _Job) -> None:
+        self._oracle = oracle
         self._process = process
         self._ctx = ctx
         self.job = job

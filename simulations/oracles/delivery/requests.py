@@ -53,7 +53,7 @@ class RequestOracle:
 
     def _successor(self, process: ParticipantProcess, agent: str) -> str:
         """Return the host that runs this agent in a later incarnation, or "" if there is none."""
-        for other in self._cluster.lives.values():
+        for other in self._cluster.processes.values():
             later = other.alive and other.member and other.machine.incarnation > process.machine.incarnation
             if later and other.machine.router.is_here(agent):
                 return other.name

@@ -66,18 +66,18 @@ class TaskOracle:
             self.fail("I95", f"{task} is {status.state} after {len(self._steps[task])} of {self.expected[task]} steps")
 
     def _messages(self, incarnation: int) -> Iterator[tuple[str, Envelope]]:
-        truth = self._cluster.ghost
+        truth = self._cluster.truth
         for stream in truth.streams.values():
             if stream.incarnation == incarnation:
                 yield from ((f"in channel {stream}", decode_envelope(data)) for data in stream.sent[stream.delivered :])
         processes = [
             process
-            for process in self._cluster.lives.values()
-            if process.member and process.ghost.incarnation == incarnation and not process.ghost.superseded
+            for process in self._cluster.processes.values()
+            if process.member and process.truth.incarnation == incarnation and not process.truth.superseded
         ]
         for process in processes:
-            yield from ((f"held at {process.name}", decode_envelope(data)) for _, data in process.ghost.unrouted)
-            for host in process.ghost.sleep.hosts():
+            yield from ((f"held at {process.name}", decode_envelope(data)) for _, data in process.truth.unrouted)
+            for host in process.truth.sleep.hosts():
                 if _has_moved(host.id, process, processes):
                     continue
                 yield from ((f"in the mailbox of {host.id}", message) for message, _ in host.unhandled())
@@ -85,7 +85,7 @@ class TaskOracle:
 
     def _in_flight_at(self, epoch: int) -> Iterator[tuple[str, Envelope]]:
         """The channel state of an epoch. A crash would bring it back, even if it has been handled by now."""
-        cuts = [cut for (_, number), cut in self._cluster.ghost.cuts.items() if number == epoch]
+        cuts = [cut for (_, number), cut in self._cluster.truth.cuts.items() if number == epoch]
         received = {stream: count for cut in cuts for stream, count in cut.received.items()}
         for stream, sent in (entry for cut in cuts for entry in cut.sent.items()):
             for data in stream.sent[received.get(stream, sent) : sent]:
@@ -108,5 +108,5 @@ def _has_moved(agent: str, process: ParticipantProcess, processes: list[Particip
     because a wait must not return while they are suspended.
     """
     return any(
-        other.ghost.version > process.ghost.version and other.machine.router.is_here(agent) for other in processes
+        other.truth.version > process.truth.version and other.machine.router.is_here(agent) for other in processes
     )

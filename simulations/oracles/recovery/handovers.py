@@ -73,7 +73,7 @@ class Handovers:
                 if part.release and part.epoch == command["epoch"]:
                     self._released.setdefault(part.participant, []).append(part)
             for session in result.get("left", ()):
-                self._last[session] = self._cluster.ghost.cuts[session, command["epoch"]]
+                self._last[session] = self._cluster.truth.cuts[session, command["epoch"]]
                 self._check_channels(session)
                 if any(member.session == session for member in ledger.participants.lost_members()):
                     raise Violation("I40", f"session {session} shut down gracefully but counts as lost")
@@ -88,7 +88,7 @@ class Handovers:
 
     def _check_channels(self, session: int) -> None:
         cut = self._last[session]
-        process = self._cluster.ghost.processes[session]
+        process = self._cluster.truth.processes[session]
         for streams, counts in ((process.incoming, cut.received), (process.outgoing, cut.sent)):
             for stream in streams.values():
                 if len(stream.sent) != counts[stream]:
@@ -98,42 +98,42 @@ class Handovers:
 
     def ended(self, process: ParticipantProcess) -> None:
         """Check that a process whose shutdown was confirmed has not changed since its final cut."""
-        cut = self._last.get(process.ghost.session)
+        cut = self._last.get(process.truth.session)
         if cut is None:
             raise Violation("I40", f"{process.name} may exit although no epoch has saved its agents")
-        self._check_channels(process.ghost.session)
-        self._compare(f"{process.name} ends", process.ghost.sleep.hosts(), cut)
-        self._cluster.ghost.turns.left(process.ghost)
+        self._check_channels(process.truth.session)
+        self._compare(f"{process.name} ends", process.truth.sleep.hosts(), cut)
+        self._cluster.truth.turns.left(process.truth)
         self._cluster.probes.hit("handover.left")
 
     def released(self, process: ParticipantProcess, shards: Shards) -> None:
         """Check that the agents of released shards match the epoch that saved them."""
-        hosts = [host for host in process.ghost.sleep.hosts() if host.id in shards] if shards else []
-        process.ghost.sleep.released(shards)
-        if not shards or process.ghost.superseded:
+        hosts = [host for host in process.truth.sleep.hosts() if host.id in shards] if shards else []
+        process.truth.sleep.released(shards)
+        if not shards or process.truth.superseded:
             return
         part = next((part for part in reversed(self._released.get(process.name, ())) if part.shards == shards), None)
         if part is None:
             raise Violation("I50", f"{process.name} releases {shards}, but no epoch has saved them")
-        if part.session == process.ghost.session:
+        if part.session == process.truth.session:
             self._compare(f"{process.name} releases {shards}", hosts, self._part(part, None))
         if hosts:
             self._cluster.probes.hit(
-                "shards.released" if part.session == process.ghost.session else "shards.released_after_crash"
+                "shards.released" if part.session == process.truth.session else "shards.released_after_crash"
             )
 
     def _part(self, part: SuspendedPart, rest: SuspendedPart | None) -> RecordedCut:
-        return _resumed_part(self._cluster.ghost.cuts[part.session, part.epoch], part, rest)
+        return _resumed_part(self._cluster.truth.cuts[part.session, part.epoch], part, rest)
 
     def resumed(self, process: ParticipantProcess, effect: ResumeAgents, hosts: list[AgentHost]) -> None:
         """Check resumed agents against their final cut, and add them to their new host's record."""
         cluster = self._cluster
-        ghost = process.ghost
+        truth = process.truth
         part = effect.order.part
         # These agents are new: the participant that declares them did not join in time.
         if not part.snapshot:
-            ghost.arrived += sum(map(cluster.workload.initial_amount, effect.order.agents))
-            ghost.resumed = effect.order.ticket
+            truth.arrived += sum(map(cluster.workload.initial_amount, effect.order.agents))
+            truth.resumed = effect.order.ticket
             return
         cut = self._part(part, part.without(effect.order.agents, effect.order.shards))
         where = f"{process.name} resumes agents of {part.participant}"
@@ -144,10 +144,10 @@ class Handovers:
                 check_due(f"{where}, {host.id}", timers_of(host), cut.timers[host.id])
         if [data for _, data in effect.unrouted] != cut.unrouted:
             raise Violation("I40", f"{where} with {len(effect.unrouted)} of {len(cut.unrouted)} messages for others")
-        ghost.unrouted[:0] = [(envelope.target, data) for envelope, data in effect.unrouted]
-        ghost.seen_inputs |= cut.had
-        ghost.arrived += self.total_of([cut])
-        ghost.resumed = effect.order.ticket
+        truth.unrouted[:0] = [(envelope.target, data) for envelope, data in effect.unrouted]
+        truth.seen_inputs |= cut.had
+        truth.arrived += self.total_of([cut])
+        truth.resumed = effect.order.ticket
         cluster.probes.hit("handover.resumed" if process.name == part.participant else "handover.taken")
         if cut.unrouted:
             cluster.probes.hit("handover.messages_held")
@@ -180,7 +180,7 @@ class Handovers:
             if counts[agent] != 1:
                 raise Violation("I40", f"epoch {manifest.epoch} holds {agent} {counts[agent]} times")
         reader = EpochReader(cluster.store.as_written, manifest)
-        total = cluster.ghost.rollbacks.totals[manifest.epoch]
+        total = cluster.truth.rollbacks.totals[manifest.epoch]
         for member in manifest.members:
             if member.left:
                 cluster.probes.hit("handover.in_epoch")
@@ -188,7 +188,7 @@ class Handovers:
                 for agent in member.agents:
                     total += workload.held(reader.state(agent).fields)
                     total += sum(map(workload.carried, reader.mailbox(agent)))
-        cluster.ghost.rollbacks.totals[manifest.epoch] = total
+        cluster.truth.rollbacks.totals[manifest.epoch] = total
         given_up = any(start.dropped for start in cluster.placements.begun.values())
         if not given_up and total != (initial_total := sum(map(workload.initial_amount, counts))):
             raise Violation("I40", f"epoch {manifest.epoch} holds {total}; its agents began with {initial_total}")
@@ -199,11 +199,11 @@ class Handovers:
         """Return the part of each participant's cut that a rollback restores, without agents that stay suspended."""
         if not epoch:
             return {}
-        ghost = self._cluster.ghost
+        truth = self._cluster.truth
         suspended = {(part.session, part.epoch): part for part in self._stay.get(incarnation, ())}
         cuts = {}
         for name, session in self._cluster.oracles.history.started[epoch].sessions.items():
-            cut = ghost.cuts[session, epoch]
+            cut = truth.cuts[session, epoch]
             cuts[name] = _resumed_part(cut, None, suspended[session, epoch]) if (session, epoch) in suspended else cut
         for part in self._in_epoch.get(epoch, ()):
             cuts[part.row().participant] = self._part(part, suspended.get((part.session, part.epoch)))

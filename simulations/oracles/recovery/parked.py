@@ -36,7 +36,7 @@ class EarlyFrames:
     def arrived(self, process: ParticipantProcess, header: FrameHeader, body: bytes) -> None:
         """Record an authenticated frame just before the state machine receives it."""
         machine = process.machine
-        session = process.ghost.session
+        session = process.truth.session
         if header.kind != KIND_DATA or header.target_session != session or header.target != process.name or not session:
             return
         if machine.resumption is not None:
@@ -69,12 +69,12 @@ class EarlyFrames:
         if not self.due:
             return
         self.due = False
-        incarnation = process.ghost.incarnation
+        incarnation = process.truth.incarnation
         for key, (_, messages) in list(self._streams.items()):
             if key[0] > incarnation:
                 continue
             del self._streams[key]
-            stream = process.ghost.incoming.get(key[1])
+            stream = process.truth.incoming.get(key[1])
             if key[0] < incarnation or stream is None or not _is_member(process, key[1], key[2]):
                 continue
             if stream.delivered < messages:

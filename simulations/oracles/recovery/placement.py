@@ -195,7 +195,7 @@ class Placements:
     def _first_messages(self, epoch: int) -> list[bytes]:
         """Return an epoch's in-flight messages to on-demand agents that did not exist yet."""
         sessions = self._cluster.oracles.history.started[epoch].sessions.values()
-        cuts = [self._cluster.ghost.cuts[session, epoch] for session in sessions]
+        cuts = [self._cluster.truth.cuts[session, epoch] for session in sessions]
         sent = {stream: count for cut in cuts for stream, count in cut.sent.items()}
         return [
             data
@@ -215,7 +215,7 @@ class Placements:
             Violation: I35.
         """
         cluster = self._cluster
-        ghost = cluster.ghost
+        truth = cluster.truth
         beginning = self.beginning(incarnation)
         if not beginning.epoch:
             return
@@ -225,8 +225,8 @@ class Placements:
         actual: Counter[bytes] = Counter()
         expected.update(renamed(data, beginning.renames) for data in self._first_messages(beginning.epoch))
         for member in topology.members:
-            if member.session in ghost.processes:  # one without agents may have died before it heard of its session
-                actual.update(ghost.processes[member.session].inherited)
+            if member.session in truth.processes:  # one without agents may have died before it heard of its session
+                actual.update(truth.processes[member.session].inherited)
         if actual != expected:
             raise Violation(
                 "I35",

@@ -22,7 +22,7 @@ def check_not_refused(process: ParticipantProcess) -> None:
         return
     state = leader.ledger.state
     record = state.participants.get(process.name)
-    if record is not None and record.live and record.session == process.ghost.session:
+    if record is not None and record.live and record.session == process.truth.session:
         raise Violation(
             "I31", f"{process.name} takes part in incarnation {state.incarnation}, and ends: {process.ended}"
         )

@@ -88,7 +88,7 @@ class Rollbacks:
             )
         if (
             self._sessions.get((process.name, command.incarnation)) is not None
-            and command.incarnation == process.ghost.incarnation
+            and command.incarnation == process.truth.incarnation
         ):
             if any(not isinstance(effect, SendControl) for effect in effects):
                 raise Violation(
@@ -102,10 +102,10 @@ class Rollbacks:
         Raises:
             Violation: I24.
         """
-        known = self._sessions.setdefault((process.name, incarnation), process.ghost.session)
-        if known != process.ghost.session:
+        known = self._sessions.setdefault((process.name, incarnation), process.truth.session)
+        if known != process.truth.session:
             raise Violation(
-                "I24", f"{process.name}: sessions {known} and {process.ghost.session} enter incarnation {incarnation}"
+                "I24", f"{process.name}: sessions {known} and {process.truth.session} enter incarnation {incarnation}"
             )
 
     def begun(self, process: ParticipantProcess) -> None:
@@ -115,7 +115,7 @@ class Rollbacks:
             Violation: I5, I28.
         """
         cluster = process.cluster
-        incarnation = process.ghost.incarnation
+        incarnation = process.truth.incarnation
         topology = process.machine.topology
         assert topology is not None, "it runs without a topology"
         if incarnation in self._begun:
@@ -129,7 +129,7 @@ class Rollbacks:
         for member in topology.members:
             if member.id not in self._members[incarnation]:
                 continue  # it has joined since, before any agent began to run
-            other = cluster.ghost.processes.get(member.session)
+            other = cluster.truth.processes.get(member.session)
             if other is None or other.incarnation != incarnation or not other.is_restored:
                 if not self._agents[incarnation][member.id]:
                     continue  # a member without agents is dismissed when it dies, and the rollback continues
@@ -192,8 +192,8 @@ class Rollbacks:
         renames = cluster.placements.beginning(command.incarnation).renames
         old_names = {new: old for old, new in renames.items()}
         forms = cluster.workload.forms
-        seen_inputs = process.ghost.seen_inputs
-        for held in process.ghost.sleep.uncreated().values():
+        seen_inputs = process.truth.seen_inputs
+        for held in process.truth.sleep.uncreated().values():
             seen_inputs.update(
                 message.id for message in map(_decode, held) if came_with_token(message.source, message.id)
             )
@@ -202,7 +202,7 @@ class Rollbacks:
             old_name = old_names.get(host.id, "" if host.id in renames else host.id)
             source = next((name for name, cut in cuts.items() if old_name in cut.states), None)
             if source is None:
-                continue  # a fresh agent: its mailbox has the start message, and I5 judges the total
+                continue  # a fresh agent: its mailbox has the start message, and I5 checks the total
             cut = cuts[source]
             state = forms.at_cut(host)
             if cut.states[old_name] and state and state != cut.states[old_name]:

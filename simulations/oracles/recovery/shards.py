@@ -92,17 +92,17 @@ class ShardOracle:
 def _unsettled(cluster: SimulatedCluster) -> str:
     if not cluster.all_members():
         return "not all are members"
-    processes = cluster.lives.values()
+    processes = cluster.processes.values()
     for cls in cluster.workload.hosted:
-        counts = [process.ghost.shards.count(cls.kind) for process in processes]
+        counts = [process.truth.shards.count(cls.kind) for process in processes]
         if sum(counts) != SHARDS or max(counts) - min(counts) > 1:
             return f"the hosts have {counts} shards of {cls.kind}"
     waiting = [
         " ".join((host.id, *(retry.reason for retry in host.retrying())))
         for process in processes
-        for host in process.ghost.sleep.hosts()
+        for host in process.truth.sleep.hosts()
         if host.unhandled() or not all(is_tick(timer[2]) for timer in host.timers)
     ]
-    waiting += [target for process in processes for target, _ in process.ghost.unrouted]
-    waiting += [agent for process in processes for agent in process.ghost.sleep.uncreated()]
+    waiting += [target for process in processes for target, _ in process.truth.unrouted]
+    waiting += [agent for process in processes for agent in process.truth.sleep.uncreated()]
     return f"messages still wait for {waiting}" if waiting else ""

@@ -140,9 +140,9 @@ class _Lineage:
 class Turns:
     """The oracle for logged turns, for one run."""
 
-    def __init__(self, ghost: GroundTruth) -> None:
+    def __init__(self, truth: GroundTruth) -> None:
         self.cluster: SimulatedCluster
-        self._truth = ghost
+        self._truth = truth
         self._lineages: dict[tuple[str, int, int], _Lineage] = {}
         """Lineages by participant, incarnation and lineage. A session may go through several incarnations."""
         self._line_of: dict[tuple[int, int], int] = {}
@@ -201,7 +201,7 @@ class Turns:
         if lineage.points[-1].number < number:
             lineage.points.append(self.recovery_point(process, number))
             newest = self.cluster.participant(process.name)
-            lineage.raced = None if newest is None or newest.ghost is process else newest.ghost
+            lineage.raced = None if newest is None or newest.truth is process else newest.truth
 
     def synced(self, process: ProcessRecord, number: int) -> None:
         """Check that a superseded process does not treat new records as durable, which would release their messages.
@@ -394,7 +394,7 @@ class Turns:
 
     def _check_acknowledged(self, where: str, name: str, base: TurnBase, streams: Mapping[str, ResumedStreams]) -> None:
         """Check that the log has all messages that their senders do not keep any more."""
-        for other in self.cluster.lives.values():
+        for other in self.cluster.processes.values():
             peer = other.machine._streams.peers.get(name) if other.alive else None  # type: ignore[call-overload]  # noqa: SLF001 - an oracle looks at what the machine has
             if (
                 peer is None
@@ -433,7 +433,7 @@ class Turns:
                 )
 
     def _rewind(self, lineage: _Lineage, point: RecoveryPoint) -> None:
-        ghost = self._truth
+        truth = self._truth
         process = lineage.process
         for stream in process.outgoing_ever:
             kept = point.sent.get(stream, 0)
@@ -443,9 +443,9 @@ class Turns:
             stream.delivered = point.delivered.get(stream, 0)
             stream.passed_over = dict(point.passed.get(stream, ()))
         if self.events.get(process.lineage, 0) > point.events:
-            ghost.discard_events(process.lineage, point.events)
+            truth.discard_events(process.lineage, point.events)
             self.events[process.lineage] = point.events
-        ghost.outputs.forget(process.lineage, process.incarnation, point.outputs)
+        truth.outputs.forget(process.lineage, process.incarnation, point.outputs)
         del lineage.points[lineage.points.index(point) + 1 :]
         lineage.cuts = [cut for cut in lineage.cuts if cut[0] <= point.number]
         process.superseded = True

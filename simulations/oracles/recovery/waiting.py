@@ -71,8 +71,8 @@ class WaitingOracle(ShardOracle):
     def _left(self, cluster: SimulatedCluster) -> list[str]:
         if not cluster.all_members():
             return ["not all are members"]
-        processes = cluster.lives.values()
-        hosts: list[AgentHost] = [host for process in processes for host in process.ghost.sleep.hosts()]
+        processes = cluster.processes.values()
+        hosts: list[AgentHost] = [host for process in processes for host in process.truth.sleep.hosts()]
         if waiting := [f"the turn of {host.id}" for host in hosts if host.unhandled()]:
             return waiting
         done = {name for host in hosts for name, end in cast("Any", host.agent).ends.items() if end}

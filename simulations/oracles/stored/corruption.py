@@ -159,7 +159,7 @@ def _check_not_silent(cluster: SimulatedCluster, epoch: int) -> None:
         reader = EpochReader.open(cluster.store.objects, epoch)
         if reader.manifest != read_manifest(cluster.store.as_written, epoch):
             return  # only its signature shows the damage, and a restore checks that first
-        check_channel_states(cluster.ghost, reader, cluster.workload.forms)
+        check_channel_states(cluster.truth, reader, cluster.workload.forms)
     except (StoreError, SnapshotError):
         return
     except Violation as violation:
@@ -192,7 +192,7 @@ def _healable(cluster: SimulatedCluster) -> list[str]:
     """Objects of the newest epoch that only running participants need."""
     if not (epoch := cluster.oracles.history.committed):
         return []
-    running = {name for name, process in cluster.lives.items() if process.member}
+    running = {name for name, process in cluster.processes.items() if process.member}
     named = list(walk_epoch(cluster.store.as_written, epoch))
     return sorted(
         {reference.key for reference in named}

@@ -71,7 +71,7 @@ class GrowthLedger:
             Violation: L6.
         """
         epoch = int(reader.manifest.epoch)
-        cut = cuts_of(cluster.ghost, reader.manifest)[reader.host_of(agent)]
+        cut = cuts_of(cluster.truth, reader.manifest)[reader.host_of(agent)]
         before = self._parts.get((cut.session, agent, cut.since))
         where = f"epoch {epoch}, {agent}"
         snapshot = reader.agent_snapshot(agent)

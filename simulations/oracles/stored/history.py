@@ -45,7 +45,7 @@ _Turns = Counter[tuple[int, bytes, bool]]
 
 @dataclass(slots=True)
 class _Event:
-    life: ParticipantProcess
+    process: ParticipantProcess
     agent: str
     turn: bytes
     """The turn's id, or empty if the event is the agent's deletion."""
@@ -135,7 +135,7 @@ class TurnHistory:
 
     def replayed(self, process: ParticipantProcess, number: int, recovered: Recovered | None) -> None:
         """Record how far a process replayed its log. Later record numbers may be reused if it exits early."""
-        if self._cluster.fleet.has_lost_log(process.ghost):
+        if self._cluster.fleet.has_lost_log(process.truth):
             # Its successor may already be running, and this process can write nothing more.
             return
         if recovered is None:
@@ -143,7 +143,7 @@ class TurnHistory:
             return
         self._found[process] = number
         # Records appended during the replay may fence this process. It then exits and its successor finds them.
-        if self._cluster.ghost.turns.is_raced(process.ghost):
+        if self._cluster.truth.turns.is_raced(process.truth):
             self._raced.add(process)
         else:
             self._log_ends(process)
@@ -159,10 +159,10 @@ class TurnHistory:
 
     def begins(self, process: ParticipantProcess, *, resumed: bool) -> None:
         """Attach a process to its lineage when its agents start, unless it has been superseded."""
-        if process.ghost.superseded:
+        if process.truth.superseded:
             return
         newest = max(self._cluster.oracles.history.started, default=0)
-        lineage = self._lineages.setdefault((process.ghost.incarnation, process.ghost.lineage), _Lineage(newest))
+        lineage = self._lineages.setdefault((process.truth.incarnation, process.truth.lineage), _Lineage(newest))
         replayed = self._replayed.pop(process.name, self._found.get(process, 0))
         if resumed:
             for event in lineage.events:
@@ -215,7 +215,7 @@ class TurnHistory:
             puts.at_risk = {later: events for later, events in puts.at_risk.items() if later > epoch}
             lineage.awaited = max(lineage.awaited, lineage.cuts[epoch])
 
-    def judge_end(self) -> None:
+    def check_end(self) -> None:
         """Compare the recorded turns with the stored history. Raises `Violation`."""
         cluster = self._cluster
         epochs = self._cluster.oracles.history
@@ -247,7 +247,7 @@ class TurnHistory:
             stored = max((count for epoch, count in lineage.cuts.items() if self._is_committed(epoch)), default=0)
             for index, event in enumerate(lineage.events):
                 # A process that has lived through a rollback stores what it did before with its next epoch.
-                due = index < stored or last_stored.get(event.life, 0) > incarnation
+                due = index < stored or last_stored.get(event.process, 0) > incarnation
                 due &= id(event) not in lost_on_exit
                 known[id(event)] = incarnation, index < survives or incarnation == epochs.incarnation, due
         required: dict[str, _Turns] = {}
@@ -332,10 +332,10 @@ class TurnHistory:
     def _demand_alerts(self) -> None:
         """With a store that rejects all records, require an alert from each process that knows of a committed turn."""
         for process, lineage in self._lineage_of.items():
-            kept = process.ghost.base_epoch
+            kept = process.truth.base_epoch
             if not process.alive or process.driver is None or lineage.cut_by.get(kept) is not process:
                 continue
-            owes = any(event.life is process for event in lineage.events[: lineage.cuts[kept]])
+            owes = any(event.process is process for event in lineage.events[: lineage.cuts[kept]])
             if owes and INCOMPLETE_HISTORY not in process.driver.alerts.collect().totals:
                 raise Violation("I55", f"the store lacks the records of {process.name}, and no alert says so")
 

@@ -320,7 +320,7 @@ class _Tools:
         ledger = Ledger(cluster.name)
         traces = read_traces(self._store, self._keys, None)
         _same("an empty ledger may lead", not traces.unknown_to(ledger.state), False)  # noqa: FBT003 - a value
-        newest = max(cluster.log.lives.values(), key=lambda process: process.applied)
+        newest = max(cluster.log.processes.values(), key=lambda process: process.applied)
         ledger.load(newest.ledger.dump())
         _same("what the true ledger does not know", traces.unknown_to(ledger.state), "")
         self._recover_from(self.epochs, [])
@@ -346,7 +346,7 @@ class _Tools:
         used = {
             "incarnation": history.incarnation,
             "epoch": max(history.states),
-            "session": max(cluster.ghost.processes),
+            "session": max(cluster.truth.processes),
             "term": history.term,
         }
         given = numbers_of(state)._replace(incarnation=state.next_incarnation - 1)

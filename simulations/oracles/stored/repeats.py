@@ -38,7 +38,7 @@ class Repeats:
         """Check one manifest. Raises `Violation`."""
         cluster = self._cluster
         epoch = reader.manifest.epoch
-        cuts = cuts_of(cluster.ghost, reader.manifest)
+        cuts = cuts_of(cluster.truth, reader.manifest)
         if reader.manifest.table:
             cluster.probes.hit("manifest.member_table")
         for row in reader.manifest.members:

@@ -4,8 +4,6 @@ A request arrives after a delay, even if its caller has died meanwhile. The resp
 The bank has two endpoints. The idempotent one charges once per `token` (the step id). The other charges on every
 request, but can be queried by token. The archive is an output sink that rejects fenced writers.
 
-A `life` is one process instance of a participant.
-
 Run options: `settled` (an operator decides steps in doubt), `losses` (entire disks are lost).
 """
 
@@ -66,7 +64,7 @@ class Bank:
         self.repeated = 0
 
     def charge(
-        self, order: str, cents: int, token: str, *, sent: int, at: int, forgiving: bool, anew: bool = False
+        self, order: str, cents: int, token: str, *, sent: int, at: int, forgiving: bool, allow_repeat: bool = False
     ) -> int:
         """Charge an order and return its receipt number.
 
@@ -77,7 +75,7 @@ class Bank:
             sent: When the request was sent.
             at: When it arrived.
             forgiving: Whether to deduplicate by token.
-            anew: Whether a second charge is acceptable, because the caller may have lost its record of the first.
+            allow_repeat: Whether a second charge is acceptable, because the record of the first may be lost.
 
         Raises:
             Violation: The order is charged twice, or the token is reused for another order (I29).
@@ -92,7 +90,7 @@ class Bank:
         elif sent <= self.void.get(token, -1):
             raise BankFailed("too late")
         known = self.charges.get(order)
-        if known is not None and not anew:
+        if known is not None and not allow_repeat:
             raise Violation(
                 "I29",
                 f"order {order} is charged at {known.at / 1e6:.3f} ms as {known.token}, "
@@ -131,7 +129,7 @@ class Archive:
 
     def take(self, writer: FencingToken, outputs: Sequence[SinkOutput]) -> list[Receipt]:
         self.fence.admit(writer.of(""), self.name)
-        released = self._cluster.ghost.outputs
+        released = self._cluster.truth.outputs
         released.writes(writer)
         receipts = []
         for output in outputs:
@@ -164,11 +162,12 @@ class Outside:
 class Ways:
     """One process's client for the bank and the archive."""
 
-    def __init__(self, outside: Outside, life: ParticipantProcess) -> None:
+    def __init__(self, outside: Outside, process: ParticipantProcess) -> None:
         self._outside = outside
-        self._life = life
+        self._process = process
         streams = [
-            stream(life.cluster.options.seed, f"{name}:{life.name}:{life.number}") for name in ("outside", "doubt")
+            stream(process.cluster.options.seed, f"{name}:{process.name}:{process.number}")
+            for name in ("outside", "doubt")
         ]
         # Hide the generators in a callable. Steps compare their owner's attributes, so clients would never be equal.
         self._dice: Callable[[int], Prng] = streams.__getitem__
@@ -188,18 +187,18 @@ class Ways:
     async def charge_once(self, order: str, cents: int, *, token: str) -> int:
         """Charge through the non-idempotent endpoint."""
         if self._outside.cluster.options.own_ledgers:
-            self._outside.former_hosts.charges(self._life, order)
+            self._outside.former_hosts.charges(self._process, order)
         if self._outside.cluster.options.database:
-            self._outside.former_writers.charges(self._life, token)
+            self._outside.former_writers.charges(self._process, token)
         return int(await self._charge(order, cents, token, forgiving=False))
 
     async def find(self, token: str) -> int | DidNotHappen | InDoubt:
         """Resolve a step by asking whether it was charged. With `Options.settled`, the bank sometimes cannot say."""
         outside = self._outside
-        self._life.cluster.probes.hit("effect.in_doubt")
+        self._process.cluster.probes.hit("effect.in_doubt")
         if outside.cluster.options.own_ledgers:
-            outside.former_hosts.asks(self._life)
-        outside.former_writers.asks(self._life, token)
+            outside.former_hosts.asks(self._process)
+        outside.former_writers.asks(self._process, token)
         if outside.cluster.options.settled and self._doubt.chance(1, 2):
             return InDoubt("the bank is closed")
         while True:
@@ -219,12 +218,18 @@ class Ways:
             options = outside.cluster.options
             allow_repeat = (options.losses or options.own_ledgers) and order.startswith("pair ")
             result = outside.bank.charge(
-                order, cents, token, sent=sent, at=outside.cluster.world.now, forgiving=forgiving, anew=allow_repeat
+                order,
+                cents,
+                token,
+                sent=sent,
+                at=outside.cluster.world.now,
+                forgiving=forgiving,
+                allow_repeat=allow_repeat,
             )
             outside.cluster.trace.note(outside.cluster.world.now, "bank", "Charged", f"{order} {token}", order.encode())
             if outside.bank.repeated > repeated:
                 outside.cluster.probes.hit("effect.repeated_with_token")
-            if not self._life.alive:
+            if not self._process.alive:
                 outside.cluster.probes.hit("effect.caller_died")
             return result
 
@@ -242,7 +247,7 @@ class Ways:
     @property
     def incarnation(self) -> int:
         """The process's current incarnation."""
-        return int(self._life.machine.incarnation)
+        return int(self._process.machine.incarnation)
 
     @property
     def asks_again(self) -> bool:
@@ -255,7 +260,7 @@ class Ways:
 
     def wall(self) -> int:
         """Wall clock, nanoseconds."""
-        return self._outside.cluster.wall(self._life.name)
+        return self._outside.cluster.wall(self._process.name)
 
     async def request(self, arrive: Callable[[], Any]) -> Any:  # noqa: ANN401 - whatever it gives
         """Send a request to an external service and wait for the response.
@@ -266,31 +271,31 @@ class Ways:
         Raises:
             BankFailed: The request or its response was lost.
         """
-        life = self._life
+        process = self._process
         random = self._random
-        self._outside.requests.append(f"a request of {life.name} at {life.now / 1e6:.3f} ms")
+        self._outside.requests.append(f"a request of {process.name} at {process.now / 1e6:.3f} ms")
         answer: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
         latency_ns = random.below(self._outside.there_ns)
-        life.world.at(life.now + latency_ns, random, self._arrived, arrive, answer)
+        process.world.at(process.now + latency_ns, random, self._arrived, arrive, answer)
         response = await answer
         if isinstance(response, Exception):
             raise response
         return response
 
     def _arrived(self, arrive: Callable[[], Any], answer: asyncio.Future[Any]) -> None:
-        life = self._life
+        process = self._process
         random = self._random
-        if life.cluster.forked is not None:
-            raise Violation("I37", f"a dry-run fork sent an external request from {life.name}")
+        if process.cluster.forked is not None:
+            raise Violation("I37", f"a dry-run fork sent an external request from {process.name}")
         response: Any
-        draw = random.below(FAILS) if not life.cluster.healing else FAILS
+        draw = random.below(FAILS) if not process.cluster.healing else FAILS
         try:
             response = BankFailed("not reached") if draw == 0 else arrive()
         except (SnapshotError, BankFailed) as error:
             response = error
         if draw == 1 and not isinstance(response, Exception):
             response = BankFailed("no answer")
-        life.world.after(random.below(self._outside.there_ns), random, life.enter, _answer, answer, response)
+        process.world.after(random.below(self._outside.there_ns), random, process.enter, _answer, answer, response)
 
 
 class ArchiveSink:
@@ -317,7 +322,7 @@ class ArchiveSink:
 
     @property
     def _ways(self) -> Ways:
-        assert self.ways is not None, "a life is connected before it begins"
+        assert self.ways is not None, "a process is connected before it begins"
         return self.ways
 
     async def _asked(self, request: Any) -> Any:  # noqa: ANN401 - an awaitable of anything

@@ -94,18 +94,18 @@ class Effects:
 class Tools:
     """One process's client for the tools."""
 
-    def __init__(self, effects: Effects, life: ParticipantProcess, *, there_ns: int) -> None:
+    def __init__(self, effects: Effects, process: ParticipantProcess, *, there_ns: int) -> None:
         """Create the client.
 
         Args:
             effects: The log of effects.
-            life: The calling process.
+            process: The calling process.
             there_ns: Maximum one-way latency.
         """
         self._effects = effects
-        self._life = life
+        self._process = process
         self._there_ns = there_ns
-        self._random = stream(life.cluster.options.seed, f"tools:{life.name}:{life.number}")
+        self._random = stream(process.cluster.options.seed, f"tools:{process.name}:{process.number}")
 
     async def call(self, agent: str, message: bytes, ordinal: int, argument: str) -> tuple[str, int]:
         """Call a tool.
@@ -113,20 +113,20 @@ class Tools:
         Returns:
             Token and result.
         """
-        life = self._life
-        position = Position(self._effects.origin(life.boot_id), agent, message, ordinal)
+        process = self._process
+        position = Position(self._effects.origin(process.boot_id), agent, message, ordinal)
         answer: asyncio.Future[int] = asyncio.get_running_loop().create_future()
         latency_ns = self._random.below(self._there_ns)
-        life.world.at(life.now + latency_ns, self._random, self._arrived, position, argument, answer)
+        process.world.at(process.now + latency_ns, self._random, self._arrived, position, argument, answer)
         return position.token, await answer
 
     def _arrived(self, position: Position, argument: str, answer: asyncio.Future[int]) -> None:
-        life = self._life
-        result = self._effects.apply(position, argument, life.world.now)
-        life.cluster.trace.note(life.world.now, "tools", "Applied", position, position.message)
-        if not life.alive:
-            life.cluster.probes.hit("effect.caller_died")
-        life.world.after(self._random.below(self._there_ns), self._random, life.enter, _answer, answer, result)
+        process = self._process
+        result = self._effects.apply(position, argument, process.world.now)
+        process.cluster.trace.note(process.world.now, "tools", "Applied", position, position.message)
+        if not process.alive:
+            process.cluster.probes.hit("effect.caller_died")
+        process.world.after(self._random.below(self._there_ns), self._random, process.enter, _answer, answer, result)
 
 
 def _answer(answer: asyncio.Future[int], result: int) -> None:

@@ -1,7 +1,7 @@
 """The agents of the `mixed` workload, in each code version.
 
 A `Desk` runs jobs. Each job follows a generated plan (`simulations.workloads.mixed.plans`) of one or more rounds, with
-a commit between them. A `Cashier` answers the desks' calls. `life` is the process instance that hosts an agent.
+a commit between them. A `Cashier` answers the desks' calls.
 """
 
 from __future__ import annotations
@@ -80,10 +80,10 @@ class Desk(Agent, kind="desk"):
     def __init__(self, name: str, workload: Mixed) -> None:
         super().__init__(name)
         self._workload = workload
-        self.life: ParticipantProcess
+        self.process: ParticipantProcess
 
     def __cleancut_program__(self) -> tuple[object, ...]:
-        return (self._workload.release_of(self.life, self.id),)
+        return (self._workload.release_of(self.process, self.id),)
 
     @handler(read_only=True)
     def on_look(self, ctx: Context, look: Look) -> int:
@@ -99,32 +99,34 @@ class Desk(Agent, kind="desk"):
     async def on_work(self, ctx: Context, work: Work) -> str:
         """Run the remaining rounds, and clean up after a cancellation as the manual recommends."""
         workload = self._workload
-        judged = self._workload.judged
+        oracle = self._workload.oracle
         name = work.name
         plan = generate_plan(workload.options, name)
-        job = judged.job_begins(self.life, name, 0 if plan.has_bug else ctx.attempt, ", ".join(map(str, plan.rounds)))
-        judged.check_balance(self.id, self.state_version, self.balance, self.ends.values())
-        judged.require(self.ends.get(name) != DONE, "P7", f"a job is done twice: {name}")
+        job = oracle.job_begins(
+            self.process, name, 0 if plan.has_bug else ctx.attempt, ", ".join(map(str, plan.rounds))
+        )
+        oracle.check_balance(self.id, self.state_version, self.balance, self.ends.values())
+        oracle.require(self.ends.get(name) != DONE, "P7", f"a job is done twice: {name}")
         try:
             await self._rounds(ctx, plan, job)
         except asyncio.CancelledError:
             if not ctx.cancelled:
                 raise
-            judged.cancels.cancelled(job)
-            if not plan.tidies:
+            oracle.cancels.cancelled(job)
+            if not plan.cleans_up:
                 raise
-            self.life.cluster.probes.hit(f"mixed.tidies_and_{plan.tidies}s")
-            await self._walk(ctx, job, "tidy", plan.tidying).node(plan.tidying, name)
+            self.process.cluster.probes.hit(f"mixed.tidies_and_{plan.cleans_up}s")
+            await self._walk(ctx, job, "tidy", plan.cleanup).node(plan.cleanup, name)
             self.ends[name] = CLEANED_UP
-            if plan.tidies == "commit":
+            if plan.cleans_up == "commit":
                 await ctx.commit()
                 raise
         else:
             self.ends[name] = DONE
             self.balance += PRICES[self.state_version]
-            if workload.code.audits(self.life):
+            if workload.code.audits(self.process):
                 ctx.send(f"{Auditor.kind}/{name}", Note())
-        self.replies[name] = judged.new_reply(self.ends[name])
+        self.replies[name] = oracle.new_reply(self.ends[name])
         return self.replies[name]
 
     async def _rounds(self, ctx: Context, plan: Plan, job: JobRun) -> None:
@@ -134,18 +136,18 @@ class Desk(Agent, kind="desk"):
             if number > first:
                 self.rounds[job.name] = number
                 await ctx.commit()
-                self.life.cluster.probes.hit("mixed.committed")
+                self.process.cluster.probes.hit("mixed.committed")
             walk = self._walk(ctx, job, str(number), plan.rounds[number])
             with walk.run:
                 await walk.node(plan.rounds[number], job.name)
                 if plan.fails:
                     await walk.close()
-                if plan.has_bug and number == len(plan.rounds) - 1 and not workload.code.is_new(self.life):
+                if plan.has_bug and number == len(plan.rounds) - 1 and not workload.code.is_new(self.process):
                     raise ValueError("a bug that the new code mends")
 
     def _walk(self, ctx: Context, job: JobRun, part: str, tree: Node) -> MixedWalk:
-        run = self._workload.judged.begins(self.life, ctx, f"{job.name}/{part}", str(tree))
-        return MixedWalk(self._workload, self.life, ctx, run, job, tidies=part == "tidy")
+        run = self._workload.oracle.begins(self.process, ctx, f"{job.name}/{part}", str(tree))
+        return MixedWalk(self._workload, self.process, ctx, run, job, cleans_up=part == "tidy")
 
 
 class CentsDesk(Desk, kind="desk", state_version=2):

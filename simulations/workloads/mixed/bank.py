@@ -38,9 +38,9 @@ ASKED: Final[ContextVar[Caller]] = ContextVar("who has asked for this step")
 class Bank(Tools):
     """The tools, extended to report the origin of each call to the oracle."""
 
-    def __init__(self, cluster: SimulatedCluster, judge: MixedOracle) -> None:
-        super().__init__(cluster, judge)
-        self._mixed = judge
+    def __init__(self, cluster: SimulatedCluster, oracle: MixedOracle) -> None:
+        super().__init__(cluster, oracle)
+        self._mixed = oracle
         self._tried: set[str] = set()
 
     async def bare(self, what: str, given: str, may_fail: bool, token: str) -> str:  # noqa: FBT001 - a step's arguments

@@ -1,4 +1,4 @@
-"""Tracks which release each process (`life`) of the `mixed` workload runs, and completes the rollout at the end.
+"""Tracks which release each process of the `mixed` workload runs, and completes the rollout at the end.
 
 A process that starts after `Options.change_ns` runs the new release, however its predecessor exited. A recovery worker
 runs its host's release. A ``broken`` release, which cannot load agents, is fixed when the fault phase ends. A
@@ -47,34 +47,34 @@ class Releases:
             return int(cluster.healing)
         return int(bool(self._change) and (cluster.healing or cluster.world.now >= cluster.options.change_ns))
 
-    def starts(self, life: ParticipantProcess) -> None:
+    def starts(self, process: ParticipantProcess) -> None:
         """Assign a release to a new process."""
-        self._releases[life] = self._newest() if life.host is None else self._releases[life.host]
-        if self._releases[life]:
+        self._releases[process] = self._newest() if process.host is None else self._releases[process.host]
+        if self._releases[process]:
             self._cluster.probes.hit(f"mixed.new_{self._change}")
 
-    def is_new(self, life: ParticipantProcess) -> bool:
+    def is_new(self, process: ParticipantProcess) -> bool:
         """Whether a process has changed code."""
-        return bool(self._releases[life])
+        return bool(self._releases[process])
 
-    def audits(self, life: ParticipantProcess) -> bool:
+    def audits(self, process: ParticipantProcess) -> bool:
         """Whether this process's desks send messages to the new kind, rather than only hosting it."""
-        return self._change == "kind" and self.is_new(life) and "audits" in self._cluster.options.features
+        return self._change == "kind" and self.is_new(process) and "audits" in self._cluster.options.features
 
-    def kinds(self, life: ParticipantProcess | None) -> tuple[type[Agent], ...]:
+    def kinds(self, process: ParticipantProcess | None) -> tuple[type[Agent], ...]:
         """Return the desk and cashier classes of a process. None stands for a process that starts now."""
-        release = self._newest() if life is None else self._releases[life]
+        release = self._newest() if process is None else self._releases[process]
         if release and self._change in RAISE_THE_VERSION:
             return BrokenDesk if self._change == "broken" and release == 1 else CentsDesk, Cashier
         return Desk, Cashier
 
-    def hosted(self, life: ParticipantProcess) -> tuple[type[Agent], ...]:
+    def hosted(self, process: ParticipantProcess) -> tuple[type[Agent], ...]:
         """The classes that a process hosts on demand."""
-        kinds = self.kinds(life) if "on-demand" in self._cluster.options.features else ()
-        return (*kinds, Auditor) if self._change == "kind" and self.is_new(life) else kinds
+        kinds = self.kinds(process) if "on-demand" in self._cluster.options.features else ()
+        return (*kinds, Auditor) if self._change == "kind" and self.is_new(process) else kinds
 
     def _processes(self) -> list[ParticipantProcess]:
-        return [life for life in self._releases if life.alive and life.host is None]
+        return [process for process in self._releases if process.alive and process.host is None]
 
     def check_healthy_hosts_respond(self) -> None:
         """Check that healthy hosts keep responding while a lost host's agents wait for compatible code.
@@ -85,37 +85,39 @@ class Releases:
         world = self._cluster.world
         end = world.now + _RESPONSE_NS
 
-        def cashiers(life: ParticipantProcess) -> list[str]:
-            return [host.id for host in life.hosts if life.alive and isinstance(host.agent, Cashier)]
+        def cashiers(process: ParticipantProcess) -> list[str]:
+            return [host.id for host in process.hosts if process.alive and isinstance(host.agent, Cashier)]
 
-        def ping(life: ParticipantProcess) -> None:
+        def ping(process: ParticipantProcess) -> None:
             # A fenced process is still alive while it shuts down. If this ping is refused, a later one may succeed.
             with suppress(FencedError):
-                life.ingest(cashiers(life)[0], Ping())
+                process.ingest(cashiers(process)[0], Ping())
 
         # Skip older incarnations: a rollback may wait for compatible code, and a partitioned host may not know of it.
         incarnation = self._cluster.oracles.history.incarnation
-        members = [life for life in self._processes() if life.member and life.machine.incarnation == incarnation]
-        healthy = [life for life in members if not life.deploying and cashiers(life)]
+        members = [
+            process for process in self._processes() if process.member and process.machine.incarnation == incarnation
+        ]
+        healthy = [process for process in members if not process.deploying and cashiers(process)]
         self.pinged = False
-        while not self.pinged and any(life.alive for life in healthy):
+        while not self.pinged and any(process.alive for process in healthy):
             if world.now > end:
-                names = [life.name for life in healthy]
+                names = [process.name for process in healthy]
                 raise LivenessViolation("I31", f"healthy hosts are stalled while waiting for new code: {names}")
-            for life in healthy:
-                if life.member and cashiers(life):
-                    life.enter(ping, life)
+            for process in healthy:
+                if process.member and cashiers(process):
+                    process.enter(ping, process)
             world.run(world.now + SECOND, until=lambda: self.pinged)
 
     def roll_out(self) -> None:
         """Replace the processes that have older code, one after the other."""
         cluster = self._cluster
         world = self._cluster.world
-        for life in self._processes():
+        for process in self._processes():
             end = world.now + _GRACE_NS
-            while life.alive and self._releases[life] != self._newest():
+            while process.alive and self._releases[process] != self._newest():
                 if world.now > end:
-                    life.end("killed after its grace period")
-                elif cluster.participant(life.name) is life:
-                    cluster.deploy(life.name, 100 * MS)
+                    process.end("killed after its grace period")
+                elif cluster.participant(process.name) is process:
+                    cluster.deploy(process.name, 100 * MS)
                 world.run(world.now + SECOND // 2)

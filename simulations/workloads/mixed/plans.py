@@ -33,9 +33,9 @@ class Plan(NamedTuple):
 
     rounds: tuple[Node, ...]
     """The trees to execute in sequence. All but the last are followed by a commit."""
-    tidies: str
+    cleans_up: str
     """What follows the cleanup after a cancellation: ``return``, or ``commit`` and re-raise. "" means no cleanup."""
-    tidying: Node
+    cleanup: Node
     """The cleanup, which ends with a refund."""
     fails: bool
     """The last step of a round may fail once."""
@@ -50,7 +50,7 @@ def generate_plan(options: Options, job: str) -> Plan:
     random = stream(options.seed, f"plan {job}")
     features = options.features
     rounds = random.pick((1, 2, 2))
-    tidies = random.pick(("", "return", "return", "commit", "commit"))
+    cleans_up = random.pick(("", "return", "return", "commit", "commit"))
     asks, fails, has_bug, is_timed = (bool(random.chance(1, one_in)) for one_in in (2, 2, 3, 2))
     timer = log_uniform(random, 200, 1500) / 1000
     refund = Node(random.pick(("once", "idempotent")), "refund", how="method")
@@ -61,7 +61,7 @@ def generate_plan(options: Options, job: str) -> Plan:
             _RoundGenerator(options, f"{job}/{number}").round()
             for number in range(rounds if "commits" in features else 1)
         ),
-        "return" if tidies and "tidy-commits" not in features else tidies,
+        "return" if cleans_up and "tidy-commits" not in features else cleans_up,
         Node("chain", "", (*question, pause, refund)),
         fails and "failures" in features,
         has_bug and "failures" in features and options.change in {"function", "step"},

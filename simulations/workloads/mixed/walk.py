@@ -40,22 +40,22 @@ class MixedWalk(InnerWalk):
     def __init__(
         self,
         workload: Mixed,
-        life: ParticipantProcess,
+        process: ParticipantProcess,
         ctx: Context,
         run: TurnRun,
         job: JobRun,
         *,
-        tidies: bool = False,
+        cleans_up: bool = False,
     ) -> None:
-        super().__init__(workload, life, ctx, run)
+        super().__init__(workload, process, ctx, run)
         self.run = run
         self._mixed = workload
         self._bank = workload.tools
         self._job = job
-        self._tidies = tidies
+        self._cleans_up = cleans_up
 
     def _asks(self, what: str) -> None:
-        asked = RequestedStep(self._job, what, self._tidies, after_cancellation=self._job.cancelled)
+        asked = RequestedStep(self._job, what, self._cleans_up, after_cancellation=self._job.cancelled)
         ASKED.set(Caller(self._bank, asked))
         CALLER.set(self._run.so_far())
 
@@ -64,7 +64,7 @@ class MixedWalk(InnerWalk):
 
         async def checked() -> object:
             result = await call()
-            self._mixed.judged.got(what, result)
+            self._mixed.oracle.got(what, result)
             return result
 
         self._asks(what or path)
@@ -84,7 +84,7 @@ class MixedWalk(InnerWalk):
         ctx = self._ctx
         what = self._named(node)
         cents = int(node.seconds)
-        self._life.cluster.probes.hit(f"way.object.{node.how}")
+        self._process.cluster.probes.hit(f"way.object.{node.how}")
         shapes: dict[str, tuple[Any, ...]] = {
             "card": (Card(what).debit,),
             "argument": (debit_card, Card(what)),
@@ -101,7 +101,7 @@ class MixedWalk(InnerWalk):
 
     async def _renamed(self, node: Node, given: str) -> object:
         what = self._named(node)
-        name = "new_fee" if self._mixed.code.is_new(self._life) else "old_fee"
+        name = "new_fee" if self._mixed.code.is_new(self._process) else "old_fee"
         ctx = self._ctx
         find = self._bank.find
         if self._mixed.options.change == "step":
@@ -161,7 +161,7 @@ class MixedWalk(InnerWalk):
 
         def tool_loop() -> object:
             ctx = cast("Context", _Blocking(self._ctx.blocking))
-            chain = MixedWalk(self._mixed, self._life, ctx, self._run, self._job).node(steps, given)
+            chain = MixedWalk(self._mixed, self._process, ctx, self._run, self._job).node(steps, given)
             try:
                 chain.send(None)
             except StopIteration as end:

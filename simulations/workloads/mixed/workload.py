@@ -1,7 +1,6 @@
 """Assembles the `mixed` workload: desk agents that run generated jobs, cashiers that they call, users and a rollout.
 
-`simulations.faults.mixed` generates its runs, and `simulations.oracles.delivery.mixed` checks them. A `life` is one
-process instance of a participant.
+`simulations.faults.mixed` generates its runs, and `simulations.oracles.delivery.mixed` checks them.
 """
 
 from __future__ import annotations
@@ -64,16 +63,16 @@ class Mixed(SameWay):
     messages: ClassVar[tuple[type, ...]] = (Work, Later, Look, Ping, Bill, Request, Note)
     kinds: ClassVar[tuple[type[Agent], ...]] = (Desk, Cashier)
     real_threads: ClassVar[bool] = True
-    judged: MixedOracle  # type: ignore[mutable-override]  # it is set once
+    oracle: MixedOracle  # type: ignore[mutable-override]  # it is set once
     tools: Bank  # type: ignore[mutable-override]  # as above
 
     def connected(self, cluster: SimulatedCluster) -> None:
         """Replace the oracle and tools of `same-way` with this workload's own."""
         super().connected(cluster)
         self.forms = _Forms()
-        self.judged = MixedOracle(cluster)
-        self.tools = Bank(cluster, self.judged)
-        self.people = People(self.options.seed, self.judged)
+        self.oracle = MixedOracle(cluster)
+        self.tools = Bank(cluster, self.oracle)
+        self.people = People(self.options.seed, self.oracle)
         self.desks = [f"{Desk.kind}/{name}" for name in names_of(self.options)]
         self.write_seconds = 2 * self._outside.there_ns / SECOND
         """The longest that a write of the shared effect ledger takes."""
@@ -89,49 +88,49 @@ class Mixed(SameWay):
         kinds: Any = () if "on-demand" in self.options.features else self.code.kinds(None)
         return [cls(participant, self) for cls in kinds]
 
-    def hosted_by(self, life: ParticipantProcess) -> tuple[type[Agent], ...]:
+    def hosted_by(self, process: ParticipantProcess) -> tuple[type[Agent], ...]:
         """Return the on-demand kinds of this process's release."""
-        return self.code.hosted(life)
+        return self.code.hosted(process)
 
-    def release_of(self, life: ParticipantProcess, agent: str) -> int:
-        return int(self.code.is_new(life))
+    def release_of(self, process: ParticipantProcess, agent: str) -> int:
+        return int(self.code.is_new(process))
 
     def take(self, agent: str) -> Agent:
         """Create an agent for the ground truth, with a class that can load every state version."""
         return self._make(agent, (CentsDesk if self.options.change in RAISE_THE_VERSION else Desk, Cashier))
 
-    def take_at(self, life: ParticipantProcess, agent: str) -> Agent:
+    def take_at(self, process: ParticipantProcess, agent: str) -> Agent:
         """An agent with the code of this process."""
-        return self._make(agent, self.code.kinds(life))
+        return self._make(agent, self.code.kinds(process))
 
     def _make(self, agent: str, kinds: tuple[Any, ...]) -> Agent:
         kind, _, name = agent.partition("/")
         instance: Agent = next(cls for cls in (*kinds, Auditor) if cls.kind == kind)(name, self)
         return instance
 
-    def connect(self, life: ParticipantProcess, sinks: list[Sink]) -> None:
+    def connect(self, process: ParticipantProcess, sinks: list[Sink]) -> None:
         """Assign a release to a new process, and schedule its optional features."""
-        super().connect(life, sinks)
-        self.code.starts(life)
-        if life.host is None and "reads" in self.options.features:
-            life.later(1, self.users.read, life)
-        if life.host is None and "task-factory" in self.options.features:
-            life.later(1 + self.random.below(3 * SECOND), _wrap_task_factory, life)
+        super().connect(process, sinks)
+        self.code.starts(process)
+        if process.host is None and "reads" in self.options.features:
+            process.later(1, self.users.read, process)
+        if process.host is None and "task-factory" in self.options.features:
+            process.later(1 + self.random.below(3 * SECOND), _wrap_task_factory, process)
 
-    def effect_ledger(self, life: ParticipantProcess) -> SharedEffects | None:
+    def effect_ledger(self, process: ParticipantProcess) -> SharedEffects | None:
         """Return the shared ledger if agents can move between hosts, otherwise None."""
         moves = self.options.elsewhere or "on-demand" in self.options.features
-        return SharedEffects(self._ledger, Ways(self._outside, life)) if moves else None
+        return SharedEffects(self._ledger, Ways(self._outside, process)) if moves else None
 
-    def begin(self, life: ParticipantProcess) -> None:
+    def begin(self, process: ParticipantProcess) -> None:
         """Start the users when a process first becomes a member."""
-        if not life.users_started and life.host is None:
-            self.users.begin(life)
-        super().begin(life)
+        if not process.users_started and process.host is None:
+            self.users.begin(process)
+        super().begin(process)
 
     # --- checks -------------------------------------------------------------------------------------------------------
 
-    def parked(self, life: ParticipantProcess, turn: Parked) -> None:
+    def parked(self, process: ParticipantProcess, turn: Parked) -> None:
         """Only a step without a resolver, or one that new code has renamed, may need the operator.
 
         Raises:
@@ -151,7 +150,7 @@ class Mixed(SameWay):
         for agent in reader.agents():
             if agent in self.desks and (state := reader.state(agent)).fields:
                 ends = state.fields.get("ends", {}).values()
-                self.judged.check_balance(agent, state.state_version, state.fields.get("balance", 0), ends)
+                self.oracle.check_balance(agent, state.state_version, state.fields.get("balance", 0), ends)
 
     def healed(self, cluster: SimulatedCluster) -> None:
         """Finish the deploy. Until then, the agents of a lost host may have to wait."""
@@ -167,37 +166,41 @@ class Mixed(SameWay):
             Violation: P10, or as `MixedOracle.check_end`.
         """
         world = cluster.world
-        judged = self.judged
+        oracle = self.oracle
 
         def hosts() -> list[AgentHost]:
-            return [host for life in cluster.lives.values() for host in life.ghost.sleep.hosts()]
+            return [host for process in cluster.processes.values() for host in process.truth.sleep.hosts()]
 
         def busy() -> list[str]:
-            users = [f"the user of {life.name}" for life in cluster.lives.values() if life in self.users.asking]
+            users = [
+                f"the user of {process.name}" for process in cluster.processes.values() if process in self.users.asking
+            ]
             parts = [part for coordinator in cluster.coordinators() for part in coordinator.ledger.state.suspended]
             moving = [f"the suspended agents of {part.participant}" for part in parts]
-            moving += [agent for life in cluster.lives.values() for agent, _ in life.ghost.unrouted]
+            moving += [agent for process in cluster.processes.values() for agent, _ in process.truth.unrouted]
             return users + moving + [host.id for host in hosts() if host.unhandled() or host.timers]
 
         began = world.now
         while busy() or not cluster.idle() or not cluster.all_members():
-            if world.now > max(began, judged.last_activity_at) + _STILL_NS:
-                raise LivenessViolation("P10", f"an agent hangs without any alert: {judged.open_jobs(busy())}")
+            if world.now > max(began, oracle.last_activity_at) + _STILL_NS:
+                raise LivenessViolation("P10", f"an agent hangs without any alert: {oracle.open_jobs(busy())}")
             if world.now > began + _DONE_NS:
-                raise LivenessViolation("P10", f"turns are rerun endlessly: {judged.open_jobs(busy())}")
+                raise LivenessViolation("P10", f"turns are rerun endlessly: {oracle.open_jobs(busy())}")
             world.run(world.now + SECOND // 4)
         desks = [host.agent for host in hosts() if isinstance(host.agent, Desk)]
         for desk in desks:
-            judged.check_balance(desk.id, desk.state_version, desk.balance, desk.ends.values())
-        judged.check_end(
+            oracle.check_balance(desk.id, desk.state_version, desk.balance, desk.ends.values())
+        oracle.check_end(
             {job: end for desk in desks for job, end in desk.ends.items()},
             {job: reply for desk in desks for job, reply in desk.replies.items()},
         )
-        if listed := [asked.question for life in cluster.lives.values() for asked in life.participant.questions()]:
+        if listed := [
+            asked.question for process in cluster.processes.values() for asked in process.participant.questions()
+        ]:
             raise Violation("P11", f"all turns have ended, and these questions are still listed: {listed}")
 
 
-def _wrap_task_factory(life: ParticipantProcess) -> None:
+def _wrap_task_factory(process: ParticipantProcess) -> None:
     """Wrap the loop's task factory, as a tracing library does when it is enabled in a running program."""
-    before: Any = life.loop.get_task_factory()
-    life.loop.set_task_factory(partial(before))
+    before: Any = process.loop.get_task_factory()
+    process.loop.set_task_factory(partial(before))

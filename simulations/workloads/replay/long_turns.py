@@ -45,11 +45,11 @@ class InnerWalk(Walk):
         name, (child,) = f"{self._run.job}{node.path}", node.children
 
         async def sub_agent(name: str, given: str) -> str:
-            judged = self._workload.judged
-            judged.reached_outside(CALLER.get())
-            run = judged.begins(self._life, current(), name, str(child))
+            oracle = self._workload.oracle
+            oracle.reached_outside(CALLER.get())
+            run = oracle.begins(self._process, current(), name, str(child))
             with run:
-                return await InnerWalk(self._workload, self._life, current(), run).node(child, given)
+                return await InnerWalk(self._workload, self._process, current(), run).node(child, given)
 
         return await self.end(node.path, "", lambda: self._ctx.step(sub_agent, name, given, idempotent=True))
 
@@ -90,7 +90,7 @@ class Looper(Actor, kind="actor"):
             self.rounds = []
         elif commits_again and ctx.attempt > 1:
             await ctx.commit()  # like a loop that commits at the top of each iteration
-        self.life.cluster.probes.hit("long.from_a_commit" if ctx.committed else "long.from_the_start")
+        self.process.cluster.probes.hit("long.from_a_commit" if ctx.committed else "long.from_the_start")
         rounds = self.rounds
         while len(rounds) < count:
             workload.commits.turn_begins(name, ctx.committed, self.rounds)
@@ -99,16 +99,16 @@ class Looper(Actor, kind="actor"):
             rounds.append(len(rounds))
             await ctx.commit()
         self.within = ""
-        if self.life.now < workload.options.faults_ns:
+        if self.process.now < workload.options.faults_ns:
             ctx.after(0.05, Job(job.origin, job.number + 1))
 
     async def _round(self, ctx: Context, workload: LongTurns, job: str, number: int) -> None:
         name = f"{job}/{number}"
         random = stream(workload.options.seed, f"round {name}")
         tree = with_inner_steps(random, generate_tree(random, depth=2))
-        run = workload.judged.begins(self.life, ctx, name, str(tree))
+        run = workload.oracle.begins(self.process, ctx, name, str(tree))
         with run:
-            self.result = await InnerWalk(workload, self.life, ctx, run).node(tree, self.result)
+            self.result = await InnerWalk(workload, self.process, ctx, run).node(tree, self.result)
             CALLER.set(run.so_far())
             await ctx.step(workload.tools.close, name, idempotent=True)
 

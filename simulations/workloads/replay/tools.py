@@ -1,7 +1,7 @@
 """External services for the generated handlers: tools, a model, and users who answer questions.
 
 Every call has a random duration and a unique result, so a replay that repeats a call is detectable. `token` is a step
-id or question id, and a `life` is one process instance.
+id or question id.
 """
 
 from __future__ import annotations
@@ -38,9 +38,9 @@ class Down(ConnectionError):
 class Tools:
     """Step functions. Each takes `what`, the effect's name, and `given`, a digest of the preceding results."""
 
-    def __init__(self, cluster: SimulatedCluster, judge: ReplayOracle) -> None:
+    def __init__(self, cluster: SimulatedCluster, oracle: ReplayOracle) -> None:
         self._world = cluster.world
-        self._judge = judge
+        self._oracle = oracle
         self._random = stream(cluster.options.seed, "tools")
         self._results: dict[str, str] = {}
         """Step id -> result."""
@@ -99,14 +99,14 @@ class Tools:
                 raise Down("the attempt fails")
 
     def _begin(self, *, may_fail: bool) -> int:
-        self._judge.reached_outside(CALLER.get())
+        self._oracle.reached_outside(CALLER.get())
         if may_fail and self._random.chance(1, 2):
             self._serial += 1
             raise self._random.pick((Declined, Down))(f"error {self._serial}")
         return self._world.now
 
     def _act(self, what: str, token: str) -> str:
-        self._judge.effect(what, token)
+        self._oracle.effect(what, token)
         if (caller := CALLER.get(None)) is not None:
             caller.make_permanent()
         result = self._results[token] = self._result(what)
@@ -145,8 +145,8 @@ class People:
     An answer repeats the text of its question, so that a handler can tell which one was meant.
     """
 
-    def __init__(self, seed: int, judge: ReplayOracle) -> None:
-        self._judge = judge
+    def __init__(self, seed: int, oracle: ReplayOracle) -> None:
+        self._oracle = oracle
         self._random = stream(seed, "people")
         self._read: dict[tuple[str, str, str], int] = {}
         """(participant, question id, text) -> when the answer is due."""
@@ -154,25 +154,25 @@ class People:
         self.askers: dict[tuple[ParticipantProcess, str], SeenSoFar] = {}
         """(process, question text) -> what the handler had observed when it last asked."""
 
-    def poll(self, life: ParticipantProcess) -> None:
+    def poll(self, process: ParticipantProcess) -> None:
         """Poll a process's questions until it exits, and answer those that are due."""
-        life.later(POLL_NS, self.poll, life)
-        if not life.member:
+        process.later(POLL_NS, self.poll, process)
+        if not process.member:
             return
-        for asked in life.participant.questions():
-            key = life.name, asked.token, asked.question
+        for asked in process.participant.questions():
+            key = process.name, asked.token, asked.question
             if key not in self._read:
                 # Delay answers about payments, so that the question can be reworded meanwhile.
                 min_delay_ns = SECOND if " pay " in asked.question else 20 * MS
-                self._read[key] = life.now + log_uniform(self._random, min_delay_ns, 2 * SECOND)
-                if (asker := self.askers.get((life, asked.question))) is not None:
-                    self._judge.reached_outside(asker)
+                self._read[key] = process.now + log_uniform(self._random, min_delay_ns, 2 * SECOND)
+                if (asker := self.askers.get((process, asked.question))) is not None:
+                    self._oracle.reached_outside(asker)
         for key, due in list(self._read.items()):
-            if key[0] == life.name and due <= life.now:
+            if key[0] == process.name and due <= process.now:
                 del self._read[key]
-                life.run(self._answer(life, *key[1:]), name="person")
+                process.run(self._answer(process, *key[1:]), name="person")
 
-    async def _answer(self, life: ParticipantProcess, token: str, text: str) -> None:
+    async def _answer(self, process: ParticipantProcess, token: str, text: str) -> None:
         self._serial += 1
         with suppress(SnapshotError):  # if the question is still open, they read it again
-            await life.participant.answer(token, f"{text} #{self._serial}")
+            await process.participant.answer(token, f"{text} #{self._serial}")

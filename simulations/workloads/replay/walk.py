@@ -37,16 +37,16 @@ def mixed(*parts: object) -> str:
 class Walk:
     """One execution of a turn. Each node receives the preceding results, so a divergence changes later arguments."""
 
-    def __init__(self, workload: SameWay, life: ParticipantProcess, ctx: Context, run: TurnRun) -> None:
+    def __init__(self, workload: SameWay, process: ParticipantProcess, ctx: Context, run: TurnRun) -> None:
         self._workload = workload
         self._tools = workload.tools
-        self._life = life
+        self._process = process
         self._ctx = ctx
         self._run = run
 
     async def node(self, node: Node, given: str) -> str:
         """Run a node, and return a digest of all that it has seen."""
-        self._life.cluster.probes.hit(f"way.{node.form}")
+        self._process.cluster.probes.hit(f"way.{node.form}")
         result = await getattr(self, f"_{node.form}")(node, given)
         if node.form != "jitter":  # this sleep may be skipped, so its position in the order is not deterministic
             self._run.decided(node.path or "root", repr(result))
@@ -69,7 +69,7 @@ class Walk:
 
     async def question(self, path: str, text: str, seconds: float | None = None) -> str:
         """Ask the simulated users a question."""
-        self._workload.people.askers[self._life, text] = self._run.so_far()
+        self._workload.people.askers[self._process, text] = self._run.so_far()
         return str(await self.end(path, text, lambda: self._ctx.ask(text, answer=str, timeout=seconds), is_answer=True))
 
     # --- leaves -------------------------------------------------------------------------------------------------------
@@ -199,8 +199,8 @@ class Walk:
         ctx = self._ctx
         find = self._tools.find
         what = self._named(node)
-        self._life.cluster.probes.hit(f"way.twins.{node.how}")
-        self._workload.judged.allow_twice(what)
+        self._process.cluster.probes.hit(f"way.twins.{node.how}")
+        self._workload.oracle.allow_twice(what)
 
         async def twin(number: int) -> object:
             path = f"{node.path}.{number}"

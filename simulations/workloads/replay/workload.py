@@ -2,7 +2,7 @@
 
 In most jobs the code never changes, and no turn may need an operator. In the others it changes before the turn reruns:
 a step is renamed, a question is reworded, or the fix for a failed attempt pays through another function. If that parks
-the turn, the old code is restored. A `life` is one process instance of a participant.
+the turn, the old code is restored.
 """
 
 from __future__ import annotations
@@ -64,15 +64,15 @@ class _Connected(Agent, kind="connected"):
     def __init__(self, name: str, workload: SameWay) -> None:
         super().__init__(name)
         self._workload = workload
-        self.life: ParticipantProcess
+        self.process: ParticipantProcess
 
     def __cleancut_program__(self) -> tuple[object, ...]:
         # All releases share one interpreter and one class here, so the workload says which one runs.
-        return (self._workload.release_of(self.life, self.id),)
+        return (self._workload.release_of(self.process, self.id),)
 
     def _enter(self) -> None:
         """Check that no context variable has leaked from another turn, then set one and never reset it."""
-        self._workload.judged.expect(not _USER.get(), f"a turn of {self.id} has the context variable of {_USER.get()}")
+        self._workload.oracle.expect(not _USER.get(), f"a turn of {self.id} has the context variable of {_USER.get()}")
         _USER.set(self.id)
 
 
@@ -111,9 +111,9 @@ class Actor(_Connected, kind="actor"):
         random = stream(workload.options.seed, f"job {name}")
         change = random.pick(("renamed", "reworded")) if random.chance(1, CHANGED_ONE_OF) else ""
         tree = workload.draw(random)
-        run = workload.judged.begins(self.life, ctx, name, change or str(tree))
-        workload.fixed.discard((self.life, self.id))
-        walk = Walk(workload, self.life, ctx, run)
+        run = workload.oracle.begins(self.process, ctx, name, change or str(tree))
+        workload.fixed.discard((self.process, self.id))
+        walk = Walk(workload, self.process, ctx, run)
         if change == "renamed" and random.chance(1, 2):
             self.result = await self._fixed(ctx, walk, run)
         elif change:
@@ -123,7 +123,7 @@ class Actor(_Connected, kind="actor"):
                 self.result = await walk.node(tree, name)
                 CALLER.set(run.so_far())
                 await ctx.step(workload.tools.close, name, idempotent=True)
-        workload.judged.expect(_USER.get() == self.id, f"{self.id} has lost its context variable")
+        workload.oracle.expect(_USER.get() == self.id, f"{self.id} has lost its context variable")
         if workload.switch.on:
             for _ in range(2):
                 ctx.send(workload.request(name)[0], Note())
@@ -136,8 +136,8 @@ class Actor(_Connected, kind="actor"):
         restored = run.job in workload.put_back
         is_fixed = ctx.attempt > 1 and not restored
         if is_fixed:
-            self.life.cluster.probes.hit("way.fixed")
-            workload.fixed.add((self.life, self.id))
+            self.process.cluster.probes.hit("way.fixed")
+            workload.fixed.add((self.process, self.id))
         pay = workload.tools.idempotent if is_fixed else workload.tools.once
         result = await walk.end(
             "pay", run.job, lambda: ctx.step(pay, run.job, "", may_fail=False, resolve=workload.tools.find)
@@ -152,7 +152,7 @@ class Actor(_Connected, kind="actor"):
         workload.changing[ctx.message_id] = run.job
         new = run.job not in workload.put_back and (run.has_results if renamed else run.number > 1)
         if new:
-            self.life.cluster.probes.hit("way.renamed" if renamed else "way.reworded")
+            self.process.cluster.probes.hit("way.renamed" if renamed else "way.reworded")
         if not renamed:
             text = f"{run.job}: pay {900_000 if new else 5}?"
             return await walk.question(text, text)
@@ -185,9 +185,9 @@ class SameWay(WorkloadWithoutTotal):
         """The shared effect ledger of worlds in which agents move."""
 
     def connected(self, cluster: SimulatedCluster) -> None:
-        self.judged = ReplayOracle(cluster)
-        self.tools = Tools(cluster, self.judged)
-        self.people = People(self.options.seed, self.judged)
+        self.oracle = ReplayOracle(cluster)
+        self.tools = Tools(cluster, self.oracle)
+        self.people = People(self.options.seed, self.oracle)
         self._outside = Outside(cluster, there_ns=log_uniform(self.random, MS, 50 * MS))
 
     def agents(self, participant: str) -> list[Agent]:
@@ -197,20 +197,20 @@ class SameWay(WorkloadWithoutTotal):
         kind, _, name = agent.partition("/")
         return (Actor if kind == Actor.kind else Clerk)(name, self)
 
-    def connect(self, life: ParticipantProcess, sinks: list[Sink]) -> None:
-        life.loop.in_order = True
-        for agent in life.agents:
-            self.taken(life, agent)
+    def connect(self, process: ParticipantProcess, sinks: list[Sink]) -> None:
+        process.loop.in_order = True
+        for agent in process.agents:
+            self.taken(process, agent)
 
-    def taken(self, life: ParticipantProcess, agent: Agent) -> None:
-        cast("_Connected", agent).life = life
+    def taken(self, process: ParticipantProcess, agent: Agent) -> None:
+        cast("_Connected", agent).process = process
 
-    def effect_ledger(self, life: ParticipantProcess) -> SharedEffects | None:
-        return SharedEffects(self._ledger, Ways(self._outside, life)) if self.options.elsewhere else None
+    def effect_ledger(self, process: ParticipantProcess) -> SharedEffects | None:
+        return SharedEffects(self._ledger, Ways(self._outside, process)) if self.options.elsewhere else None
 
-    def release_of(self, life: ParticipantProcess, agent: str) -> int:
+    def release_of(self, process: ParticipantProcess, agent: str) -> int:
         """The number of the release that an agent runs."""
-        return int((life, agent) in self.fixed)
+        return int((process, agent) in self.fixed)
 
     def draw(self, random: Prng) -> Node:
         """Generate the handler tree of a job."""
@@ -221,17 +221,17 @@ class SameWay(WorkloadWithoutTotal):
         participants = names_of(self.options)
         return f"{Clerk.kind}/{participants[int(mixed(what), 16) % len(participants)]}", Request(what)
 
-    def begin(self, life: ParticipantProcess) -> None:
-        self._joined.add(life.name)
-        if not life.users_started:
-            life.users_started = True
-            life.later(1, self.people.poll, life)
+    def begin(self, process: ParticipantProcess) -> None:
+        self._joined.add(process.name)
+        if not process.users_started:
+            process.users_started = True
+            process.later(1, self.people.poll, process)
 
     def may_remove(self, participant: str) -> bool:
         """Allow removal only after joining: a clerk that never started is not taken over, so calls to it would hang."""
         return participant in self._joined
 
-    def parked(self, life: ParticipantProcess, turn: Parked) -> None:
+    def parked(self, process: ParticipantProcess, turn: Parked) -> None:
         """Check that only a code change has parked the turn, then restore the old code and resume it.
 
         Raises:
@@ -239,11 +239,11 @@ class SameWay(WorkloadWithoutTotal):
         """
         job = self.changing.get(turn.message.id)
         # If the old step's outcome never became durable, the new code finds that step in doubt.
-        if job is None or (turn.cause == "in-doubt" and not self.judged.may_have_lost(job)):
+        if job is None or (turn.cause == "in-doubt" and not self.oracle.may_have_lost(job)):
             raise Violation("P11", f"with the same code, somebody has to settle a turn: {turn.reason}")
-        life.cluster.probes.hit("way.diverged")
+        process.cluster.probes.hit("way.diverged")
         self.put_back.add(job)
-        life.loop.call_later(0.1, life.scheduler.resume, turn.agent, context=Variables())
+        process.loop.call_later(0.1, process.scheduler.resume, turn.agent, context=Variables())
 
     def check_liveness(self, cluster: SimulatedCluster) -> None:
         """Check that every job finishes and no question stays open.
@@ -255,12 +255,15 @@ class SameWay(WorkloadWithoutTotal):
 
         def busy() -> list[str]:
             return [
-                host.id for life in cluster.lives.values() for host in life.hosts if host.unhandled() or host.timers
+                host.id
+                for process in cluster.processes.values()
+                for host in process.hosts
+                if host.unhandled() or host.timers
             ]
 
         if not cluster.world.run(cluster.world.now + _DONE_NS, until=lambda: not busy() and cluster.idle()):
-            raise LivenessViolation("P11", f"turns of {busy()} do not end: {self.judged.newest()}")
-        listed = [asked.question for life in cluster.lives.values() for asked in life.participant.questions()]
+            raise LivenessViolation("P11", f"turns of {busy()} do not end: {self.oracle.newest()}")
+        listed = [asked.question for process in cluster.processes.values() for asked in process.participant.questions()]
         if listed:
             raise Violation("P11", f"all turns have ended, and these questions are still listed: {listed}")
 

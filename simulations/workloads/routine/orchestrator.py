@@ -69,15 +69,15 @@ class Orchestrator:
                 raise ValueError(f"{fault.kind!r} is not a routine operation")
         self._operations.append(operation)
 
-    def watch(self, life: ParticipantProcess) -> None:
+    def watch(self, process: ParticipantProcess) -> None:
         """Remember a worker's first process. The simulated supervisor would hide its exit by starting another."""
-        self._processes.setdefault(life.name, life)
+        self._processes.setdefault(process.name, process)
 
     def _poll(self) -> None:
         for name in self.workers:
-            life = self._processes.get(name)
-            if life is not None and not life.alive:
-                raise Violation("P16", f"worker {name} exited by itself: {life.ended}")
+            process = self._processes.get(name)
+            if process is not None and not process.alive:
+                raise Violation("P16", f"worker {name} exited by itself: {process.ended}")
         if self._operations:
             try:
                 next(self._operations[0])
@@ -112,13 +112,13 @@ class Orchestrator:
         name = self._start(self._free_names[0], new=True)
         yield from self._wait_ready([name])
         yield from self._sleep(lifetime_ns)
-        life = self._processes[name]
+        process = self._processes[name]
         busy_at = cluster.world.now
 
         def is_idle() -> bool:
             nonlocal busy_at
-            has_turn = any(host.turn is not None for host in life.hosts)
-            if has_turn or life.asleep is not None or cluster.fleet.server.delays(life):
+            has_turn = any(host.turn is not None for host in process.hosts)
+            if has_turn or process.asleep is not None or cluster.fleet.server.delays(process):
                 busy_at = cluster.world.now
             return cluster.world.now - busy_at >= _IDLE_NS
 
@@ -127,22 +127,22 @@ class Orchestrator:
         yield from self._wait(is_idle, f"canary {name} does not finish its turns")
         self.holds_traffic = False
         self._remove(name)
-        life.end("vanished")
+        process.end("vanished")
         cluster.probes.hit("routine.canary_crashed")
 
     def _join_unreachable(self, lifetime_ns: int) -> Iterator[None]:
         fleet = self._cluster.fleet
         name = self._start(self._free_names[0], new=False)
-        life = self._processes[name]
+        process = self._processes[name]
         self._remove(name)
         fleet.unreachable.append(name)
         for _ in self._sleep(lifetime_ns):
             if self._cluster.healing:  # which has made it reachable
                 break
-            if life.ghost.shards:
+            if process.truth.shards:
                 raise Violation("P16", f"worker {name} was given shards, although nobody can reach it")
             yield
-        life.end("vanished")
+        process.end("vanished")
 
     # --- workers ------------------------------------------------------------------------------------------------------
 
@@ -162,35 +162,37 @@ class Orchestrator:
         self._cluster.permanently_absent[name] = None
 
     def _stop(self, names: list[str]) -> Iterator[None]:
-        lives = [self._processes[name] for name in names]
-        for life in lives:
-            self._remove(life.name)
-            life.deploying = True
-            life.enter(self._terminate, life)
-        yield from self._wait(lambda: not any(life.alive for life in lives), f"workers {names} do not shut down")
-        for life in lives:
-            if life.ended != "left":
-                raise Violation("P16", f"worker {life.name} did not shut down gracefully: {life.ended}")
+        processes = [self._processes[name] for name in names]
+        for process in processes:
+            self._remove(process.name)
+            process.deploying = True
+            process.enter(self._terminate, process)
+        yield from self._wait(
+            lambda: not any(process.alive for process in processes), f"workers {names} do not shut down"
+        )
+        for process in processes:
+            if process.ended != "left":
+                raise Violation("P16", f"worker {process.name} did not shut down gracefully: {process.ended}")
         self._free_names.extend(names)
 
-    def _terminate(self, life: ParticipantProcess) -> None:
+    def _terminate(self, process: ParticipantProcess) -> None:
         async def leave() -> None:
             try:
                 # What SIGTERM and the end of `async with` call. Neither reaches it in a simulated process.
                 signalled = bool(self._random.chance(1, 2))
-                await life.participant._leave_if_registered(LEAVE_SECONDS, after_signal=signalled)  # noqa: SLF001 - as said
+                await process.participant._leave_if_registered(LEAVE_SECONDS, after_signal=signalled)  # noqa: SLF001 - as said
             except (TimeoutError, SnapshotError) as error:
-                raise Violation("P16", f"worker {life.name} did not shut down gracefully: {error}") from error
+                raise Violation("P16", f"worker {process.name} did not shut down gracefully: {error}") from error
 
-        life.note("Terminated", "by the orchestrator")
-        if any(host.turn is not None for host in life.hosts):
+        process.note("Terminated", "by the orchestrator")
+        if any(host.turn is not None for host in process.hosts):
             self._cluster.probes.hit("routine.stopped_during_turn")
-        life.run(leave(), name="leave")
+        process.run(leave(), name="leave")
 
     def _wait_ready(self, names: list[str]) -> Iterator[None]:
         def ready() -> bool:
-            lives = map(self._cluster.participant, names)
-            return all(life is not None and life.member for life in lives)
+            processes = map(self._cluster.participant, names)
+            return all(process is not None and process.member for process in processes)
 
         yield from self._wait(ready, f"workers {names} do not join")
 

@@ -67,27 +67,27 @@ class Routine(WorkloadWithoutTotal):
             self.idle_after = log_uniform(self._random, 300, 3000) / 1000
         cluster.world.after(POLL_NS, self._random, self._submit_orders)
 
-    def connect(self, life: ParticipantProcess, sinks: list[Sink]) -> None:
-        if life.host is None:
-            self.orchestrator.watch(life)
+    def connect(self, process: ParticipantProcess, sinks: list[Sink]) -> None:
+        if process.host is None:
+            self.orchestrator.watch(process)
 
     # --- releases -----------------------------------------------------------------------------------------------------
 
     def agents(self, participant: str) -> list[Agent]:
         return []
 
-    def hosted_by(self, life: ParticipantProcess) -> tuple[type[Agent], ...]:
-        return classes_with(self._additions_of(life), tallies="state-version" in self.options.additions)
+    def hosted_by(self, process: ParticipantProcess) -> tuple[type[Agent], ...]:
+        return classes_with(self._additions_of(process), tallies="state-version" in self.options.additions)
 
     def take(self, agent: str) -> Agent:
         """Create an agent for the ground truth. The new release can load every state."""
         return self._make(agent, self.options.additions)
 
-    def take_at(self, life: ParticipantProcess, agent: str) -> Agent:
-        return self._make(agent, self._additions_of(life))
+    def take_at(self, process: ParticipantProcess, agent: str) -> Agent:
+        return self._make(agent, self._additions_of(process))
 
-    def _additions_of(self, life: ParticipantProcess) -> Sequence[str]:
-        worker = life.host or life
+    def _additions_of(self, process: ParticipantProcess) -> Sequence[str]:
+        worker = process.host or process
         return self.options.additions if self.orchestrator.is_new[worker.name] else ()
 
     def _make(self, agent: str, additions: Sequence[str]) -> Agent:
@@ -100,15 +100,15 @@ class Routine(WorkloadWithoutTotal):
     def _submit_orders(self) -> None:
         if not self.switch.on:
             return
-        lives = map(self._cluster.participant, self.orchestrator.workers)
-        ready = [life for life in lives if life is not None and life.member and life.asleep is None]
+        processes = map(self._cluster.participant, self.orchestrator.workers)
+        ready = [process for process in processes if process is not None and process.member and process.asleep is None]
         if ready and not self.orchestrator.holds_traffic:
             for _ in range(self.options.burst):
-                life = self._random.pick(ready)
-                life.enter(self._submit_order, life)
+                process = self._random.pick(ready)
+                process.enter(self._submit_order, process)
         self._cluster.world.after(1 + self._random.below(2 * self.options.tick_ns), self._random, self._submit_orders)
 
-    def _submit_order(self, life: ParticipantProcess) -> None:
+    def _submit_order(self, process: ParticipantProcess) -> None:
         random = self._random
         seconds = tuple(log_uniform(random, *_STEP_MS) / 1000 for _ in range(random.between(2, 3)))
         shape = random.pick(SHAPES)
@@ -122,19 +122,19 @@ class Routine(WorkloadWithoutTotal):
 
         async def submit() -> None:
             with suppress(SnapshotError):  # a worker that is shutting down refuses input
-                await life.submit(cart, order, order.name)
+                await process.submit(cart, order, order.name)
                 self._oracle.acknowledged.add(order.name)
 
-        life.note("Order", f"{cart} {order}")
-        life.run(submit(), name="customer")
+        process.note("Order", f"{cart} {order}")
+        process.run(submit(), name="customer")
 
     # --- checks -------------------------------------------------------------------------------------------------------
 
-    def on_dead_letter(self, life: ParticipantProcess, letter: DeadLettered | Stopped | DeadLetter) -> None:
-        raise Violation("P16", f"a dead letter or a stopped agent on {life.name}: {letter.reason}")
+    def on_dead_letter(self, process: ParticipantProcess, letter: DeadLettered | Stopped | DeadLetter) -> None:
+        raise Violation("P16", f"a dead letter or a stopped agent on {process.name}: {letter.reason}")
 
-    def parked(self, life: ParticipantProcess, turn: Parked) -> None:
-        raise Violation("P16", f"a turn needs an operator ({turn.cause}) on {life.name}: {turn.reason}")
+    def parked(self, process: ParticipantProcess, turn: Parked) -> None:
+        raise Violation("P16", f"a turn needs an operator ({turn.cause}) on {process.name}: {turn.reason}")
 
     def check_epoch(self, cluster: SimulatedCluster, reader: EpochReader) -> None:
         self._oracle.check_no_rollback()

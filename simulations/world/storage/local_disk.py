@@ -73,11 +73,11 @@ class LocalDisk:
         """Return the record that says where the turn log starts, or None if there is none."""
         return decode_base(self.metadata[BASE_NAME], BASE_NAME) if BASE_NAME in self.metadata else None
 
-    def take(self, life: WriterId) -> int:
+    def take(self, writer_id: WriterId) -> int:
         """Replace the owner file durably, and return its new version number."""
-        self.owner = life
+        self.owner = writer_id
         self.owner_version += 1
-        self._taken_over(self.participant, life.incarnation)
+        self._taken_over(self.participant, writer_id.incarnation)
         return self.owner_version
 
     def stops_with_its_process(self) -> bool:
@@ -215,8 +215,8 @@ class SimulatedFolder:
     def close(self) -> None:
         self._writer_id = None
 
-    def _fenced(self, life: WriterId) -> FencedError:
-        return FencedError(f"{self.path} belongs to {self.disk.owner} now; {life} must stop")
+    def _fenced(self, writer_id: WriterId) -> FencedError:
+        return FencedError(f"{self.path} belongs to {self.disk.owner} now; {writer_id} must stop")
 
 
 class ProcessFolder(SimulatedFolder):

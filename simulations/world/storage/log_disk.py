@@ -234,7 +234,7 @@ class SimulatedOwner:
     def __init__(self) -> None:
         self.taken = False
 
-    def take_over(self, life: object) -> None:
+    def take_over(self, writer_id: object) -> None:
         self.check()
 
     def check(self) -> None:

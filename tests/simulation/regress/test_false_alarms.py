@@ -59,11 +59,11 @@ def test_a_simulation_with_a_pending_leave_is_not_quiescent():
         cluster.workload.switch.on = False
         assert cluster.world.run(cluster.world.now + 10 * SECOND, until=cluster.idle)
         assert cluster.crash_coordinator("c1", 10 * SECOND)
-        life = cluster.lives["p1"]
-        life.enter(life.leave)
-        assert cluster.world.run(cluster.world.now + SECOND, until=lambda: life.machine.leaving)
+        process = cluster.processes["p1"]
+        process.enter(process.leave)
+        assert cluster.world.run(cluster.world.now + SECOND, until=lambda: process.machine.leaving)
         assert not cluster.world.run(cluster.world.now + SECOND, until=cluster.idle)
-        assert life.alive, "it waits for a coordinator"
+        assert process.alive, "it waits for a coordinator"
 
 
 def test_a_map_to_a_name_in_use_counts_as_wrong_only_if_the_epoch_holds_that_name():

@@ -92,8 +92,8 @@ def test_a_replica_that_was_away_gets_a_snapshot_and_agrees_with_the_others():
         with cluster_with(fault, nodes=2) as (cluster, _):
             cluster.world.run(8 * SECOND)
             known: dict[int, str] = {}
-            for life in cluster.log.lives.values():
-                assert known.setdefault(life.applied, life.ledger.digest()) == life.ledger.digest()
+            for process in cluster.log.processes.values():
+                assert known.setdefault(process.applied, process.ledger.digest()) == process.ledger.digest()
             if cluster.probes.hits.get("log.snapshot_installed"):
                 return
     pytest.fail("no replica was sent a snapshot")

@@ -34,7 +34,7 @@ def played(options, seconds):
         cluster.boot()
         assert cluster.world.run(10 * SECOND, until=cluster.all_members)
         cluster.world.run(cluster.world.now + seconds * SECOND)
-        streams = [stream for life in cluster.lives.values() for stream in life.ghost.incoming.values()]
+        streams = [stream for process in cluster.processes.values() for stream in process.truth.incoming.values()]
     return max((len(stream.sent), stream.delivered) for stream in streams)
 
 
