@@ -194,8 +194,8 @@ def test_an_epoch_that_names_nothing_again_writes_more_than_what_changed(patcher
 @pytest.mark.parametrize("way", ["deliver", "deliver_one"])
 def test_a_sum_of_waiting_messages_that_drifts_is_seen(patcher, way):
     def careless(deliver):
-        def more(self, deliveries):
-            deliver(self, deliveries)
+        def more(self, deliveries, **options):
+            deliver(self, deliveries, **options)
             self.mailbox_bytes -= 1
 
         return more

@@ -97,7 +97,7 @@ BUGS: Final[dict[str, tuple[object, str, Any]]] = {
     "drop-takes-all-parts": (
         LogFiles,
         "_compact",
-        lambda real: lambda self, spans, starts: real(self, spans, [max(starts)] * len(starts)),
+        lambda real: lambda self, spans, starts, *rest: real(self, spans, [max(starts)] * len(starts), *rest),
     ),
     "unsynced-batch-called-synced": (
         log_files,
