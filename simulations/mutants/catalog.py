@@ -1642,9 +1642,8 @@ MUTANTS: Final[dict[str, Mutant]] = {
         what="a step makes new calls while its cancellation is pending",
         patch=at_cancels.steps_outrun_the_cancellation,
         **_SUB_AGENTS,
-        # Each crash makes cancelled jobs replay. The bug has a window of only a few loop iterations.
-        faults=_repeated("crash-at", range(1500, 6000, 900), point="effect.before_claim"),
-        world={**_MANY_JOBS, "faults_ns": 6 * SECOND, "turns": False},
+        faults=(),
+        world=_MANY_JOBS,
     ),
     "parking-cuts-tools-off": Mutant(
         what="a step in doubt parks its turn in the middle of another tool",

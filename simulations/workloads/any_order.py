@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 _PEOPLE: Final = ("ann", "bob", "cid", "dan")
 _REWORDED: Final = "in other words"
-_WAYS: Final = (
+_VARIANTS: Final = (
     "shuffled",  # a loop over a set, without payments
     "together",  # a `gather` over a set
     "ids",  # a random id outside the topic, without payments
@@ -73,6 +73,14 @@ class AnyOrder(Cancels):
         """Ids of the messages whose node has reworded a request or skipped a person."""
         self._paying: set[bytes] = set()
         """Ids of the messages whose node has started a payment."""
+        self._undisturbed: set[str] = set()
+        """Agents whose user pauses before the next action, so that the current job can finish its node."""
+
+    async def _think(self, agent: str) -> None:
+        await super()._think(agent)
+        if agent in self._undisturbed:
+            await asyncio.sleep(2)
+            self._undisturbed.discard(agent)
 
     def parked(self, process: ParticipantProcess, turn: Parked) -> None:
         """A request may need an operator only if the requests have changed and a payment was started."""
@@ -95,7 +103,10 @@ class AnyOrder(Cancels):
                 await process.settle(turn.token, TakeRecorded() if recorded == wanted else DidNotHappen())
 
     async def book_and_wait(self, ctx: Context, work: Work, run: JobRun) -> None:
-        variant = _WAYS[ctx.message_id[2] % len(_WAYS)]
+        variant = _VARIANTS[ctx.message_id[2] % len(_VARIANTS)]
+        if variant == "unpaid":
+            # It needs a retry and several operator decisions, and few jobs last that long without being cancelled.
+            self._undisturbed.add(ctx.self_id)
         job = work.name
         expect = self.oracle.expect
         # A power cut may lose a step's outcome until the next step starts. With a new random id in its prompt, the
@@ -135,7 +146,7 @@ class AnyOrder(Cancels):
 
         def fail_once() -> None:
             # Crashes seldom hit a node between two payments, so some jobs force that replay.
-            if ctx.attempt == 1 and work.waits in {"model", "sleep"}:
+            if ctx.attempt == 1 and (variant == "unpaid" or work.waits in {"model", "sleep"}):
                 raise ConnectionError("the node fails halfway")
 
         async def node() -> None:

@@ -172,7 +172,7 @@ class Cancels(WorkloadWithoutTotal):
         gate = process.driver.input
         random = self._random
         while not process.driver.lifetime.ended.is_set():
-            await asyncio.sleep(self._seconds(600))
+            await self._think(agent)
             with suppress(SnapshotError):
                 if process.now < self.options.faults_ns:
                     self._asking.add(process)
@@ -181,6 +181,10 @@ class Cancels(WorkloadWithoutTotal):
                     for message in sorted(self._endless & _waiting(process)):
                         await self._cancel(gate, agent, self._names[message])
             self._asking.discard(process)
+
+    async def _think(self, agent: str) -> None:
+        """Wait until this agent's user acts again."""
+        await asyncio.sleep(self._seconds(600))
 
     async def _give(self, process: ParticipantProcess, gate: InputGate, agent: str) -> None:
         random = self._random

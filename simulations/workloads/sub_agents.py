@@ -8,7 +8,7 @@ model would forget a payment. A *lane* names a concurrent branch of a turn, and 
 from __future__ import annotations
 
 import asyncio
-from contextlib import suppress
+from contextlib import asynccontextmanager, nullcontext, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
@@ -19,7 +19,7 @@ from simulations.oracles.delivery.cancels import Booking
 from simulations.workloads.cancels import Cancels
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
+    from collections.abc import AsyncIterator, Awaitable, Callable
 
     from participant import Context
     from participant.agents.hosting.host import AgentHost
@@ -85,6 +85,32 @@ class SubAgents(Cancels):
                 return
             await asyncio.sleep(self._seconds(300))
 
+    @asynccontextmanager
+    async def _straggler(self, job: str) -> AsyncIterator[None]:
+        """Run a background task that tries to start a step after the turn is cancelled, but before the task is.
+
+        That window is normally a few loop iterations, which random timing almost never hits.
+        """
+        unwinding = asyncio.Event()
+
+        async def call_late() -> None:
+            await unwinding.wait()
+            await current().step(self._late_tool, job, idempotent=True)
+
+        task = asyncio.create_task(call_late())
+        try:
+            yield
+        except asyncio.CancelledError:
+            if current().cancelled:
+                unwinding.set()
+                await asyncio.sleep(0.05)
+            raise
+        finally:
+            task.cancel()
+
+    async def _late_tool(self, job: str, token: str) -> None:
+        self.oracle.expect(holds=False, text=f"{job} is cancelled, but a task inside its tool starts step {token}")
+
     async def book_and_wait(self, ctx: Context, work: Work, run: JobRun) -> None:
         async def inside(names: tuple[str, ...], lane: str, innermost: Callable[[], Awaitable[None]]) -> None:
             if not names:
@@ -115,8 +141,12 @@ class SubAgents(Cancels):
             await current().step(self.tool, "insure", work.name, idempotent=True)
             self._acting.pop(ctx.self_id, None)
 
+        async def book() -> None:
+            async with self._straggler(work.name) if ctx.message_id[6] % 3 == 0 else nullcontext():
+                await Cancels.book_and_wait(self, current(), work, run)
+
         async def tools() -> None:
-            books = partial(inside, first, "books", lambda: Cancels.book_and_wait(self, current(), work, run))
+            books = partial(inside, first, "books", book)
             if ctx.message_id[4] % 2:
                 await books()
             else:
