@@ -116,6 +116,7 @@ from protocol.control.messages import (
     Suspend,
     TopologyAccepted,
 )
+from protocol.control.tasks import LimitWait
 from protocol.ids import Instant
 from protocol.limits import TOPOLOGY_SETTLE_NS
 from protocol.restore.forks import Fork
@@ -123,7 +124,6 @@ from protocol.restore.forks import Fork
 if TYPE_CHECKING:
     from coordinator.leader.limits.allocator import Allocator
     from protocol.control.messages import ToCoordinator
-    from protocol.control.tasks import LimitWait
 
 _MS: Final = 1_000_000
 _RETRY_PAUSE_NS: Final = 200 * _MS

@@ -29,7 +29,7 @@ from tests.waiting import until
 pytestmark = [pytest.mark.timeout(120), pytest.mark.asyncio(loop_scope="module")]
 
 TARGET = "bank-2"
-MALLORY = "mallory"
+UNKNOWN_PEER = "bank-0"  # It sorts before the target, so it is the side that dials.
 ENDED = {aiohttp.WSMsgType.CLOSE, aiohttp.WSMsgType.CLOSING, aiohttp.WSMsgType.CLOSED, aiohttp.WSMsgType.ERROR}
 
 
@@ -266,9 +266,9 @@ async def test_frames_that_are_forged_or_stale_or_played_again_are_dropped_and_c
 
 async def _introduce(session, cluster, wire):
     """The handshake, with the secret: as somebody whom the topology does not know."""
-    channel = ChannelId(ParticipantId(MALLORY), ParticipantId(TARGET))
+    channel = ChannelId(ParticipantId(UNKNOWN_PEER), ParticipantId(TARGET))
     socket = await session.ws_connect(f"http://127.0.0.1:{wire.target}{PATH}", max_msg_size=0)
-    hello = handshake.encode_hello(cluster=cluster.name, source=MALLORY, target=TARGET, nonce=bytes(16))
+    hello = handshake.encode_hello(cluster=cluster.name, source=UNKNOWN_PEER, target=TARGET, nonce=bytes(16))
     await socket.send_bytes(hello)
     proof = handshake.answer_challenge(cluster.keys, channel, hello, await socket.receive_bytes())
     await socket.send_bytes(proof)

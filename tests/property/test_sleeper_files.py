@@ -249,7 +249,7 @@ def test_a_scratch_file_gives_its_bytes_back_and_leaves_nothing(how, tmp_path, c
         start, end = sorted(map(partial(chance.randrange, 0), [len(whole) + 1] * 2))
         assert scratch.read(start, end) == whole[start:end]
     assert (scratch.read(0, len(whole) + 9), [*tmp_path.iterdir()]) == (whole, [])
-    assert caplog.text.count("stay in memory") == (how == "no folder")
+    assert caplog.text.count("stays in memory") == (how == "no folder")
     if how != "no folder":
         assert (b"secret" in os.pread(scratch._descriptor, 1 << 20, 0)) == (how == "plain")
         assert len(scratch._buffer) < len(whole) / 4

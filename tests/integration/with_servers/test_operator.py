@@ -227,8 +227,8 @@ async def test_a_decision_is_accepted_while_the_step_only_consults_the_ledger(tm
         one = await world.join("p1", buyer)
         await one.ingest("buyer/a", Order("o1"))
         await until(lambda: tokens, "the call has failed")
-        status, _ = await world.call("POST", f"/v1/effects/{tokens[0]}/settle", {"result": {"number": 7}})
-        assert status == 200
+        status, body = await world.call("POST", f"/v1/effects/{tokens[0]}/settle", {"result": {"number": 7}})
+        assert status == 200, body
         await until(lambda: buyer.receipts == [7], "the turn has the operator's result")
         assert buyer.calls == ["o1"]
 

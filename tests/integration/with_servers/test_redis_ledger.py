@@ -116,7 +116,7 @@ async def test_a_join_and_a_leave_read_no_finished_steps(server, client, tmp_pat
         await world.balanced()
         await world.leave("a")
         await world.balanced()
-        await until(lambda: second._driver.steps._tokens.loading is None or second._driver.steps._tokens.loading.done())
+        await until(lambda: second._driver.steps.tokens.loading is None or second._driver.steps.tokens.loading.done())
         assert calls(client, "hgetall") < len(NAMES) / 2
         for name in NAMES:
             await second.ingest(name, Note(2, "keyed"))
