@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from cleancut import Agent, handler
+from participant import Happened, StepUndecided
 from participant.runtime.execution.steps.attempts import StepCaller
 from participant.runtime.execution.steps.runner import StepRunner
 from tests.integration.coordinators import Scripted
@@ -218,7 +219,7 @@ async def test_a_decision_is_accepted_while_the_step_only_consults_the_ledger(tm
 
     async def noticed(self, token):
         asked.set()
-        await wait_for_claim(self, token)
+        return await wait_for_claim(self, token)
 
     monkeypatch.setattr(StepCaller, "perform", with_a_slow_ledger)
     monkeypatch.setattr(StepRunner, "wait_for_claim", noticed)
@@ -229,6 +230,35 @@ async def test_a_decision_is_accepted_while_the_step_only_consults_the_ledger(tm
         await until(lambda: tokens, "the call has failed")
         status, body = await world.call("POST", f"/v1/effects/{tokens[0]}/settle", {"result": {"number": 7}})
         assert status == 200, body
+        await until(lambda: buyer.receipts == [7], "the turn has the operator's result")
+        assert buyer.calls == ["o1"]
+
+
+@pytest.mark.parametrize("through", ["http", "python"])
+async def test_a_decision_made_just_before_its_turn_parks_resumes_that_turn(tmp_path, through) -> None:
+    tokens, decided = [], asyncio.Event()
+
+    class SlowToPark(Buyer, kind="buyer"):
+        @handler
+        async def on_order(self, ctx, order: Order) -> None:
+            try:
+                await super().on_order(ctx, order)
+            except StepUndecided as error:
+                tokens.append(error.token)
+                await decided.wait()
+                raise
+
+    async with shop(tmp_path) as world:
+        buyer = SlowToPark("a")
+        one = await world.join("p1", buyer)
+        await one.ingest("buyer/a", Order("o1"))
+        await until(lambda: tokens, "the step is in doubt")
+        if through == "http":
+            status, body = await world.call("POST", f"/v1/effects/{tokens[0]}/settle", {"result": {"number": 7}})
+            assert status == 200, body
+        else:
+            await one.settle(tokens[0], Happened({"number": 7}))
+        decided.set()
         await until(lambda: buyer.receipts == [7], "the turn has the operator's result")
         assert buyer.calls == ["o1"]
 

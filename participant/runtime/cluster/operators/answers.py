@@ -205,12 +205,12 @@ class OperatorAnswers:
         steps = self._steps
         if steps is None:
             return {"effects": [], "more": False}
-        await steps.wait_for_claim(query.token)
+        requested = await self._current_entry(steps, query.token) if query.token else None
         parked = self._parked()
         before = cursor_of(query.before)
         states = (State.CLAIMED,) if query.in_doubt else tuple(State)
         if query.token:
-            entries = await self._one(steps, query.token)
+            entries = [] if requested is None else [requested]
             others = []
         else:
             # Diverged steps and questions already have an outcome, so the queries below may not return them.
@@ -337,6 +337,13 @@ class OperatorAnswers:
         entry = await steps.entry(token)
         return [] if entry is None else [entry]
 
+    async def _current_entry(self, steps: StepRunner, token: str) -> Entry | None:
+        """Read a step's entry at a moment when no replayed turn is trying to claim it."""
+        while True:
+            entry = await steps.entry(token)
+            if not await steps.wait_for_claim(token):
+                return entry
+
     def _parked(self) -> dict[str, Parked]:
         return {host.parked.token: host.parked for host in self._hosts if host.parked is not None}
 
@@ -345,7 +352,7 @@ class OperatorAnswers:
     async def _settle(self, command: SettleEffect) -> dict[str, Any]:
         steps = self._ledger()
         token = command.token
-        await steps.wait_for_claim(token)
+        before = await self._current_entry(steps, token)
         parked = self._parked().get(token)
         result = None if parked is None else parked.result
         settlement: Settlement
@@ -357,10 +364,11 @@ class OperatorAnswers:
             settlement = TakeRecorded()
         else:
             raise Refused("bad-value", f"{command.how[:60]!a} is not a valid way to settle a step")
-        before = await steps.entry(token)
         if before is None:
             raise Refused("no-effect", f"{self._participant} knows no effect {token[:64]!a}")
         entry = await settle(steps, tuple(self._hosts), token, settlement, command.by)
+        # The turn may have parked while the decision was being written.
+        parked = parked or self._parked().get(token)
         if parked is not None and (
             command.how == TAKE_RECORDED or parked.cause == "in-doubt" or is_declined(entry.accepted)
         ):

@@ -92,7 +92,7 @@ class StepListener(LedgerListener, Protocol):
         ...
 
     def step_settled(self, token: str) -> None:
-        """The decision that a parked turn waits for was made at another participant."""
+        """The decision that a parked turn waits for was made at another participant, or before it parked."""
         ...
 
 
@@ -157,6 +157,8 @@ class StepRunner(Part):
             self, self._ledger, self.tokens, self._running, self.gate, self._caller, self.questions, cluster
         )
         self._poller: asyncio.Task[None] | None = None
+        self._settled_early: set[str] = set()
+        """Steps that were settled while their agent's turn ran. It may be about to park on one of them."""
         self._background: set[asyncio.Task[None]] = set()
         self._waiting: dict[Context, None] = {}
         """Turns that only wait, for an answer or for time to pass."""
@@ -436,8 +438,12 @@ class StepRunner(Part):
         self.questions.resting.holds_epochs(task)
         self.start_polling()
 
-    def turn_parked(self) -> None:
-        """Start polling for the decision on a parked turn, which may be made at any participant."""
+    def turn_parked(self, token: str) -> None:
+        """Wait for the decision on a parked turn's step, which may be made at any participant."""
+        if token in self._settled_early:
+            self._settled_early.remove(token)
+            # Deferred, because the scheduler is still ending the turn.
+            asyncio.get_running_loop().call_soon(self._listener.step_settled, token)
         self.start_polling()
 
     async def entries(self, states: Sequence[State] = (State.CLAIMED,)) -> list[Entry]:
@@ -486,21 +492,22 @@ class StepRunner(Part):
         """Tokens of steps that run here now."""
         return self._running.by_token.keys()
 
-    async def wait_for_claim(self, token: str) -> None:
-        """Wait briefly for a step that is only consulting the ledger.
+    async def wait_for_claim(self, token: str) -> bool:
+        """Wait briefly for a step that is only consulting the ledger. Return whether such a step ended meanwhile.
 
         A replayed turn tries to claim its step before it learns that the step is in doubt. An operator's decision
         that arrives in this moment must not be rejected as if the step were running.
         """
         step = self._running.by_token.get(token)
         if step is None:
-            return
-        # Wait until the turn has parked, since only then is the result type known, and a decision resumes it.
+            return False
+        # Wait until the turn has parked, since only then is the result type known.
         turns = [context for context, _ in step.waiters.values()]
         for _ in range(_CLAIM_POLLS):
             if step.calling or step.pausing or all(context.closed for context in turns):
-                return
+                break
             await asyncio.sleep(_CLAIM_POLL_SECONDS)
+        return self._running.by_token.get(token) is not step
 
     async def settle(
         self, token: str, state: State, value: object = None, schema: Schema | None = None, *, by: str = ""
@@ -523,6 +530,8 @@ class StepRunner(Part):
         )
         if step is not None and step.late and not step.waiters:
             self._running.detach(step)
+        if any(host.id == settled.entry.agent and host.turn is not None for host in self._hosts):
+            self._settled_early.add(token)
         return settled
 
     async def accept(self, token: str, intent: bytes) -> Known:
