@@ -511,13 +511,11 @@ REPLIES_MAX: Final = 10_000
 REPLIES_BYTES_MAX: Final = 16 * MIB
 KEYS_KEPT_SECONDS: Final = 7 * 86_400
 """Default lifetime of an idempotency key and its reply. Senders of webhooks retry for several days."""
-OLD_KEYS_KEPT: Final = 300_000
-"""Without ``keep_tokens``: a participant's newest rows that outlast `KEYS_KEPT_SECONDS`. Version 0.3 remembered up to
-133,000 keys, and a key may have two rows."""
-KEYS_DISPLACING: Final = 133_000
-"""New keys that a participant must receive after it has loaded or adopted keys, before `OLD_KEYS_KEPT` applies."""
+KEYS_DISPLACING: Final = 200_000
+"""Without ``keep_tokens``: a key outlasts `KEYS_KEPT_SECONDS` until this many have followed it. Version 0.3 kept
+100,000 keys of deleted input, and trimmed them only after every few megabytes of new input."""
 KEY_RUN_ROWS_MAX: Final = 2_000_000
-"""Largest run that merging idempotency keys creates. One epoch has to upload its 128 MB."""
+"""Largest run that merging idempotency keys creates. One epoch has to upload its 138 MB."""
 REPLY_CACHE_BYTES: Final = 2 * MIB
 """Blocks of old replies that stay in memory after they were read. Clients tend to repeat neighbouring calls."""
 REPLY_WAIT_SECONDS_MAX: Final = 300

@@ -362,7 +362,7 @@ class Router:
             return True
         known = self.inputs.digest(message.id)
         if known is None:
-            self.inputs.add(message.id, message.target, message_digest(message, self._digests))
+            self.inputs.add(message.id, message.target, message_digest(message, self._digests), forwarded=bool(source))
             return True
         self._counts["inputs_repeated"] += 1
         out.append(AnnounceRepeated(source=source, message=delivery))

@@ -15,7 +15,7 @@ import struct
 from collections.abc import Callable, Iterator, Sequence
 from functools import lru_cache
 from itertools import starmap
-from typing import Final, TypeVar
+from typing import Final, NamedTuple, TypeVar
 
 import msgspec
 from blake3 import blake3
@@ -29,10 +29,12 @@ from protocol.shards import NO_SHARDS, Shards, shard_of
 
 _T = TypeVar("_T")
 
-ROW: Final = struct.Struct(">16s16s16sIIII")
+ROW: Final = struct.Struct(">16s16s16sIIII?I")
+FOLLOWERS_MAX: Final = 2**32 - 1
 OWNER_BYTES: Final = 16
 SHARD_BYTES: Final = 8
 """An owner starts with this many bytes that identify its agent's kind and shard."""
+_PREFIX_OF_ROW: Final = struct.Struct(f"16x{SHARD_BYTES}s{ROW.size - 16 - SHARD_BYTES}x")
 UNKNOWN_OWNER: Final = bytes(OWNER_BYTES)
 """Owns the keys from data formats below 5, which did not record the agent."""
 DEPARTED_OWNER: Final = b"\xff" * OWNER_BYTES
@@ -59,6 +61,24 @@ class Row(msgspec.Struct, gc=False):
     offset: int = 0
     size: int = 0
     """The bytes of the reply's entry, at `offset` in the run's `block`. 0 if there is no reply."""
+    forwarded: bool = False
+    """Whether another participant accepted the input and forwarded it to the agent's host. If not, it is *direct*."""
+    followers: int = 0
+    """How many keys with the same `forwarded` its hosts had received after it, as of the run's `Header.counts`."""
+
+
+class KeyCounts(NamedTuple):
+    """A table's counters of received keys, indexed by `Row.forwarded`. Only differences between them have a meaning."""
+
+    direct: int = 0
+    forwarded: int = 0
+
+    def minus(self, other: "KeyCounts") -> "KeyCounts":
+        """Subtract each counter."""
+        return KeyCounts(self.direct - other.direct, self.forwarded - other.forwarded)
+
+
+NO_KEYS: Final = KeyCounts()
 
 
 class Header(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -73,6 +93,8 @@ class Header(msgspec.Struct, frozen=True, omit_defaults=True):
     """Shards that have left since the run was written. Their replies in this run do not count."""
     forgotten: tuple[bytes, ...] = ()
     """Owners whose replies in *older* runs do not count."""
+    counts: KeyCounts = NO_KEYS
+    """The table's counters when `Row.followers` was computed. The highest of all runs are the table's current ones."""
 
 
 class StoredRun(msgspec.Struct, frozen=True):
@@ -114,17 +136,21 @@ def _kind_hash(kind: str) -> bytes:
     return blake3(kind.encode()).digest(SHARD_BYTES - 2)
 
 
+def shard_prefixes(shards: Shards) -> set[bytes]:
+    """Return the `shard_prefix` of each shard."""
+    return {prefix for kind, mask in shards.bits.items() for prefix in _prefixes_in(kind, mask)}
+
+
+@lru_cache(16)  # every run of a table asks for the same shards
+def _prefixes_in(kind: str, mask: int) -> tuple[bytes, ...]:
+    return tuple(shard_prefix(kind, shard) for shard in range(mask.bit_length()) if mask >> shard & 1)
+
+
 def owners_in(shards: Shards) -> Callable[[bytes], bool]:
     """Return a test of whether an owner belongs to these shards."""
-    masks = {_kind_hash(kind): mask for kind, mask in shards.bits.items()}
+    prefixes = shard_prefixes(shards)
     named = frozenset(map(owner_of, shards.named))
-
-    def belongs(owner: bytes) -> bool:
-        mask = masks.get(owner[: SHARD_BYTES - 2], 0)
-        shard = int.from_bytes(owner[SHARD_BYTES - 2 : SHARD_BYTES])
-        return bool(mask >> shard & 1) and owner not in named
-
-    return belongs
+    return lambda owner: owner[:SHARD_BYTES] in prefixes and owner not in named
 
 
 # --- reading: all raise `StoreError` ----------------------------------------------------------------------------------
@@ -170,6 +196,13 @@ def reply_blocks(refs: Sequence[ChunkRef], read: Callable[[ChunkRef], bytes]) ->
 def decode_rows(data: bytes) -> Iterator[Row]:
     """Decode consecutive rows."""
     return starmap(Row, ROW.iter_unpack(data))
+
+
+def decode_rows_in(data: bytes, prefixes: set[bytes]) -> Iterator[Row]:
+    """Decode only the rows whose owner has one of these shard prefixes."""
+    for number, (prefix,) in enumerate(_PREFIX_OF_ROW.iter_unpack(data)):
+        if prefix in prefixes:
+            yield Row(*ROW.unpack_from(data, number * ROW.size))
 
 
 def decode_block(data: bytes, name: str) -> list[tuple[str, Answer]]:

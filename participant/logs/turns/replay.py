@@ -340,7 +340,7 @@ class Replay:
     def _handled_input(self, record: TurnRecord | EndedRecord) -> None:
         """Add the key of a forwarded input that was handled too quickly to get a record of its own."""
         if self._keys.digest(record.message) is None:
-            self._keys.add(record.message, record.agent, NO_DIGEST)
+            self._keys.add(record.message, record.agent, NO_DIGEST, forwarded=bool(record.source))
 
     def _change_timers(self, agent: _Host, record: TurnRecord) -> None:
         encoded = [(delay, bytes(envelope)) for delay, envelope in record.timers]
@@ -397,7 +397,7 @@ class Replay:
                 return timer[3]
         return None
 
-    def _deliver(self, data: bytes) -> None:
+    def _deliver(self, data: bytes, *, forwarded: bool = False) -> None:
         """Put a message into its agent's mailbox, if the agent is here."""
         envelope = decode_envelope(data)
         if not self._is_here(envelope.target):
@@ -408,13 +408,13 @@ class Replay:
         elif self._shards is not None and self._stays_in_backlog(envelope, self._shards):
             self._shards.backlog.add(envelope.target, data)
             if came_with_token(envelope.source, envelope.id):
-                self._keys.add(envelope.id, envelope.target, message_digest(envelope, self._shards.digests))
+                digest = message_digest(envelope, self._shards.digests)
+                self._keys.add(envelope.id, envelope.target, digest, forwarded=forwarded)
         elif (agent := self._find(envelope.target, begin=envelope.begins_agent)) is not None:
             agent.mailbox.append((envelope, data))
             if came_with_token(envelope.source, envelope.id):
-                self._keys.add(
-                    envelope.id, envelope.target, message_digest(envelope, digests_with(agent.host.registry))
-                )
+                digest = message_digest(envelope, digests_with(agent.host.registry))
+                self._keys.add(envelope.id, envelope.target, digest, forwarded=forwarded)
         else:
             self._early.setdefault(envelope.target, []).append((envelope, data))
 
@@ -506,7 +506,7 @@ class Replay:
         match record:
             case ReceivedRecord():
                 self._received[record.source] = max(record.number, self._received.get(record.source, 0))
-                self._deliver(bytes(record.envelope))
+                self._deliver(bytes(record.envelope), forwarded=True)
             case TakenRecord():
                 self._input_position = max(record.position, self._input_position)
                 self._deliver(bytes(record.envelope))

@@ -70,7 +70,7 @@ from participant.runtime.network.connection.loop_watch import LoopWatch
 from participant.runtime.network.transports.peer_link import PeerLink
 from participant.runtime.network.transports.peer_watch import PeerWatch, Watched
 from participant.runtime.persistence.disk.original import CopyDetector
-from participant.runtime.persistence.epochs.key_upkeep import KeyUpkeep
+from participant.runtime.persistence.epochs.key_upkeep import KeyClock, KeyUpkeep
 from participant.runtime.persistence.epochs.writer import EpochWriter
 from participant.runtime.shared.alerts import AlertCollector, disk_alerts
 from participant.runtime.shared.core import Core
@@ -463,6 +463,7 @@ class Wiring(ABC):
             wall_seconds=self._wall_seconds,
             vouched=None if resources.shared_log is None else self.lease.wait_vouched,
         )
+        key_clock = KeyClock(self._wall_seconds, self.clock)
         self.epoch_writer = EpochWriter(
             hosts=self.roster.hosts,
             cut_clock=self.program.cut_clock,
@@ -480,15 +481,16 @@ class Wiring(ABC):
                 getattr(resources.folder, "path", None),
                 encrypted=getattr(resources.store, "encrypted", False),
             ),
-            wall_seconds=self._wall_seconds,
+            wall_seconds=key_clock.latest,
         )
         self.key_upkeep = KeyUpkeep(
             lambda: self.machine.inputs,
             store=resources.store,
-            clock=self.clock,
+            clock=key_clock,
             tasks=self.tasks,
             epoch_writer=self.epoch_writer,
             keep_seconds=config.keep_tokens,
+            logged_inputs=lambda: 0 if self.input.log is None else self.input.log.record_count,
         )
 
     def _wall_seconds(self) -> int:

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final, TypeAlias
 
 from participant.snapshots.keys.runs import BLOCK_HEADER_BYTES, ROWS_PER_STEP, ReplyLocation, RunWriter, is_small
 from participant.snapshots.keys.table import Segment
-from protocol.epochs.key_runs import DEPARTED_OWNER, KEY_BIT, UNKNOWN_OWNER
+from protocol.epochs.key_runs import DEPARTED_OWNER, FOLLOWERS_MAX, KEY_BIT, UNKNOWN_OWNER
 from protocol.limits import KEY_RUN_ROWS_MAX
 
 if TYPE_CHECKING:
@@ -59,9 +59,10 @@ class Compactor:
     def merge(self, segments: Sequence[Segment]) -> Steps:
         """Replace adjacent runs by one."""
         is_oldest = segments[0] is self._table.segments[0]
-        run = yield from self._rewrite(_Scan(self._table, segments, None))
+        scan = _Scan(self._table, segments, None)
+        run = yield from self._rewrite(scan)
         forgotten = () if is_oldest else (owner for segment in segments for owner in segment.forgotten)
-        self._table.replace(segments, Segment(run, forgotten))
+        self._table.replace(segments, Segment(run, forgotten, counts=scan.counts))
 
     def sweep(self, runs: Sequence[Segment], keeps: Callable[[Row], bool] | None, *, thorough: bool = False) -> Steps:
         """Apply all deletions, and drop the rows that fail `keeps`. Runs that lose nothing are not rewritten.
@@ -75,9 +76,11 @@ class Compactor:
         for segment in runs:
             if segment not in self._table.segments:
                 return
-            run = yield from self._rewrite(_Scan(self._table, (segment,), keeps), thorough=thorough)
+            scan = _Scan(self._table, (segment,), keeps)
+            run = yield from self._rewrite(scan, thorough=thorough)
+            counts = segment.counts if run is segment.run else scan.counts
             changed = run is not segment.run or segment.forgotten or segment.departed
-            if changed and not self._table.replace((segment,), Segment(run)):
+            if changed and not self._table.replace((segment,), Segment(run, counts=counts)):
                 return
 
     def _rewrite(self, scan: _Scan, *, thorough: bool = False) -> Generator[Block | None, bytes | None, Run]:
@@ -129,6 +132,8 @@ class _Scan:
 
     def __init__(self, table: KeyTable, segments: Sequence[Segment], keeps: Callable[[Row], bool] | None) -> None:
         self.segments = segments
+        self.counts = table.counts
+        """The `Row.followers` of the yielded rows refer to these counters."""
         self._keeps = keeps
         self._is_oldest = segments[0] is table.segments[0]
         self._first = table.segments.index(segments[0])
@@ -164,7 +169,9 @@ class _Scan:
         segment = self.segments[index]
         first_block = sum(len(older.run.blocks) for older in self.segments[:index])
         any_departed = bool(segment.departed)
+        since = self.counts.minus(segment.counts)
         for row in segment.run.rows():
+            row.followers = min(row.followers + since[row.forwarded], FOLLOWERS_MAX)
             row.block += first_block
             if row.size and self._forgotten_at.get(row.owner, 0) > self._first + index:
                 self.with_forgotten.add(row.block)
@@ -180,4 +187,9 @@ class _Scan:
 def _newest(versions: list[Row]) -> list[Row]:
     """Of one message's rows, newest first, return the newest for each owner."""
     by_owner = {row.owner: row for row in reversed(versions)}
-    return [row for row in by_owner.values() if row.owner not in _OWNERLESS] or list(by_owner.values())
+    rows = [row for row in by_owner.values() if row.owner not in _OWNERLESS] or list(by_owner.values())
+    # Copies from different hosts differ in age. The key must last as long as the youngest would have.
+    for row in rows:
+        row.at = max(version.at for version in versions)
+        row.followers = min(version.followers for version in versions)
+    return rows

@@ -16,7 +16,7 @@ from participant.snapshots.packing import run_to_completion
 from protocol.calls import encode
 from protocol.epochs import key_runs
 from protocol.epochs.contents import decode_replies
-from protocol.epochs.key_runs import DEPARTED_OWNER, NO_DIGEST, UNKNOWN_OWNER, owner_of, owners_in
+from protocol.epochs.key_runs import DEPARTED_OWNER, NO_DIGEST, UNKNOWN_OWNER, Row, owner_of, owners_in
 from protocol.epochs.layers import placed_by_name
 from protocol.errors import ObjectCorrupt, ObjectMissing
 from protocol.limits import REPLIES_BYTES_MAX
@@ -77,7 +77,7 @@ class KeyLoader:
         blocks = [list(map(self._block, stored.blocks)) for stored in stored_runs]
         self._reader.expect(ref for stored in stored_runs for ref in stored.index)
         load_run = self._copy if self._share.is_all_of(self._snapshot) else self._filter
-        return KeyTable(segment for segment in map(load_run, stored_runs, blocks) if not segment.is_empty)
+        return KeyTable(map(load_run, stored_runs, blocks))
 
     def _block(self, ref: ChunkRef) -> Block:
         return Block(ref.bytes, self._reader.read(ref) if is_small(ref.bytes, self._limits) else None, ref)
@@ -93,7 +93,7 @@ class KeyLoader:
         run.blocks = blocks
         run.oldest = stored.header.oldest
         run.index = tuple(stored.index)
-        segment = Segment(run, self._forgotten(stored), stored.header.departed)
+        segment = Segment(run, self._forgotten(stored), stored.header.departed, stored.header.counts)
         if len(segment.forgotten) == len(stored.header.forgotten):  # otherwise it needs a new header
             segment.refs = tuple(stored.refs)
             segment.record = msgspec.msgpack.encode(segment.refs)
@@ -105,8 +105,11 @@ class KeyLoader:
         named[UNKNOWN_OWNER] = UNKNOWN_OWNER  # these keys may be any agent's
         has_departed = owners_in(stored.header.departed)
         writer = RunWriter(self._new_scratch, self._limits)
-        for ref in stored.index:
-            for row in key_runs.decode_rows(self._reader.read(ref)):
+        # Moving agents wait for this loop, so skip the rows of other shards without decoding them.
+        prefixes = key_runs.shard_prefixes(share.shards) | {owner[: key_runs.SHARD_BYTES] for owner in named}
+        for data in map(self._reader.read, stored.index):
+            rows = key_runs.decode_rows(data) if share.is_own else key_runs.decode_rows_in(data, prefixes)
+            for row in rows:
                 if share.renames:
                     row.digest = NO_DIGEST  # it covers the agent's name, and a retry may use the new one
                 if (row.owner in named or self._in_shards(row.owner)) and not has_departed(row.owner):
@@ -115,7 +118,7 @@ class KeyLoader:
                 elif share.is_own:
                     row.owner = DEPARTED_OWNER
                     writer.add(row)
-        return Segment(writer.finish(), self._forgotten(stored))
+        return Segment(writer.finish(), self._forgotten(stored), counts=stored.header.counts)
 
     def convert(self, records: Sequence[AgentSnapshot], now: int) -> KeyTable:
         """Build a table from the keys of an older data format, and the replies in these agents' records.
@@ -128,14 +131,14 @@ class KeyLoader:
             segments.append(
                 Segment(run_to_completion(batch.build(RunWriter(self._new_scratch, self._limits, spill=True))))
             )
-        return KeyTable(segment for segment in segments if not segment.is_empty)
+        return KeyTable(segments)
 
     def _old_batches(self, records: Sequence[AgentSnapshot]) -> Iterator[Batch]:
         renames = self._share.renames
         rows = key_runs.stored_rows(self._refs, self._reader.read)
         digests = {row.message: NO_DIGEST if renames else row.digest for row in rows}
         batch = Batch()
-        batch.received = {message: UNKNOWN_OWNER + digest for message, digest in digests.items()}
+        batch.received = {message: Row(message, UNKNOWN_OWNER, digest) for message, digest in digests.items()}
         yield batch
 
         self._reader.expect(ref for record in records for ref in record.replies)
@@ -151,7 +154,7 @@ class KeyLoader:
                     continue
                 for answer in answers:
                     digest = digests.get(answer.request, NO_DIGEST)
-                    batch.set_reply(owner_of(agent), answer.request, digest, agent, encode(answer))
+                    batch.set_reply(Row(answer.request, owner_of(agent), digest), agent, encode(answer))
                 size += ref.bytes
             if size >= REPLIES_BYTES_MAX:
                 yield batch

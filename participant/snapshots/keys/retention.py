@@ -1,11 +1,12 @@
 """Decides which rows of a key table have expired.
 
 A row is always kept for the configured lifetime. With the setting ``keep_tokens``, that is the only rule. By default,
-older rows also stay while they are among the newest `OLD_KEYS_KEPT` of the participant, or hold one of the newest
-`REPLIES_MAX` replies of their agent. Released versions kept keys and replies by count, and programs may rely on that.
+an older row also stays until enough keys have *followed* it, or while it holds one of the newest `REPLIES_MAX` replies
+of its agent. Released versions kept keys and replies by count, and programs may rely on that.
 
-A busy host's keys must not displace a quiet host's when their tables are merged. Rows do not record their origin, so
-after a load or a merge, all keys stay until the participant has itself received `KEYS_DISPLACING` new ones.
+A key's followers are the keys that its host receives after it. Their number is stored, and moves with the key, so
+restarts and handovers neither reset nor increase it: a busy host's old keys cannot displace a quiet host's. Direct and
+forwarded input are counted separately, because released versions had a separate limit for a participant's own input.
 """
 
 from __future__ import annotations
@@ -14,7 +15,8 @@ from collections import Counter, defaultdict
 from typing import TYPE_CHECKING, Final
 
 from participant.snapshots.keys.runs import ROWS_PER_STEP
-from protocol.limits import OLD_KEYS_KEPT, REPLIES_BYTES_MAX, REPLIES_MAX
+from protocol.epochs.key_runs import KEY_BIT
+from protocol.limits import REPLIES_BYTES_MAX, REPLIES_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator, Iterator, Sequence
@@ -33,20 +35,14 @@ def by_age(cutoff: int) -> Callable[[Row], bool]:
     return lambda row: row.at >= cutoff
 
 
-def by_age_and_count(
-    runs: Sequence[Run], cutoff: int, *, drop_keys: bool = True
-) -> Generator[None, None, Callable[[Row], bool]]:
-    """Compute the default rule, which without `drop_keys` expires only replies. Yields after each small step."""
-    keys_by_time: Counter[int] = Counter()
+def by_age_and_count(runs: Sequence[Run], cutoff: int, displacing: int) -> Generator[None, None, Callable[[Row], bool]]:
+    """Compute the default rule, under which an old key expires with `displacing` followers. Yields after each step."""
     # There may be millions of agents, so first find the hash buckets in which one can be over its budget.
     buckets: Counter[bytes] = Counter()
     for row in _older(runs, cutoff):
         if row is None:
             yield
-            continue
-        if drop_keys:
-            keys_by_time[row.at] += 1
-        if row.size:
+        elif row.size:
             buckets[row.owner[-2:]] += _weight(row)
 
     replies_by_time: defaultdict[bytes, Counter[int]] = defaultdict(Counter)
@@ -56,14 +52,15 @@ def by_age_and_count(
         elif row.size and buckets[row.owner[-2:]] > _REPLY_BUDGET:
             replies_by_time[row.owner][row.at] += _weight(row)
 
-    key_cutoff = _reached_at(keys_by_time, OLD_KEYS_KEPT)
     reply_cutoffs = {owner: _reached_at(weights, _REPLY_BUDGET) for owner, weights in replies_by_time.items()}
 
     def keeps(row: Row) -> bool:
         """Whether a row stays. Removes the reply from a row that stays only for its key."""
         if row.at < reply_cutoffs.get(row.owner, 0):
             row.size = 0
-        return bool(row.size) or row.at >= key_cutoff
+        if row.size or row.at >= cutoff:
+            return True
+        return bool(row.message[0] & KEY_BIT) and row.followers < displacing
 
     return keeps
 

@@ -14,7 +14,7 @@ from zlib import crc32
 import msgspec
 
 from protocol.calls import decode_answer
-from protocol.epochs.key_runs import OWNER_BYTES, ROW, Row, decode_entry, decode_rows
+from protocol.epochs.key_runs import ROW, Row, decode_entry, decode_rows
 from protocol.errors import ObjectCorrupt
 
 if TYPE_CHECKING:
@@ -162,7 +162,9 @@ class RunWriter:
         if reply is not None:
             block = self._numbers.setdefault(reply.block, len(self._numbers))
             _, offset, size = reply
-        self._page += ROW.pack(row.message, row.owner, row.digest, row.at, block, offset, size)
+        self._page += ROW.pack(
+            row.message, row.owner, row.digest, row.at, block, offset, size, row.forwarded, row.followers
+        )
         if self._oldest is None or row.at < self._oldest:
             self._oldest = row.at
         if len(self._page) == PAGE_BYTES:
@@ -209,10 +211,10 @@ class Batch:
     """Changes that no run has yet."""
 
     def __init__(self) -> None:
-        self.received: dict[bytes, bytes] = {}
-        """Message id -> owner and digest, joined to save memory."""
-        self.replies: dict[bytes, dict[bytes, tuple[bytes, bytes]]] = {}
-        """Owner -> message id -> (digest, encoded ``[agent, reply]``). An empty entry deletes an older reply."""
+        self.received: dict[bytes, Row] = {}
+        """The new keys, by message id."""
+        self.replies: dict[bytes, dict[bytes, tuple[Row, bytes]]] = {}
+        """Owner -> message id -> (row, encoded ``[agent, reply]``). An empty entry deletes an older reply."""
         self.at = 0
         """The `Row.at` of all its rows; 0 until a cut includes it."""
         self.run: Run | None = None
@@ -228,39 +230,40 @@ class Batch:
         """See `Run.has_replies`."""
         return bool(self.replies)
 
-    def set_reply(self, owner: bytes, message: bytes, digest: bytes, agent: str, reply: bytes) -> None:
+    def set_reply(self, row: Row, agent: str, reply: bytes) -> None:
         """Add an encoded `Answer`, or delete the reply if that is empty."""
         entry = msgspec.msgpack.encode((agent, reply)) if reply else b""
-        self.replies.setdefault(owner, {})[message] = digest, entry
+        self.replies.setdefault(row.owner, {})[row.message] = row, entry
 
     def keys(self, message: bytes) -> list[Row]:
         """See `Run.keys`."""
-        joined = self.received.get(message)
-        return [] if joined is None else [Row(message, joined[:OWNER_BYTES], joined[OWNER_BYTES:])]
+        row = self.received.get(message)
+        return [] if row is None else [row]
 
     def reply(self, message: bytes, owner: bytes) -> tuple[bool, ReplyLocation | None]:
         """See `Run.reply`."""
         change = self.replies.get(owner, {}).get(message)
         if change is None:
-            return self.received.get(message, b"").startswith(owner), None
+            return message in self.received and self.received[message].owner == owner, None
         entry = change[1]
         return True, ReplyLocation(Block(len(entry), entry), 0, len(entry)) if entry else None
 
     def build(self, writer: RunWriter) -> Generator[None, None, Run]:
         """Write the batch, which must not change any more, as a run. Yields after each small step."""
         rows: dict[bytes, tuple[Row, ReplyLocation | None]] = {}
-        for number, (message, joined) in enumerate(self.received.items(), 1):
-            owner = joined[:OWNER_BYTES]
-            rows[message + owner] = Row(message, owner, joined[OWNER_BYTES:], self.at), None
+        for number, row in enumerate(self.received.values(), 1):
+            rows[row.message + row.owner] = row, None
             if number % ROWS_PER_STEP == 0:
                 yield
         # Sorting by owner keeps a shard's replies together, so a handover splits few blocks.
         for owner in sorted(self.replies):
-            for message, (digest, entry) in self.replies[owner].items():
-                rows[message + owner] = Row(message, owner, digest, self.at), writer.add_entry(entry) if entry else None
+            for message, (row, entry) in self.replies[owner].items():
+                rows[message + owner] = row, writer.add_entry(entry) if entry else None
                 yield
         for number, key in enumerate(sorted(rows), 1):
-            writer.add(*rows[key])
+            row, reply = rows[key]
+            row.at = self.at
+            writer.add(row, reply)
             if number % ROWS_PER_STEP == 0:
                 yield
         self.run = self.run or writer.finish()  # an overlapping epoch may have finished first

@@ -46,7 +46,8 @@ class SavedKeys:
                 run = run.run or (yield from run.build(RunWriter(self._new_scratch, writer.limits)))
             index = yield from _write_index(run, writer, damaged)
             blocks = yield from _write_blocks(run, writer, damaged)
-            header = Header(len(index), len(blocks), run.oldest, segment.departed, tuple(sorted(segment.forgotten)))
+            forgotten = tuple(sorted(segment.forgotten))
+            header = Header(len(index), len(blocks), run.oldest, segment.departed, forgotten, segment.counts)
             self._new[segment] = run, [writer.put(msgspec.msgpack.encode(header), {}), *index, *blocks]
 
     def records(self) -> list[bytes]:

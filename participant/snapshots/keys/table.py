@@ -21,12 +21,14 @@ from protocol.epochs.key_runs import (
     DEPARTED_OWNER,
     KEY_BIT,
     NO_DIGEST,
+    NO_KEYS,
     UNKNOWN_OWNER,
+    KeyCounts,
+    Row,
     decode_block,
     owner_of,
     owners_in,
 )
-from protocol.limits import KEYS_DISPLACING
 from protocol.shards import NO_SHARDS
 
 if TYPE_CHECKING:
@@ -47,10 +49,18 @@ class Segment:
         data: Its rows.
         forgotten: Owners whose replies in older segments are deleted.
         departed: Shards whose replies in this segment are out of date, because they have moved to another host.
+        counts: `KeyTable.counts` at the time to which `Row.followers` of its rows refers.
     """
 
-    def __init__(self, data: Batch | Run, forgotten: Iterable[bytes] = (), departed: Shards = NO_SHARDS) -> None:
+    def __init__(
+        self,
+        data: Batch | Run,
+        forgotten: Iterable[bytes] = (),
+        departed: Shards = NO_SHARDS,
+        counts: KeyCounts = NO_KEYS,
+    ) -> None:
         self.data = data
+        self.counts = counts
         self.forgotten = set(forgotten)
         self.departed = departed
         self.has_departed = owners_in(departed)
@@ -90,13 +100,17 @@ class KeyTable:
     """One participant's table. Lookups read local temporary files, and raise `StoreError` if that fails."""
 
     def __init__(self, segments: Iterable[Segment] = ()) -> None:
-        self.segments = list(segments)
+        segments = list(segments)
+        self.counts = KeyCounts(
+            max((segment.counts.direct for segment in segments), default=0),
+            max((segment.counts.forwarded for segment in segments), default=0),
+        )
+        """Counts the keys that `add` records. Adopted keys do not count. See `retention`."""
+        self.segments = [segment for segment in segments if not segment.is_empty]
         """Oldest first. The last one receives new keys."""
         self._open_cuts: deque[tuple[Batch, set[bytes]]] = deque()
         self._absent = b""
         """The last id that was not found. Each new input is looked up several times in a row."""
-        self._added = 0
-        """Keys received since the table was loaded, or last adopted rows."""
         self._start_batch()
 
     @property
@@ -104,29 +118,34 @@ class KeyTable:
         """The number of rows. An input may have several until they are merged."""
         return sum(segment.data.count for segment in self.segments)
 
-    @property
-    def may_drop_old_keys(self) -> bool:
-        """Whether new input has displaced the keys that were loaded or adopted. See `retention`."""
-        return self._added >= KEYS_DISPLACING
-
     # --- keys ---------------------------------------------------------------------------------------------------------
 
     def digest(self, message: bytes) -> bytes | None:
         """Return a received input's digest, `NO_DIGEST` if that is unknown, or None if it was not received."""
+        row = self._newest_row(message)
+        return None if row is None else row.digest
+
+    def is_forwarded(self, message: bytes) -> bool:
+        """Whether an input was received, and came through another participant."""
+        row = self._newest_row(message)
+        return row is not None and row.forwarded
+
+    def _newest_row(self, message: bytes) -> Row | None:
         if message == self._absent or not _has_key(message):
             return None
         for segment in reversed(self.segments):
             for row in segment.data.keys(message):
-                return row.digest
+                return row
         self._absent = message
         return None
 
-    def add(self, message: bytes, agent: str, digest: bytes) -> None:
+    def add(self, message: bytes, agent: str, digest: bytes, *, forwarded: bool = False) -> None:
         """Record that a local agent has received an input."""
         if len(self._batch.received) >= BATCH_KEYS_MAX:
             self._start_batch()
-        self._batch.received[message] = owner_of(agent) + digest
-        self._added += 1
+        self._batch.received[message] = Row(message, owner_of(agent), digest, forwarded=forwarded)
+        self.counts = KeyCounts(self.counts.direct + (not forwarded), self.counts.forwarded + forwarded)
+        self.segments[-1].counts = self.counts
         self._absent = b""
 
     def owner(self, message: bytes) -> bytes | None:
@@ -168,7 +187,11 @@ class KeyTable:
     def set_reply(self, message: bytes, agent: str, reply: bytes) -> None:
         """Keep an encoded `Answer`. The key's lifetime restarts, so that a late reply is kept for the full time."""
         batch, _ = self._for_agents()
-        batch.set_reply(owner_of(agent), message, self.digest(message) or NO_DIGEST, agent, reply)
+        row = Row(message, owner_of(agent), NO_DIGEST)
+        if known := self._newest_row(message):
+            row.digest = known.digest
+            row.forwarded = known.forwarded
+        batch.set_reply(row, agent, reply)
 
     def remove_reply(self, message: bytes, agent: str) -> None:
         """Delete a reply. The key stays."""
@@ -193,8 +216,11 @@ class KeyTable:
     def adopt(self, arrived: KeyTable) -> None:
         """Add the rows of agents that have moved here."""
         if segments := [segment for segment in arrived.segments if not segment.is_empty]:
-            self.segments += segments
-            self._added = 0
+            # Translate their counters to ours, so that each row keeps its number of followers.
+            lead = arrived.counts.minus(self.counts)
+            self.segments += (
+                Segment(old.data, old.forgotten, old.departed, old.counts.minus(lead)) for old in segments
+            )
             self._absent = b""
             self._start_batch()
 
@@ -202,7 +228,7 @@ class KeyTable:
         """Record that shards have left. Their keys are still recognized here, but only their next host replies."""
         for number, old in enumerate(self.segments):
             # Create a new segment, because an open epoch may still have to store the old one.
-            self.segments[number] = new = Segment(old.data, (), old.departed | shards)
+            self.segments[number] = new = Segment(old.data, (), old.departed | shards, old.counts)
             new.forgotten = old.forgotten
         self._start_batch()
 
@@ -251,7 +277,7 @@ class KeyTable:
 
     def _start_batch(self) -> None:
         self._batch = Batch()
-        self.segments.append(Segment(self._batch))
+        self.segments.append(Segment(self._batch, counts=self.counts))
 
 
 def _has_key(message: bytes) -> bool:

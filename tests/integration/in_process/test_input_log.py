@@ -675,3 +675,14 @@ async def test_another_cluster_s_log_is_refused(tmp_path):
     with pytest.raises(StoreError, match="participant p1 in cluster shop"):
         await other.open()
     await other.close()
+
+
+@pytest.mark.parametrize("forwarded", [False, True])
+async def test_a_receipt_stays_if_its_key_came_back_with_a_moved_agent(tmp_path, forwarded):
+    desk = await joined(tmp_path, was_forwarded=lambda _: forwarded)
+    taken = await desk.add(1, token="t")
+    desk.had[taken.id] = bytes(16)
+    desk.input_log._recovered = desk.input_log._index.hashes()
+    await desk.input_log._drop_recovered_receipts()
+    assert desk.input_log.statistics()["inputs_tokens"] == int(forwarded)
+    await closed(desk)

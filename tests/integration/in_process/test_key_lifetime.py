@@ -7,14 +7,11 @@ import msgspec
 import pytest
 
 from participant import Agent, CallFailed, Participant, handler, value
-from participant.logs.inputs import token_message_id
 from participant.runtime.api.ingress import input_log
 from participant.runtime.lifecycle.wiring import Wiring
-from participant.snapshots.keys import retention
-from participant.snapshots.keys.table import KeyTable
+from participant.runtime.persistence.epochs import key_upkeep
 from protocol.calls import PENDING
 from protocol.epochs.digests import pack_key
-from protocol.epochs.key_runs import NO_DIGEST
 from protocol.epochs.packs import ChunkReader
 from protocol.errors import ConfigError, Refused
 from protocol.offline.verify import verify_epoch
@@ -139,7 +136,10 @@ async def test_keys_and_replies_move_with_their_shards(world):  # noqa: F811 - a
     await asyncio.gather(*(pay(first, agent, LARGE, agent) for agent in agents))
     second = await world.host("b", hosts=[Account])
     await world.balanced()
-    assert 0 < second.statistics()["inputs_had"] < len(agents)
+    # Count keys, not rows: a key has two if an epoch was cut between its call and its reply.
+    keys = [(await first.ingest(agent, Pay(LARGE), token=agent)).id for agent in agents]
+    arrived = [*filter(second._running().machine.inputs.digest, keys)]
+    assert 0 < len(arrived) < len(agents)
     await world.leave("a")
     await world.balanced()
     assert [await pay(second, agent, LARGE, agent) for agent in agents] == [1] * len(agents)
@@ -147,11 +147,10 @@ async def test_keys_and_replies_move_with_their_shards(world):  # noqa: F811 - a
 
 @pytest.mark.parametrize(("setting", "days"), [(None, 7), ("2d", 2), (30 * DAY, 30)])
 async def test_a_key_lasts_for_its_lifetime_across_restarts(tmp_path, monkeypatch, setting, days):
-    monkeypatch.setattr(retention, "OLD_KEYS_KEPT", 1)
-
     async def run_at(seconds, *tokens):
         """Return whether each token is a duplicate, once the table has been swept."""
         monkeypatch.setattr(Wiring, "_wall_seconds", lambda _: 1_000 * DAY + seconds)
+        monkeypatch.setattr(key_upkeep.KeyClock, "latest", lambda _: 1_000 * DAY + seconds)
         async with Participant(hosts=[Account], folder=tmp_path, keep_tokens=setting) as host:
             await host.wait_quiet()
             await host._running().input.log._drop_recovered_receipts()
@@ -165,38 +164,84 @@ async def test_a_key_lasts_for_its_lifetime_across_restarts(tmp_path, monkeypatc
     assert await run_at(days * DAY + 2, "newest") == [setting is None], "by default the newest keys stay longer"
 
 
-async def test_old_keys_are_displaced_by_new_input_but_not_by_another_hosts_keys(bank, monkeypatch):
-    monkeypatch.setattr(retention, "OLD_KEYS_KEPT", 2)
-    monkeypatch.setattr("participant.snapshots.keys.table.KEYS_DISPLACING", 2)
-    keys = [token_message_id(bytes([number]) * 16) for number in range(4)]
-    await pay(bank, "first")
-    await pay(bank, "second")
+async def wait_log_based_on(host, epoch):
+    turn_log = host._running().turn_log
+    await until(lambda: turn_log is None or turn_log.base_epoch >= epoch.number)
+
+
+async def sweep(host):
+    upkeep = host._running().key_upkeep
+    await upkeep.wait_compacted()
+    upkeep._next_expiry = 0
+    upkeep.compact_if_due()
+    await upkeep.wait_compacted()
+
+
+@pytest.fixture
+def _all_keys_are_old(monkeypatch):
+    monkeypatch.setattr(key_upkeep.KeyClock, "latest", lambda _: 1)
+    monkeypatch.setattr(key_upkeep, "KEYS_DISPLACING", 3)
+
+
+@pytest.mark.usefixtures("_all_keys_are_old")
+async def test_old_keys_level_off_across_frequent_restarts_but_outlast_their_logged_input(bank, monkeypatch):
+    messages = []
+    for number in range(5):
+        messages.append((await bank.host.ingest(ANN, Pay(), token=f"t{number}")).id)
+        await wait_log_based_on(bank.host, await bank.epoch())
+        await bank.restart()
     table = bank.host._running().machine.inputs
-    # A quiet host's key arrives, and then those of a busy host. All are older than their lifetime.
-    for written_at, share in enumerate((keys[:1], keys[1:]), 1):
-        arrived = KeyTable()
-        for key in share:
-            arrived.add(key, f"account/{written_at}", NO_DIGEST)
-        arrived.cut().freeze(written_at)
-        table.adopt(arrived)
-    await compacted(bank)
-    await compacted(bank)
-    assert [key for key in keys if table.digest(key)] == keys
-
-    await pay(bank, "third")
-    await pay(bank, "fourth")
-    await compacted(bank)
-    await compacted(bank)
-    assert [key for key in keys if table.digest(key)] == keys[1:]
+    await bank.epoch()
+    await sweep(bank.host)
+    assert all(map(table.digest, messages))
+    monkeypatch.setattr(input_log.InputLog, "record_count", 0)
+    await sweep(bank.host)
+    assert [*filter(table.digest, messages)] == messages[-3:]
 
 
-async def test_a_forward_step_of_the_clock_expires_nothing(bank):
-    await pay(bank, "t")
-    await compacted(bank)
-    driver = bank.host._running()
-    cutoff = driver.key_upkeep._cutoff()
-    driver.epoch_writer.wall_seconds = lambda: driver._wall_seconds() + 365 * DAY
-    assert driver.key_upkeep._cutoff() - cutoff < 60
+@pytest.mark.usefixtures("_all_keys_are_old")
+@pytest.mark.parametrize("crash", [False, True])
+async def test_forwarded_input_does_not_displace_a_hosts_own_old_keys(tmp_path, monkeypatch, crash):
+    monkeypatch.setattr(input_log.InputLog, "record_count", 0)
+    async with Inn(Account("ann"), Account("bob"), local=str(tmp_path), durability="turn") as bank:
+        assert bank.awake() == {ANN}
+        own = await bank.host.ingest(ANN, Pay(), token="own")
+        await bank.epoch()
+        forwarded = []
+        for batch in ("a", "bcd"):
+            forwarded += [(await bank.participants["p2"].ingest(ANN, Pay(), token=token)).id for token in batch]
+            await bank.idle()
+            if crash:
+                await bank.restart()
+            await wait_log_based_on(bank.host, await bank.epoch())
+        await sweep(bank.host)
+        table = bank.host._running().machine.inputs
+        assert [*filter(table.digest, [own.id, *forwarded])] == [own.id, *forwarded[1:]]
+
+
+async def test_keys_of_forgotten_agents_move_with_their_empty_shards(world):  # noqa: F811 - a fixture
+    first = await world.host("a", hosts=[Account])
+    await pay(first, "t")
+    await first.forget_agent(ANN)
+    second = await world.host("b", hosts=[Account])
+    await world.leave("a")
+    await world.balanced()
+    assert (await second.ingest(ANN, Pay(), token="t")).duplicate
+
+
+@pytest.mark.parametrize("days", [365, -365])
+async def test_neither_a_step_of_the_clock_nor_its_correction_expires_a_key(tmp_path, monkeypatch, days):
+    monkeypatch.setattr(key_upkeep, "KEYS_DISPLACING", 0)
+    monkeypatch.setattr(input_log.InputLog, "record_count", 0)
+    step = 0
+    monkeypatch.setattr(Wiring, "_wall_seconds", lambda _: (1_000 + step) * DAY)
+    async with Inn(hosts=[Account], local=str(tmp_path)) as bank:
+        messages = []
+        for number, step in enumerate((0, days, 0)):
+            messages.append((await bank.host.ingest(ANN, Pay(), token=f"t{number}")).id)
+            await bank.epoch()
+            await sweep(bank.host)
+            assert all(map(bank.host._running().machine.inputs.digest, messages)), step
 
 
 @pytest.mark.parametrize("setting", [0, "10ms", "soon", -1])

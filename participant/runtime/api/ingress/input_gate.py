@@ -132,6 +132,7 @@ class InputGate:
                 enters=self._enters,
                 mint=self._mint,
                 had=self._had,
+                was_forwarded=self._was_forwarded,
                 digests=core.machine.digests,
                 failed=core.end,
                 bytes_max=config.input_log_bytes_max,
@@ -393,6 +394,9 @@ class InputGate:
     def _had(self, message: MessageId) -> bytes | None:
         """Digest of an input that an agent here has received; None: no agent here has received it."""
         return self._core.machine.inputs.digest(message)
+
+    def _was_forwarded(self, message: MessageId) -> bool:
+        return self._core.machine.inputs.is_forwarded(message)
 
     # --- starting -----------------------------------------------------------------------------------------------------
 

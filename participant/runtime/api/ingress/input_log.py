@@ -133,6 +133,7 @@ class InputLog(Part):
             it was taken (0: not known). Meanwhile `position` is the position of this message.
         mint: Makes the id of the message for an input without a token.
         had: Digest of an input that an agent here has received, by the id of its message (`KeyTable.digest`).
+        was_forwarded: See `KeyTable.is_forwarded`.
         digests: Computes the digests by which a repeated input is recognised.
         failed: Called once when nothing can be written any more.
         bytes_max: Limit for the size of the log.
@@ -154,6 +155,7 @@ class InputLog(Part):
         enters: Callable[[Delivery, int], None],
         mint: Callable[[], MessageId],
         had: Callable[[MessageId], bytes | None],
+        was_forwarded: Callable[[MessageId], bool] = lambda _: False,
         digests: InputDigests = digests_as_sent,
         failed: Callable[[StoreError | FencedError], None],
         bytes_max: int = INPUT_LOG_BYTES_MAX,
@@ -189,6 +191,7 @@ class InputLog(Part):
         self._enters = enters
         self._mint = mint
         self._had = had
+        self._was_forwarded = was_forwarded
         self._digests = digests
         self._allow_lost = allow_lost
         self._relays = relays
@@ -238,6 +241,11 @@ class InputLog(Part):
     def cancellations_pending(self) -> bool:
         """Whether a cancellation is still to be replayed. No turn may start until then, as it may be the target."""
         return self._entering and self.position < self._index.last_order
+
+    @property
+    def record_count(self) -> int:
+        """The number of records in the log."""
+        return max(0, self._log.next - self._log.extent.first)
 
     @property
     def size(self) -> int:
@@ -682,6 +690,10 @@ class InputLog(Part):
             return False
         return True
 
+    def _table_replaces_receipt(self, message: MessageId) -> bool:
+        # A forwarded key can come back with its agent. Other participants' input may then displace it from the table.
+        return self._had(message) is not None and not self._was_forwarded(message)
+
     def _drop_redundant_receipts(self) -> None:
         # Keep a receipt until its record is durable: a duplicate must wait for that before it is acknowledged.
         redundant = self._redundant
@@ -695,7 +707,11 @@ class InputLog(Part):
         while self._recovered:
             token = self._recovered.pop()
             receipt = self._index.receipt(token)
-            if receipt and receipt.position <= self._log.durable and self._had(token_message_id(token)) is not None:
+            if (
+                receipt
+                and receipt.position <= self._log.durable
+                and self._table_replaces_receipt(token_message_id(token))
+            ):
                 self._index.discard(token)
             if len(self._recovered) % REPLAYED_AT_ONCE == 0:
                 await asyncio.sleep(0)
@@ -739,7 +755,7 @@ class InputLog(Part):
         if self._sieve is not None:
             delivery = self._sieve.marked(position, delivery)
         self._enters(delivery, self._index.taken_in(position))
-        if record.token and self._had(MessageId(delivery[0].id)) is not None:
+        if record.token and self._table_replaces_receipt(MessageId(delivery[0].id)):
             self._redundant.append((position, record.token))
             self._drop_redundant_receipts()
 

@@ -15,7 +15,7 @@ from participant.runtime.base.threads import in_thread
 from participant.snapshots.keys.runs import EMPTY_BLOCK
 from protocol.epochs.packs import ChunkReader
 from protocol.errors import ObjectCorrupt, ObjectMissing, StoreError
-from protocol.limits import KEYS_KEPT_SECONDS, REPLY_CACHE_BYTES
+from protocol.limits import KEYS_DISPLACING, KEYS_KEPT_SECONDS, REPLY_CACHE_BYTES
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator
@@ -36,16 +36,46 @@ _SWEPT_PER_EPOCH: Final = 1_000
 """Sweeps for deletions are one epoch apart per this many rows, which amortizes reading the table."""
 
 
+class KeyClock:
+    """The time of day for idempotency keys, in seconds since 1970.
+
+    After a step of the system clock, either the old or the new time may be the right one. Keys are stamped with the
+    later and expired by the earlier, so that neither a step nor its correction shortens their lifetime.
+    """
+
+    def __init__(self, wall_seconds: Callable[[], int], monotonic: Clock) -> None:
+        self._wall_seconds = wall_seconds
+        self._monotonic = monotonic
+        self._origin: float | None = None
+        """The time of day at the monotonic clock's zero."""
+
+    def earliest(self) -> float:
+        """Return the time, ignoring forward steps."""
+        return min(self._readings())
+
+    def latest(self) -> int:
+        """Return the time, ignoring backward steps."""
+        return int(max(self._readings()))
+
+    def _readings(self) -> tuple[float, float]:
+        wall = self._wall_seconds()
+        elapsed = self._monotonic.now() / 1e9
+        if self._origin is None:
+            self._origin = wall - elapsed
+        return wall, self._origin + elapsed
+
+
 class KeyUpkeep(Part):
     """Serves the key table of one participant.
 
     Args:
         table: Returns the current table, which a rollback replaces.
         store: The cluster's store.
-        clock: The driver's monotonic clock.
+        clock: The clock that also stamps the keys.
         tasks: Runs the background work.
-        epoch_writer: Provides time slices, temporary files, the time of day, and the list of damaged packs.
+        epoch_writer: Provides time slices, temporary files, and the list of damaged packs.
         keep_seconds: The setting ``keep_tokens``.
+        logged_inputs: Returns the number of records in the input log.
     """
 
     def __init__(
@@ -53,16 +83,16 @@ class KeyUpkeep(Part):
         table: Callable[[], KeyTable],
         *,
         store: ObjectStore,
-        clock: Clock,
+        clock: KeyClock,
         tasks: TaskSet,
         epoch_writer: EpochWriter,
         keep_seconds: float | None,
+        logged_inputs: Callable[[], int],
     ) -> None:
         self._table = table
         self._store = store
         self._clock = clock
-        self._started: float | None = None
-        """The time of day at the monotonic clock's zero, in seconds since 1970."""
+        self._logged_inputs = logged_inputs
         self._tasks = tasks
         self._writer = epoch_writer
         self._keep_seconds = keep_seconds
@@ -73,8 +103,6 @@ class KeyUpkeep(Part):
         self._compacting = asyncio.Lock()
         self._next_expiry = 0.0
         """The earliest time of the next sweep for expired rows, in seconds since 1970."""
-        self._spared_keys = False
-        """Whether that sweep is due earlier, as soon as `KeyTable.may_drop_old_keys`."""
         self._sweep_debt = 0
         """Rows that sweeps have read, minus `_SWEPT_PER_EPOCH` for each epoch since."""
 
@@ -165,23 +193,14 @@ class KeyUpkeep(Part):
                     break
         self._cache.clear()
 
-    def _now(self) -> float:
-        """Return the time of day, ignoring forward steps of the clock, which could expire every key at once."""
-        wall = self._writer.wall_seconds()
-        elapsed = self._clock.now() / 1e9
-        if self._started is None:
-            self._started = wall - elapsed
-        return min(wall, self._started + elapsed)
-
     def _has_expired(self, runs: list[Segment]) -> bool:
-        now = self._now()
         cutoff = self._cutoff()
-        is_due = now >= self._next_expiry or (self._spared_keys and self._table().may_drop_old_keys)
+        is_due = self._clock.earliest() >= self._next_expiry
         return is_due and any(segment.run.count and segment.run.oldest < cutoff for segment in runs)
 
     def _cutoff(self) -> int:
         # Timestamps are rounded down, and a row expires only if it is strictly older, so none expires early.
-        return int(self._now() - self._lifetime)
+        return int(self._clock.earliest() - self._lifetime)
 
     def _has_deletions(self, table: KeyTable) -> bool:
         is_affordable = self._sweep_debt < _SWEPT_PER_EPOCH
@@ -226,14 +245,13 @@ class KeyUpkeep(Part):
         keeps = None
         if self._has_expired(runs):
             if self._keep_seconds is None:
-                self._spared_keys = not table.may_drop_old_keys
-                steps = retention.by_age_and_count(
-                    [segment.run for segment in runs], self._cutoff(), drop_keys=table.may_drop_old_keys
-                )
+                # Released versions also recognized all input that the log retained, for example after a savepoint.
+                displacing = KEYS_DISPLACING + self._logged_inputs()
+                steps = retention.by_age_and_count([segment.run for segment in runs], self._cutoff(), displacing)
                 keeps = await self._writer.in_slices(steps)
             else:
                 keeps = retention.by_age(self._cutoff())
-            self._next_expiry = self._now() + self._lifetime / _SWEEPS_PER_LIFETIME
+            self._next_expiry = self._clock.earliest() + self._lifetime / _SWEEPS_PER_LIFETIME
         self._sweep_debt += max(table.count, _SWEPT_PER_EPOCH // 8)
         await self._run(self._compactor(table).sweep(runs, keeps))
 

@@ -295,7 +295,7 @@ class SourceReader:
                         if their_keys.digest(message.id) is not None:
                             continue
                         digest = NO_DIGEST if renames else message_digest(message, self._digests)
-                        their_keys.add(message.id, renames.get(message.target, message.target), digest)
+                        their_keys.add(message.id, renames.get(message.target, message.target), digest, forwarded=True)
                     if message.target in backlog:
                         backlog.add(message.target, renamed_delivery(delivery, renames)[1])
                     else:

@@ -100,6 +100,10 @@ class Host:
     def sweeping(self, keeps=None, **options):
         yield from self.drive(Compactor(self.table, ScratchFile, LIMITS).sweep(self.table.settle(), keeps, **options))
 
+    def expire(self, cutoff, displacing):
+        runs = [segment.run for segment in self.table.settle()]
+        run_to_completion(self.sweeping(run_to_completion(retention.by_age_and_count(runs, cutoff, displacing))))
+
     def stored_values(self):
         blocks = key_runs.reply_blocks(self.epoch().input_tokens, self.read)
         return [answer.value for ref in blocks for _, answer in key_runs.decode_block(self.read(ref), "")]
@@ -227,18 +231,64 @@ def test_a_late_reply_is_kept_for_the_full_time():
 
 
 def test_by_default_the_newest_keys_and_each_agents_newest_replies_outlast_the_lifetime(monkeypatch):
-    monkeypatch.setattr(retention, "OLD_KEYS_KEPT", 50)
     monkeypatch.setattr(retention, "REPLIES_MAX", 16)
     host = Host()
     host.call(0, BOB)
     for number in range(1, 101):
         host.call(number)
         host.epoch(now=number)
-    keeps = run_to_completion(retention.by_age_and_count([segment.run for segment in host.table.settle()], 91))
-    run_to_completion(host.sweeping(keeps))
+    host.expire(cutoff=91, displacing=60)
     assert [number for number in range(101) if host.table.digest(key(number))] == [0, *range(41, 101)]
     assert [number for number in range(101) if host.reply(number)] == [*range(59, 101)]
     assert host.reply(0, BOB) == b"reply"
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_an_old_key_expires_exactly_when_enough_have_followed_it_whatever_the_restarts_and_moves(seed):
+    generator = random.Random(seed)
+    displacing = 20
+    hosts = [Host()]
+    hosts.append(Host(hosts[0].store, ()))
+    inputs = {}
+    followers = {}
+    for number in range(200):
+        agent = generator.choice(AGENTS)
+        host, other = hosts if agent in hosts[0].shards else hosts[::-1]
+        forwarded = generator.random() < 0.7
+        for old, (old_agent, old_forwarded) in inputs.items():
+            followers[old] += old_agent in host.shards and old_forwarded == forwarded
+        inputs[number] = agent, forwarded
+        followers[number] = 0
+        host.table.add(key(number), agent, DIGEST, forwarded=forwarded)
+        host.table.remove_reply(key(number), agent)  # replaces the row
+        host.epoch()
+        run_to_completion(host.merging())
+        action = generator.choice(["none", "none", "restart", "move", "expire"])
+        if action == "restart":
+            host.table = host.loader(host.epoch()).load()
+        elif action == "move":
+            # The host is replaced, so that it keeps no copy of the departed keys.
+            snapshot = host.epoch()
+            move(agent, host, other)
+            host.table = KeyTable()
+            host.table.adopt(host.loader(snapshot, Share((), host.shards, is_own=False)).load())
+        elif action == "expire":
+            host.expire(cutoff=2, displacing=displacing)
+            expected = [old for old in inputs if inputs[old][0] in host.shards and followers[old] < displacing]
+            assert [old for old in inputs if host.table.digest(key(old))] == expected
+
+
+def test_a_key_that_returns_from_a_busy_host_lasts_as_long_as_the_copy_that_stayed():
+    quiet = Host(agents=[ANN])
+    busy = Host(quiet.store, [BOB])
+    quiet.table.add(key(0), ANN, DIGEST)
+    move(ANN, quiet, busy)
+    busy.call(1, BOB)
+    move(ANN, busy, quiet)
+    quiet.epoch()
+    run_to_completion(quiet.drive(Compactor(quiet.table, ScratchFile, LIMITS).merge(quiet.table.settle())))
+    quiet.expire(cutoff=2, displacing=1)
+    assert quiet.table.digest(key(0)) == DIGEST
 
 
 def test_replies_follow_agents_that_swap_names():
