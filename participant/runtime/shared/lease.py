@@ -72,7 +72,7 @@ class LeaseManager(Part):
         self._renewing = self._reading = False
         self._waiting = 0
         self._store_error = ""
-        """Why the store has not renewed the lease."""
+        """Why the last finished read of the store failed, or "" if it succeeded."""
         self._logged_reason = ""
         self._asked_at = self._read_at = -1
         self._leader_due: int | None = None
@@ -234,7 +234,6 @@ class LeaseManager(Part):
 
     def _start_fence_read(self) -> None:
         self._reading = True
-        self._store_error = "it does not answer"
         self._read_at = self._now()
         self._core.tasks.spawn(self._read_fence(), name="read the fence")
 
@@ -245,8 +244,9 @@ class LeaseManager(Part):
         try:
             raised = await in_thread(is_fenced, self._store, incarnation) or await self._is_replaced()
         except (SnapshotError, OSError) as error:
-            self._store_error = str(error)
+            self._store_error = str(error) or type(error).__name__
         else:
+            self._store_error = ""
             self.lease.fence_read(asked_at, incarnation, raised=raised)
         self._reading = False
         self._changed()
@@ -258,6 +258,7 @@ class LeaseManager(Part):
 
     def _changed(self) -> None:
         if self._logged_reason and self.holds():
+            self._store_error = ""
             self._logged_reason = ""
             log.warning("%s has its lease again, so its steps resume", self._core.id)
         self._updated.set()
@@ -267,15 +268,17 @@ class LeaseManager(Part):
         if self._is_superseded():
             reason = "the store shows that the cluster has rolled back, possibly without this participant"
             reason += "" if self._shared_log is None else "; or its log shows that another host has taken over"
-        else:
+        elif self._store_error:
             reason = "the store cannot be read, so its agents may have moved to another participant"
+        else:
+            reason = "neither they nor the store have answered in time; this machine or the store may be overloaded"
         if reason != self._logged_reason:
             self._logged_reason = reason
             log.warning(
                 "%s will not start non-repeatable steps until it reaches the coordinators: %s%s",
                 self._core.id,
                 reason,
-                "" if self._is_superseded() else f" ({self._store_error})",
+                "" if self._is_superseded() or not self._store_error else f" ({self._store_error})",
             )
 
 

@@ -418,3 +418,78 @@ async def test_a_step_has_no_permit_while_it_waits_for_an_agent_or_a_person():
         assert service.names == ["b", "c"]
         await cluster.advance(6)
         assert service.names == ["b", "c", "a"]
+
+
+def after_ledger_call(monkeypatch, cluster, method, action):
+    backend = cluster.participants["p1"]._driver.steps.backend
+    original = getattr(backend, method)
+
+    async def call(*arguments, **keywords):
+        response = await original(*arguments, **keywords)
+        await action()
+        return response
+
+    monkeypatch.setattr(backend, method, call)
+
+
+async def test_a_step_that_loses_the_leader_after_its_claim_is_not_in_doubt_after_a_crash(tmp_path, monkeypatch):
+    monkeypatch.setattr("participant.runtime.execution.steps.attempts._RENEWAL_SECONDS", 0.01)
+    calls = []
+
+    @limited(ONE)
+    def charge(name: str) -> None:
+        calls.append(name)
+
+    async def lose_leader():
+        cluster.participants["p1"]._driver.control.disconnect()
+        cluster.clock.move_to(cluster.clock.now() + 2_100_000_000)
+
+    async with running(lambda ctx, name: ctx.step(charge, name), local=str(tmp_path), durability="turn") as cluster:
+        after_ledger_call(monkeypatch, cluster, "claim", lose_leader)
+        await send(cluster, "a")
+        assert not calls
+        monkeypatch.undo()
+        await cluster.crash("p1")
+        await cluster.resume()
+        await cluster.advance(5)
+        assert calls == cluster.done == ["a"]
+
+
+async def test_a_permit_does_not_expire_while_a_slow_ledger_confirms_the_claim(monkeypatch):
+    writes = []
+
+    async def be_slow():
+        writes.append(1)
+        await until(lambda: not cluster.participants["p1"]._driver.coordinators.permits.busy)
+        if len(writes) < 20:
+            cluster.clock.move_to(cluster.clock.now() + 800_000_000)
+
+    async with running(lambda ctx, name: ctx.step(limited(ONE)(named), name, 1)) as cluster:
+        for method in ("claim", "take"):
+            after_ledger_call(monkeypatch, cluster, method, be_slow)
+        await send(cluster, "a")
+        assert (cluster.done, len(writes)) == (["a"], 4)
+
+
+@pytest.mark.parametrize("ending", ["rollback", "cancel"])
+async def test_a_retry_that_waits_without_a_claim_ends_with_its_turn(ending):
+    calls = []
+
+    @limited(Limit("bank", rate="1/m"))
+    async def charge(name: str) -> None:
+        calls.append(name)
+        if len(calls) == 1:
+            raise NotDone("busy")
+
+    async def body(ctx, name):
+        await ctx.step(charge, name, retry=Retry(attempts=2, backoff=Backoff(first=1)), resolve=lambda token: None)
+
+    async with running(body) as cluster:
+        await cluster.epoch()
+        await send(cluster, "a")
+        await cluster.advance(10)
+        await (cluster.restore() if ending == "rollback" else cluster.cancel("doer/a"))
+        await send(cluster, "a")
+        await cluster.advance(300)
+        assert cluster.done
+        assert len(calls) == 1 + len(cluster.done)

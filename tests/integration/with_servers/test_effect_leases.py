@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import threading
 import time
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass
@@ -12,6 +13,7 @@ import pytest
 
 from coordinator.cli.commands.operations.cluster import _takeover_line
 from participant import Agent, Context, DidNotHappen, handler
+from participant.effects.entries import State
 from participant.hooks import Hook
 from participant.machine import lease
 from participant.runtime.base.clock import LoopClock
@@ -212,6 +214,38 @@ async def test_steps_continue_without_the_coordinator_and_without_the_store_only
         assert ("has its lease again" in caplog.text) == bool(takeover_after_ms)
 
 
+async def test_a_slow_store_is_not_reported_as_unreadable(tmp_path, caplog, monkeypatch):
+    answers = threading.Event()
+    monkeypatch.setattr("participant.runtime.shared.lease._STORE_SECONDS", 0.05)
+    monkeypatch.setattr("participant.runtime.shared.lease.is_fenced", lambda *_: not answers.wait(30))
+    async with hosts(tmp_path) as (made, book, start):
+        host = await start("p", "a")
+        await made.c1.end()
+        await until(lambda: not host.participant._driver.lease.holds())
+        await host.participant.ingest("desk/a", Order("1"))
+        await until(lambda: "will not start" in caplog.text)
+        answers.set()
+        assert "may be overloaded" in caplog.text
+        await until(lambda: book)
+
+
+@pytest.mark.thorough
+async def test_a_step_starts_although_confirming_its_claim_takes_longer_than_the_lease(tmp_path, monkeypatch):
+    monkeypatch.setattr("participant.runtime.execution.steps.attempts.CLAIM_FRESH_NS", 0)
+    async with hosts(tmp_path) as (_, book, start):
+        host = await start("p", "a")
+        backend = host.participant._driver.steps.backend
+        take = backend.take
+
+        async def take_slowly(*arguments, **keywords):
+            await asyncio.sleep(LEASE_NS / 2e9)
+            return await take(*arguments, **keywords)
+
+        monkeypatch.setattr(backend, "take", take_slowly)
+        await host.participant.ingest("desk/a", Order("1"))
+        await until(lambda: book)
+
+
 class SleepingClock(LoopClock):
     slept = 0
 
@@ -220,7 +254,8 @@ class SleepingClock(LoopClock):
 
 
 @pytest.mark.parametrize("how", ["async", "thread"])
-async def test_a_machine_that_sleeps_between_the_claim_and_the_call_asks_again(tmp_path, how):
+async def test_a_machine_that_sleeps_between_the_claim_and_the_call_asks_again(tmp_path, monkeypatch, how):
+    monkeypatch.setattr("participant.runtime.execution.steps.attempts._RENEWAL_SECONDS", 0.05)
     async with hosts(tmp_path) as (_, book, start):
         clock = SleepingClock()
 
@@ -236,6 +271,7 @@ async def test_a_machine_that_sleeps_between_the_claim_and_the_call_asks_again(t
         host = await start("p", "a", clock=clock, hooks=[Sleeps()])
         await host.participant.ingest("desk/a", Order("1", how))
         await until(lambda: clock.slept and host.waiting)
+        await until(lambda: host.participant._driver.steps.backend.entries((State.RELEASED,)), "no claim is held")
         assert book == []
         host.mount_store()
         await until(lambda: host.participant.statistics()["steps_done"] == 2)

@@ -107,9 +107,13 @@ class Permit:
         """Return a future that resolves when `is_ready` is worth asking again."""
         future = self._loop.create_future()
         self._waiters.append(future)
+        self.renew_lease()
+        return future
+
+    def renew_lease(self) -> None:
+        """Ask the leader to extend the time in which the permit may start, if it is granted."""
         if self.is_granted:
             self._client.renew_lease(self)
-        return future
 
     def wake(self) -> None:
         if self._calling and self.is_granted:

@@ -16,7 +16,7 @@ import asyncio
 import contextvars
 import logging
 import secrets
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
@@ -88,6 +88,8 @@ below the failure detection timeout.
 _LONG_AGO: Final = -(1 << 62)
 _CONFIRMS_MAX: Final = 3
 """Limits confirmations when the ledger is so slow that the claim is stale again after each one."""
+_RENEWAL_SECONDS: Final = 1.0
+"""How long a step keeps an unused claim while it waits for a lease. Claiming it again costs two more writes."""
 
 
 class _NotBegun(Exception):
@@ -143,7 +145,7 @@ class StepCaller:
 
         Raises:
             Parking: Its resolver cannot tell, or a step inside it has parked.
-            StepSuspended: A drain has stopped it between two attempts.
+            StepSuspended: It has stopped before an attempt, for a drain, a lease or a permit.
             Exception: The error that the function raised at its last attempt.
         """
         ledger = self._ledger
@@ -156,8 +158,10 @@ class StepCaller:
             files_of(context).manager.steps.claims(call)
         lease = None if call.idempotent else self._lease
         try:
-            if lease is not None and not lease.use() and await ledger.ask(lambda: ledger.backend.entry(token)) is None:
-                await lease.wait()  # before the claim, which would leave the step in doubt at the next host
+            if lease is not None and not lease.use():
+                known = await ledger.ask(lambda: ledger.backend.entry(token))
+                if known is None or known.state is State.RELEASED:
+                    await lease.wait()  # before the claim, which would leave the step in doubt at the next host
             if call.course is not None and (facts is not None or self._places.released):
                 await self._read_released(step, context, call.course)
                 call.course.exact &= facts is None or not facts.may_lack_calls()
@@ -298,6 +302,8 @@ class StepCaller:
         lease = None if call.idempotent else self._lease
         check = partial(self._before_call, lease, step)
         while True:
+            if attempt == 1 and not call.idempotent and not _may_call(step, lease):
+                await self._renew_or_release(step, lease, claim_id)
             if call.demand is not None:
                 claim_id = await self._renew_permit(step, context, claim_id)
             if lease is not None and not lease.use():
@@ -309,6 +315,8 @@ class StepCaller:
                     return outcome_or_claim
                 claim_id = outcome_or_claim
                 began = self._ledger.now()
+                if lease is not None and not lease.holds():
+                    continue
             permit = step.permit
             if permit is not None and not permit.is_ready():
                 continue  # it was recalled, or its lease expired, during those waits
@@ -417,11 +425,35 @@ class StepCaller:
                     return outcome_or_claim
                 claim_id = outcome_or_claim
 
+    async def _renew_or_release(self, step: RunningStep, lease: LeaseManager | None, claim_id: bytes) -> None:
+        """Wait briefly for a lease that has expired since the claim. A crash in a long wait would leave it in doubt.
+
+        Raises:
+            StepSuspended: The claim is released, and the turn waits at the gate instead.
+        """
+        permit = step.permit
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_RENEWAL_SECONDS):
+                while not _may_call(step, lease) and (permit is None or permit.is_granted):
+                    if lease is not None and not lease.use():
+                        await lease.wait()
+                    elif permit is not None:
+                        await permit.changed()
+        if not _may_call(step, lease) and _is_awaited(step):
+            notes = self._update_course(step.call, RAN, claim_id)
+            ledger = self._ledger
+            # If the claim has been settled or taken over meanwhile, this changes nothing, and the turn finds that out.
+            await ledger.ask(
+                lambda: ledger.backend.end(step.token, ledger.fence(), claim_id, State.RELEASED, reason=notes),
+                at_once=True,
+            )
+            raise StepSuspended("its lease or permit had expired, so the call was not made")
+
     async def _renew_permit(self, step: RunningStep, context: Context, claim_id: bytes) -> bytes:
         """Wait until a claimed step has a usable permit, as before a retry. Return the claim id to continue with.
 
         Raises:
-            StepSuspended: A drain has ended the wait.
+            StepSuspended: A drain has ended the wait, or no turn needs the step any more.
         """
         call = step.call
         if step.permit is None or step.permit.released:
@@ -448,6 +480,9 @@ class StepCaller:
                 await self._running.pause_until(step, permit.changed())
         if released is None:
             return claim_id
+        if not _is_awaited(step):
+            # A rollback or a cancellation has taken the released claim as proof that the call is not made.
+            raise StepSuspended("its turn had stopped waiting, so the call was not made")
         new_claim_id = await self._claim_again(step, context, released.entry)
         if new_claim_id is None:
             raise StepSuspended  # the turn reads what became of the step
@@ -489,7 +524,7 @@ class StepCaller:
             if now - asked_at < CLAIM_FRESH_NS:
                 break
             asked_at = now
-            held = await self._ledger.ask(partial(self._hold, step.token, claim_id))
+            held = await self._ledger.ask(partial(self._hold, step, claim_id))
             if isinstance(held, Claimed):
                 continue
             if held.entry.ended:
@@ -500,8 +535,18 @@ class StepCaller:
             claim_id = again
         return claim_id
 
-    async def _hold(self, token: str, claim_id: bytes) -> Claimed | Known:
-        return await self._ledger.backend.take(token, self._ledger.fence(), claim_id, before=claim_id)
+    async def _hold(self, step: RunningStep, claim_id: bytes) -> Claimed | Known:
+        """Confirm a claim, and renew the leases meanwhile. With a slow ledger they would otherwise always expire."""
+        if step.permit is not None:
+            step.permit.renew_lease()
+        if self._lease is not None:
+            self._lease.use()
+            self._lease.calls += 1
+        try:
+            return await self._ledger.backend.take(step.token, self._ledger.fence(), claim_id, before=claim_id)
+        finally:
+            if self._lease is not None:
+                self._lease.calls -= 1
 
     async def _claim_again(self, step: RunningStep, context: Context, released: Entry) -> bytes | None:
         """Claim a step again after an operator has released it. Return None if another claim got there first."""
@@ -510,7 +555,12 @@ class StepCaller:
             merge_claim(step.call.course, released)
         # The call's turn may have been undone, and another turn may have taken the step over since.
         entry.places = released.places or entry.places
-        again = await self._ledger.ask(lambda: self._ledger.backend.claim(entry, self._ledger.fence()))
+        self._claiming[entry.claim_id] = None
+        try:
+            again = await self._ledger.ask(lambda: self._ledger.backend.claim(entry, self._ledger.fence()))
+        finally:
+            if (answered := self._claiming.pop(entry.claim_id)) is not None:
+                answered.set()
         return entry.claim_id if isinstance(again, Claimed) else None
 
     async def _record(self, step: RunningStep, claim_id: bytes, value: object, note: str = "") -> Known:
@@ -712,6 +762,16 @@ class StepCaller:
         doubt = cause if cause.startswith("may ") else f"{cause.rstrip('.')}, so it may or may not have happened"
         undecided = StepUndecided(agent, call.name, token, call.intent, call.result)
         return undecided.saying(f"`{plain_name(call.name)}` {doubt}{detail and '; '}{detail}")
+
+
+def _may_call(step: RunningStep, lease: LeaseManager | None) -> bool:
+    """Whether a step has the lease and the permit that it needs."""
+    return (lease is None or lease.holds()) and (step.permit is None or step.permit.is_ready())
+
+
+def _is_awaited(step: RunningStep) -> bool:
+    """Whether an open turn is waiting for a step."""
+    return any(not context.closed for context, _ in step.waiters.values())
 
 
 def _retrieve_exception(task: asyncio.Task[Any]) -> None:

@@ -41,7 +41,7 @@ _REVIEW_SECONDS: Final = 0.1
 
 
 class StepSuspended(Exception):
-    """A drain has stopped a step between two attempts. Its turn goes back to the gate."""
+    """A step has stopped before an attempt, as for a drain. Its turn goes back to the gate."""
 
 
 class Drain:
