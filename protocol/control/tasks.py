@@ -15,6 +15,8 @@ RESUMED: Final = "resumed"
 CANCELLED: Final = "cancelled"
 TaskMode: TypeAlias = Literal["paused", "resumed", "cancelled"]
 TaskAction: TypeAlias = Literal["status", "wait", "pause", "resume", "cancel", "retry"]
+TASK_RESUMING_NS: Final = 30_000_000_000
+"""How long an announced resume suspends overtaking. The request may be withdrawn, or its leader may die."""
 
 
 class TaskControl(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -48,7 +50,7 @@ class TaskRequest(msgspec.Struct, frozen=True, omit_defaults=True):
 class TaskCounts(msgspec.Struct, kw_only=True):
     """The messages of a task. The counts are exact once it has finished.
 
-    Until then they omit messages in flight, and a message that ends while they are collected can be counted twice.
+    Until then they omit messages in flight, and those that end while the counts are collected.
     """
 
     done: int = 0
@@ -62,7 +64,7 @@ class TaskCounts(msgspec.Struct, kw_only=True):
     queued: int = 0
     """Waiting for their turn, or for their next attempt."""
     timers: int = 0
-    """Timers that have not fired. Those of sleeping agents are counted once no other work is left."""
+    """Timers that have not fired. Those of sleeping agents are counted from an epoch, once no other work is left."""
 
     @property
     def pending(self) -> int:

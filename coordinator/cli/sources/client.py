@@ -49,7 +49,7 @@ _OUT_OF_REACH: Final = (
 )
 _REACHED: Final = "a worker got the request, but may be overloaded or restarting: try again with a longer --timeout"
 _UNAVAILABLE: Final = frozenset({502, 503, 504})
-_NOTHING_HAPPENED: Final = frozenset({"no-leader", "not-leader", "not-ready"})
+_NOTHING_HAPPENED: Final = frozenset({"no-leader", "not-leader", "not-ready", "still-paused"})
 """Answers that say that a write was not done."""
 
 

@@ -24,7 +24,14 @@ if TYPE_CHECKING:
     from protocol.control.tasks import TaskAction
 
 _FORWARD_SECONDS: Final = 60.0
-_STATUS_OF: Final = {"no-task": 404, "task-cancelled": 409, "full": 409, "busy": 429, "not-found-yet": 503}
+_STATUS_OF: Final = {
+    "no-task": 404,
+    "task-cancelled": 409,
+    "full": 409,
+    "busy": 429,
+    "not-found-yet": 503,
+    "still-paused": 503,
+}
 
 
 class TaskRoutes:
@@ -99,6 +106,7 @@ class TaskRoutes:
             full: Too many tasks are paused.
             busy: Too many requests are open.
             not-found-yet: A participant that may have the task does not respond.
+            still-paused: The epoch that a resume needs has not committed yet. Repeat the request.
         """
         service = self._service
         if not service.leads:

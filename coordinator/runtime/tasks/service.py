@@ -18,6 +18,7 @@ from coordinator.ledger.commands import ControlTaskCommand, TaskEndedCommand, se
 from coordinator.runtime.tasks.detector import Detector, Verdict
 from coordinator.runtime.tasks.members import has_pending, probe
 from coordinator.runtime.tasks.recorded import read_recorded
+from coordinator.runtime.tasks.resumes import Resumes
 from coordinator.runtime.tasks.view import TaskView
 from protocol.control.messages import TaskAnswered
 from protocol.control.operator_requests import ProbeTasks, RetryPhase
@@ -41,9 +42,6 @@ _MODES: Final[dict[str, TaskMode]] = {"pause": PAUSED, "resume": RESUMED, "cance
 _CONFIRM_SECONDS: Final = 5.0
 """How long a request other than ``wait`` waits for an epoch. Without one, the task counts as running."""
 _COMMAND_SECONDS: Final = 15.0
-_SAVE_ORDER_SECONDS: Final = 8.0
-"""How long a resume waits for its epoch. It must stay below the read timeout of HTTP clients."""
-_EPOCH_POLL_SECONDS: Final = 0.05
 _RETRY_SECONDS: Final = 0.5
 _VIEWS_AT_ONCE: Final = 8
 _NO_MEMBERS: Final = "no participant is running"
@@ -63,6 +61,7 @@ class TaskService:
         self._store = store
         self._spawn = spawn
         self._detector = Detector(coordinator, store, spawn)
+        self._resumes = Resumes(coordinator)
         self._viewing = asyncio.Semaphore(_VIEWS_AT_ONCE)
         self._requests: dict[int, dict[int, asyncio.Task[None]]] = {}
         """Requests of participants, by connection and number."""
@@ -107,10 +106,13 @@ class TaskService:
             # Counting a large task takes time, during which it would keep running. One message is evidence enough.
             if action in _MODES and authorize is None and await self._has_work(token):
                 await self._set_mode(token, _MODES[action], by)
-                return self._status(await self._view(token))
+                return self._status(await self._progress(token))
             if action == "wait" and authorize is None and self._detector.is_interrupted(token, wait_id):
                 return await self._continue_wait(token, seconds, wait_id, progress=progress)
-            view = await self._view(token)
+            if action == "status" and authorize is None:
+                view = await self._progress(token)
+            else:
+                view = await self._view(token)
             if action != "wait" or (authorize is not None and not view.exists):
                 view = await self._confirm(view)
                 self._require_task(view)
@@ -126,17 +128,33 @@ class TaskService:
                     self._require_task(view)
             elif action in _MODES and (not view.finished or token in self._ledger.state.tasks):
                 await self._set_mode(token, _MODES[action], by)
-                view = await self._view(token, view.verdict)
+                view = await self._progress(token, view.verdict)
+            elif authorize is not None and has_pending(view.answers, token):
+                view = await self._progress(token)
             return self._status(view)
         finally:
             self._open -= 1
 
     # --- observing ----------------------------------------------------------------------------------------------------
 
-    async def _view(self, token: str, verdict: Verdict | None = None, *, agent: str = "") -> TaskView:
+    async def _progress(self, token: str, verdict: Verdict | None = None) -> TaskView:
+        """Observe a task for its counts. It may lack a root, so it must not be used for authorization."""
+        return await self._view(token, verdict, history_first=await self._has_work(token))
+
+    async def _view(
+        self, token: str, verdict: Verdict | None = None, *, agent: str = "", history_first: bool = False
+    ) -> TaskView:
+        """Ask the members, and read the history.
+
+        A turn that ends between the two is seen twice, or with `history_first` not at all. A view without pending work
+        may decide how the task has ended, so it never misses a turn.
+        """
         async with self._viewing:
+            earlier = await read_recorded(self._coordinator, self._store, token) if history_first else None
             answers = await probe(self._coordinator, ProbeTasks(tokens=(token,), details=True, agent=agent))
-            view = TaskView(token, answers, await read_recorded(self._coordinator, self._store, token), verdict)
+            view = None if earlier is None else TaskView(token, answers, earlier, verdict)
+            if view is None or not has_pending(answers, token) or not (view.roots or view.recorded.turns):
+                view = TaskView(token, answers, await read_recorded(self._coordinator, self._store, token), verdict)
         if not self._coordinator.leader.leading:
             raise Refused("not-leader", "the leader has changed; try again")
         if answers.incarnation != self._ledger.state.incarnation:
@@ -176,7 +194,7 @@ class TaskService:
                         continue
                     verdict = await self._detector.wait(view.token, wait_id=wait_id)
             except TimeoutError:
-                view = await self._view(view.token)
+                view = await self._progress(view.token)
                 await self._confirm_by_last_epoch(view)
                 break
             view = await self._view(view.token, verdict)
@@ -192,7 +210,7 @@ class TaskService:
             except TimeoutError:
                 if not progress and await self._has_work(token):
                     return TaskStatus(token=token, state="running")
-                view = await self._view(token)
+                view = await self._progress(token)
                 await self._confirm_by_last_epoch(view)
                 break
             view = await self._view(token, verdict)
@@ -246,32 +264,11 @@ class TaskService:
 
     async def _set_mode(self, token: str, mode: TaskMode, by: str) -> None:
         """Commit a control. Any later probe follows it on each connection, so a member that answers has applied it."""
-        control = self._ledger.state.tasks.get(token)
-        ends_pause = mode == RESUMED and control is not None and control.mode == PAUSED
-        if ends_pause and self._ledger.policy.durability != "turn" and self._ledger.state.topology.members:
-            await self._save_order(token)
+        if mode == RESUMED:
+            await self._resumes.wait_until_safe(token)
         await self._propose(ControlTaskCommand(task=token, mode=mode, by=sentence(by)))
         if self._coordinator.flush_ledger_copy is not None:
             await self._coordinator.flush_ledger_copy()
-
-    async def _save_order(self, token: str) -> None:
-        """Commit an epoch that has every turn which overtook a paused task. A turn log would record that order itself.
-
-        A resume survives a rollback. So an older epoch would run the paused messages first, and the turns that had
-        overtaken them would be replayed on a different state.
-        """
-        try:
-            async with asyncio.timeout(_SAVE_ORDER_SECONDS):
-                query = ProbeTasks(tokens=(token,), resuming=True)
-                while (await probe(self._coordinator, query)).unanswered:  # noqa: ASYNC110 - it polls other processes
-                    await asyncio.sleep(_RETRY_SECONDS)
-                started = self._ledger.state.epoch
-                while self._ledger.state.committed <= started and self._coordinator.leader.leading:
-                    if not self._ledger.epochs.open():
-                        await self._coordinator.trigger_epoch("to resume a task")
-                    await asyncio.sleep(_EPOCH_POLL_SECONDS)
-        except TimeoutError:
-            log.warning("task %a resumes without a new epoch, so a crash before the next may reorder messages", token)
 
     async def _retry(self, token: str, by: str) -> TaskStatus:
         control = self._ledger.state.tasks.get(token)
@@ -286,7 +283,7 @@ class TaskService:
             answers.unanswered.append(_NO_MEMBERS)
         if answers.unanswered and not retried:
             raise Refused("not-found-yet", f"nothing was retried: {answers.unanswered[0]}; try again")
-        status = self._status(await self._view(token))
+        status = self._status(await self._progress(token))
         status.retried = retried
         status.unanswered = list(dict.fromkeys((*status.unanswered, *answers.unanswered)))
         if self._ledger.state.suspended:

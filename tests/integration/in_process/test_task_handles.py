@@ -1,12 +1,15 @@
 """Task handles on two participants: waiting, pausing, cancelling and retrying, with both durabilities."""
 
 import asyncio
+import threading
 from collections import Counter
 from functools import partial
+from unittest.mock import patch
 
 import msgspec
 import pytest
 
+from coordinator.runtime.tasks import resumes, service
 from participant import Agent, CallDeadlock, Context, DeadLetter, Limit, Stop, current, handler, limited, value
 from participant.agents.admission import turn_queue
 from participant.agents.steps.nested import hold_sends, release_sends
@@ -413,6 +416,40 @@ async def test_a_message_that_has_overtaken_stays_ahead_after_a_resume_and_a_cra
     del world.done["think"]
     assert world.done == {"invoice 1 for other": 1, "invoice 2 for paused": 1}
     assert cluster["clerk/0"].invoices == 2
+
+
+@pytest.mark.parametrize("cluster", ["epoch"], indirect=True)
+async def test_a_resume_waits_for_one_epoch_that_takes_longer_than_a_request(cluster, monkeypatch):
+    monkeypatch.setattr(resumes, "_REQUEST_SECONDS", 0.05)
+    job = await paused_before_the_clerks(cluster, 1)
+    ledger = cluster.coordinator.ledger
+    before = ledger.state.epoch
+    writable = threading.Event()
+    put = cluster.store.put
+    monkeypatch.setattr(cluster.store, "put", lambda *given, **named: writable.wait(30) and put(*given, **named))
+    wait = resumes.Resumes.wait_until_safe
+    with patch.object(resumes.Resumes, "wait_until_safe", autospec=True, side_effect=wait) as requests:
+        resume = asyncio.create_task(job.resume())
+        await until(lambda: requests.call_count > 1 or resume.done())
+    mode = ledger.state.tasks["job"].mode
+    writable.set()
+    assert (mode, (await resume).state) == ("paused", "running")
+    assert ledger.state.committed == before + 1
+
+
+@one_durability
+async def test_turns_that_end_while_a_status_is_collected_are_not_counted_twice(cluster, monkeypatch):
+    job = await thinking(cluster)
+    read_recorded = service.read_recorded
+
+    async def read_late(*arguments):
+        await cluster.cancel("doc/0")
+        await until(lambda: cluster.statistics()["steps_running"] < DOCS)
+        return await read_recorded(*arguments)
+
+    monkeypatch.setattr(service, "read_recorded", read_late)
+    counts = (await job.status()).counts
+    assert (counts.done, counts.cancelled, counts.pending) == (1, 1, DOCS - 1)
 
 
 async def test_cancelled_messages_create_no_agents(cluster, monkeypatch):

@@ -6,7 +6,7 @@ from unittest.mock import patch
 
 import pytest
 
-from cleancut import Client, Participant, Refused
+from cleancut import Agent, Client, Context, Participant, Refused, handler
 from coordinator.runtime.tasks.service import TaskService
 from participant.runtime.api.calling import task_handle
 from tests.integration.in_process.test_task_handles import DOCS, Batch, Boss, Doc, Job, world
@@ -57,6 +57,34 @@ async def test_an_access_token_acts_only_on_tasks_that_started_at_its_kinds(tmp_
         assert (finished["state"], finished["finished"]) == ("done", True)
         _, status = await running.call("POST", "/v1/tasks/a%2Fb%20c/cancel", {})
         assert (status["state"], status["finished"]) == ("cancelled", False)
+
+
+async def pay() -> None:
+    raise ConnectionError("the response was lost")
+
+
+class Payer(Agent, kind="payer"):
+    @handler
+    async def on_job(self, ctx: Context, job: Job) -> None:
+        await ctx.step(pay)
+
+
+@pytest.mark.parametrize(("kind", "field"), [("payer", "unsettled"), ("doc", "failures")])
+async def test_an_access_token_sees_only_the_unsettled_steps_and_failures_of_its_kinds(tmp_path, kind, field):
+    async with shop(tmp_path, durability="turn") as running:
+        made = running.made
+        await running.call("PUT", "/v1/policy", {"keep_history_ms": 86_400_000})
+        host = await running.join("p1", hosts=[*HOSTS, Payer], durability="turn")
+        await host.ingest("batch/1", Job("fail", count=1, kind=kind), token="job")
+
+        async def is_listed():
+            return getattr(await host.task("job").status(), field)
+
+        await until(is_listed)
+        for kinds, visible in ((["batch"], []), (["batch", kind], [f"{kind}/0"])):
+            token = await issue(made, "-".join(kinds), "client", kinds=kinds)
+            _, status = await send(made, token, f"{made.c1.url}/v1/task-status/job")
+            assert [item["agent"] for item in status[field]] == visible
 
 
 @pytest.mark.thorough

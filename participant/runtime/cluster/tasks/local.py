@@ -22,7 +22,7 @@ from participant.agents.scheduling import timers
 from participant.runtime.cluster.tasks.retries import retry_failed
 from participant.runtime.cluster.tasks.tally import Tally
 from protocol.control.task_reports import TaskReport
-from protocol.control.tasks import CANCELLED
+from protocol.control.tasks import CANCELLED, TASK_RESUMING_NS
 from protocol.envelope import task_of
 from protocol.errors import Refused
 
@@ -49,8 +49,6 @@ _MESSAGES_PER_SLICE: Final = 10_000
 _SWEPT_MAX: Final = 5_000
 """Messages and timers of one agent that a probe cancels. The next probe continues."""
 _WOKEN_MAX: Final = 500
-_RESUMING_NS: Final = 30_000_000_000
-"""How long an announced resume suspends overtaking. The request may be withdrawn, or its leader may die."""
 
 
 class LocalTasks:
@@ -104,7 +102,7 @@ class LocalTasks:
         """
         self._require_running()
         if query.resuming:
-            until = self._core.clock.now() + _RESUMING_NS
+            until = self._core.clock.now() + TASK_RESUMING_NS
             self._controls.resuming.update(dict.fromkeys(filter(self._controls.is_task_paused, query.tokens), until))
             self._core.clock.call_at(until, partial(self._resume_expired, until))
         if query.retry is not None:

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 _BATCH_SECONDS: Final = 0.01
 _RETRY_SECONDS: Final = 0.3
-_TRANSIENT: Final = frozenset({"not-leader", "busy", "unknown-outcome", "not-found-yet"})
+_TRANSIENT: Final = frozenset({"not-leader", "busy", "unknown-outcome", "not-found-yet", "still-paused"})
 
 
 class TaskRequests(Part):
