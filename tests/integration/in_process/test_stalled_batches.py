@@ -96,12 +96,22 @@ def loaded(cluster: Cluster) -> int:
     return sum(len(member.agents) for member in cluster.participants.values())
 
 
+async def put_all_to_sleep(cluster: Cluster, seconds: int) -> None:
+    """Agents leave memory after an epoch. Explicit epochs make that independent of the machine's speed."""
+    for _ in range(seconds):
+        await advance(cluster, 1)
+        await cluster.epoch()
+    assert not loaded(cluster)
+
+
 @pytest.mark.parametrize("retried", ["turn", "step", "timer turn"])
 async def test_an_outage_loads_few_agents_and_the_batch_finishes_after_it(retried: str) -> None:
     service.down = True
     async with new_cluster(idle_after=1) as cluster:
         await cluster.send("batch/a", Say(retried))
-        await advance(cluster, 15 if "timer" in retried else 5)
+        if "timer" in retried:
+            await put_all_to_sleep(cluster, seconds=9)
+        await advance(cluster, 5)
         assert 2 * STEPS <= len(service.tried) <= loaded(cluster) <= 10 * STEPS
         service.down = False
         await advance(cluster, 3)
@@ -147,8 +157,7 @@ async def test_sleeping_agents_that_are_due_together_alternate_by_tenant(wait: s
     async with new_cluster(idle_after=1) as cluster:
         for tenant in ("north", "south"):
             await cluster.send(f"batch/{tenant}", Say(wait), labels={"tenant": tenant})
-        await advance(cluster, 8)
-        assert not loaded(cluster)
+        await put_all_to_sleep(cluster, seconds=8)
         await advance(cluster, 5)
         assert len(service.done) == 2 * COUNT
         assert 14 <= sum("south" in agent for agent in service.done[:40]) <= 26
