@@ -1,61 +1,197 @@
 // Cluster health, and the items that need an operator.
-import { isAlone, known, useApi, v1 } from "../api.js";
-import { Agent, Badge, Card, Empty, Epoch, Facts, Heading, html, Icon, Loaded, Said, Savepoints, Time, to } from "../parts.js";
+import { appState, isFolderMode, useApi, v1 } from "../api.js";
+import { capitalize, formatDuration, formatNumber, plural } from "../format.js";
+import {
+  AgentLink,
+  ApiText,
+  Badge,
+  Card,
+  Empty,
+  EpochLink,
+  Facts,
+  Heading,
+  html,
+  Icon,
+  Loaded,
+  routeTo,
+  Savepoints,
+  Time,
+} from "../parts.js";
 import { Resume, Running, Waiting } from "../waiting.js";
-import { number, plural, sentence, span } from "../words.js";
 
-export const path = "", title = "Overview", icon = "M4 13h4l2 3h4l2-3h4M6 5h12l2 8v6H4v-6z";
+export const path = "";
+export const title = "Overview";
+export const icon = "M4 13h4l2 3h4l2-3h4M6 5h12l2 8v6H4v-6z";
 
 const TURNS = 8;
 
-function Verdict({ status: { stopped, problems, waiting, alerts, recovery } }) {
-  const letters = alerts?.totals["dead-letters"], halted = alerts?.listed.filter((each) => each.kind === "stopped") ?? [];
+function Health({ status: { stopped, problems, waiting, alerts, recovery } }) {
+  const letters = alerts?.totals["dead-letters"];
+  const halted = alerts?.listed.filter((alert) => alert.kind === "stopped") ?? [];
   // These have cards of their own below.
-  const others = stopped ? [] : problems.filter((each) => !["decisions", "dead-letters"].includes(each.name));
-  const open = [waiting?.questions && plural(waiting.questions, "question"), waiting?.count && plural(waiting.count, "step in doubt", "steps in doubt"),
-    letters && plural(letters, "dead letter")].filter(Boolean);
-  const forPeople = open.length ? `Waiting for people: ${open.join(", ")}.` : waiting ? "Nothing needs a decision." : "";
-  const [tone, words, detail] = known.stale ? ["bad", "The page has lost its connection", "What you see may be out of date."]
-    : stopped ? ["plain", stopped === "cluster" ? "No coordinator answers" : stopped === "database" ? "No worker runs" : "The program is not running", html`This is what ${stopped === "database" ? "the database" : "its folder"} holds, with the agents as of <${Epoch} number=${recovery.epoch} />. Start it to answer, decide or go back.`]
-    : others.length ? ["bad", `${plural(others.length, "problem")} to look at`, forPeople]
-    : problems.length ? ["warn", "Some work waits for a decision", `${forPeople} All else is well.`] : ["good", "All is well", forPeople];
+  const others = stopped ? [] : problems.filter((problem) => !["decisions", "dead-letters"].includes(problem.name));
+  const open = [
+    waiting?.questions && plural(waiting.questions, "question"),
+    waiting?.count && plural(waiting.count, "step in doubt", "steps in doubt"),
+    letters && plural(letters, "dead letter"),
+  ].filter(Boolean);
+  let pending = "";
+  if (open.length) {
+    pending = `Waiting for people: ${open.join(", ")}.`;
+  } else if (waiting) {
+    pending = "Nothing needs a decision.";
+  }
+  function summary() {
+    if (appState.stale) {
+      return ["bad", "The page has lost its connection", "What you see may be out of date."];
+    }
+    if (stopped) {
+      return [
+        "plain",
+        { cluster: "No coordinator answers", database: "No worker runs" }[stopped] ?? "The program is not running",
+        html`
+          This is what ${stopped === "database" ? "the database" : "its folder"} holds, with the agents as
+          of <${EpochLink} number=${recovery.epoch} />. Start it to answer, decide or go back.
+        `,
+      ];
+    }
+    if (others.length) {
+      return ["bad", `${plural(others.length, "problem")} to look at`, pending];
+    }
+    if (problems.length) {
+      return ["warn", "Some work waits for a decision", `${pending} All else is well.`];
+    }
+    return ["good", "All is well", pending];
+  }
+  const [tone, headline, detail] = summary();
   const mark = { good: "m6 12.5 4 4 8-9", plain: "M9 7v10M15 7v10" }[tone] ?? "M12 6v7M12 17.5v.1";
-  return html`<section class="card health" aria-label="Health">
-    <div class="row top"><span class="mark ${tone}"><${Icon} path=${mark} /></span><div><h2>${words}</h2><p class="dim">${detail}</p></div></div>
-    ${others.map((each) => html`<div class="item" key=${each.name}>
-      <p><${Badge} word=${each.name.replaceAll("-", " ")} tone="bad" /> <${Said} text=${each.detail} /></p>
-      ${each.hint && html`<p class="dim"><${Said} text=${sentence(each.hint)} /></p>`}
-      ${each.name.startsWith("rule") && html`<a href=${to("rules")}>See the rules, and the tasks that led to this</a>`}
-      ${each.name === "stopped" && halted.slice(0, TURNS).map(({ agent }) => html`<div class="row" key=${agent}><${Resume} agent=${agent} /><${Agent} id=${agent} /></div>`)}
-    </div>`)}
-  </section>`;
+  return html`
+    <section class="card health" aria-label="Health">
+      <div class="row top">
+        <span class="mark ${tone}"><${Icon} path=${mark} /></span>
+        <div><h2>${headline}</h2><p class="dim">${detail}</p></div>
+      </div>
+      ${others.map(
+        (problem) => html`
+          <div class="item" key=${problem.name}>
+            <p>
+              <${Badge} word=${problem.name.replaceAll("-", " ")} tone="bad" />${" "}
+              <${ApiText} text=${problem.detail} />
+            </p>
+            ${problem.hint && html`<p class="dim"><${ApiText} text=${capitalize(problem.hint)} /></p>`}
+            ${problem.name.startsWith("rule") && html`
+              <a href=${routeTo("rules")}>See the rules, and the tasks that led to this</a>
+            `}
+            ${problem.name === "stopped" &&
+              halted
+                .slice(0, TURNS)
+                .map(
+                  ({ agent }) => html`
+                    <div class="row" key=${agent}><${Resume} agent=${agent} /><${AgentLink} id=${agent} /></div>
+                  `,
+                )}
+          </div>
+        `,
+      )}
+    </section>
+  `;
+}
+
+function programState({ stopped }) {
+  if (stopped) {
+    return "Stopped";
+  }
+  return appState.stale ? "Not known" : "Running";
+}
+
+function describeSchedule({ stopped, schedule, policy }) {
+  if (stopped) {
+    return "";
+  }
+  if (schedule?.idle) {
+    return "nothing has changed since";
+  }
+  return schedule?.interval_ms ? `one every ${formatDuration(schedule.interval_ms)}` : policy.kind;
 }
 
 export function View() {
-  const { status } = known, { epochs, participants, policy, waiting, stopped } = status;
-  const busy = useApi(v1("agents", { busy: 1, limit: TURNS })), recent = useApi(v1("epochs", { limit: 5 }));
-  const interval = status.schedule?.interval_ms;
-  return html`<${Heading} title="Overview"><a class="button" href=${to("tasks", { state: "failed", when: "today" })}>What failed today</a><//>
-    <${Verdict} status=${status} />
-    <${Facts} tiles of=${[
-      isAlone() ? ["Program", stopped ? "Stopped" : known.stale ? "Not known" : "Running", `Cleancut ${status.version}`] : ["Participants", stopped ? "None" : `${participants.up ?? "?"} of ${status.participants_expected}`, "up"],
-      ["Last epoch", epochs.newest_committed ? html`<${Time} ms=${epochs.committed_at_ms} />` : "None yet", stopped ? "" : status.schedule?.idle ? "nothing has changed since" : interval ? `one every ${span(interval)}` : policy.kind],
-      ["Epochs", number(epochs.committed), `saved, ${number(epochs.aborted)} aborted`],
-      ["Rollbacks", number(status.recovery.rollbacks), status.recovery.last ? html`the last <${Time} ms=${status.recovery.last.started_at_ms} />` : "so far"],
-    ]} />
+  const { status } = appState;
+  const { epochs, participants, waiting, stopped } = status;
+  const busy = useApi(v1("agents", { busy: 1, limit: TURNS }));
+  const recent = useApi(v1("epochs", { limit: 5 }));
+  return html`
+    <${Heading} title="Overview">
+      <a class="button" href=${routeTo("tasks", { state: "failed", when: "today" })}>What failed today</a>
+    <//>
+    <${Health} status=${status} />
+    <${Facts}
+      tiles
+      of=${[
+        isFolderMode()
+          ? ["Program", programState(status), `Cleancut ${status.version}`]
+          : ["Participants", stopped ? "None" : `${participants.up ?? "?"} of ${status.participants_expected}`, "up"],
+        [
+          "Last epoch",
+          epochs.newest_committed ? html`<${Time} ms=${epochs.committed_at_ms} />` : "None yet",
+          describeSchedule(status),
+        ],
+        ["Epochs", formatNumber(epochs.committed), `saved, ${formatNumber(epochs.aborted)} aborted`],
+        [
+          "Rollbacks",
+          formatNumber(status.recovery.rollbacks),
+          status.recovery.last ? html`the last <${Time} ms=${status.recovery.last.started_at_ms} />` : "so far",
+        ],
+      ]}
+    />
     <div class="columns">
       <div class="stack">
-        <${Waiting} totals=${{ questions: waiting?.questions, "dead-letters": status.alerts?.totals["dead-letters"] }} none=${html`<${Card} title="Waiting for people">
-          <${Empty} title="Nothing to decide">Questions of agents, steps in doubt and dead letters appear here.<//><//>`} />
+        <${Waiting}
+          totals=${{ questions: waiting?.questions, "dead-letters": status.alerts?.totals["dead-letters"] }}
+          none=${html`
+            <${Card} title="Waiting for people">
+              <${Empty} title="Nothing to decide">Questions of agents, steps in doubt and dead letters appear here.<//>
+            <//>
+          `}
+        />
       </div>
       <div class="stack">
-        <${Card} title="Running turns" tools=${busy.data?.more && html`<a href=${to("agents", { show: "busy" })}>All</a>`}><${Loaded} from=${busy}>${({ agents, unanswered }) =>
-          agents.length ? agents.map((row) => html`<${Running} key=${row.agent} row=${row} />`) : !unanswered?.length && html`<${Empty} title="No turn is running"><a href=${to("tasks")}>The tasks</a> show what is left to do.<//>`}<//><//>
-        <${Card} title="Recent epochs" tools=${html`<a href=${to("epochs")}>All</a>`}><${Loaded} from=${recent}>${(found) =>
-          found.epochs.length ? found.epochs.map((row) => html`<div class="item line" key=${row.epoch}>
-            <div class="row"><${Epoch} number=${row.epoch} />${row.state !== "committed" && html`<${Badge} word=${row.state} />`}${row.undone && html`<${Badge} word="undone" />`}<${Savepoints} names=${row.names} /></div>
-            <span class="dim small"><${Time} ms=${row.started_at_ms} /></span>
-          </div>`) : html`<${Empty} title="No epochs yet" />`}<//><//>
+        <${Card}
+          title="Running turns"
+          tools=${busy.data?.more && html`<a href=${routeTo("agents", { show: "busy" })}>All</a>`}
+        >
+          <${Loaded} from=${busy}>
+            ${({ agents, unanswered }) =>
+              agents.length
+                ? agents.map((row) => html`<${Running} key=${row.agent} row=${row} />`)
+                : !unanswered?.length &&
+                  html`
+                    <${Empty} title="No turn is running">
+                      <a href=${routeTo("tasks")}>The tasks</a> show what is left to do.
+                    <//>
+                  `}
+          <//>
+        <//>
+        <${Card} title="Recent epochs" tools=${html`<a href=${routeTo("epochs")}>All</a>`}>
+          <${Loaded} from=${recent}>
+            ${(result) =>
+              result.epochs.length
+                ? result.epochs.map(
+                    (row) => html`
+                      <div class="item line" key=${row.epoch}>
+                        <div class="row">
+                          <${EpochLink} number=${row.epoch} />
+                          ${row.state !== "committed" && html`<${Badge} word=${row.state} />`}
+                          ${row.undone && html`<${Badge} word="undone" />`}
+                          <${Savepoints} names=${row.names} />
+                        </div>
+                        <span class="dim small"><${Time} ms=${row.started_at_ms} /></span>
+                      </div>
+                    `,
+                  )
+                : html`<${Empty} title="No epochs yet" />`}
+          <//>
+        <//>
       </div>
-    </div>`;
+    </div>
+  `;
 }
