@@ -324,4 +324,4 @@ def _docstring(target: object, without: tuple[str, ...] = ()) -> Iterator[str]:
 
 def _paragraph(text: str) -> str:
     """Unwrap a paragraph into one line, or into one line per list item."""
-    return "\n".join(plain(item) for item in re.split(r"\n\s*(?=\* )", text))
+    return "\n".join(plain(item) for item in re.split(r"\n\s*(?=[*-] )", text))

@@ -181,7 +181,7 @@ def listed_rules(given: Rule | Iterable[Rule]) -> tuple[Rule, ...]:
     return tuple(by_name.values())
 
 
-def judges_in(module: ModuleType, given: Rule | Iterable[Rule], store: ObjectStore) -> dict[Rule, RuleEvaluator]:
+def evaluators_for(module: ModuleType, given: Rule | Iterable[Rule], store: ObjectStore) -> dict[Rule, RuleEvaluator]:
     """Create evaluators for ``cleancut rules check`` that can decode the messages of the module's agents."""
     agents = [value for value in vars(module).values() if isinstance(value, type) and issubclass(value, Agent)]
     registry = MessageRegistry.of_agents(agents)

@@ -145,22 +145,22 @@ def write_agent(
     lists: dict[str, tuple[Chunk, ...]] = {}
     for name in _LISTS:
         if getattr(agent, name):
-            lists[name] = yield from _list(name, agent, old, writer)
+            lists[name] = yield from _write_list(name, agent, old, writer)
     return WrittenAgent(host, agent, cells, lists)
 
 
-def _list(
+def _write_list(
     name: str, agent: FrozenAgent, old: WrittenAgent, writer: ChunkWriter
 ) -> Generator[None, None, tuple[Chunk, ...]]:
     items = getattr(agent, name)
     chunks = old.lists.get(name, ())
-    if name == "mailbox" and (agent.waits or _asleep_in_mailbox(agent)):
+    if name == "mailbox" and (agent.waits or _stored_message_count(agent)):
         # A waking agent's new messages are appended to its unread chunks, so the header needs its own chunk.
-        count = _asleep_in_mailbox(agent) + len(items)
+        count = _stored_message_count(agent) + len(items)
         return (yield from lasting_chunks((data for _, data in items), count, chunks, writer))
     if (
         items == getattr(old.frozen, name)
-        and not _asleep_in_mailbox(old.frozen)
+        and not _stored_message_count(old.frozen)
         and (name != "timers" or agent.origin == old.frozen.origin)
     ):
         return chunks
@@ -168,7 +168,7 @@ def _list(
     if name == "mailbox":
         parts = (data for _, data in items)
     elif name == "timers":
-        parts = _timers(agent)
+        parts = _encode_timers(agent)
         if any(size > SHIFTING_BYTES for size in accumulate(len(timer[3]) for timer in items)):
             return (yield from shifting_chunks(parts, len(items), chunks, writer))
     elif name == "letters" or (name == "journal" and sum(len(step.result) for step in items) > PIECE_BYTES):
@@ -176,14 +176,15 @@ def _list(
     return (yield from array_chunks(parts, len(items), chunks, writer))
 
 
-def _asleep_in_mailbox(agent: FrozenAgent) -> int:
+def _stored_message_count(agent: FrozenAgent) -> int:
     """How many messages of a waking agent are still in the store."""
     return 0 if agent.stored is None else agent.stored.mailbox_count
 
 
-def _timers(agent: FrozenAgent) -> Iterator[bytes]:
+def _encode_timers(agent: FrozenAgent) -> Iterator[bytes]:
     assert agent.origin is not None
     for due, _, _, data in agent.timers:
+        # A msgpack array of two: the remaining delay, and the message that is already encoded.
         yield b"\x92" + ENCODER.encode(max(0, due - agent.origin)) + data
 
 

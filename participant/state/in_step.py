@@ -38,10 +38,10 @@ STEP_WATCH: Final[ContextVar[StepWatch | None]] = ContextVar("cleancut step watc
 class HandlerActivity(Protocol):
     """The tasks of a turn's handler."""
 
-    looks: ChangeDetector | None
+    detector: ChangeDetector | None
     """Set while steps are watched. The handler's scheduler must run a check whenever the handler becomes idle."""
 
-    def rest(self) -> object:
+    def idle_marker(self) -> object:
         """Return a marker that stays equal as long as no handler code runs, or None if it may be running now."""
         ...
 
@@ -55,6 +55,7 @@ class _Watched(msgspec.Struct):
 
     name: str
     about: object
+    """Identifies the field or class, so that each is warned about only once."""
     make: Callable[[], Watch]
     watch: Watch
     step: str = ""
@@ -64,12 +65,12 @@ class _Watched(msgspec.Struct):
 class ChangeDetector:
     """Detects in-place changes to a turn's working copies while any of its steps runs."""
 
-    __slots__ = ("_handler", "_rest", "_state", "seen", "steps")
+    __slots__ = ("_handler", "_idle_marker", "_state", "seen", "steps")
 
     def __init__(self, state: AgentState, handler: HandlerActivity) -> None:
         self._state = state
         self._handler = handler
-        self._rest = handler.rest()
+        self._idle_marker = handler.idle_marker()
         self.seen: dict[object, _Watched] = {}
         self.steps: dict[StepWatch, None] = {}
 
@@ -80,20 +81,21 @@ class ChangeDetector:
 
     def after_handler(self) -> None:
         """Accept the handler's changes as the new baseline."""
-        if self._handler.rest() != self._rest:
+        if self._handler.idle_marker() != self._idle_marker:
             self.check()
 
     def check(self) -> None:
         """Warn about changes made while the handler was idle. May also be called from a step's thread."""
-        before = self._rest
-        now = self._handler.rest()
+        before = self._idle_marker
+        now = self._handler.idle_marker()
         changed = []
         for watched in tuple(self.seen.values()):
             if not watched.watch.unchanged():
                 watched.watch = watched.make()
                 changed.append(watched)
-        self._rest = now
-        if not changed or now is None or not before == now == self._handler.rest() or not self._state.in_turn():
+        self._idle_marker = now
+        # The marker is read again because the handler may have resumed while a step's thread was comparing.
+        if not changed or now is None or not before == now == self._handler.idle_marker() or not self._state.in_turn():
             return
         for watched in changed:
             if watched.step or not self._handler.waits_outside():
@@ -104,23 +106,23 @@ class ChangeDetector:
 class StepWatch:
     """Watches an agent's state during one call of a step's function."""
 
-    __slots__ = ("_handler", "_looks", "_over", "_state", "_thorough", "name")
+    __slots__ = ("_detector", "_finished", "_handler", "_sampled", "_state", "name")
 
     def __init__(self, state: AgentState, name: str, handler: HandlerActivity) -> None:
         self._state = state
         self.name = name
         self._handler = handler
-        self._looks: ChangeDetector | None = None
+        self._detector: ChangeDetector | None = None
         """None: the turn has no working copy, as far as this step knows."""
-        self._thorough = self._over = False
+        self._sampled = self._finished = False
 
     def read(self, cell: Cell, value: object) -> None:
         """Record that the step has read a working copy."""
-        if cell.state is self._state and not self._over:
-            looks = self._looks or self._join()
-            looks.after_handler()
-            self._add(looks, cell, value)
-            if (seen := looks.seen.get(id(value))) is not None:
+        if cell.state is self._state and not self._finished:
+            detector = self._detector or self._join_detector()
+            detector.after_handler()
+            self._add(detector, cell, value)
+            if (seen := detector.seen.get(id(value))) is not None:
                 seen.step = self.name
 
     def wrote(self, cell: Cell) -> None:
@@ -136,46 +138,48 @@ class StepWatch:
                 self._begin(arguments)
             return await call()
         finally:
-            self._over = True
-            if (looks := self._looks) is not None:
-                looks.check()
-                looks.steps.pop(self, None)
-                if not looks.steps:
+            self._finished = True
+            if (detector := self._detector) is not None:
+                detector.check()
+                detector.steps.pop(self, None)
+                if not detector.steps:
                     # Drop these references, or the commit would mistake them for ones that the user retained.
-                    self._handler.looks = None
-                    looks.seen.clear()
+                    self._handler.detector = None
+                    detector.seen.clear()
             STEP_WATCH.reset(reset_token)
 
     def _begin(self, arguments: Iterable[object]) -> None:
-        if self._handler.looks is not None:
-            self._handler.looks.after_handler()
+        if self._handler.detector is not None:
+            self._handler.detector.after_handler()
         # The step may have any working copy in a closure.
         for cell in self._state.touched[:NEAR_MAX]:
             for value in cell.working_copies():
-                self._add(self._looks or self._join(), cell, value)
+                self._add(self._detector or self._join_detector(), cell, value)
         if (whole := self._state.cells.get("capture")) is not None and whole.shape == "whole":
-            looks = self._looks or self._join()
+            detector = self._detector or self._join_detector()
             agent = whole.agent
-            for name in _captured(agent.__class__).intersection(vars(agent)) if self._thorough else ():
-                looks.add(name, name, type(agent), partial(_watch_attribute, agent, name))
-        if self._looks is not None:
+            for name in _captured(agent.__class__).intersection(vars(agent)) if self._sampled else ():
+                detector.add(name, name, type(agent), partial(_watch_attribute, agent, name))
+        if self._detector is not None:
             for argument in arguments:
-                if (seen := self._looks.seen.get(id(argument))) is not None:
+                if (seen := self._detector.seen.get(id(argument))) is not None:
                     seen.step = self.name
 
-    def _add(self, looks: ChangeDetector, cell: Cell, value: object) -> None:
-        if id(value) not in looks.seen:
-            looks.add(id(value), cell.name, cell.spec, partial(quick_watch, value, with_arrays=self._thorough))
+    def _add(self, detector: ChangeDetector, cell: Cell, value: object) -> None:
+        if id(value) not in detector.seen:
+            detector.add(id(value), cell.name, cell.spec, partial(quick_watch, value, with_arrays=self._sampled))
 
-    def _join(self) -> ChangeDetector:
-        looks = self._looks = self._handler.looks = self._handler.looks or ChangeDetector(self._state, self._handler)
-        looks.steps[self] = None
-        self._thorough = is_sampled(next(_calls_of(self._state.agent_id.partition("/")[0], self.name)))
-        return looks
+    def _join_detector(self) -> ChangeDetector:
+        """Register with the detector that all running steps of the turn share."""
+        detector = self._handler.detector or ChangeDetector(self._state, self._handler)
+        self._detector = self._handler.detector = detector
+        detector.steps[self] = None
+        self._sampled = is_sampled(next(_call_counter(self._state.agent_id.partition("/")[0], self.name)))
+        return detector
 
 
 @lru_cache(1024)
-def _calls_of(_kind: str, _step: str) -> Iterator[int]:
+def _call_counter(_kind: str, _step: str) -> Iterator[int]:
     return itertools.count(1)
 
 

@@ -33,14 +33,14 @@ if TYPE_CHECKING:
     from participant.agents.agent import Agent
     from participant.testing.moment import Moment
 
-_NAMES: Final = re.compile(
+_SECRET_NAMES: Final = re.compile(
     r"(?i)passw(or)?d|passphrase|secret|credential|authorization|cookie|(api|access|private).?key|token$"
 )
-_SHAPES: Final = re.compile(
+_SECRET_VALUES: Final = re.compile(
     r"\b(?:sk|pk|rk|gh[pousr]|github_pat|xox[a-z])[-_][\w-]{12,}|\b(?:AKIA|AIza)[\w-]{16,}|\beyJ[\w-]+\.[\w-]+\.[\w-]+"
     r"|(?<=Bearer )[\w.~+/=-]{8,}|(?<=://)[^/\s:@]*:[^/\s@]+(?=@)|-----BEGIN [A-Z ]*PRIVATE KEY-----[^-]+"
 )
-_OURS: Final = frozenset(
+_RESERVED_KEYS: Final = frozenset(
     (
         "id",
         "task",
@@ -63,17 +63,17 @@ _SHORT: Final = 8
 
 
 def redacted(moment: Moment, classes: Iterable[type[Agent]]) -> tuple[Moment, int]:
-    """A copy without secrets, and their number.
+    """Return a redacted copy, and the number of secrets that were masked.
 
     A secret is a text under a name such as ``password`` or ``api_key``, one that looks like a key, and whatever a
     class's ``history=`` or the ``redact=`` of a text field takes out of any text.
     """
-    functions: list[Any] = []
+    redactors: list[Any] = []
     for cls in classes:
-        functions += [
+        redactors += [
             field.redact for field in cls.__cleancut_fields__.values() if field.redact and field.declared is str
         ]
-        functions += filter(callable, [cls.__cleancut_history__])
+        redactors += filter(callable, [cls.__cleancut_history__])
     reader = moment.reader()
     values: list[tuple[object, object]] = [(step.name, step.result) for step in moment.steps.values() if step]
     values += [("", [step.reason, step.shown, ""]) for step in moment.steps.values() if step]
@@ -86,48 +86,48 @@ def redacted(moment: Moment, classes: Iterable[type[Agent]]) -> tuple[Moment, in
     values += [header for message in messages for header in message.headers]
     for row in rows_of(reader):
         key = row.key if isinstance(row.key, str) else None  # a tuple comes as a list
-        value = {key: row.value} if row.field else {name: row.value[name] for name in row.value.keys() - _OURS}
+        value = {key: row.value} if row.field else {name: row.value[name] for name in row.value.keys() - _RESERVED_KEYS}
         values += [(row.field, value), ("", row.key)]
-    secrets = {text.encode() for name, value in values for text in _secrets(name, value, functions) if text}
+    secrets = {text.encode() for name, value in values for text in _find_secrets(name, value, redactors) if text}
     masks: dict[bytes, bytes] = {}
     for number, secret in enumerate(sorted(secrets, key=lambda text: (-len(text), text))):
         mask = (b"%d" % number).rjust(len(secret), b"*")[-len(secret) :]
         # A short secret must follow its MessagePack string header (0xA0 + length), or be quoted.
-        frames = (
-            [(b"", b"")]
-            if len(secret) >= _SHORT
-            else [(bytes([0xA0 + len(secret)]), b""), *((q, q) for q in (b'"', b"'"))]
-        )
+        if len(secret) >= _SHORT:
+            frames = [(b"", b"")]
+        else:
+            frames = [(bytes([0xA0 + len(secret)]), b""), (b'"', b'"'), (b"'", b"'")]
         masks |= {before + secret + after: before + mask + after for before, after in frames}
     pattern = re.compile(b"|".join(map(re.escape, masks)) or b"(?!)")
     return _rewritten(moment, lambda data: pattern.sub(lambda match: masks[match[0]], data)), len(secrets)
 
 
-def _secrets(name: object, value: object, functions: list[Callable[[str], str]]) -> Iterator[str]:
+def _find_secrets(name: object, value: object, redactors: list[Callable[[str], str]]) -> Iterator[str]:
     name = name.decode(errors="ignore") if isinstance(name, bytes) else name  # undo keeps encoded keys
-    named = isinstance(name, str) and _NAMES.search(name)
+    named = isinstance(name, str) and _SECRET_NAMES.search(name)
     if isinstance(value, dict):
         for key, item in value.items():
-            yield from _secrets(name if named else key, item, functions)
+            yield from _find_secrets(name if named else key, item, redactors)
     elif isinstance(value, list | tuple):
         pair = len(value) == 2 and not named  # such as a header
         for at, item in enumerate(value):
-            yield from _secrets(value[0] if pair and at else name, item, functions)
+            yield from _find_secrets(value[0] if pair and at else name, item, redactors)
     elif isinstance(value, bytes):
         try:
             inner = msgspec.msgpack.decode(value)
         except (msgspec.MsgspecError, ValueError):
             inner = value.decode(errors="ignore")
-        yield from _secrets(name, inner, functions)
+        yield from _find_secrets(name, inner, redactors)
     elif isinstance(value, str):
-        yield from [value] if named else _SHAPES.findall(value)
-        for function in functions:
+        yield from [value] if named else _SECRET_VALUES.findall(value)
+        for function in redactors:
             try:
                 kept = str(function(value))
             except Exception as error:  # noqa: BLE001 - the user's code; its message may quote the secret
                 raise ConfigError(
                     "redact", f"{function.__name__} raised {type(error).__name__} while redacting"
                 ) from None
+            # The secret is the span that the redactor has changed.
             changes = [] if kept == value else SequenceMatcher(None, value, kept, autojunk=False).get_opcodes()
             if spans := [(first, end) for what, first, end, _, _ in changes if what != "equal"]:
                 taken = value[spans[0][0] : spans[-1][1]]

@@ -50,7 +50,7 @@ _FROM_BACKUP: Final = """checkpoint_lsn = redo_lsn AND mod(redo_lsn - '0/0', byt
 """A base backup that is simply started recovers as after a crash, which resets the statistics, and keeps its timeline.
 But its log ends with a full segment, so the recovery's checkpoint comes right after the next one's header. The next
 checkpoint hides that."""
-# Until its first checkpoint, a promoted server has its timeline only in the second of these places.
+# Until its first checkpoint, a promoted server has its timeline only in min_recovery_end_timeline.
 _WITH_CONTROL: Final = f"""(
   SELECT system_identifier, greatest(timeline_id, min_recovery_end_timeline), {_FROM_BACKUP} FROM {_CONTROL})"""
 _WITHOUT_CONTROL: Final = "(SELECT NULL::bigint, NULL::integer, false)"
@@ -157,7 +157,7 @@ class Witness:
         Raises:
             ConfigError: It is a copy, or was restored from a dump.
             StoreError: It may be a copy, a roll call is open and `allow_pending` is false, or the server failed.
-            FencedError: This process remembers what the database may lack.
+            FencedError: The database may have lost commits that this process has seen.
         """
         while True:
             now, unchanged = self.read()
@@ -167,8 +167,9 @@ class Witness:
                 break
             self._pool.run(MARK, mark=encode(mark), **unchanged)
         if verdict is Verdict.SAME:
-            # A reader is no witness of a server that the mark does not name yet.
-            self._seen, self.stamp = now.seen._replace(started=now.mark.site.started), unchanged["stamp"]
+            # Use the mark's start time: a read-only process cannot vouch for a server start that is not recorded yet.
+            self._seen = now.seen._replace(started=now.mark.site.started)
+            self.stamp = unchanged["stamp"]
         elif verdict is Verdict.PENDING:
             if not allow_pending:
                 raise StoreError("open", now.address, _pending(now), errno_name=SERVER_UNAVAILABLE)

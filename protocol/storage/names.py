@@ -2,7 +2,7 @@
 
 A key is one or more segments of ``a-z 0-9 . _ -`` with a slash between them; a segment begins with a letter or a digit.
 So there is no ``..``, no absolute path, no hidden file, nothing that a file system folds or a shell expands, and names
-of temporary files (which begin with a dot) can never be keys (T7).
+of temporary files (which begin with a dot) can never be keys (threat T7 in docs/design/invariants.md).
 """
 
 from __future__ import annotations

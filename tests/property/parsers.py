@@ -225,7 +225,7 @@ FURTHER = {
     "websocket.from_client": Parser(partial(frames, masked=True), (), [some_frames(b"mask")]),
     "websocket.from_server": Parser(partial(frames, masked=False), (), [some_frames(b"")]),
     "http.plain_post": Parser(
-        lambda data: plain_posts._plain(data, asyncio.BaseTransport()),
+        lambda data: plain_posts._parse_plain(data, asyncio.BaseTransport()),
         (ValueError,),
         [b"POST /v1/agents/a%2Fb/messages?wait=1s&raw HTTP/1.1\r\nHost: a\r\nContent-Length: 2\r\n\r\n{}"],
     ),

@@ -41,7 +41,7 @@ _date: Final = lru_cache(1)(format_date_time)
 
 
 class _Body(bytes):
-    """As much of aiohttp's ``StreamReader`` as is used of a body that has come whole."""
+    """A fully received body, with the subset of aiohttp's ``StreamReader`` that the handler uses."""
 
     __slots__ = ()
     total_bytes = property(bytes.__len__)
@@ -52,7 +52,7 @@ class _Body(bytes):
 
 
 class _Request(dict[object, object]):
-    """As much of aiohttp's ``Request`` as the guards, the log and the route use."""
+    """The subset of aiohttp's ``Request`` that the middleware, the log and the route use."""
 
     __slots__ = ("content", "get_extra_info", "headers", "match_info", "path", "query", "raw_path", "transport")
     method = "POST"
@@ -87,8 +87,8 @@ def _query(text: str) -> dict[str, str]:
     return dict(pair.partition("=")[::2] for pair in reversed(text.split("&")) if pair)
 
 
-def _plain(data: bytes, transport: asyncio.Transport) -> tuple[_Request, int] | None:
-    """The first request and its length; None: it is not complete. Raises `ValueError` if it is not plain."""
+def _parse_plain(data: bytes, transport: asyncio.Transport) -> tuple[_Request, int] | None:
+    """Return the first request and its length, or None if incomplete. Raises `ValueError` if it is not plain."""
     if (head := _HEAD.match(data[:_HEAD_BYTES_MAX].decode("latin-1"))) is None:
         raise ValueError
     headers = CIMultiDict(_FIELD.findall(head[4]))
@@ -122,27 +122,27 @@ class PlainPosts(asyncio.Protocol):
         connections: set[PlainPosts],
     ) -> None:
         self._handler = handler
-        self._other = other
+        self._create_fallback = other
         self._connections = connections
         self._headers = "".join(f"{name}: {value}\r\n" for name, value in headers.items())
         self._loop = asyncio.get_running_loop()
         self._data = b""
-        self._unread = False
+        self._writing_paused = False
         """The client is behind with reading, and gets no further answer until it has caught up."""
         self._idle_since = self._loop.time()
-        self._incomplete: asyncio.TimerHandle | None = None
+        self._incomplete_timer: asyncio.TimerHandle | None = None
         self.task: asyncio.Task[None] | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast("asyncio.Transport", transport)
         self._connections.add(self)
-        self._idle = self._loop.call_later(HTTP_IDLE_SECONDS, self._close_if_idle)
+        self._idle_timer = self._loop.call_later(HTTP_IDLE_SECONDS, self._close_if_idle)
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Cancel the timers. A running request continues, as it does in aiohttp."""
-        self._idle.cancel()
-        if self._incomplete is not None:
-            self._incomplete.cancel()
+        self._idle_timer.cancel()
+        if self._incomplete_timer is not None:
+            self._incomplete_timer.cancel()
         if self.task is None:
             self._connections.discard(self)
         else:
@@ -150,33 +150,35 @@ class PlainPosts(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         self._data += data
-        if self.task is not None or self._unread:
+        if self.task is not None or self._writing_paused:
             self.transport.pause_reading()
             return
         try:
-            parsed = _plain(self._data, self.transport)
+            parsed = _parse_plain(self._data, self.transport)
         except ValueError:
-            self._hand_over()
+            self._fall_back()
             return
         if parsed is None:
-            self._incomplete = self._incomplete or self._loop.call_later(_REST_SECONDS, self._hand_over)
+            self._incomplete_timer = self._incomplete_timer or self._loop.call_later(_REST_SECONDS, self._fall_back)
             return
-        if self._incomplete is not None:
-            self._incomplete.cancel()
-            self._incomplete = None
-        self._data = self._data[parsed[1] :]
-        self.task = asyncio.Task(self._answer(parsed[0]), loop=self._loop)
+        if self._incomplete_timer is not None:
+            self._incomplete_timer.cancel()
+            self._incomplete_timer = None
+        request, length = parsed
+        self._data = self._data[length:]
+        self.task = asyncio.Task(self._answer(request), loop=self._loop)
 
     def pause_writing(self) -> None:
-        self._unread = True
+        self._writing_paused = True
 
     def resume_writing(self) -> None:
-        self._unread = False
+        self._writing_paused = False
         self._resume()
 
-    def _hand_over(self) -> None:
+    def _fall_back(self) -> None:
         self.connection_lost(None)
-        self.transport.set_protocol(other := self._other())
+        other = self._create_fallback()
+        self.transport.set_protocol(other)
         other.connection_made(self.transport)
         other.data_received(self._data)
 
@@ -205,6 +207,6 @@ class PlainPosts(asyncio.Protocol):
     def _close_if_idle(self) -> None:
         left = HTTP_IDLE_SECONDS if self.task else self._idle_since + HTTP_IDLE_SECONDS - self._loop.time()
         if left > 0:
-            self._idle = self._loop.call_later(left, self._close_if_idle)
+            self._idle_timer = self._loop.call_later(left, self._close_if_idle)
         else:
             self.transport.close()

@@ -28,7 +28,7 @@ from protocol.errors import Unsavable
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
-_MARK: Final = b"\x82" + ENCODER.encode("__result_type__")
+_TYPED_PREFIX: Final = b"\x82" + ENCODER.encode("__result_type__")
 """The prefix of a result that is stored with its type, as a map of two entries."""
 _VALUE: Final = ENCODER.encode("__value__")
 _STANDARD: Final[dict[str, Any]] = {"Any": Any, "Union": Union, "list": list, "dict": dict, "tuple": tuple} | {
@@ -45,36 +45,36 @@ def encode_unannotated(value: Any, agent: str, label: str) -> bytes:
     """
     try:
         data = encode_equal(schema_of(Any), value, agent, label)
-        if not data.startswith(_MARK):
+        if not data.startswith(_TYPED_PREFIX):
             return data
         tree = ENCODER.encode(["Any"])  # plain data never chooses a class, whatever its keys are
     except Unsavable as refusal:
         try:
-            tree = ENCODER.encode(_tree(value))
-            schema = _schema_named(tree)
+            tree = ENCODER.encode(_type_tree(value))
+            schema = _schema_of_tree(tree)
         except (TypeError, ValueError, RecursionError):
             raise refusal from None
-        if b":" not in tree:
+        if b":" not in tree:  # it names no "module:class", so storing the type would not help
             raise
         data = encode_equal(schema, value, agent, label)
-    return _MARK + tree + _VALUE + data
+    return _TYPED_PREFIX + tree + _VALUE + data
 
 
 def read_result(schema: Schema, data: bytes) -> Any:
     """Decode a recorded result. An annotation added since overrides the stored type. Raises like `Schema.read`."""
-    if not data.startswith(_MARK):
+    if not data.startswith(_TYPED_PREFIX):
         return schema.read(data)
     tree, value = map(bytes, _split(data).values())
-    return (_schema_named(tree) if schema.declared is Any else schema).read(value)
+    return (_schema_of_tree(tree) if schema.declared is Any else schema).read(value)
 
 
-def _tree(value: Any) -> list[Any]:
+def _type_tree(value: Any) -> list[Any]:
     """A value's type: ``["list", ["Union", ["shop:Order"]]]``."""
     cls = type(value)
     if is_message_type(cls):
         return [f"{cls.__module__}:{cls.__qualname__}"]
     if cls is tuple and value:
-        return ["tuple", *map(_tree, value)]
+        return ["tuple", *map(_type_tree, value)]
     if cls in {list, dict} and is_plain(value):
         return [cls.__name__]
     if cls is list:
@@ -85,17 +85,17 @@ def _tree(value: Any) -> list[Any]:
 
 
 def _union(values: Iterable[Any]) -> list[Any]:
-    return ["Union", *{str(tree): tree for tree in map(_tree, values)}.values()]
+    return ["Union", *{str(tree): tree for tree in map(_type_tree, values)}.values()]
 
 
-def _schema_named(tree: bytes) -> Schema:
-    return schema_of(_type(msgspec.msgpack.decode(tree)))
+def _schema_of_tree(tree: bytes) -> Schema:
+    return schema_of(_resolve_type(msgspec.msgpack.decode(tree)))
 
 
-def _type(tree: list[Any]) -> Any:
+def _resolve_type(tree: list[Any]) -> Any:
     name, *arguments = tree
     if name in _STANDARD:
-        return _STANDARD[name][tuple(map(_type, arguments))] if arguments else _STANDARD[name]
+        return _STANDARD[name][tuple(map(_resolve_type, arguments))] if arguments else _STANDARD[name]
     module, _, path = name.partition(":")
     cls: Any = reduce(
         lambda holder, part: getattr(holder, "__dict__", {}).get(part), path.split("."), sys.modules.get(module)
@@ -106,10 +106,10 @@ def _type(tree: list[Any]) -> Any:
 
 
 def schema_of_result(declared: Any) -> Schema:
-    """The schema of what a step's function says it returns.
+    """Return the schema for the declared return type of a step's function.
 
     Raises:
-        TypeError: No such result can be saved. That includes a pydantic model that must hold a connection, say.
+        TypeError: The type cannot be saved, for example a pydantic model with a required connection field.
     """
     schema = Schema(declared)
     if is_pydantic(declared):
@@ -135,9 +135,9 @@ def _is_concrete(cls: Any) -> bool:
 
 
 def unsavable_class(function: Callable[..., Any]) -> Any:
-    """The class that a function says it returns, if no instance of it can be saved; else `Any`.
+    """Return a function's declared return class if it can never be saved, and otherwise `Any`.
 
-    For functions whose other annotations name what is not there at run time.
+    For functions whose other annotations cannot be resolved at run time.
     """
     try:
         cls = returned_by(function)

@@ -320,7 +320,9 @@ class Driver(Wiring):
         if self.lifetime.closed:
             return
         try:
-            held = self._loop_watch.resting() or (self.input.log is not None and self.input.log.cancellations_pending)
+            held = self._loop_watch.in_cooldown() or (
+                self.input.log is not None and self.input.log.cancellations_pending
+            )
             more = not held and not self._waits_for_disk_space() and self.scheduler.run()
             machine = self.machine
             outbound = machine.outgoing_bytes + machine.router.unrouted_bytes

@@ -173,7 +173,7 @@ class Wiring(ABC):
             authority=getattr(resources.control, "authority", None),
             wake=self.wake,
             running=lambda task: self.scheduler.running_in(task),
-            rests=isinstance(resources.clock, LoopClock),
+            cooldown=isinstance(resources.clock, LoopClock),
         )
         if not program.alone:
             program.allow_carrying(named=resources.shared_log is not None)
@@ -190,7 +190,7 @@ class Wiring(ABC):
                 input_log=self.input.log,
                 effects=effects,
                 boot_id=boot_id,
-                say_alerts=lambda: self.heartbeats.report_waiting(),
+                report_alerts=lambda: self.heartbeats.report_waiting(),
             )
         self._make_hosting(resources)
         self._make_control(resources, boot_id)
@@ -361,7 +361,7 @@ class Wiring(ABC):
             )
             self.steps.extras.follow(lambda: self.machine.topology is not None)
             self.gaps = GapWatch(
-                core, self.steps, lambda: self.heartbeats.report_waiting(), looks=self.observer is None
+                core, self.steps, lambda: self.heartbeats.report_waiting(), polls=self.observer is None
             )
         self.output_delivery = OutputDelivery(
             resources.sinks,

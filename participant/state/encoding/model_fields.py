@@ -41,7 +41,7 @@ def fast_check_for_model(cls: Any) -> FastCheck:  # noqa: ANN401 - a model's cla
     """Return the fast round-trip check for a model class. It fails for models with hooks or extra attributes."""
     checks: list[tuple[str, FastCheck]] | None = None  # built lazily, since a model may be recursive
 
-    def sure(model: Any) -> bool:  # noqa: ANN401 - any value
+    def passes(model: Any) -> bool:  # noqa: ANN401 - any value
         nonlocal checks
         if checks is None:
             checks = _field_checks(cls)
@@ -53,7 +53,7 @@ def fast_check_for_model(cls: Any) -> FastCheck:  # noqa: ANN401 - a model's cla
             and all(check(values[name]) for name, check in checks)
         )
 
-    return sure
+    return passes
 
 
 def _field_checks(cls: Any) -> list[tuple[str, FastCheck]]:  # noqa: ANN401 - a model's class
@@ -114,34 +114,34 @@ def _codec_of(annotation: Any) -> FieldCodec | None:  # noqa: ANN401 - a type fo
     inside = [_codec_of(argument) for argument in arguments if argument is not Ellipsis]
     if None not in inside:
         codecs: list[Any] = inside
-        if origin in {Union, UnionType} and (choice := _choice(arguments, codecs)):
+        if origin in {Union, UnionType} and (choice := _union_codec(arguments, codecs)):
             return choice
         if origin in {list, set, frozenset} or (origin is tuple and arguments[-1] is Ellipsis):
-            return _Items(origin, codecs[0])
+            return _CollectionCodec(origin, codecs[0])
         if origin is tuple:
-            return _Parts(codecs)
+            return _TupleCodec(codecs)
         if origin is dict:
-            return _Entries(*codecs)
-    return _adapted(annotation)
+            return _DictCodec(*codecs)
+    return _pydantic_codec(annotation)
 
 
-def _adapted(annotation: Any) -> FieldCodec | None:  # noqa: ANN401 - a type form
+def _pydantic_codec(annotation: Any) -> FieldCodec | None:  # noqa: ANN401 - a type form
     from pydantic import TypeAdapter
     from pydantic.errors import PydanticUserError
 
     try:
-        return _Adapted(TypeAdapter(annotation))
+        return _PydanticCodec(TypeAdapter(annotation))
     except PydanticUserError:
         return None
 
 
-def _choice(options: tuple[Any, ...], codecs: list[FieldCodec]) -> _Choice | None:
+def _union_codec(options: tuple[Any, ...], codecs: list[FieldCodec]) -> _UnionCodec | None:
     bare = [get_args(option)[0] if get_origin(option) is Annotated else option for option in options]
     names = [str(option) if get_args(option) else getattr(option, "__name__", str(option)) for option in bare]
     if len(set(names)) < len(names):
         return None
     models = frozenset(name for name, option in zip(names, bare, strict=True) if hasattr(option, "model_fields"))
-    return _Choice(dict(zip(names, codecs, strict=True)), models)
+    return _UnionCodec(dict(zip(names, codecs, strict=True)), models)
 
 
 def _holds_enum(annotation: Any) -> bool:  # noqa: ANN401 - a type form
@@ -160,7 +160,7 @@ TYPE: Final = "__type__"
 VALUE: Final = "__value__"
 
 
-class _Choice(NamedTuple):
+class _UnionCodec(NamedTuple):
     """Codec for a union. Ambiguous values are tagged with the name of their type."""
 
     options: dict[str, FieldCodec]
@@ -172,18 +172,18 @@ class _Choice(NamedTuple):
         name = type(value).__name__
         if hasattr(value, "__pydantic_fields_set__") and name in self.models:
             return {**model_out(value), TYPE: name}
-        for name, codec in self._others(value):
+        for name, codec in self._non_model_options(value):
             if round_trips(codec, value):
                 plain = codec.to_plain(value)
-                return plain if type(value) is type(self._again(plain)) else {TYPE: name, VALUE: plain}
+                return plain if type(value) is type(self._read_back(plain)) else {TYPE: name, VALUE: plain}
         raise TypeError(f"{name} is not one of the declared types")
 
-    def _others(self, value: Any) -> list[tuple[str, FieldCodec]]:  # noqa: ANN401 - any value
+    def _non_model_options(self, value: Any) -> list[tuple[str, FieldCodec]]:  # noqa: ANN401 - any value
         """Return the non-model options, the value's own type first, so that an int stays an int if it can."""
         others = [(name, codec) for name, codec in self.options.items() if name not in self.models]
         return sorted(others, key=lambda option: option[0] != type(value).__name__)
 
-    def _again(self, plain: Any) -> Any:  # noqa: ANN401 - any value
+    def _read_back(self, plain: Any) -> Any:  # noqa: ANN401 - any value
         from participant.state.encoding.schema import copy_of_plain
 
         return self.unnamed(copy_of_plain(plain))
@@ -198,13 +198,13 @@ class _Choice(NamedTuple):
 
     def unnamed(self, plain: Any) -> Any:  # noqa: ANN401 - any value
         """Decode an untagged value with the first option that accepts it."""
-        for _, codec in self._others(plain):
+        for _, codec in self._non_model_options(plain):
             with contextlib.suppress(ValueError, TypeError):
                 return codec.from_plain(plain)
         raise ValueError(f"the value has no type tag to choose between {', '.join(self.options)}")
 
 
-class _Items(NamedTuple):
+class _CollectionCodec(NamedTuple):
     cls: Any
     item: FieldCodec
 
@@ -215,7 +215,7 @@ class _Items(NamedTuple):
         return self.cls(map(self.item.from_plain, _checked(plain, list)))
 
 
-class _Parts(NamedTuple):
+class _TupleCodec(NamedTuple):
     parts: list[FieldCodec]
 
     def to_plain(self, value: Any) -> Any:  # noqa: ANN401 - any value
@@ -225,7 +225,7 @@ class _Parts(NamedTuple):
         return tuple(codec.from_plain(part) for codec, part in zip(self.parts, _checked(plain, list), strict=True))
 
 
-class _Entries(NamedTuple):
+class _DictCodec(NamedTuple):
     key: FieldCodec
     item: FieldCodec
 
@@ -236,7 +236,7 @@ class _Entries(NamedTuple):
         return {self.key.from_plain(key): self.item.from_plain(item) for key, item in _checked(plain, dict).items()}
 
 
-class _Adapted(NamedTuple):
+class _PydanticCodec(NamedTuple):
     """A type that only pydantic knows: an e-mail address, a URL."""
 
     adapter: Any

@@ -53,7 +53,7 @@ def letters_stale(patcher: Patcher) -> None:
             name, agent._replace(letters=old.frozen.letters or agent.letters), old, writer
         )
 
-    patcher.method(agents, "_list", make)
+    patcher.method(agents, "_write_list", make)
 
 
 def letters_not_restored(patcher: Patcher) -> None:

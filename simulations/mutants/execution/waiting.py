@@ -65,7 +65,7 @@ def answer_before_journal(patcher: Patcher) -> None:
 
 def mailbox_not_joined(patcher: Patcher) -> None:
     """A cut does not count the stored messages of an agent that wakes."""
-    patcher.method(agents, "_asleep_in_mailbox", lambda _: lambda agent: 0)
+    patcher.method(agents, "_stored_message_count", lambda _: lambda agent: 0)
 
 
 def old_question_listed(patcher: Patcher) -> None:

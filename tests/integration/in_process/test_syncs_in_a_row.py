@@ -89,7 +89,7 @@ async def syncs_for(work, tmp_path, monkeypatch, *, meanwhile=False, again=False
             for driver in drivers:
                 patch.setattr(driver.log._thread, "run", disks.begin)
                 patch.setattr(driver, "_gil", None)
-                patch.setattr(driver._loop_watch, "resting", bool)  # both would pause on a busy machine
+                patch.setattr(driver._loop_watch, "in_cooldown", bool)  # both would pause on a busy machine
             call = asyncio.ensure_future(first.call("worker/a", work, token="t"))
             if meanwhile:
                 await until(lambda: disks.syncing)

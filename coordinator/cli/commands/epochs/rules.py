@@ -130,9 +130,9 @@ by_time(check)
 
 def _load(place: str, store: ObjectStore) -> dict[Any, Any]:
     """Load the rules, each with its evaluator. Imports by name, because this package must not import `participant`."""
-    judges_in = import_quickly("participant.rules.rule").judges_in
+    evaluators_for = import_quickly("participant.rules.rule").evaluators_for
     module = place.partition(":")[0]
-    return dict(load("--app", place, "rules", lambda given: judges_in(sys.modules[module], given, store)))
+    return dict(load("--app", place, "rules", lambda given: evaluators_for(sys.modules[module], given, store)))
 
 
 def _first_breach(evaluator: Any, epochs: list[int]) -> dict[str, Any]:  # noqa: ANN401 - see `_load`

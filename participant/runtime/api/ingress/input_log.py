@@ -8,7 +8,7 @@ sender's idempotency key. Each epoch records a position, and a rollback replays 
     inputs = InputLog(folder, log, cluster=..., participant=..., enters=...)
     await inputs.open()                             # reads the log
     ticket = inputs.hold(epoch=6, position=9)       # in the step in which an incarnation is entered
-    await inputs.restore(writer_id, ticket, newest_epoch=7)      # what came after the cut enters again
+    await inputs.restore(writer_id, ticket, newest_epoch=7)  # what came after the cut enters again
     await inputs.add(target, type, version, body, token=...)
 
 If turns are logged, input enters immediately, because everything that its turn sends waits for a later record of the

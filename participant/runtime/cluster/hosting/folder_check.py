@@ -32,16 +32,16 @@ _ALERT_NS: Final = 86_400 * 10**9
 
 
 class FolderCheck(Part):
-    """The check of one process.
+    """Compares the folder with what earlier processes reported, once per start, and alerts on lost input.
 
     Args:
         core: See `Core`.
         folder: The participant's own folder.
-        steps: The steps in its log.
-        input_log: The log in it that has the cuts.
+        steps: The effect ledger's part of its log.
+        input_log: Its input log, which also records the cuts.
         effects: The effect ledger; None: there is none.
         boot_id: Hex digits that name this process.
-        say_alerts: Sends a heartbeat at once.
+        report_alerts: Sends a heartbeat at once.
     """
 
     def __init__(
@@ -53,7 +53,7 @@ class FolderCheck(Part):
         input_log: InputLog,
         effects: BackendExtras | None,
         boot_id: str,
-        say_alerts: Callable[[], None],
+        report_alerts: Callable[[], None],
     ) -> None:
         self._core = core
         self._folder = folder
@@ -61,7 +61,7 @@ class FolderCheck(Part):
         self._steps = steps
         self._input_log = input_log
         self._effects = effects
-        self._report_alerts = say_alerts
+        self._report_alerts = report_alerts
         self.processes = FolderProcesses(folder, boot_id) if boot_id.endswith(NOTED) else None
         self._checking = asyncio.Lock()
         self._checked = False
@@ -69,10 +69,10 @@ class FolderCheck(Part):
         """A description of the lost input, and when its alert expires."""
 
     def read(self) -> Written:
-        """What the folder holds, once the input log is open. Blocks.
+        """Return how far the folder's logs reach. The input log must be open. Blocks.
 
         Raises:
-            StoreError: The system's error.
+            StoreError: An I/O operation failed.
         """
         writer_id = self._folder.highest()
         input_log = self._input_log
@@ -107,7 +107,7 @@ class FolderCheck(Part):
                 return
             found = machine.found
             if machine.folder_lost_data:
-                # The process before may have gone on writing after this one had started.
+                # The previous process may have kept writing after this one started.
                 await self._input_log.taken_over()
                 found = await asyncio.to_thread(self.read)
             replacement = await asyncio.to_thread(self._detect_replacement, found, late=late)
@@ -126,12 +126,12 @@ class FolderCheck(Part):
             effects.came_late()
         location = "log in the database" if self._in_database else "folder"
         before = machine.process_before
-        lacks = found.lacks(machine.known)
+        lacks_writes = found.lacks(machine.known)
         missed = late and processes is not None and processes.missed(before)
-        was_here = processes is not None and processes.has(before)
-        # A copy from before the last process had joined has no owner, but it has the name of that one's ledger.
-        if not (missed or (lacks and (found.session or was_here))):
-            return f"an empty {location}" if not found.session and not was_here else ""
+        lists_previous = processes is not None and processes.has(before)
+        # A copy taken before the last process joined has no owner, but still has that process's ledger name.
+        if not (missed or (lacks_writes and (found.session or lists_previous))):
+            return f"an empty {location}" if not found.session and not lists_previous else ""
         log.warning(
             "%s: %s is an older copy. Steps that were done since are found by their resolvers, or are in doubt",
             self._core.id,

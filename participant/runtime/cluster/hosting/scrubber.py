@@ -96,7 +96,7 @@ class Scrubber(Part):
             self._core.tasks.spawn(self._round(self._epoch_writer.capturer), name="scrub")
 
     async def _round(self, capturer: Capturer) -> None:
-        # To list the packs costs time for each record. With many agents, rounds are longer and rarer.
+        # Listing the packs takes time per agent record, so with many agents, rounds are longer and less frequent.
         spent = capturer.table_bytes
         self._alarmed = False
         try:
@@ -119,7 +119,7 @@ class Scrubber(Part):
             try:
                 await _read(self._read_layer, name)
             except _DAMAGE as error:
-                if name in capturer.snapshot_objects():  # else the collector may have taken it
+                if name in capturer.snapshot_objects():  # otherwise it may have been garbage collected
                     capturer.suspect_object = name
                     self._ask_for_epoch(capturer, error)
                 return

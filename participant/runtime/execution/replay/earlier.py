@@ -63,7 +63,7 @@ def read_earlier(
     earlier = EarlierRuns(event_count=len(history.events))
     known = {record.position: record for record in history.calls}
     finished = {step.position: step.intent for step in journal.values() if step.kind in _OWN_RECORDS}
-    by_order = False
+    by_order = False  # set if a call was recorded without traits, and so can be matched only by its order
     claims: dict[Position, RecordedCall] = {}
     for position, step in journal.items():
         earlier.alike.setdefault((step.kind, step.name, step.intent, bool(step.key)), []).append(position)

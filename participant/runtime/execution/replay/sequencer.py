@@ -155,7 +155,7 @@ class Sequencer:
         self._prune_at = _TASKS_POLLED_MAX
         self._added = 0
         """Counts task starts and returns from calls."""
-        self.looks: ChangeDetector | None = None
+        self.detector: ChangeDetector | None = None
         """Detects state changes by steps while the handler is idle. See `participant.state.in_step.HandlerActivity`."""
 
     @property
@@ -165,7 +165,7 @@ class Sequencer:
             self._children = Children()
         return self._children
 
-    def rest(self) -> object:
+    def idle_marker(self) -> object:
         """Return a value that stays equal only while no handler code runs, or None if some may be running.
 
         Thread-safe.
@@ -325,8 +325,8 @@ class Sequencer:
         else:
             self.busy = False
             self._spins = 0
-            if self.looks is not None:
-                self.looks.check()
+            if self.detector is not None:
+                self.detector.check()
             if self._reaction_callbacks:
                 self._run_reaction_callbacks()
             if self.history is None or not (self._advance(self.history) or self._end_holding()):

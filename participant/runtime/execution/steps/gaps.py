@@ -35,15 +35,15 @@ class GapWatch(Part):
     Args:
         core: See `Core`.
         steps: Runs the steps.
-        say_alerts: Sends a heartbeat at once.
-        looks: Whether to poll the server. Off in simulations, which must become quiescent.
+        report_alerts: Sends a heartbeat at once.
+        polls: Whether to poll the server. Off in simulations, which must become quiescent.
     """
 
-    def __init__(self, core: Core, steps: StepRunner, say_alerts: Callable[[], None], *, looks: bool) -> None:
+    def __init__(self, core: Core, steps: StepRunner, report_alerts: Callable[[], None], *, polls: bool) -> None:
         self._core = core
         self._steps = steps
-        self._send_alerts = say_alerts
-        self._polls = looks
+        self._send_alerts = report_alerts
+        self._polls = polls
         self._server_alerts: list[Alert] = []
         self._lost_ledgers: set[str] = set()
         self._reported: list[Alert] = []

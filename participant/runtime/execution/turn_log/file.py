@@ -4,7 +4,7 @@
 
     logger = TurnLogFile(log.turns)
     replayed = logger.recover(hosts, after=position, ...)     # blocking: in a thread; the hosts have the epoch's state
-    logger.record_writer(writer_id, hosts)                         # turns are logged from here on
+    logger.record_writer(writer_id, hosts)                    # turns are logged from here on
     logger.writer.received(...) / .turn(...) / ...            # as things happen, on the loop
     number = logger.flush()                                   # before any of it becomes visible externally
     await log.turns.wait_durable(number)                      # now sends, acknowledgements and outputs may leave

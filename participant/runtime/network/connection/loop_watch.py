@@ -54,7 +54,7 @@ class LoopWatch:
         wake: Called when the cooldown ends.
         running: Returns the agent and the handler that run in a task, or outside of tasks for None. Both are empty
             for other code. It is called in the monitor thread.
-        rests: Whether to apply the cooldown. Disabled with a test clock, where a process pause would otherwise make
+        cooldown: Whether to apply the cooldown. Disabled with a test clock, where a process pause would otherwise make
             the test nondeterministic.
     """
 
@@ -69,13 +69,13 @@ class LoopWatch:
         authority: str | None = None,
         wake: Callable[[], None],
         running: Callable[[asyncio.Task[object] | None], tuple[str, str]],
-        rests: bool,
+        cooldown: bool,
     ) -> None:
         self._loop = asyncio.get_running_loop()
         self._running = running
         self._wake = wake
-        self._rests = rests
-        self._free = Report(
+        self._cooldown_enabled = cooldown
+        self._idle_report = Report(
             coordinators=coordinators,
             token=token,
             ca_file=None if ca_file is None else os.path.abspath(ca_file),
@@ -105,10 +105,11 @@ class LoopWatch:
         """Stop watching."""
         if self._timer is not None:
             self._timer.cancel()
-            self._timer, self._late_at = None, float("inf")
+            self._timer = None
+            self._late_at = float("inf")
             MONITOR.remove(self._check)
 
-    def resting(self) -> bool:
+    def in_cooldown(self) -> bool:
         """Whether new turns must wait for the cooldown."""
         if monotonic() > self._late_at:
             self._pulse()
@@ -118,7 +119,7 @@ class LoopWatch:
         now = monotonic()
         if now <= self._late_at:
             self._punctual_at = now
-        elif self._rests and self._cooldown is None:
+        elif self._cooldown_enabled and self._cooldown is None:
             seconds = min(max((now - self._ran_at) * COOLDOWN_SHARE, COOLDOWN_SECONDS_MIN), COOLDOWN_SECONDS_MAX)
             self._cooldown = self._loop.call_later(seconds, self._end_cooldown)
         if self._timer is not None:
@@ -145,8 +146,8 @@ class LoopWatch:
             self._busy_until = now + CATCH_UP_SECONDS
         if now >= self._busy_until:
             self._blocker = {}
-            return self._free
-        report = self._free.copy()
+            return self._idle_report
+        report = self._idle_report.copy()
         report["busy"] = True
         report["message"] = report["message"] | self._blocker
         return report

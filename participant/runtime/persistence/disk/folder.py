@@ -170,7 +170,7 @@ class LocalFolder:
         """Read a file beside the logs; None: there is no such file.
 
         Raises:
-            StoreError: The system's error.
+            StoreError: An I/O operation failed.
         """
         try:
             return read_large(self.path / name)
@@ -187,7 +187,7 @@ class LocalFolder:
         """Write a file beside the logs, durably. It replaces one of this name.
 
         Raises:
-            StoreError: The system's error.
+            StoreError: An I/O operation failed.
         """
         try:
             write_durably(self.path / name, data, self.space, shared=True)
@@ -200,7 +200,7 @@ class LocalFolder:
         The copy uses hard links. It is skipped if the file system does not support them or is full.
 
         Raises:
-            StoreError: The system's error.
+            StoreError: An I/O operation failed.
         """
         import shutil
 
@@ -253,7 +253,7 @@ class LocalFolder:
         Raises:
             ConfigError: It is another cluster's.
             FencedError: A newer process owns the folder.
-            StoreError: The system's error.
+            StoreError: An I/O operation failed.
         """
         with self._taking:
             # Each attempt looks for a newer owner first.

@@ -126,7 +126,7 @@ def read_base(folder: LocalFolder) -> TurnBase | None:
 
     Raises:
         CorruptLog: The file cannot be decoded.
-        StoreError: The system's error.
+        StoreError: An I/O operation failed.
     """
     data = folder.get(BASE_NAME)
     return None if data is None else decode_base(data, str(folder.path / BASE_NAME))
@@ -147,7 +147,7 @@ def write_base(folder: LocalFolder, base: TurnBase) -> None:
     """Replace the base durably. Blocks.
 
     Raises:
-        StoreError: The system's error.
+        StoreError: An I/O operation failed.
     """
     text = msgspec.json.encode(base)
     folder.replace(BASE_NAME, text + b"\n" + hashlib.sha256(text).hexdigest().encode())

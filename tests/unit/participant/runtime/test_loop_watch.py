@@ -27,7 +27,7 @@ async def test_only_code_that_blocks_is_named(intervals, agents, warns, monkeypa
     monkeypatch.setattr(loop_watch, "seconds_queued", lambda _: clocks[2])
     running = itertools.cycle((f"doc/{number}", "Doc.on_text") for number in range(agents))
     watch = loop_watch.LoopWatch(
-        "p1", "00", coordinators=[], token="", ca_file=None, wake=bool, running=lambda _: next(running), rests=False
+        "p1", "00", coordinators=[], token="", ca_file=None, wake=bool, running=lambda _: next(running), cooldown=False
     )
     watch._pulse()
     report = watch._check()
