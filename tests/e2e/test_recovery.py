@@ -193,7 +193,7 @@ async def test_agent_is_moved_with_its_money_by_the_command(tmp_path):
         code, document, _ = await cleancut("agent", "move", "account/a1", "bank-3", "--dir", str(cluster.folder))
         assert (code, document["moved"]) == (0, False), "the same command again does nothing"
         for agent, target, exit_code, words in (
-            ("account/a1", "bank-9", 3, "bank-9 is not there"),
+            ("account/a1", "bank-9", 3, "bank-9 is not in the cluster"),
             ("account/nobody", "bank-2", 3, "nobody hosts account/nobody"),
         ):
             code, _, text = await cleancut("agent", "move", agent, target, "--dir", str(cluster.folder))

@@ -140,6 +140,10 @@ async def until_parked(folder, how, names, is_new=False):
         (parked,) = await until(lambda: host.parked)
         if is_new:
             await host.settle(parked.token, DidNotHappen())
+            await until(lambda: answered or host.parked)
+            for skipped_payment in host.parked:
+                assert "left over" in skipped_payment.reason
+                await host.settle(skipped_payment.token, DidNotHappen())
             await until(lambda: answered and not host.busy)
         return parked.reason, answered
 
