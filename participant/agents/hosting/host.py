@@ -59,7 +59,7 @@ from participant.agents.persistence.migration_turn import (
     migration_message,
 )
 from participant.agents.restoration import RESTORED_TYPE, Restoration, restored_message
-from participant.agents.scheduling import class_schedules
+from participant.agents.scheduling import class_schedules, start_schedules
 from participant.agents.scheduling import timers as timing
 from participant.agents.steps.objects import Fixtures
 from participant.effects.coverage import added
@@ -396,6 +396,7 @@ class AgentHost:
         self.mailbox.extend(flying)
         if self.stored is not None or self.lacks_code:
             return
+        start_schedules.warn_if_outdated(self)
         if self._wants_restored or class_schedules.is_behind(self) or (self.files is not None and not self.mailbox):
             # It needs the agent's state, so a migration or an `on_start` that has not succeeded yet comes before it.
             before = sum(envelope.type in {MIGRATION_TYPE, START_TYPE} for envelope, _ in islice(self.mailbox, 2))

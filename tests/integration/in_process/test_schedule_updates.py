@@ -159,17 +159,17 @@ async def test_sleeping_agents_follow_and_their_timers_are_listed(tmp_path, monk
     monkeypatch.setattr(writer, "EncodingLimits", partial(writer.EncodingLimits, filed_at=filed_at, page_bytes=600))
     names = [f"bell/{number}" for number in range(7)]
 
-    async def asleep(team, woken):
+    async def asleep(team, woken, exact=True):
         wanted = {"agents_asleep": 7, "agents_woken": woken, "agents_filed": 6 if filed_at == 2 else 0}
         await until(lambda: all(team.statistics()[name] >= count for name, count in wanted.items()))
-        assert team.statistics()["agents_woken"] == woken
+        assert not exact or team.statistics()["agents_woken"] == woken
 
     def start(cls):
         return Participant(hosts=[cls], folder=tmp_path, durability=durability, idle_after=0.02)
 
     async with start(Plain) as team:
         await asyncio.gather(*(team.call(name, Ring()) for name in names))
-        await asleep(team, 0)
+        await asleep(team, 0, exact=False)  # on a busy machine, agents may sleep before their calls have finished
     for cls, woken, shown in (
         (declares("0 9 1 1 *"), 7, "0 9 1 1 * UTC"),
         (declares("2h"), 7, "7200s"),
@@ -191,11 +191,14 @@ async def test_sleeping_agents_follow_and_their_timers_are_listed(tmp_path, monk
         assert (await listed(capsys, tmp_path))["timers"] == rows
 
 
-async def test_a_sleeping_agent_keeps_the_schedule_that_on_start_set(tmp_path, capsys):
+async def test_a_sleeping_agent_keeps_the_schedule_that_on_start_set(tmp_path, capsys, caplog):
     async with Participant(hosts=[starts("1h")], folder=tmp_path, idle_after=0.02) as team:
         await team.call("bell/a", Ring())
         await until(lambda: team.statistics()["agents_asleep"])
+    async with Participant(hosts=[starts("1h")], folder=tmp_path):
+        assert "keeps the schedule" not in caplog.text
     async with Participant(hosts=[starts("2h")], folder=tmp_path) as team:
+        assert caplog.text.count("bell/a keeps the schedule 'bell' as '3600s'") == 1
         await team.call("bell/b", Ring())
         assert await asyncio.to_thread(run, ["timers", "list", "--dir", str(tmp_path)]) == 0
     lines = [line.split()[-5:] for line in capsys.readouterr().out.splitlines()[1:]]

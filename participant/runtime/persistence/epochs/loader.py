@@ -28,6 +28,7 @@ from participant.agents.hosting.placeholder import NO_STATE
 from participant.agents.persistence.forgetting import forgotten_host
 from participant.agents.persistence.shard_notes import RENEWED, ShardNotes
 from participant.agents.restoration import Restoration
+from participant.agents.scheduling import start_schedules
 from participant.effects.coverage import NONE, unnamed
 from participant.logs.inputs import digests_as_sent
 from participant.runtime.base.backoff import Backoff
@@ -410,6 +411,8 @@ class EpochLoader:
                 continue
             host = waking(self._on_demand(record), record)
             load_stored(host, saved, allowed)
+            if not host.lacks_code:
+                start_schedules.warn_if_outdated(host)
             if host.carried is not None:
                 carried.append(host)
         return carried

@@ -1,0 +1,38 @@
+"""Warns that an agent keeps a schedule from an ``on_start`` that has been edited since it ran."""
+
+from __future__ import annotations
+
+import logging
+from typing import TYPE_CHECKING, Final
+from weakref import WeakSet
+
+from participant.agents.persistence.code_digest import start_digest
+from participant.agents.scheduling.timers import ticks
+from protocol.envelope import BY_START, format_schedule
+
+if TYPE_CHECKING:
+    from participant.agents.scheduling.timers import TimerHost
+
+log = logging.getLogger("cleancut.participant")
+
+_warned: Final[WeakSet[type]] = WeakSet()
+
+
+def warn_if_outdated(host: TimerHost) -> None:
+    """Compare each schedule's stored digest of ``on_start`` with today's. Only one agent of a class is reported."""
+    cls: type = type(host.agent)
+    if cls in _warned:
+        return
+    for _, timer in ticks(host):
+        if timer.schedule is None or timer.key in host.agent.__cleancut_schedules__:
+            continue
+        if timer.set_by.startswith(BY_START) and timer.set_by != BY_START + start_digest(cls):
+            _warned.add(cls)
+            log.warning(
+                "on_start has changed, but runs only once: agent %s keeps the schedule %r as %r, and others may too. "
+                "To make the schedule follow the code, declare it on the class: name = every(..., key=%r)",
+                host.id,
+                timer.key,
+                format_schedule(timer.schedule),
+                timer.key,
+            )
