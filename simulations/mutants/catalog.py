@@ -57,7 +57,8 @@ from simulations.mutants.runtime import drivers as at_drivers
 from simulations.mutants.runtime import edges as at_edges
 from simulations.mutants.runtime import external as at_external
 from simulations.mutants.runtime import layers as at_layers
-from simulations.options import PATIENT_NS, Fault
+from simulations.options import LEADER, PATIENT_NS, Fault
+from simulations.oracles.election import STEP_DOWN_NS
 from simulations.world.event_queue import MS, SECOND
 from simulations.world.patcher import Patcher
 
@@ -1215,16 +1216,22 @@ MUTANTS: Final[dict[str, Mutant]] = {
         what="a step reuses another turn's result although they act on different objects",
         patch=one_turn.objects_equal,
         workload="mixed-unchanged",
+        faults=_repeated("restore", (2500, 3500, 4500)),
+        world={"features": ["objects", "bills", "timers"]},
     ),
     "strands-go-on": Mutant(
         what="a cancellation reaches only the handler's own task",
         patch=one_turn.strands_go_on,
         workload="mixed-unchanged",
+        faults=(),
+        world={"features": ["background", "queues", "cancels"], "faults_ns": 15 * SECOND},
     ),
     "parked-handler-waits": Mutant(
         what="a turn is parked only when its handler ends by itself",
         patch=one_turn.parked_handler_waits,
         workload="mixed-unchanged",
+        faults=_repeated("crash-at", (1500, 2500, 3500), point="effect.called"),
+        world={"features": ["background", "queues", "doubts"]},
     ),
     "tidying-unknown": Mutant(
         what="a re-executed cancelled turn forgets that it had started its cleanup",
@@ -1235,11 +1242,15 @@ MUTANTS: Final[dict[str, Mutant]] = {
         what="a failed attempt keeps caught errors on which nothing depends",
         patch=one_turn.errors_kept,
         workload="mixed-unchanged",
+        faults=(),
+        world={"features": ["outages"]},
     ),
     "migrated-first": Mutant(
         what="logged turns are replayed after the state migration instead of before it",
         patch=at_turns.migrated_first,
         workload="mixed",
+        faults=_repeated("crash", (4000,), who="p1"),
+        world={"features": [], "turns": True, "change": "version", "change_ns": 4 * SECOND},
     ),
     "unfit-is-damaged": Mutant(
         what="a log that is incompatible with the code is discarded as corrupt",
@@ -1250,6 +1261,8 @@ MUTANTS: Final[dict[str, Mutant]] = {
         what="a host gets shards although its migration raises for all their agents",
         patch=at_placement.migrations_untried,
         workload="mixed",
+        faults=_repeated("deploy", (3000,), who="p1"),
+        world={"features": ["on-demand"], "change": "broken", "change_ns": 3 * SECOND},
     ),
     "failover-needs-code": Mutant(
         what="a recovery worker rejects agents whose class its host lacks",
@@ -1637,6 +1650,8 @@ MUTANTS: Final[dict[str, Mutant]] = {
         what="a tool starts its first step after its turn was cancelled",
         patch=at_cancels.steps_begin_beside_the_tidying,
         **_SUB_AGENTS,
+        faults=(),
+        world=_MANY_JOBS,
     ),
     "steps-outrun-the-cancellation": Mutant(
         what="a step makes new calls while its cancellation is pending",
@@ -1849,7 +1864,19 @@ MUTANTS: Final[dict[str, Mutant]] = {
         what="a worker that cannot commit keeps its shards", patch=at_detection.failed_commits_ignored, **_ONE_URL
     ),
     "never-stands-back": Mutant(
-        what="a leader that no other worker reaches keeps the lease", patch=at_election.never_stands_back, **_ONE_URL
+        what="a leader that no other worker reaches keeps the lease",
+        patch=at_election.never_stands_back,
+        **_ONE_URL,
+        faults=(Fault(kind="cut-off", at_ns=SECOND, for_ns=STEP_DOWN_NS + 2 * SECOND, who=LEADER),),
+        world={
+            "workload": "ring",
+            "nodes": 3,
+            "spares": 0,
+            "coordinators": 3,
+            "tick_ns": 5 * SECOND,
+            "interval_ns": 5 * SECOND,
+            "faults_ns": STEP_DOWN_NS + 2 * SECOND,
+        },
     ),
     "new-field-ignored": Mutant(
         what="an old worker ignores a new field of a message",

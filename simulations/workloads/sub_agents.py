@@ -145,6 +145,13 @@ class SubAgents(Cancels):
             async with self._straggler(work.name) if ctx.message_id[6] % 3 == 0 else nullcontext():
                 await Cancels.book_and_wait(self, current(), work, run)
 
+        async def slow_start() -> None:
+            """Try to start a tool's first nested step after the cancellation."""
+            for _ in range(30):
+                await asyncio.sleep(0.01)
+                if run.cancelled:
+                    await current().step(self._late_tool, work.name, idempotent=True)
+
         async def tools() -> None:
             books = partial(inside, first, "books", book)
             if ctx.message_id[4] % 2:
@@ -158,6 +165,8 @@ class SubAgents(Cancels):
             # A cancelled call is not repeated after a rollback, so the helper's question would stay in its ledger.
             first = (*first[:-1], "tool")
         await inside(("node",) if ctx.message_id[5] % 3 == 0 else (), "both", tools)
+        if ctx.message_id[7] % 2:
+            await ctx.step(Part(slow_start).run, work.name, name="slow", timeout=None, **_HOW["tool"])
 
 
 async def _side_by_side(*calls: Callable[[], Awaitable[None]]) -> None:
