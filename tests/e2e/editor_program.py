@@ -5,11 +5,13 @@ Arguments are the folder, and settings of the participant as NAME=VALUE. The fil
 """
 
 import asyncio
+import os
 import sys
 from dataclasses import dataclass
 from pathlib import Path
 
 from cleancut import Agent, CallCancelled, Context, Participant, handler, value, workspace
+from participant.runtime.workspaces.manager import WorkspaceManager
 
 
 @dataclass
@@ -40,7 +42,22 @@ class Editor(Agent, kind="editor"):
         return " ".join(self.texts)
 
 
+def revert_late(agent):
+    """After a restore, revert this agent's files only once its input has been queued again."""
+    follow_rollback = WorkspaceManager.follow_rollback
+
+    async def when_queued(self):
+        host = self.files.host
+        while host.id == agent and host.restoring and len(host.mailbox) < 2:  # noqa: ASYNC110 - it has no event
+            await asyncio.sleep(0.01)
+        await follow_rollback(self)
+
+    WorkspaceManager.follow_rollback = when_queued
+
+
 async def main():
+    if agent := os.environ.get("EDITOR_REVERTS_LATE"):
+        revert_late(agent)
     settings = dict(each.split("=", 1) for each in sys.argv[2:])
     async with Participant(folder=sys.argv[1], hosts=[Editor], **settings) as team:
         print("ready", flush=True)

@@ -72,6 +72,18 @@ def test_a_bad_input_stays_left_out_and_its_file_is_whole_again(editors, cleancu
     is_left_out()
 
 
+def test_files_are_reverted_while_their_left_out_input_is_still_queued(editors, cleancut, monkeypatch):
+    monkeypatch.setenv("EDITOR_REVERTS_LATE", "editor/ann")
+    program = editors()
+    call(program, "m1 ann a one")
+    cleancut("epoch trigger --name good")
+    print("m2 ann a really?", file=program.stdin, flush=True)
+    block_until(lambda: cleancut("questions list")["questions"])
+    cleancut("epoch restore good --yes --leave-out-all")
+    assert TOLD in heard(program)
+    block_until(lambda: lines("projects/ann/a") == ["one"], seconds=20)
+
+
 @pytest.mark.thorough
 def test_all_later_input_is_left_out_and_a_waiting_caller_is_told(editors, cleancut):
     program = editors()

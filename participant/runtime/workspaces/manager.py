@@ -141,7 +141,9 @@ class WorkspaceManager:
             return  # it has begun meanwhile
         generation = self.folders.generation
         trees = {name: cell.committed for name, cell in self.files.cells.items()}
-        open_turns = {bytes(envelope.turn_id) for envelope, _ in self.files.host.unhandled()}
+        # An input that a restore has left out may still be queued, but its turn will not resume.
+        unhandled = self.files.host.unhandled()
+        open_turns = {bytes(envelope.turn_id) for envelope, _ in unhandled if not why_left_out(envelope)}
         self._left_clean = rests
         await self.folders.for_all(
             lambda tracker: tracker.begin(trees[tracker.name], turn, message, open_turns, rests=rests)
