@@ -11,6 +11,7 @@ import msgspec
 from participant.agents.agent import handler_never_awaits
 from participant.agents.persistence.migrations import plain_field
 from participant.runtime.execution.turns.scheduler import TurnScheduler
+from participant.state.encoding.model_fields import TYPE, VALUE
 from participant.state.keyed_state import KeyedState
 from participant.state.workspace import WorkspaceField
 from protocol.calls import UNDO_FIELD
@@ -137,6 +138,10 @@ def _may_await(agent: type[Agent]) -> bool:
 
 def _canonical(value: Any) -> Any:  # noqa: ANN401 - plain Python
     """Plain values in a form that does not depend on the order of sets and mappings."""
+    if isinstance(value, dict) and TYPE in value:
+        # A union's member is stored with a tag, which the object in memory does not have.
+        untagged = {key: item for key, item in value.items() if key != TYPE}
+        return _canonical(untagged.get(VALUE, untagged))
     if isinstance(value, dict):
         return sorted(
             [
