@@ -289,6 +289,9 @@ def test_an_answer_and_an_approval_continue_after_a_kill_of_the_agents(site, ope
 
 @pytest.mark.thorough
 def test_the_fake_model_answers_a_message_sent_while_the_agents_were_down(site, open_tab):
+    first = open_tab()
+    first.say("hello")
+    first.shows("hello", "You said: hello")  # by now the agents' process handles SIGTERM
     site.agents.terminate()
     assert site.agents.wait() == 0
     tab = open_tab()
@@ -298,7 +301,7 @@ def test_the_fake_model_answers_a_message_sent_while_the_agents_were_down(site, 
     agents = site.start("agents", "agents.py")
     tab.question()
     tab.shows("a mail", "I will write to Ann.")
-    assert site.model.calls == []
+    assert [call.said for call in site.model.calls] == ["hello"]
     site.kill(agents)
 
 
