@@ -32,7 +32,7 @@ class TranscriptItem(msgspec.Struct, frozen=True, omit_defaults=True):
     input: str = ""
     """The token of the input that caused it, as ``undo`` takes it."""
     speaker: str = ""
-    """The framework's agent or node that streamed the text, if known."""
+    """The framework's agent or node that produced the text, if known."""
     tool: str = ""
     call_id: str = ""
     """The `id` of the tool call that this item is, or is the result of, or asks about."""
@@ -42,6 +42,8 @@ class TranscriptItem(msgspec.Struct, frozen=True, omit_defaults=True):
     """The name and media type of each file that a chat endpoint has attached to a user's message."""
     answer_schema: dict[str, Any] | None = None
     """For a question, the JSON Schema of its answer, if it has one."""
+    declined: bool = False
+    """For a result: the call was not made, because its approval was declined."""
 
 
 class TranscriptUpdate(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -101,7 +103,7 @@ def check_position(position: str) -> None:
 def _checksum(item: TranscriptItem, length: int | None = None, start: int = 0) -> int:
     # A question loses the link to its call while its turn sleeps. That is not a change.
     tool = "" if item.role == "question" else item.tool
-    return crc32(f"{item.id} {tool} {item.text[:length]}".encode(errors="replace"), start)
+    return crc32(f"{item.id} {tool} {item.speaker} {item.text[:length]}".encode(errors="replace"), start)
 
 
 class SavedItems:

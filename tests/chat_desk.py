@@ -19,6 +19,10 @@ async def pay():
     return "paid"
 
 
+async def wire():
+    raise TimeoutError("the bank did not answer")
+
+
 async def remember(answers):
     pass
 
@@ -47,6 +51,9 @@ class Desk(Conversation, kind="chat-desk", undo=10):
                 with calling("0", "pay", "{}"):
                     result = await tool_step("pay", "0", {}, pay)
                 transcript.ended("0", result)
+            if "wire" in say.text:
+                with calling("0", "wire", "{}"):
+                    await ctx.step(wire)
             if "emit" in say.text:
                 ctx.emit("orders", "tea")
             if "crash" in say.text:

@@ -41,7 +41,18 @@ def items_of(lines: Iterable[Line], details: Mapping[str, LineDetails]) -> list[
         files = tuple((file.name, file.media_type) for file in extra.files)
         text = extra.text if files else line.text
         items.append(
-            TranscriptItem(name, line.role, text, line.input, line.speaker, line.tool, call_id, line.inner, files)
+            TranscriptItem(
+                name,
+                line.role,
+                text,
+                line.input,
+                line.speaker,
+                line.tool,
+                call_id,
+                line.inner,
+                files,
+                declined=line.declined,
+            )
         )
         if extra.ending:
             items.append(TranscriptItem(item_id(name, "ending"), extra.ending, input=line.input))
@@ -54,7 +65,7 @@ def urls_in(details: Mapping[str, LineDetails], item: str) -> list[str]:
 
 
 class RunningExchange:
-    """The live items of a turn. `Context.transcript` holds it, so it lasts exactly as long as the turn."""
+    """The live items of a turn. `Context.transcript` holds it."""
 
     def __init__(self, transcript: Transcript, *, streams: bool) -> None:
         self.transcript: Transcript | None = transcript

@@ -156,5 +156,7 @@ class Line:
     """See `Words.speaker`."""
     inner: bool = field(default=False, compare=False, repr=False, kw_only=True)
     """A call or result of a nested run or of a node's own code, and not of the conversation's model."""
+    declined: bool = field(default=False, compare=False, repr=False, kw_only=True)
+    """For a result: the call was not made, because its approval was declined."""
 
     __cleancut_unchanging__ = True  # change detection can skip the lines of a long transcript

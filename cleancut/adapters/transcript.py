@@ -52,6 +52,7 @@ class Call(Struct):
     """`Transcript.closed` replaced the result, so the framework's memory must be updated."""
     reported: bool = False
     """The result is the one that the model receives. Until then a hook may still redact it."""
+    declined: bool = False
 
     @property
     def acted(self) -> bool:
@@ -150,6 +151,12 @@ class Transcript(Struct):
             self.entries.append(Line("result", result, tool))
         wake_followers()
 
+    def declined(self, call_id: str) -> None:
+        """Record that an open call's approval was declined. Call this before `ended`."""
+        call = self.find(call_id)
+        if call is not None and call.result is None and not call.acted:
+            call.declined = True
+
     def find(self, call_id: str) -> Call | None:
         """The newest call with this id. Some models number their calls from 0 in each answer."""
         answers = (entry for entry in reversed(self.entries) if isinstance(entry, Answer))
@@ -205,7 +212,8 @@ class Transcript(Struct):
         name = call_id if role == "call" else item_id(call_id, role)
         # An id that starts with "~" marks a call that the model has not requested.
         inner = call.id.startswith("~") or (not self.top and _is_nested())
-        return Line(role, text, call.tool, id=name, input=self.input, call_id=call_id, inner=inner)
+        declined = role == "result" and call.declined
+        return Line(role, text, call.tool, id=name, input=self.input, call_id=call_id, inner=inner, declined=declined)
 
     def line_for(self, role: Literal["call", "result"], call_id: str, tool: str, text: str) -> Line:
         """Return the line to stream for a call or its result, with the ids that it will have in the history."""
@@ -215,7 +223,8 @@ class Transcript(Struct):
             numbers = [number for number, call in enumerate(calls, 1) if call.id == call_id]
             if numbers:
                 name = item_id(self.key, "call", self.taken.get("call", 0) + numbers[-1])
-        return self._tool_line(role, Call(call_id, tool, ""), name, text)
+        known = self.find(call_id)
+        return self._tool_line(role, Call(call_id, tool, "", declined=bool(known and known.declined)), name, text)
 
     def _last_words(self) -> list[Answer]:
         streams = (stream for stream in self.shown if stream.pieces)

@@ -80,7 +80,7 @@ class _AgUi(Endpoint):
             await session.answer(answers, {entry.interrupt_id for entry in resume if entry.status == "cancelled"})
         exchange = session.latest()
         if user is not None and say is not None:
-            regenerate = False if resume else props.regenerate
+            regenerate = bool(props.regenerate) if resume else props.regenerate
             exchange = await session.say(user.id, say, run=body.run_id, regenerate=regenerate)
         base = base_of(request, body.thread_id)
 

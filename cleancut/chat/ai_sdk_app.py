@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import json
+from dataclasses import replace
 from typing import Any, Final, Literal, Unpack
 
 import msgspec
 
-from cleancut.adapters import Attachment
+from cleancut.adapters import NOT_MADE, UNKNOWN, Attachment
 from cleancut.chat.endpoint import (
     ConversationOf,
     Endpoint,
@@ -61,6 +62,7 @@ class _Part(msgspec.Struct, rename="camel"):
     state: str = ""
     input: Any = None
     output: Any = None
+    error_text: str | None = None
     approval: _Approval | None = None
 
 
@@ -149,11 +151,34 @@ def _stored(part: Part) -> Event:
     if not part.tool:
         return {"type": "text", "text": part.text, "state": "done"}
     call = {"type": f"tool-{part.tool}", "toolCallId": part.id, "input": parsed(part.text)}
+    if part.declined:
+        return call | {"state": "output-denied", "approval": {"id": _closed_approval_id(part), "approved": False}}
     if part.result is not None:
-        return call | {"state": "output-available", "output": part.result}
+        state, fields = _outcome(part.result)
+        return call | {"state": state, **fields}
     if part.question is not None:
         return call | {"state": "approval-requested", "approval": {"id": part.question.id}}
     return call | {"state": "input-available"}
+
+
+def _outcome(result: str) -> tuple[str, Event]:
+    """The state and fields of a call that has ended. A page renders ``output-available`` as a success."""
+    # Without this flag, a page with `lastAssistantMessageIsCompleteWithToolCalls` would post each finished reply back.
+    on_server = {"providerExecuted": True}
+    if result in {NOT_MADE, UNKNOWN}:
+        return "output-error", {"errorText": result, **on_server}
+    return "output-available", {"output": result, **on_server}
+
+
+def _closed_approval_id(part: Part) -> str:
+    """The protocol requires an approval on a denied call, but the transcript keeps no answered question."""
+    return f"{part.id}-approval"
+
+
+def _result_on_page(part: _Part) -> str | None:
+    if part.state == "output-denied":
+        return ""
+    return part.error_text if part.output is None else str(part.output)
 
 
 class _Encoder:
@@ -164,6 +189,8 @@ class _Encoder:
         self._shown: list[Part] = []
         self._open: dict[int, str] = {}
         """The ids of the text parts that can still grow, by index."""
+        self._with_approval: set[str] = set()
+        """The calls for which the page has an approval."""
         if continued is None:
             self._opening.append({"type": "start-step"})
             return
@@ -175,19 +202,22 @@ class _Encoder:
                 if part.state != "output-available" and part.tool_call_id not in still_open:
                     self._opening.append(_output(part.tool_call_id, "answered"))
             elif part.type.startswith("tool-"):
-                result = None if part.output is None else str(part.output)
+                if part.approval:
+                    self._with_approval.add(part.tool_call_id)
                 tool = part.type.removeprefix("tool-")
-                self._shown.append(Part(part.tool_call_id, json.dumps(part.input), tool, result))
+                self._shown.append(Part(part.tool_call_id, json.dumps(part.input), tool, _result_on_page(part)))
 
     def start(self) -> list[Event]:
         return self._opening
 
     def show(self, exchange: Exchange) -> list[Event]:
         parts = [part for part in exchange.parts if not part.is_bare_question]
+        parts = [replace(part, result="") if part.declined else part for part in parts]  # a denied call has no output
         events: list[Event] = []
         if not grows(self._shown, parts):
             events += [*self._close(), {"type": "reset-step"}]
             self._shown = []
+            self._with_approval.clear()
         for index, part in enumerate(parts):
             is_new = index >= len(self._shown)
             old = Part("", "") if is_new else self._shown[index]
@@ -195,7 +225,7 @@ class _Encoder:
                 if is_new:
                     events += [*self._close(), _input(part)]
                 if part.result is not None and old.result is None:
-                    events.append(_output(part.id, part.result))
+                    events += self._denial(part) if part.declined else [_output(part.id, part.result)]
             elif part.text != old.text:
                 if index not in self._open:
                     self._open[index] = part.id
@@ -203,6 +233,12 @@ class _Encoder:
                 events.append({"type": "text-delta", "id": self._open[index], "delta": part.text[len(old.text) :]})
         self._shown = parts
         return events
+
+    def _denial(self, part: Part) -> list[Event]:
+        denied = {"type": "tool-output-denied", "toolCallId": part.id}
+        if part.id in self._with_approval:
+            return [denied]
+        return [_approval_request(part.id, _closed_approval_id(part)), denied]
 
     def _close(self) -> list[Event]:
         events = [{"type": "text-end", "id": name} for name in self._open.values()]
@@ -219,7 +255,7 @@ class _Encoder:
             if part.is_bare_question:
                 events.append(_input(part))
             if part.question is not None:
-                events.append({"type": "tool-approval-request", "approvalId": part.question.id, "toolCallId": part.id})
+                events.append(_approval_request(part.id, part.question.id))
         reason = "tool-calls" if exchange.questions else "stop"
         return [*events, {"type": "finish-step"}, {"type": "finish", "finishReason": reason}]
 
@@ -229,4 +265,9 @@ def _input(part: Part) -> Event:
 
 
 def _output(call_id: str, result: str) -> Event:
-    return {"type": "tool-output-available", "toolCallId": call_id, "output": result}
+    state, fields = _outcome(result)
+    return {"type": f"tool-{state}", "toolCallId": call_id, **fields}
+
+
+def _approval_request(call_id: str, approval_id: str) -> Event:
+    return {"type": "tool-approval-request", "approvalId": approval_id, "toolCallId": call_id}

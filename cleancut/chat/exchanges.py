@@ -27,6 +27,7 @@ class Part:
     tool: str = ""
     result: str | None = None
     question: TranscriptItem | None = None
+    declined: bool = False
 
     @property
     def is_bare_question(self) -> bool:
@@ -93,6 +94,7 @@ def exchanges_of(items: Iterable[TranscriptItem], show_tool: Callable[[str], boo
             case "result" if item.call_id in calls:
                 # For the model, an interrupted call also lists the calls of its inner agents.
                 calls[item.call_id].result = UNKNOWN if item.text.startswith(UNKNOWN) else item.text
+                calls[item.call_id].declined = item.declined
             case "question" if item.call_id in calls:
                 calls[item.call_id].question = item
             case "question":

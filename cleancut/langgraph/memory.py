@@ -127,8 +127,20 @@ def list_in(channels: Mapping[str, Any], name: str) -> list[Any]:
     return value if isinstance(value, list) else []
 
 
-def notes_of(writes: Writes, channels: Mapping[str, Any], state: str, recent: Recent, *, users: bool = False) -> Notes:
-    """Return notes for the new messages in `writes`. `state` identifies the superstep; `users` adds user messages."""
+def notes_of(
+    writes: Writes,
+    channels: Mapping[str, Any],
+    state: str,
+    recent: Recent,
+    *,
+    users: bool = False,
+    speaker: str = "",
+    asked: bool = False,
+) -> Notes:
+    """Return notes for the new messages in `writes`. `state` identifies the superstep; `users` adds user messages.
+
+    `speaker` is the path of the node that wrote them, and `asked` says whether it has asked a person.
+    """
     notes: Notes = []
     for name, value in writes:
         if name not in MESSAGES or (name == "__root__" and not isinstance(value, list | BaseMessage)):
@@ -145,12 +157,13 @@ def notes_of(writes: Writes, channels: Mapping[str, Any], state: str, recent: Re
                 if message.type == "ai" and before.content != message.content:
                     notes.append(["edit", message.id, str(message.text)])
             elif isinstance(message, ToolMessage):
+                if asked and message.status == "error":  # how HumanInTheLoopMiddleware reports a rejection
+                    notes.append(["declined", message.tool_call_id, ""])
                 notes.append(["result", message.tool_call_id, str(message.text), message.name or ""])
             elif isinstance(message, AIMessage):
                 calls = [[call["id"] or "", call["name"], as_json(call["args"])] for call in message.tool_calls]
-                notes.append(
-                    ["answer", message.id or f"{state} {message.text} {calls}"[:200], str(message.text), calls]
-                )
+                key = message.id or f"{state} {message.text} {calls}"[:200]
+                notes.append(["answer", key, str(message.text), calls, speaker])
             elif isinstance(message, HumanMessage) and users and adds and "lc_source" not in message.additional_kwargs:
                 notes.append(["user", "", str(message.text)])
     wake_followers()
@@ -185,9 +198,8 @@ def add_notes(notes: Notes) -> Notes:
     transcript = current_transcript()
     answers = {entry.id: entry for entry in transcript.entries if isinstance(entry, Answer)}
 
-    def answered(key: str, text: str, calls: list[Any]) -> None:
+    def answered(key: str, text: str, calls: list[Any], speaker: str = "") -> None:
         """Like `Transcript.answered`, but without a linear search for each message of a long input."""
-        speaker = transcript.speaker_of(text)
         transcript.forget_whole_words()
         if key not in answers:
             answers[key] = Answer(text, [Call(*fields) for fields in calls], key, speaker=speaker)
@@ -201,7 +213,9 @@ def add_notes(notes: Notes) -> Notes:
         elif note_type == "edit" and key in answers:  # for example, a guardrail redacted the text
             answers[key].text = text
         elif note_type == "answer":  # skip calls that the node has already executed and noted itself
-            answered(key, text, [fields for fields in more[0] if fields[0] not in answers])
+            answered(key, text, [fields for fields in more[0] if fields[0] not in answers], *more[1:])
+        elif note_type == "declined":
+            transcript.declined(key)
         elif note_type == "made" and (call := transcript.find(key)) is not None:
             call.begun = True
         elif note_type == "call" and (call := transcript.find(key)) is not None:  # a person has edited it

@@ -210,6 +210,7 @@ async def _runner(original: Any, runner: Any, starting_agent: Any, input: Any, *
                 if answer.result().approved:
                     run_input.approve(call)
                 else:
+                    current_transcript().declined(call.call_id or "")
                     run_input.reject(call, rejection_message=answer.result().reason or None)
             options.pop("context", None)  # the state has it, with the approvals
 

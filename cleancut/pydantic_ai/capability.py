@@ -192,6 +192,8 @@ class Cleancut(pinned.InProcessDurability):
                 text = (
                     part.model_response() if isinstance(part, messages.RetryPromptPart) else part.model_response_str()
                 )
+                if isinstance(part, messages.BaseToolReturnPart) and part.outcome == "denied":
+                    transcript.declined(part.tool_call_id)
                 transcript.ended(part.tool_call_id, text, part.tool_name)
                 lines.append(transcript.line_for("result", part.tool_call_id, part.tool_name, text))
         for line in lines if self._streams else ():

@@ -8,11 +8,13 @@ import pytest
 
 from cleancut import (
     Attachment,
+    Backoff,
     BlockingClient,
     Client,
     History,
     Line,
     Participant,
+    Retry,
     Say,
     SayWith,
     TranscriptItem,
@@ -96,6 +98,29 @@ async def test_a_follower_gets_the_items_of_a_sleeping_turn(tmp_path):
         assert host.statistics()["agents_asleep"]
 
 
+@pytest.mark.parametrize("wait", ["parked", "retrying"])
+async def test_a_reloaded_page_has_the_message_that_is_in_doubt_or_waits_for_a_retry(tmp_path, monkeypatch, wait):
+    monkeypatch.setattr(Desk, "failure", Retry(backoff=Backoff(first=0.01 if wait == "parked" else 30)))
+    async with Participant(hosts=[Desk], folder=tmp_path) as host, Client(folder=tmp_path) as team:
+        http = visitor(team, protocol="ai_sdk")
+        reply = asyncio.create_task(last_event(http, "wire"))
+        await until(lambda: getattr(host, wait))
+
+        async def last_parts():
+            messages = (await http.get("/c/messages")).json()
+            return [message["parts"][-1].get("state", "text") for message in messages]
+
+        assert await last_parts() == ["text", "input-available"]
+        await http.post("/c/stop", json={})
+        assert await reply == {"type": "abort"}
+        assert await last_parts() == ["text", "output-error"]
+
+
+async def test_the_log_says_why_a_message_could_not_be_answered(team, caplog):
+    assert (await last_event(visitor(team), "fail"))["message"] == FAILED
+    assert "/srv/secret" in caplog.text
+
+
 def test_lines_of_older_releases_get_ids_by_position():
     items = items_of([Line(role, "{}", "pay") for role in ("call", "call", "result", "result")], {})
     assert [item.call_id for item in items] == [items[0].id, items[1].id] * 2
@@ -145,6 +170,15 @@ async def test_an_edit_pays_once_however_the_reply_ended_and_even_if_it_fails_it
     OUTAGES.append("/srv/secret")
     assert await last_event(http, "pay now", "r2") == {"type": "RUN_ERROR", "message": FAILED}
     assert (await last_event(http, "pay now", "r2"))["outcome"] == {"type": "success"}
+    assert PAID == [1]
+
+
+async def test_a_reply_is_regenerated_in_the_request_that_cancels_its_interrupt(team):
+    http = visitor(team)
+    (question,) = (await last_event(http, "pay and ask"))["outcome"]["interrupts"]
+    resume = [{"interruptId": question["id"], "status": "cancelled"}]
+    event = await last_event(http, "pay and ask", "r2", resume=resume, forwardedProps={"regenerate": True})
+    assert event["outcome"]["interrupts"][0]["id"] != question["id"]
     assert PAID == [1]
 
 

@@ -181,6 +181,21 @@ def test_a_declined_call_is_not_made_and_a_question_takes_a_value(site):
     pages.show(*declined, "size(shoe)=42", "First of 1.")
     assert pages.effects("pay ID") == {0}
 
+    pages.urls = {page: url for page, url in pages.urls.items() if "ai_sdk" in url}  # AG-UI has no such state
+    for action in ("look", "loadHistory", "reload"):
+        pages.do(action)
+        pages.show("DO*", "Wait.", "pay(ID)=denied", "pay(ID)=denied", "Wait.", "size(shoe)=42", "First of 1.")
+
+
+@pytest.mark.thorough
+def test_a_new_message_withdraws_an_open_approval(site):
+    pages = Pages(site)
+    pages.do("say", ASKED[0])
+    pages.show(*ASKED, asking=True)
+    pages.do("say", "never mind")
+    pages.show(*ASKED[:2], "pay(ID)=*", "never mind", "First of 2.")
+    assert pages.effects("pay ID") == {0}
+
 
 def test_files_and_settings_arrive_and_a_reloaded_page_regenerates_with_its_file(site):
     pages = Pages(site)

@@ -295,6 +295,18 @@ async def test_a_stop_in_a_subgraph_keeps_the_words_that_were_shown_and_whose_th
     assert [text for _, text in rig.model.calls[-1].messages] == ["a story", "".join(shown), "go on"]
 
 
+async def test_a_replayed_line_keeps_its_speaker(lg, llm, tmp_path):
+    gate = Gate()
+
+    async def wait(state):
+        await gate()
+
+    inner = lg.StateGraph(lg.MessagesState).add_sequence([("clerk", lg.create_agent(llm, [])), wait])
+    kind = lg.kind("desk", around(lg, inner.set_entry_point("clerk").compile()))
+    *_, lines = await crashing(kind, "replayed", gate, tmp_path, "live", History())
+    assert [line.speaker for line in lines if line.role == "assistant"] == ["agent/clerk/model"] * 2
+
+
 async def test_the_transcript_has_what_a_subgraph_keeps_to_itself_and_no_summary(lg, llm, rig, tmp_path):
     from langchain_core.messages import RemoveMessage
 

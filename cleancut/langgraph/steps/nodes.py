@@ -26,6 +26,7 @@ from cleancut.adapters.values import Changes, stay_awake
 from cleancut.langgraph import pinned
 from cleancut.langgraph.inner_streams import StreamRecorder
 from cleancut.langgraph.memory import (
+    ANSWERED,
     add_notes,
     calls_so_far,
     notes_of,
@@ -90,7 +91,16 @@ class _Node:
                 notes = await self._steps(position)
             if task.name != START or (self._outermost and not run.input_is_noted):
                 writes = [*task.writes, *(pinned.updates_of(self._parent_command) if self._parent_command else ())]
-                notes += add_notes(notes_of(writes, self._channels, run.state, run.recent, users=self._outermost))
+                written = notes_of(
+                    writes,
+                    self._channels,
+                    run.state,
+                    run.recent,
+                    users=self._outermost,
+                    speaker="" if task.name == START else self._part.path,
+                    asked=ANSWERED in notes,
+                )
+                notes += add_notes(written)
             self._part.end(task.writes if task.name != START else [], notes)
             await self._breakpoint("after")
         if self._parent_command:

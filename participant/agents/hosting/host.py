@@ -163,6 +163,7 @@ class AgentHost:
         "check_target",
         "dead",
         "emits_refused",
+        "failed_transcript",
         "failure",
         "files",
         "fixtures",
@@ -255,6 +256,8 @@ class AgentHost:
         """Instant before which no turn begins: the message at the head has failed, and all others wait behind it."""
         self.failure: RetryAfter | None = None
         """How the message failed for which `wait_until` is set."""
+        self.failed_transcript: tuple[bytes, Any] | None = None
+        """The id and `Context.transcript` of a turn that was rolled back. Followers see it until the next turn."""
         self.retries = Retries()
         """Failed messages that wait outside the mailbox for their next attempt."""
         self.turns = 0
@@ -552,6 +555,7 @@ class AgentHost:
         if self.fixtures is None and self.may_step and not self.beginning:
             self.fixtures = Fixtures(self.agent)
         self.wait_until = 0
+        self.failed_transcript = None
         self.state.begin()
         context = Context(self, envelope.id, envelope.source, envelope.attempts + 1, envelope.taken_in, envelope)
         if envelope.commits:

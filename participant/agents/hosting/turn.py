@@ -68,6 +68,7 @@ if TYPE_CHECKING:
         may_step: bool
         dead: bool
         asked: tuple[str, int]
+        failed_transcript: tuple[bytes, Any] | None
         history: TurnRecorder | None
 
         @property
@@ -291,6 +292,8 @@ class Turn(msgspec.Struct, eq=False):
             return Stopped(agent=host.id, message=self.envelope, reason=reason, attempts=self.context.attempt, at=now)
         self.context.closed = True
         host.turn = None
+        if hasattr(self.context, "transcript"):
+            host.failed_transcript = (self.envelope.turn_id, self.context.transcript)
         if calls is not None:
             calls.failed = True
             calls.timed_out = _took_too_long(error)

@@ -23,7 +23,8 @@ class AgUiPage {
   say(text, { settings, image } = {}, id = crypto.randomUUID()) {
     const file = { type: "image", source: { type: "data", value: image, mimeType: "image/png" } };
     this.agent.addMessage({ id, role: "user", content: image ? [{ type: "text", text }, file] : text });
-    return this.run({ forwardedProps: { settings } });
+    const resume = this.questions().map((id) => ({ interruptId: id, status: "cancelled" }));
+    return this.run({ forwardedProps: { settings }, resume });
   }
   answer(payload) {
     return this.run({ resume: this.questions().map((id) => ({ interruptId: id, status: "resolved", payload })) });
@@ -73,8 +74,12 @@ class AiSdkPage {
       popMessage: () => (state.messages = state.messages.slice(0, -1)),
       replaceMessage: (index, message) => (state.messages[index] = structuredClone(message)),
     };
-    const transport = new this.ai.DefaultChatTransport({ api: this.url });
-    this.chat = new (class extends this.ai.AbstractChat {})({ id: this.id, transport, state });
+    const transport = new this.ai.DefaultChatTransport({
+      api: this.url,
+      prepareSendMessagesRequest: ({ id, trigger, messages, body }) => ({ body: { ...body, id, trigger, messages: messages.slice(-1) } }),
+    });
+    const sendAutomaticallyWhen = this.ai.lastAssistantMessageIsCompleteWithToolCalls; // as many stock pages have it
+    this.chat = new (class extends this.ai.AbstractChat {})({ id: this.id, transport, state, sendAutomaticallyWhen });
   }
   get error() {
     return this.chat.error?.message;
@@ -110,11 +115,12 @@ class AiSdkPage {
     return this.chat.messages.flatMap(({ parts }) => parts);
   }
   questions() {
-    return this.parts().filter(({ state }) => state === "approval-requested").map(({ approval }) => approval.id);
+    return (this.chat.lastMessage?.parts ?? []).filter(({ state }) => state === "approval-requested").map(({ approval }) => approval.id);
   }
   lines() {
     return this.parts().filter(({ type }) => type !== "tool-question").map((part) => {
-      if (part.toolCallId) return call(part.type.slice("tool-".length), part.input, part.output);
+      const result = part.state === "output-denied" && part.approval ? "denied" : part.output;
+      if (part.toolCallId) return call(part.type.slice("tool-".length), part.input, result);
       return part.type === "file" ? "[file]" : part.text;
     });
   }

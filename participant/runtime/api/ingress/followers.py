@@ -46,7 +46,8 @@ class _Followed:
     """An agent that has had a follower recently: its waiting reads, and a cache of its saved items."""
 
     def __init__(self) -> None:
-        self.waiting: set[Notifier] = set()
+        self.waiting: dict[Notifier, None] = {}
+        """Ordered, so that a simulated run is reproducible."""
         self.expiry: asyncio.TimerHandle | None = None
         self.commits = 0
         self.loaded_at = -1
@@ -103,11 +104,11 @@ class Followers:
         if update.position != follow.after or not follow.wait or seconds_left <= 0:
             return msgspec.msgpack.encode(update)
         news = Notifier()
-        followed.waiting.add(news)
+        followed.waiting[news] = None
         try:
             await news.wait(seconds_left)
         finally:
-            followed.waiting.discard(news)
+            del followed.waiting[news]
         await asyncio.sleep(_BATCH_SECONDS)
         return None
 
@@ -137,8 +138,17 @@ class Followers:
         return True
 
     def _running(self, agent: str) -> Any:  # noqa: ANN401 - see `Context.transcript`
+        """The transcript of the running turn, or of the one that is parked or waits for its retry."""
         host = self._core.roster.get(agent)
-        return None if host is None or host.turn is None else getattr(host.turn.context, "transcript", None)
+        if host is None:
+            return None
+        if host.turn is not None:
+            return getattr(host.turn.context, "transcript", None)
+        if host.failed_transcript is not None:
+            turn_id, transcript = host.failed_transcript
+            if any(message.turn_id == turn_id for message, _ in host.unhandled()):
+                return transcript
+        return None
 
     async def _files(self, agent: str, item: str) -> bytes | None:
         if (instance := await self._load(agent)) is None:

@@ -19,7 +19,7 @@ from participant.agents.hosting.cancelling import has_cleaned_up, is_due, later_
 from participant.agents.hosting.turn import TurnResult
 from participant.logs.turns.writer import Committed
 from participant.runtime.execution.replay.run import run_of
-from protocol.calls import ANSWER_TYPE, CANCELLED, REJECTED, Answer
+from protocol.calls import ANSWER_TYPE, CANCELLED, CHAT_PREFIX, REJECTED, Answer
 from protocol.envelope import OUTSIDE
 from protocol.errors import describe
 
@@ -260,6 +260,9 @@ class Canceller:
             log.info("agent %s: a message of type %a is %s", host.id, message.type, skip_reason or CANCELLED)
         else:
             self.rejected += 1
+            if message.source == OUTSIDE and message.origin.startswith(CHAT_PREFIX):
+                # A chat endpoint never reads the reply, so nobody else would learn the reason.
+                log.warning("agent %s has rejected a chat message: %s", host.id, describe(rejected))
         if host.history is not None:
             outcome, reason = (CANCELLED, skip_reason) if rejected is None else (REJECTED, describe(rejected))
             host.history.ended(host, message, outcome, reason, message.attempts + 1, steps)
