@@ -73,6 +73,7 @@ OPT_IN_WORKLOADS: Final = (
     "waiters",
     "tasks",
     "keys",
+    "erasure",
     "undo",
     "left-out",
     "routine",

@@ -63,6 +63,7 @@ def simulate() -> None:
             "waiters",
             "tasks",
             "keys",
+            "erasure",
             "undo",
             "left-out",
             "routine",

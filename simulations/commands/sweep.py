@@ -78,6 +78,7 @@ class SeedRange(click.ParamType[range]):
             "waiters",
             "tasks",
             "keys",
+            "erasure",
             "undo",
             "left-out",
             "routine",

@@ -19,6 +19,7 @@ from msgspec.structs import replace
 from simulations.faults.backlog import generate_backlog
 from simulations.faults.blocked_loops import add_blocked_loop
 from simulations.faults.database_mode import generate_database_mode
+from simulations.faults.erasure import generate_erasure
 from simulations.faults.fleet import generate_fleet
 from simulations.faults.keys import generate_keys
 from simulations.faults.left_out import generate_left_out
@@ -60,6 +61,7 @@ _DRAWS: Final[dict[str, Callable[[int], Run]]] = {
     "limits": generate_limited,
     "backlog": generate_backlog,
     "keys": generate_keys,
+    "erasure": generate_erasure,
     "waiters": generate_waiters,
     "tasks": generate_tasks,
     "undo": generate_undo,

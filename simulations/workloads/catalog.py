@@ -12,6 +12,7 @@ from simulations.workloads.calls import Calls
 from simulations.workloads.cancels import Cancels
 from simulations.workloads.conversation import Conversation
 from simulations.workloads.customers import Customers
+from simulations.workloads.erasure import Erasing
 from simulations.workloads.failing import Failing
 from simulations.workloads.growth import Growth
 from simulations.workloads.guests import Guests
@@ -82,6 +83,7 @@ _KINDS: Final[dict[str, type[Workload]]] = {
     "limits": Limited,
     "backlog": Bursts,
     "keys": Keys,
+    "erasure": Erasing,
     "waiters": Waiters,
     "tasks": Tasks,
     "undo": Undoing,

@@ -51,7 +51,11 @@ _USERS_OF: Final = {
         "participant.effects.backend",
         "participant.runtime.execution.steps.ledger_client",
     ),
-    "secrets": ("coordinator.runtime.http.audit", "participant.clients.http_backend"),
+    "secrets": (
+        "coordinator.runtime.api.erasure",
+        "coordinator.runtime.http.audit",
+        "participant.clients.http_backend",
+    ),
     "asyncio": (
         "aiohttp.client_reqrep",
         "aiohttp.connector",

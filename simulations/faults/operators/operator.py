@@ -240,8 +240,8 @@ class Operator:
                 return self._renames(goal, ledger)
             case "give-up":
                 return self._given_up(goal, ledger)
-            case "back":
-                epochs = self._with_input()[-2:]
+            case "back" | "oldest":
+                epochs = self._with_input()[-2:] if goal.kind == "back" else self._with_input()[:1]
                 if not epochs:
                     return None
                 epoch = self._named(self._goal_random.pick(epochs))

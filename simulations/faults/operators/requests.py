@@ -23,7 +23,7 @@ class Goal:
     """
 
     kind: str
-    """``move``, ``spread``, ``swap``, ``rename``, ``give-up``, ``back``, ``wrong``."""
+    """``move``, ``spread``, ``swap``, ``rename``, ``give-up``, ``back``, ``oldest``, ``wrong``."""
     who: str = ""
     variant: int = 0
     request: RestoreRequested | None = None
