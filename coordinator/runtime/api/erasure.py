@@ -206,4 +206,8 @@ def _problems(answers: dict[str, _Findings]) -> list[str]:
 
 def _not_forgotten(agent: str) -> ApiError:
     message = f"{agent} exists, or has undelivered messages or outputs"
-    return ApiError(409, "not-forgotten", message, f"run `cleancut agent forget {agent}` first")
+    hint = (
+        f"run `cleancut agent forget {agent}` first. If you have erased it and this is a new agent of that name, "
+        "finish with `cleancut store gc --thorough` instead"
+    )
+    return ApiError(409, "not-forgotten", message, hint)

@@ -2,24 +2,30 @@
 
 import asyncio
 import json
+import os
 import re
+import signal
+import subprocess
 import sys
-from collections import Counter
 from contextlib import AsyncExitStack, suppress
 from functools import partial
+from pathlib import Path
 
 import pytest
 
-from cleancut import Agent, Context, Participant, Say, StepFailed, handler, value, workspace
+from cleancut import Agent, Context, Participant, Say, StepFailed, handler, value
 from coordinator.cli.root import run
+from participant.runtime.lifecycle.erasure import Erasure
 from participant.runtime.persistence.disk.log_files import LogFiles
 from participant.runtime.persistence.epochs import writer
 from participant.runtime.persistence.ledgers import archiver
 from participant.runtime.persistence.ledgers.archive import Archive
 from participant.snapshots import filed, table
 from protocol.errors import StoreError
+from tests.erasure_program import Customer, charge, charges, gates
 from tests.operator_world import shop
 from tests.waiting import until
+from tests.workers import Worker
 
 if sys.version_info < (3, 14):
     from backports import zstd
@@ -31,34 +37,6 @@ BOB = "customer/bob"
 PRIVATE = "private-words-of-ann"
 PUBLIC = "public-words-of-bob"
 SHORT_RETENTION = "policy set --keep-last 2 --keep-hourly 0 --keep-daily 0"
-charges = Counter()
-gates = {}
-
-
-async def charge(text: str) -> str:
-    charges[text] += 1
-    if text in gates:
-        await gates[text].wait()
-    return f"receipt for {text} " * 400  # large enough to be stored compressed
-
-
-def save(path, text: str) -> None:
-    path.write_text(text * 5_000)  # large enough for a content page
-
-
-class Customer(Agent, kind="customer"):
-    notes = value(list[str], default=[])
-    files = workspace("projects/{name}")
-
-    @handler
-    async def on_say(self, ctx: Context, say: Say) -> str:
-        try:
-            await ctx.step(charge, say.text, key="signup")
-        except StepFailed as error:
-            return str(error)
-        await ctx.step(save, self.files / "note", say.text)
-        self.notes.append(say.text)
-        return " ".join(self.notes)
 
 
 def contains(data, marker):
@@ -79,11 +57,13 @@ class Site:
         self.capsys = capsys
         self.stack = stack
         self.url = self.shop = None
+        self.durability = "turn"
         self.flags = ["--dir", str(folder)]
 
     async def start(self, name="p1", hosts=(Customer,), **options):
+        options["durability"] = self.durability
         if self.shop:
-            return await self.shop.join(name, hosts=hosts, durability="turn", **options)
+            return await self.shop.join(name, hosts=hosts, **options)
         home = {"database": self.url, "id": name} if self.url else {"folder": str(self.folder)}
         self.running = await self.stack.enter_async_context(AsyncExitStack())
         team = await self.running.enter_async_context(Participant(hosts=hosts, **home, **options))
@@ -179,7 +159,7 @@ async def test_nothing_of_an_erased_agent_remains(site):
     await team.call(BOB, Say(PUBLIC))
     text = await site.command(f"agent erase {ANN}")
     assert "erased 0 messages, 0 step results, 0 workspace saves" in text
-    assert "no epoch holds its data" in text
+    assert "already erased, or the name is misspelled no epoch holds its data" in text
     assert site.holding(PRIVATE) == set()
 
     # The rewritten logs open, other agents have lost nothing, and neither input nor steps run again.
@@ -210,6 +190,104 @@ async def test_an_erasure_that_a_crash_interrupts_is_completed_by_the_next(site,
     assert charges == {PRIVATE: 1, PUBLIC: 1}
 
 
+@pytest.mark.thorough(but=["folder"])
+@pytest.mark.parametrize("site", ["folder", "database"], indirect=True)
+async def test_erasure_with_durability_epoch(site):
+    site.durability = "epoch"
+    team = await site.start()
+    await site.command("policy set --pause 0s")
+    await team.call(BOB, Say(PUBLIC), token="bob-1")
+    await team.call(ANN, Say(PRIVATE), token="ann-1")
+    await site.command(f"agent forget {ANN}")
+    assert site.outside_epochs(PRIVATE)
+    report = await site.command(f"agent erase {ANN} --json")
+    await site.command("store gc --thorough " + " ".join(f"--give-up={row['epoch']}" for row in report["epochs"]))
+    assert site.holding(PRIVATE) == set()
+
+    team = await site.restart("p2")
+    assert await team.call(BOB, Say(PUBLIC), token="bob-1") == PUBLIC
+    assert (await team.ingest(ANN, Say(PRIVATE), token="ann-1")).duplicate
+    assert "its result was erased" in await team.call(ANN, Say(PRIVATE))
+    assert charges == {PRIVATE: 1, PUBLIC: 1}
+
+
+async def test_a_customer_who_returns_keeps_the_new_data_and_loses_the_old(site):
+    team = await serve_customers(site)
+    first, *_ = [(await site.command("epoch trigger --json"))["epoch"] for _ in range(3)]
+    await site.command(f"agent forget {ANN}")
+    assert re.search(rf"EXPIRE {first}-\d+ after 9\d more epochs", await site.command(f"agent erase {ANN}"))
+    reply = await team.call(ANN, Say(""), token="ann-2")
+    await site.command(SHORT_RETENTION)
+    await site.command("epoch trigger")
+    assert "store gc --thorough" in await site.command(f"agent erase {ANN}", code=6)
+    await site.command("store gc --thorough")
+    assert site.holding(PRIVATE) == set()
+    assert await team.call(ANN, Say(""), token="ann-2") == reply
+
+
+@pytest.mark.thorough
+async def test_the_command_is_killed_and_run_again(site, monkeypatch):
+    team = await serve_customers(site)
+    await site.command(f"agent forget {ANN}")
+    visit_steps = Erasure._visit_steps
+
+    async def kill_command(self, request, findings):
+        if request.phase == "erase":
+            command.kill()
+        await visit_steps(self, request, findings)
+
+    monkeypatch.setattr(Erasure, "_visit_steps", kill_command)
+    line = [Path(sys.executable).with_name("cleancut"), "agent", "erase", ANN, *site.flags]
+    command = await asyncio.to_thread(subprocess.Popen, line)
+    assert await asyncio.to_thread(command.wait) == -signal.SIGKILL
+    await site.command(f"agent erase {ANN}")
+    assert site.outside_epochs(PRIVATE) == set()
+    assert "its result was erased" in await team.call(ANN, Say(PRIVATE))
+    assert charges == {PRIVATE: 1, PUBLIC: 1}
+
+
+@pytest.mark.thorough(but=["folder-turn-archive"])
+@pytest.mark.parametrize(
+    ("site", "durability", "point"),
+    [
+        ("folder", "turn", "steps"),
+        ("folder", "turn", "archive"),
+        ("folder", "turn", "turns"),
+        ("folder", "epoch", "replies"),
+        ("database", "turn", "steps"),
+        ("database", "epoch", "replies"),
+    ],
+    indirect=["site"],
+)
+async def test_the_host_is_killed_during_an_erasure(site, durability, point, tmp_path):
+    site.durability = durability
+    home = {"database": site.url} if site.url else {"folder": str(site.folder)}
+    line = [sys.executable, "-m", "tests.erasure_program", point, json.dumps({**home, "durability": durability})]
+    worker = Worker(line, tmp_path / "worker.log", {**os.environ, "TMPDIR": str(tmp_path)})
+    site.stack.callback(worker.kill)
+    worker.wait_member()
+    await site.command("policy set --pause 0s")
+    worker.call(ANN, Say(PRIVATE), "ann-1")
+    worker.call(BOB, Say(PUBLIC), "bob-1")
+    await site.command(f"agent forget {ANN}")
+    assert await asyncio.to_thread(run, ["agent", "erase", ANN, *site.flags]) != 0
+    assert worker.process.wait(10) == -signal.SIGKILL
+    assert site.outside_epochs(PRIVATE)
+
+    team = await site.start()
+    assert await team.call(BOB, Say(PUBLIC)) == f"{PUBLIC} {PUBLIC}"
+    await site.command(SHORT_RETENTION)
+    await site.command(f"agent erase {ANN}")
+    assert site.outside_epochs(PRIVATE) == set()
+    await team.call(BOB, Say(PUBLIC))
+    assert "no epoch holds its data" in await site.command(f"agent erase {ANN}")
+    assert site.holding(PRIVATE) == set()
+    assert await team.call(BOB, Say(PUBLIC), token="bob-1") == PUBLIC
+    assert (await team.ingest(ANN, Say(PRIVATE), token="ann-1")).duplicate
+    assert "its result was erased" in await team.call(ANN, Say(PRIVATE))
+    assert not charges, "the killed process has made both charges"
+
+
 class Buyer(Agent, kind="customer"):
     outcomes = value(list[str], default=[])
 
@@ -237,7 +315,7 @@ async def test_a_restore_repeats_no_erased_step_and_replays_only_the_input_of_ot
     await team.call(ANN, Say("later"))
     await team.call(BOB, Say(PUBLIC))
     await site.command(f"agent forget {ANN}")
-    assert re.search(rf"EXPIRES {epoch} after \d+ more epochs", await site.command(f"agent erase {ANN}"))
+    assert re.search(rf"EXPIRE {epoch} after \d+ more epochs", await site.command(f"agent erase {ANN}"))
 
     await site.command(f"epoch restore {epoch} --yes")
     assert await team.call(BOB, Say("")) == ["charged"]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import groupby
 from typing import TYPE_CHECKING, Any, Final
 
 import click
@@ -13,6 +14,8 @@ from coordinator.cli.display.store_versions import note_earlier_versions
 from coordinator.cli.exits import Exit, Failure
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
+
     from coordinator.cli.arguments.settings import Session
     from protocol.ids import AgentId
 
@@ -49,15 +52,36 @@ def _print(report: dict[str, Any]) -> None:
     verb = "would erase" if report["dry_run"] else "erased"
     if report["problems"]:
         verb = "found"
-    say(
-        f"{report['agent']}: {verb} {plural(report['messages'], 'message')}, {plural(report['steps'], 'step result')}, "
-        f"{plural(report['file_saves'], 'workspace save')}, and any replies and history"
-    )
+    counts = {"message": report["messages"], "step result": report["steps"], "workspace save": report["file_saves"]}
+    found = ", ".join(plural(count, noun) for noun, count in counts.items())
+    say(f"{report['agent']}: {verb} {found}, and any replies and history")
+    if not any(counts.values()) and not report["problems"]:
+        # An erasure continues when its command is killed, and a wrong name must not look like a success.
+        doubt = "" if report["epochs"] else ", or the name is misspelled"
+        say(f"the logs have nothing of it: its data has expired or was already erased{doubt}")
     if not report["epochs"]:
         say("no epoch holds its data")
         return
-    say("these epochs still hold its data; run this command again when they have expired:")
-    print_table(("EPOCH", "EXPIRES"), [(row["epoch"], _expiry(row)) for row in report["epochs"]])
+    if report["dry_run"]:
+        say("these epochs would still hold its data:")
+    else:
+        say("these epochs still hold its data; run this command again when they have expired:")
+    print_table(("EPOCHS", "EXPIRE"), _epoch_ranges(report["epochs"]))
+
+
+def _epoch_ranges(rows: list[dict[str, Any]]) -> Iterator[tuple[str, str]]:
+    """Merge consecutive epochs that are kept for the same reason. A range expires with its newest epoch."""
+
+    def range_of(item: tuple[int, dict[str, Any]]) -> tuple[int, str, int]:
+        index, row = item
+        return row["epoch"] - index, row["held"], row["not_before_ms"]
+
+    for _, items in groupby(enumerate(rows), range_of):
+        group = [row for _, row in items]
+        numbers = str(group[0]["epoch"])
+        if len(group) > 1:
+            numbers += f"-{group[-1]['epoch']}"
+        yield numbers, _expiry(group[-1])
 
 
 def _expiry(row: dict[str, Any]) -> str:
