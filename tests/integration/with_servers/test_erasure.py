@@ -4,6 +4,7 @@ import asyncio
 import json
 import os
 import re
+import shutil
 import signal
 import subprocess
 import sys
@@ -211,11 +212,15 @@ async def test_erasure_with_durability_epoch(site):
     assert charges == {PRIVATE: 1, PUBLIC: 1}
 
 
+@pytest.mark.thorough
 async def test_a_customer_who_returns_keeps_the_new_data_and_loses_the_old(site):
     team = await serve_customers(site)
     first, *_ = [(await site.command("epoch trigger --json"))["epoch"] for _ in range(3)]
     await site.command(f"agent forget {ANN}")
-    assert re.search(rf"EXPIRE {first}-\d+ after 9\d more epochs", await site.command(f"agent erase {ANN}"))
+    text = await site.command(f"agent erase {ANN}")
+    assert re.search(rf"EXPIRE {first}-\d+ after 9\d more epochs", text)
+    assert "workspace folders are not erased" in text
+    shutil.rmtree("projects/ann")
     reply = await team.call(ANN, Say(""), token="ann-2")
     await site.command(SHORT_RETENTION)
     await site.command("epoch trigger")

@@ -39,6 +39,8 @@ def erase(session: Session, *, name: AgentId, dry_run: bool) -> None:
         print_json(report)
     else:
         _print(report)
+    if report["file_saves"]:
+        note("its workspace folders are not erased: delete them, or a new agent of that name saves their files again")
     if report["absent"]:
         note(f"not running, so any logs on their own disks were not searched: {listed(report['absent'])}")
     if not dry_run:
