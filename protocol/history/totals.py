@@ -176,7 +176,7 @@ def usage_of(tallies: Sequence[Tally]) -> Usage:
     return Usage(
         sum(map(attrgetter("input_tokens"), usages)),
         sum(map(attrgetter("output_tokens"), usages)),
-        round(math.fsum(map(attrgetter("cost"), usages)), 12),
+        round(math.fsum(map(attrgetter("cost"), usages)), 12) if usages else 0,  # JSON has 0, not 0.0, without usage
         models.pop() if len(models) == 1 else "",
     )
 
