@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
-from protocol.limits import LEDGER_ROWS_AT_ONCE_MAX
+from protocol.limits import LEDGER_ROWS_AT_ONCE_MAX, SILENCE_NS
 from simulations.world.event_queue import MS, SECOND
 from simulations.world.violations import LivenessViolation, Violation
 
@@ -16,8 +16,8 @@ if TYPE_CHECKING:
     from simulations.cluster.coordinator import CoordinatorProcess
     from simulations.cluster.database_mode import RowLog
 
-STEP_DOWN_NS: Final = 30 * SECOND
-"""Time within which a leader must step down when it is partitioned from at least two other workers."""
+STEP_DOWN_NS: Final = SILENCE_NS + 20 * SECOND
+"""The documented time within which a leader must step down when it is partitioned from at least two other workers."""
 _WAKING_NS: Final = 10 * MS
 
 

@@ -50,6 +50,8 @@ class EpochHistory:
         self.incarnation = 1
         self.may_skip_numbers = False
         """The ledger was rebuilt, so the next incarnation may skip numbers."""
+        self.rebuilt_incarnation = 0
+        """The number that `cleancut recover` gave the ledger. It is reported until the rollback begins."""
         self.states: dict[int, str] = {}
         self.started: dict[int, StartedWith] = {}
         self.started_at: dict[int, int] = {}
@@ -144,6 +146,7 @@ class EpochHistory:
             self.states[number] = "aborted"
             self.ended_at[number] = cluster.world.now
         self.may_skip_numbers = True
+        self.rebuilt_incarnation = ledger.state.incarnation
         cluster.truth.turns.may_roll_back |= not must_go_on
 
     def _rolled_back(self, incarnation: int, epoch: int, cause: str) -> None:

@@ -57,9 +57,9 @@ class ViewOracle:
         newest = response["epochs"]["newest_committed"]
         self._expect(not newest or history.states.get(newest) == "committed", f"epoch {newest} is not committed")
         self._expect(newest >= self._committed, f"it has epoch {newest}, and {self._committed} was committed before")
-        self._expect(
-            response["incarnation"] <= history.incarnation, f"there is no incarnation {response['incarnation']}"
-        )
+        incarnation = response["incarnation"]
+        exists = incarnation <= history.incarnation or incarnation == history.rebuilt_incarnation
+        self._expect(exists, f"there is no incarnation {incarnation}")
         asked_nobody = response["alerts"] is None or response["alerts"]["unknown"]
         self._expect(response["problems"] or not asked_nobody, "it names no problem, and does not know all alerts")
 
