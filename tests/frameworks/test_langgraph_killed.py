@@ -32,8 +32,10 @@ def test_a_kill_in_any_call_repeats_only_that_call(rig):
     text = "DO buy(tea) pay(ann)"
     notes, lines = rig.under_fire(f"{PROGRAMS}:shop", text, "turn")
     asked = ["read news #0", "draft #0", "check #0", f"{text} #0", f"{text} #1"]
-    assert rig.model_calls() == rig.model_calls("cut") == dict.fromkeys(asked, 1)
-    assert rig.tokens_read() == len(asked)
+    assert rig.model_calls("cut") == dict.fromkeys(asked, 1)
+    # The draft's prompt has a random id, so it is a new request when its node runs again.
+    assert rig.model_calls() == dict.fromkeys(asked, 1) | {"draft #0": 2}
+    assert rig.tokens_read() == len(asked) + 1
     assert rig.tool_calls() == rig.tool_calls("cut") == {"read prices": 1, "buy tea": 1, "pay ann": 1}
     told = ["You said: read news", "did read prices", "You said: draft", "You said: check", "approved: True"]
     assert [each.partition(" [")[0] for each in notes] == told
