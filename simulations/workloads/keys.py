@@ -50,7 +50,7 @@ class Till(Agent, kind="till"):
     def on_serve(self, ctx: Context, serve: Serve) -> int:
         """Issue the next number."""
         workload = self._workload
-        workload.key_oracle.expect(serve.call not in self.served, f"{self.id} handles call {serve.call} twice", "I80")
+        workload.key_oracle.expect(serve.call not in self.served, f"{self.id} handles call {serve.call} twice", "I83")
         workload.issued += 1
         self.served[serve.call] = bytes(ctx.message_id), workload.issued
         return workload.issued

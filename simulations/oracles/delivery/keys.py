@@ -1,4 +1,4 @@
-"""Checks that an idempotency key and its reply last for their stated lifetime, wherever the agent is (I80).
+"""Checks that an idempotency key and its reply last for their stated lifetime, wherever the agent is (I83).
 
 The ground truth is the agents' own state, which lists each call that they have served, and its reply. It rolls back
 together with the key table, so the two must agree in every epoch.
@@ -31,16 +31,16 @@ class KeyOracle(ShardOracle):
     def replied(self, call: int, outcome: Outcome, *, incarnation: int, now: int) -> None:
         """Check what a caller got. Only a rollback may change a reply."""
         is_live = now - call < self._lifetime_ns
-        self.expect(not (is_live and outcome.state == NO_REPLY), f"the reply to call {call} is gone", "I80")
+        self.expect(not (is_live and outcome.state == NO_REPLY), f"the reply to call {call} is gone", "I83")
         if outcome.answer is not None:
             first = self._replies.setdefault((incarnation, call), outcome.answer.value)
-            self.expect(first == outcome.answer.value, f"call {call} has two replies", "I80")
+            self.expect(first == outcome.answer.value, f"call {call} has two replies", "I83")
 
     def check_epoch(self, cluster: SimulatedCluster, epoch: int) -> None:
         """Each live call that an agent has served has its key and its reply at the agent's host.
 
         Raises:
-            Violation: I80.
+            Violation: I83.
         """
         reader = EpochReader.open(cluster.store.as_written, epoch)
         pending = {decode_answer(sent.body).request for sent in messages_in(reader) if sent.type == ANSWER_TYPE}
@@ -51,8 +51,8 @@ class KeyOracle(ShardOracle):
                 for call, (message, reply) in reader.state(agent).fields.get("served", {}).items():
                     if cluster.world.now - call < self._lifetime_ns:
                         has_reply = message in pending or (message, msgspec.msgpack.encode(reply)) in replies
-                        self.expect(message in keys, f"epoch {epoch} lacks the key of call {call}", "I80")
-                        self.expect(has_reply, f"epoch {epoch} lacks the reply to call {call}", "I80")
+                        self.expect(message in keys, f"epoch {epoch} lacks the key of call {call}", "I83")
+                        self.expect(has_reply, f"epoch {epoch} lacks the reply to call {call}", "I83")
                     elif message not in keys:
                         cluster.probes.hit("keys.expired")
         self.raise_deferred()
