@@ -96,6 +96,7 @@ class Limits:
         random = stream(seed, "sleeper files")
         self.filed_at = random.pick((1, 1, 2, 4)) if random.chance(3, 4) else SLEEPERS_FILED_AT
         self.page_bytes = random.pick((1, 1000, 32768))
+        self.reply_block_bytes = stream(seed, "reply blocks").pick((1, 600, 262_144))
         random = stream(seed, "knobs of logs")
         self.segment_bytes = random.pick((1, 2000, 20_000)) if random.chance(3, 4) else log_files.SEGMENT_BYTES
         self.batch_bytes = random.pick((400, 4000)) if random.chance(1, 3) else LOG_BATCH_TARGET_BYTES
@@ -193,7 +194,7 @@ class Limits:
             pack_bytes_min=min(PACK_BYTES_MIN, options.pack_bytes),
             filed_at=self.filed_at,
             page_bytes=self.page_bytes,
-            reply_block_bytes=stream(options.seed, "reply blocks").pick((1, 600, 262_144)),
+            reply_block_bytes=self.reply_block_bytes,
         )
         # Encoding reads the stopwatch after each step, and each read advances time by one turn.
         slice_ns = options.slice_steps * options.turn_ns

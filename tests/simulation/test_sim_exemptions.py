@@ -12,9 +12,12 @@ from coordinator.leader import rollbacks
 from participant.machine.events import LogSynced
 from participant.runtime.execution import history as recording
 from participant.runtime.persistence.disk.folder import WriterId
+from protocol.epochs.digests import pack_key
+from protocol.epochs.documents import agent_refs
+from protocol.offline.reader import EpochReader
 from protocol.system.folder import LOG_NAME
 from simulations.options import PATIENT_NS, decode_run
-from simulations.oracles.delivery import calls
+from simulations.oracles.delivery import calls, keys
 from simulations.oracles.delivery.cancels import Job
 from simulations.oracles.delivery.mixed import MixedOracle
 from simulations.oracles.delivery.replay import ReplayOracle
@@ -190,6 +193,7 @@ def test_a_crash_may_take_records_only_if_their_epoch_has_waited_for_the_store(m
         ("order-in-the-log-of-the-former-host", MixedOracle, "_reply_may_be_undone", "an answer is undone"),
         ("same-token-to-swapped-names", calls, "_shared_a_name", "were handled twice"),
         ("unfit-process-beside-a-stand-in", MixedOracle, "_cancellation_may_be_late", "after its cancellation"),
+        ("damaged-pack-of-old-replies", keys, "_only_copy_is_damaged", "lacks the reply"),
     ],
 )
 def test_a_saved_run_fails_without_its_exemption(monkeypatch, saved_run, owner, exemption, violation):
@@ -200,6 +204,25 @@ def test_a_saved_run_fails_without_its_exemption(monkeypatch, saved_run, owner, 
     assert offset is not None, f"no run needs {exemption}: save one that does, or delete the exemption"
     outcome = replay(saved_run, other_seed=offset)
     assert outcome.ok, outcome.text
+
+
+@pytest.mark.parametrize(
+    ("injected", "readable", "in_memory", "excused"),
+    [(True, False, False, True), (False, False, False, False), (True, True, False, False), (True, False, True, False)],
+)
+def test_a_reply_may_be_lost_only_if_a_fault_destroyed_its_only_copy(injected, readable, in_memory, excused):
+    with running() as cluster:
+        demand_commits(cluster, 1)
+        store = cluster.store
+        snapshot = EpochReader.open(store.now, cluster.oracles.history.committed).snapshot("p1")
+        block, *_ = agent_refs(snapshot.agents[0])  # the exemption does not decode the chunk
+        pack = pack_key(block.pack)
+        cluster.limits.reply_block_bytes = 262_144 if in_memory else 1
+        if injected:
+            store.spoiled.note(pack, store.now.find(pack))
+        if not readable:
+            store.objects.delete(pack)
+        assert keys._only_copy_is_damaged(cluster, block) == excused
 
 
 @pytest.mark.parametrize(

@@ -10,13 +10,20 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from participant.snapshots.keys.runs import is_small
+from participant.snapshots.packing import EncodingLimits
 from protocol.calls import ANSWER_TYPE, NO_REPLY, decode_answer
+from protocol.epochs import key_runs
+from protocol.epochs.digests import pack_key
+from protocol.epochs.packs import ChunkReader
+from protocol.errors import ObjectCorrupt, ObjectMissing
 from protocol.offline.reader import EpochReader
 from simulations.oracles.delivery.calls import messages_in
 from simulations.oracles.recovery.shards import ShardOracle
 
 if TYPE_CHECKING:
     from participant.runtime.api.ingress.replies import Outcome
+    from protocol.epochs.manifest import ChunkRef
     from simulations.cluster.cluster import SimulatedCluster
 
 
@@ -27,6 +34,8 @@ class KeyOracle(ShardOracle):
         super().__init__()
         self._lifetime_ns = lifetime_ns
         self._replies: dict[tuple[int, int], bytes] = {}
+        self._blocks: dict[tuple[bytes, bytes], ChunkRef] = {}
+        """(message id, reply) -> the block in which the agent's host last stored it."""
 
     def replied(self, call: int, outcome: Outcome, *, incarnation: int, now: int) -> None:
         """Check what a caller got. Only a rollback may change a reply."""
@@ -46,13 +55,42 @@ class KeyOracle(ShardOracle):
         pending = {decode_answer(sent.body).request for sent in messages_in(reader) if sent.type == ANSWER_TYPE}
         for member in reader.manifest.members:
             keys = dict(reader.input_tokens(member.participant))
-            replies = {(answer.request, answer.value) for _, answer in reader.replies(member.participant)}
+            replies = _stored_replies(reader, member.participant)
             for agent in filter(member.holds, reader.agents()):
                 for call, (message, reply) in reader.state(agent).fields.get("served", {}).items():
                     if cluster.world.now - call < self._lifetime_ns:
-                        has_reply = message in pending or (message, msgspec.msgpack.encode(reply)) in replies
                         self.expect(message in keys, f"epoch {epoch} lacks the key of call {call}", "I83")
-                        self.expect(has_reply, f"epoch {epoch} lacks the reply to call {call}", "I83")
+                        answer = (message, msgspec.msgpack.encode(reply))
+                        if answer in replies:
+                            self._blocks[answer] = replies[answer]
+                        elif message not in pending:
+                            is_excused = answer in self._blocks and _only_copy_is_damaged(cluster, self._blocks[answer])
+                            self.expect(is_excused, f"epoch {epoch} lacks the reply to call {call}", "I83")
                     elif message not in keys:
                         cluster.probes.hit("keys.expired")
         self.raise_deferred()
+
+
+def _stored_replies(reader: EpochReader, participant: str) -> dict[tuple[bytes, bytes], ChunkRef]:
+    """Map each (message id, reply) in a participant's key table to its newest block."""
+    table = reader.snapshot(participant).input_tokens or ()
+    return {
+        (answer.request, answer.value): block
+        for block in key_runs.reply_blocks(table, lambda ref: reader.read((ref,)))
+        for _, answer in key_runs.decode_block(reader.read((block,)), f"replies of {participant}")
+    }
+
+
+def _only_copy_is_damaged(cluster: SimulatedCluster, block: ChunkRef) -> bool:
+    """Whether an injected fault has destroyed a block of replies that its host does not keep in memory.
+
+    Nothing can restore those replies. Their keys must survive, so that the calls fail instead of running again.
+    """
+    is_in_memory = is_small(block.bytes, EncodingLimits(reply_block_bytes=cluster.limits.reply_block_bytes))
+    if is_in_memory or pack_key(block.pack) not in cluster.store.spoiled.originals:
+        return False
+    try:
+        ChunkReader(cluster.store.now).read(block)
+    except (ObjectCorrupt, ObjectMissing):
+        return True
+    return False  # the damage is elsewhere in the pack, so the host must salvage this block
