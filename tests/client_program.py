@@ -22,7 +22,7 @@ class History:
 
 
 @dataclass
-class Line:
+class Utterance:
     number: int
     text: str
 
@@ -44,28 +44,28 @@ class TooLong(Rejected):
 
 
 async def words(gate: str) -> str:
-    current().stream(Line(1, "hello"))
+    current().stream(Utterance(1, "hello"))
     while not os.path.exists(gate):  # noqa: ASYNC110, ASYNC240 - another process makes it
         await asyncio.sleep(0.5)
-    current().stream(Line(2, "world"))
+    current().stream(Utterance(2, "world"))
     return "hello world"
 
 
 class Talker(Agent, kind="talker"):
-    lines = value(list[Line], default=[])
+    lines = value(list[Utterance], default=[])
     failure = DeadLetter()
 
     @handler
-    def on_say(self, ctx: Context, say: Say) -> Line:
+    def on_say(self, ctx: Context, say: Say) -> Utterance:
         if len(say.text) > 40:
             raise TooLong("the text is too long", limit=40)
         if say.text == "fail":
             raise OSError("no model")
-        self.lines.append(Line(len(self.lines) + 1, say.text))
+        self.lines.append(Utterance(len(self.lines) + 1, say.text))
         return self.lines[-1]
 
     @handler(read_only=True)
-    def on_history(self, ctx: Context, history: History) -> list[Line]:
+    def on_history(self, ctx: Context, history: History) -> list[Utterance]:
         assert not history.fails
         return self.lines
 
@@ -74,8 +74,8 @@ class Talker(Agent, kind="talker"):
         return await ctx.step(words, speak.gate, repeatable=True)
 
     @handler
-    async def on_refund(self, ctx: Context, refund: Refund) -> Line:
-        return await ctx.ask({"refund": ctx.self_id}, answer=Line, timeout=refund.timeout)
+    async def on_refund(self, ctx: Context, refund: Refund) -> Utterance:
+        return await ctx.ask({"refund": ctx.self_id}, answer=Utterance, timeout=refund.timeout)
 
 
 async def serve(folder: str) -> None:

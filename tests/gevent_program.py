@@ -11,7 +11,7 @@ import sys  # noqa: E402
 import gevent  # noqa: E402
 
 from cleancut import BlockingClient  # noqa: E402
-from tests.client_program import Line, Refund, Say, Speak  # noqa: E402
+from tests.client_program import Refund, Say, Speak, Utterance  # noqa: E402
 
 folder = sys.argv[1]
 with BlockingClient(folder=folder) as team, BlockingClient(folder=folder) as other:
@@ -24,8 +24,8 @@ with BlockingClient(folder=folder) as team, BlockingClient(folder=folder) as oth
         raise AssertionError("it has not waited")
     while not (questions := team.questions()):
         gevent.sleep(0.01)
-    team.answer(questions[0].token, Line(1, "yes"))
-    assert refund.get() == Line(1, "yes")
+    team.answer(questions[0].token, Utterance(1, "yes"))
+    assert refund.get() == Utterance(1, "yes")
     assert [line.text for line in team.stream("talker/cy", Speak(folder))] == ["hello", "world"]
     if not (child := os.fork()):
         os._exit(team.call("talker/bob", Say("forked")).number)

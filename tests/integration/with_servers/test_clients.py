@@ -26,11 +26,11 @@ from cleancut import (
 )
 from protocol.system.open_files import raise_limit
 from tests.cli_cluster import ROOT, CliCluster
-from tests.client_program import History, Line, Refund, Say, Speak, Talker, TooLong
+from tests.client_program import History, Refund, Say, Speak, Talker, TooLong, Utterance
 from tests.operator_world import Buyer, shop
 from tests.waiting import block_until, until
 
-HELLO, WORLD = Line(1, "hello"), Line(2, "world")
+HELLO, WORLD = Utterance(1, "hello"), Utterance(2, "world")
 PROGRAM = [sys.executable, "-m", "tests.client_program"]
 
 
@@ -45,12 +45,12 @@ def program(folder):
 
 
 async def everything(team, gate):
-    assert await team.call("talker/ann", Say("hi"), token="t1") == Line(1, "hi")
+    assert await team.call("talker/ann", Say("hi"), token="t1") == Utterance(1, "hi")
     assert await team.call("talker/ann", Say("hi"), token="t1", answer=dict) == {"number": 1, "text": "hi"}
     taken = [await team.ingest("talker/ann", Say("ho"), token=token) for token in ("t2", "t2", "")]
     assert [each.duplicate for each in taken] == [False, True, False]
     await team.ingest("talker/bob", Say("later"), token="t4", call=True)
-    assert await team.call("talker/bob", Say("later"), token="t4") == Line(1, "later")
+    assert await team.call("talker/bob", Say("later"), token="t4") == Utterance(1, "later")
     with pytest.raises(Refused, match="as a read and keeps no reply"):
         await team.ingest("talker/bob", History(), call=True)
     with pytest.raises(TooLong, match="too long") as rejected:
@@ -105,7 +105,7 @@ async def everything(team, gate):
     assert results == [AnswerResult.TAKEN, AnswerResult.DUPLICATE, AnswerResult.DUPLICATE]
     assert await refunds.pop("b") == HELLO
     assert await team.cancel("talker/a", "a")
-    assert await team.call("talker/c", Say("instead"), when_busy="cancel") == Line(1, "instead")
+    assert await team.call("talker/c", Say("instead"), when_busy="cancel") == Utterance(1, "instead")
     assert [type(each) for each in await asyncio.gather(*refunds.values(), return_exceptions=True)] == [
         CallCancelled
     ] * 2
@@ -121,7 +121,7 @@ async def test_a_client_does_everything_with_a_program_that_starts_after_it(tmp_
             await team.call("talker/ann", Say("hi"), timeout=0.1)
         early = asyncio.create_task(team.call("talker/early", Say("hi")))
         async with Participant(hosts=[Talker], folder=folder):
-            assert await early == Line(1, "hi")
+            assert await early == Utterance(1, "hi")
             await everything(team, tmp_path / "gate")
         await team.close()
         with pytest.raises(Refused, match="does not run") as refused:
@@ -136,7 +136,7 @@ async def test_a_client_does_everything_with_addresses_and_a_token(tmp_path):
             early = asyncio.create_task(team.call("talker/early", Say("hi")))
             for name in ("p1", "p2"):
                 await world.join(name, hosts=[Talker], durability="turn")
-            assert await early == Line(1, "hi")
+            assert await early == Utterance(1, "hi")
             await everything(team, tmp_path / "gate")
 
             await world.join("p3", Buyer("away"), durability="turn")
@@ -167,7 +167,7 @@ async def test_hundreds_of_streams_and_calls_wait_at_once_and_block_no_other(tmp
             calls = (team.call(f"talker/c{number}", Speak(str(gate)), timeout=None) for number in range(300))
             waiting = asyncio.gather(*map(listen, range(300)), *calls)
             await until(lambda: len(begun) == 300, seconds=100)
-            assert await team.call("talker/other", Say("hi")) == Line(1, "hi")
+            assert await team.call("talker/other", Say("hi")) == Utterance(1, "hi")
             gate.touch()
             assert await waiting == ["hello world"] * 600
     assert begun == [HELLO] * 300 + [WORLD] * 300
@@ -223,19 +223,19 @@ def test_streams_and_calls_continue_when_the_leader_is_killed_and_then_all_coord
             stream = indirect.stream("talker/ann", Speak(str(gate)), timeout=120)
             items = iter(stream)
             assert next(items) == HELLO
-            assert team.call("talker/bob", Say("before")) == Line(1, "before")
+            assert team.call("talker/bob", Say("before")) == Utterance(1, "before")
             cluster.end(block_until(lambda: cluster.document("status")["leader"]), signal.SIGKILL)
-            assert team.call("talker/bob", Say("election"), token="e") == Line(2, "election")
+            assert team.call("talker/bob", Say("election"), token="e") == Utterance(2, "election")
             gate.touch()
             assert (list(items)[-1], stream.reply) == (WORLD, "hello world")
-            assert indirect.call("talker/bob", Say("election"), token="e") == Line(2, "election")
+            assert indirect.call("talker/bob", Say("election"), token="e") == Utterance(2, "election")
 
             cluster.close()
-            assert team.call("talker/bob", Say("alone")) == Line(3, "alone")
+            assert team.call("talker/bob", Say("alone")) == Utterance(3, "alone")
             assert not team.ingest("talker/bob", Say("input")).duplicate
             stream = team.stream("talker/cy", Speak(str(gate)), timeout=120)
             assert (list(stream), stream.reply) == ([HELLO, WORLD], "hello world")
-            assert team.call("talker/bob", History())[2] == Line(3, "alone")
+            assert team.call("talker/bob", History())[2] == Utterance(3, "alone")
 
 
 @pytest.mark.thorough
@@ -279,7 +279,7 @@ def test_participants_and_clients_take_the_same_arguments():
 async def test_the_arguments_of_a_client_work_at_a_participant(tmp_path):
     async with Participant(hosts=[Talker], folder=tmp_path) as host:
         await host.ingest("talker/ann", Say("hi"), token="t", call=True, timeout=30)
-        assert await host.call("talker/ann", Say("hi"), token="t") == Line(1, "hi")
+        assert await host.call("talker/ann", Say("hi"), token="t") == Utterance(1, "hi")
         with pytest.raises(Refused, match="as a read and keeps no reply"):
             await host.ingest("talker/ann", History(), call=True)
         for agent in ("talker/ann", "talker/bob"):

@@ -11,7 +11,7 @@ from cleancut import Client
 from coordinator.runtime.api import at_host
 from participant.runtime.api.calling import api_link
 from simulations.processes.demo.ports import free_ports
-from tests.client_program import Line, Say, Speak, Talker
+from tests.client_program import Say, Speak, Talker, Utterance
 from tests.integration.relay import Relay
 from tests.integration.with_servers.test_effect_leases import Ticket, hosts
 from tests.operator_world import shop
@@ -131,7 +131,9 @@ async def test_callers_follow_agents_that_move_and_need_no_coordinator(tmp_path,
         async def talk(agent):
             while moving or not counts[agent]:
                 counts[agent] += 1
-                assert await team.call(agent, Say("hi"), token=f"{agent}-{counts[agent]}") == Line(counts[agent], "hi")
+                assert await team.call(agent, Say("hi"), token=f"{agent}-{counts[agent]}") == Utterance(
+                    counts[agent], "hi"
+                )
                 await asyncio.sleep(0.05)
 
         talking = asyncio.gather(*map(talk, agents))
@@ -141,11 +143,11 @@ async def test_callers_follow_agents_that_move_and_need_no_coordinator(tmp_path,
         moving = False
         await talking
         assert await send(made, f"{first}/v1/agents/{agent}/messages", say("late")) == NOT_HERE
-        assert await team.call(agent, Say("hi"), token=f"{agent}-1") == Line(1, "hi")
+        assert await team.call(agent, Say("hi"), token=f"{agent}-1") == Utterance(1, "hi")
 
         await made.c1.end()
-        assert await team.call(agent, Say("hi")) == Line(counts[agent] + 1, "hi")
-        assert await p1.call(agent, Say("hi"), when_busy="cancel") == Line(counts[agent] + 2, "hi")
+        assert await team.call(agent, Say("hi")) == Utterance(counts[agent] + 1, "hi")
+        assert await p1.call(agent, Say("hi"), when_busy="cancel") == Utterance(counts[agent] + 2, "hi")
         stream = p1.stream(agent, Speak(str(tmp_path)))
         assert [each.text async for each in stream] == ["hello", "world"]
     assert "go through the coordinators" not in caplog.text
@@ -193,7 +195,7 @@ async def test_a_client_that_does_not_reach_a_host_goes_through_the_coordinators
         await until_direct(team, host, "talker/ann", Say("hi"))
         monkeypatch.setattr(api_link, "_HOST_SECONDS", 0.1)
         firewall.stall()
-        assert await team.call("talker/bob", Say("once")) == Line(1, "once")
+        assert await team.call("talker/bob", Say("once")) == Utterance(1, "once")
         firewall.heal()
-        assert await team.call("talker/bob", Say("next")) == Line(2, "next")
+        assert await team.call("talker/bob", Say("next")) == Utterance(2, "next")
     assert caplog.text.count("go through the coordinators") == 1

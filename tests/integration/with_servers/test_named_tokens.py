@@ -19,7 +19,7 @@ from protocol.control.messages import Register, encode_control
 from protocol.epochs.digests import LEDGER_KEY
 from protocol.keys import ClusterKeys
 from protocol.tokens import DAY_MS, new_grant, token_of
-from tests.client_program import Line, Refund, Say, Speak, Talker
+from tests.client_program import Refund, Say, Speak, Talker, Utterance
 from tests.integration.coordinators import CLUSTER, Scripted
 from tests.operator_world import Ask, Buyer, shop
 from tests.waiting import until
@@ -118,8 +118,8 @@ async def test_a_bound_client_reaches_only_its_agents_on_every_route(tmp_path):
         assert await send(made, ann, f"{made.c1.url}/v1/questions?agent=talker/cat") == WRONG_AGENT
 
         async with Client(coordinators=[made.c1.http], token=ann) as client:
-            await client.answer((await client.questions())[0].token, Line(7, "yes"))
-            assert await client.call("talker/ann", Say("hi"), answer=Line) == Line(1, "hi")
+            await client.answer((await client.questions())[0].token, Utterance(7, "yes"))
+            assert await client.call("talker/ann", Say("hi"), answer=Utterance) == Utterance(1, "hi")
             assert await client.call("talker/ann", Speak(str(gate)), answer=str) == "hello world"
             with pytest.raises(Refused, match="only for talker/ann"):
                 await client.call("talker/bob", Say("hi"))

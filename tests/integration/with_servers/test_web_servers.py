@@ -14,7 +14,7 @@ import pytest
 from cleancut import AnswerResult, BlockingClient, Client, ConfigError, Participant, Refused
 from protocol.keys import ClusterKeys, read_secret
 from tests.cli_cluster import ROOT
-from tests.client_program import History, Line, Refund, Say, Talker
+from tests.client_program import History, Refund, Say, Talker, Utterance
 from tests.integration.coordinators import CLUSTER, cluster
 from tests.waiting import until
 
@@ -105,7 +105,7 @@ def test_a_program_may_use_its_participant_while_the_loop_stands_still(tmp_path)
         runner.run(host.__aenter__())
         try:
             host.ingest_nowait("talker/a", Say("first"))
-            assert runner.run(host.call("talker/a", Say("second"))) == Line(2, "second")
+            assert runner.run(host.call("talker/a", Say("second"))) == Utterance(2, "second")
         finally:
             runner.run(host.__aexit__(None, None, None))
     asyncio.run(host.wait_member())
@@ -113,7 +113,7 @@ def test_a_program_may_use_its_participant_while_the_loop_stands_still(tmp_path)
 
 async def test_a_participant_works_on_another_loop_or_names_the_client(tmp_path, caplog):
     def in_a_thread():
-        assert asyncio.run(host.call("talker/a", Say("hi"))) == Line(1, "hi")
+        assert asyncio.run(host.call("talker/a", Say("hi"))) == Utterance(1, "hi")
         asyncio.run(host.ingest("talker/c", Say("c"), token="t"))
         with pytest.raises(Refused, match="token"):
             asyncio.run(host.ingest("talker/b", Say("b"), token="t"))
@@ -121,7 +121,7 @@ async def test_a_participant_works_on_another_loop_or_names_the_client(tmp_path,
             host.stream("talker/a", Say("hi"))
         host.ingest_nowait("talker/d", Say("first"))
         host.ingest_nowait("no agent's id", Say("lost"))
-        assert asyncio.run(host.call("talker/d", Say("second"))) == Line(2, "second")
+        assert asyncio.run(host.call("talker/d", Say("second"))) == Utterance(2, "second")
         assert "dropped an ingest_nowait message" in caplog.text
 
     def in_a_child():
@@ -130,7 +130,7 @@ async def test_a_participant_works_on_another_loop_or_names_the_client(tmp_path,
             with pytest.raises(Refused, match=r"before a fork\. Use a Client"):
                 use()
         asyncio.run(host.__aexit__(None, None, None))
-        assert team.call("talker/child", Say("hi")) == Line(1, "hi")
+        assert team.call("talker/child", Say("hi")) == Utterance(1, "hi")
         team.close()
 
     with BlockingClient(folder=tmp_path) as team:
@@ -142,7 +142,7 @@ async def test_a_participant_works_on_another_loop_or_names_the_client(tmp_path,
             await until(lambda: child.exitcode is not None, seconds=60)
             assert child.exitcode == 0
             child.close()
-            assert await asyncio.to_thread(team.call, "talker/child", History()) == [Line(1, "hi")]
+            assert await asyncio.to_thread(team.call, "talker/child", History()) == [Utterance(1, "hi")]
             with pytest.raises(ConfigError, match=r"in use by .* Client\(folder="):
                 await Participant(hosts=[Talker], folder=tmp_path).__aenter__()
 
@@ -153,8 +153,8 @@ async def test_a_program_with_one_folder_offers_the_api_on_a_port(tmp_path):
         async with Client(coordinators=[host.http_address], token=keys.token("operator")) as team:
             await team.ingest("talker/a", Refund())
             (question,) = await until(team.questions)
-            assert await team.answer(question.token, Line(1, "yes")) is AnswerResult.TAKEN
-        assert await Client(folder=tmp_path / "a").call("talker/a", Say("hi")) == Line(1, "hi")
+            assert await team.answer(question.token, Utterance(1, "yes")) is AnswerResult.TAKEN
+        assert await Client(folder=tmp_path / "a").call("talker/a", Say("hi")) == Utterance(1, "hi")
 
         place = {"cluster": "a", "store": "memory:a", "secret_file": str(tmp_path / "a" / "cluster.secret")}
         with pytest.raises(Refused, match="runs alone"):
@@ -187,7 +187,7 @@ async def test_the_end_of_async_with_rolls_nobody_back(tmp_path, durability):
                 await visit(text)
             assert {each["state"] for each in (await made.get("/v1/participants"))["participants"]} == {"left"}
         async with Participant(Talker("a"), id="host", **place) as host:
-            assert await host.call("talker/a", Say("three")) == Line(3, "three")
+            assert await host.call("talker/a", Say("three")) == Utterance(3, "three")
             assert host.incarnation == 1
             await host.abort()
         await until(lambda: is_lost(made))
