@@ -20,6 +20,7 @@ import msgspec
 
 from coordinator.ledger import ParticipantRecord
 from coordinator.ledger.commands import sentence
+from coordinator.ledger.records import RESTORING
 from protocol.control.messages import NewMember, StandIn
 from protocol.ids import Instant
 
@@ -136,8 +137,25 @@ class RecoveryWorkers:
             wait_ns = self._wait_ns(absent)
             if absent.asked is None and wait_ns and now >= absent.since + wait_ns:
                 ready = [host for host in absent.hosts() if (absent.failed.get(host.session) or now) <= now]
-                if ready:
+                if ready and not self._awaits_rollback(absent.record):
                     self._assign(absent, min(ready, key=lambda host: self._rank(absent, host)))
+
+    def _awaits_rollback(self, record: ParticipantRecord) -> bool:
+        """Whether a lost member's recovery must wait for the running rollback, which can still complete.
+
+        Until then `_as_new` cannot describe the member, so its recovery worker would replay the previous incarnation's
+        log. That forces another rollback, which undoes what the other members have answered in the meantime.
+        """
+        context = self._context
+        rollback = context.ledger.state.rollback
+        if not context.in_database or context.ledger.policy.durability != "turn":
+            return False
+        if rollback is None or rollback.state != RESTORING or record.id not in rollback.members:
+            return False
+        if context.proposals.busy("restored"):
+            return True  # a lost member's acknowledgement may be on its way into the ledger
+        lost = {member.id for member in context.ledger.participants.lost_members()}
+        return all(member.restored for name, member in rollback.members.items() if name in lost)
 
     def _wait_ns(self, absent: _Absent) -> int:
         """How long to wait for the participant itself to return. 0 means forever."""

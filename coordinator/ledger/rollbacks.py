@@ -8,7 +8,8 @@ A rollback goes ``fencing → restoring → done``, or ends as ``failed`` (a par
 * Its members are the sessions that are live when it starts, each with the agents that it hosts then (R1).
 * `Restore` is sent only once every store and sink has fenced off older incarnations (R2, I23). Agents run only once
   all members have restored (I28). The record tracks the progress, so a new leader can continue.
-* If a member is lost meanwhile, the rollback cannot complete. Its record is unchanged until the next one starts.
+* If a member is lost before it has restored, the rollback cannot complete. Its record is unchanged until the next one
+  starts.
 * A deferred rollback has no members and starts as ``superseded``. The leader runs the real one when it can.
 
 R1 to R5 are rules that the model `tests/model/cut.pml` checks exhaustively, in its processes C and P.
