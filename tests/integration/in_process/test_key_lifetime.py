@@ -13,7 +13,7 @@ from participant.runtime.persistence.epochs import key_upkeep
 from protocol.calls import PENDING
 from protocol.epochs.digests import pack_key
 from protocol.epochs.packs import ChunkReader
-from protocol.errors import ConfigError, Refused
+from protocol.errors import ConfigError, ObjectCorrupt, Refused
 from protocol.offline.verify import verify_epoch
 from tests.integration.in_process.test_on_demand import world  # noqa: F401 - a fixture
 from tests.integration.in_process.test_scrub import scrub
@@ -115,6 +115,32 @@ async def test_a_lost_reply_fails_its_call_without_repeating_it_and_later_epochs
     with pytest.raises(CallFailed, match="stored reply is damaged"):
         await pay(bank, "old", LARGE)
     assert await pay(bank, "new") == 2
+
+
+@pytest.mark.parametrize(("misreads", "cached"), [(3, False), (100, True)])
+async def test_a_reply_in_a_suspect_pack_survives_if_a_reread_or_the_cache_has_it(bank, monkeypatch, misreads, cached):
+    await pay(bank, "old", LARGE)
+    await bank.epoch()
+    if cached:
+        await pay(bank, "old", LARGE)
+    driver = bank.host._running()
+    (block,) = (block for segment in driver.machine.inputs.settle() for block in segment.run.blocks)
+    errors = [ObjectCorrupt("get", pack_key(block.ref.pack), "misread")] * misreads
+    read = ChunkReader.read
+
+    def misread(reader, ref):
+        if ref == block.ref and errors:
+            raise errors.pop()
+        return read(reader, ref)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(ChunkReader, "read", misread)
+        driver.epoch_writer.capturer.avoid(block.ref.pack, [])
+        driver.key_upkeep.compact_if_due()
+        await driver.key_upkeep.wait_compacted()
+    assert [agent for agent, _ in (await bank.epoch())._reader.replies("p1")] == [ANN]
+    await bank.restart()
+    assert await pay(bank, "old", LARGE) == 1
 
 
 @pytest.mark.parametrize("crash", [False, True])

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 from participant.runtime.base.part import Part
@@ -34,6 +35,8 @@ _SWEEPS_PER_LIFETIME: Final = 8
 """A row outlives its lifetime by about the reciprocal of this."""
 _SWEPT_PER_EPOCH: Final = 1_000
 """Sweeps for deletions are one epoch apart per this many rows, which amortizes reading the table."""
+_REREADS: Final = 3
+"""How often a block is read again before it counts as damaged. The store has the only copy, and a read can be wrong."""
 
 
 class KeyClock:
@@ -138,6 +141,10 @@ class KeyUpkeep(Part):
 
     async def _read(self, block: Block) -> bytes:
         assert block.ref is not None, "a block is local until an epoch has it"
+        for _ in range(_REREADS):
+            # Each attempt has a new reader, because a reader remembers the pack's index.
+            with suppress(ObjectCorrupt, ObjectMissing):
+                return await in_thread(ChunkReader(self._store).read, block.ref)
         return await in_thread(ChunkReader(self._store).read, block.ref)
 
     # --- compaction ---------------------------------------------------------------------------------------------------
@@ -233,7 +240,7 @@ class KeyUpkeep(Part):
     async def _salvage(self, block: Block) -> None:
         """Load a block of a damaged pack, so that the next epoch writes it again."""
         try:
-            block.data = await self._read(block)
+            block.data = self.at_hand(block) or await self._read(block)
         except (ObjectCorrupt, ObjectMissing) as error:
             log.error("some old replies are lost, but their calls will not run again: %s", error)  # noqa: TRY400
             block.data = EMPTY_BLOCK
