@@ -106,7 +106,9 @@ class Keys(WorkloadWithoutTotal):
                 await driver.input.take(agent, Serve(call), str(call), call=True)
             outcome = await driver.replies.wait(agent, message, 1)
             if not process.truth.superseded:
-                self.key_oracle.replied(call, outcome, incarnation=process.truth.incarnation, now=process.now)
+                self.key_oracle.replied(
+                    process.cluster, call, outcome, incarnation=process.truth.incarnation, now=process.now
+                )
 
     def check_epoch(self, cluster: SimulatedCluster, reader: EpochReader) -> None:
         self.key_oracle.check_epoch(cluster, reader.manifest.epoch)

@@ -194,6 +194,7 @@ def test_a_crash_may_take_records_only_if_their_epoch_has_waited_for_the_store(m
         ("same-token-to-swapped-names", calls, "_shared_a_name", "were handled twice"),
         ("unfit-process-beside-a-stand-in", MixedOracle, "_cancellation_may_be_late", "after its cancellation"),
         ("damaged-pack-of-old-replies", keys, "_only_copy_is_damaged", "lacks the reply"),
+        ("repeated-call-whose-reply-is-damaged", keys, "_only_copy_is_damaged", "is gone"),
     ],
 )
 def test_a_saved_run_fails_without_its_exemption(monkeypatch, saved_run, owner, exemption, violation):

@@ -36,11 +36,14 @@ class KeyOracle(ShardOracle):
         self._replies: dict[tuple[int, int], bytes] = {}
         self._blocks: dict[tuple[bytes, bytes], ChunkRef] = {}
         """(message id, reply) -> the block in which the agent's host last stored it."""
+        self._served: dict[int, tuple[bytes, bytes]] = {}
+        """Call -> its (message id, reply) in the epoch that was checked last."""
 
-    def replied(self, call: int, outcome: Outcome, *, incarnation: int, now: int) -> None:
+    def replied(self, cluster: SimulatedCluster, call: int, outcome: Outcome, *, incarnation: int, now: int) -> None:
         """Check what a caller got. Only a rollback may change a reply."""
         is_live = now - call < self._lifetime_ns
-        self.expect(not (is_live and outcome.state == NO_REPLY), f"the reply to call {call} is gone", "I83")
+        if is_live and outcome.state == NO_REPLY:
+            self.expect(self._is_destroyed(cluster, call), f"the reply to call {call} is gone", "I83")
         if outcome.answer is not None:
             first = self._replies.setdefault((incarnation, call), outcome.answer.value)
             self.expect(first == outcome.answer.value, f"call {call} has two replies", "I83")
@@ -53,6 +56,7 @@ class KeyOracle(ShardOracle):
         """
         reader = EpochReader.open(cluster.store.as_written, epoch)
         pending = {decode_answer(sent.body).request for sent in messages_in(reader) if sent.type == ANSWER_TYPE}
+        self._served.clear()
         for member in reader.manifest.members:
             keys = dict(reader.input_tokens(member.participant))
             replies = _stored_replies(reader, member.participant)
@@ -61,14 +65,22 @@ class KeyOracle(ShardOracle):
                     if cluster.world.now - call < self._lifetime_ns:
                         self.expect(message in keys, f"epoch {epoch} lacks the key of call {call}", "I83")
                         answer = (message, msgspec.msgpack.encode(reply))
+                        self._served[call] = answer
                         if answer in replies:
                             self._blocks[answer] = replies[answer]
                         elif message not in pending:
-                            is_excused = answer in self._blocks and _only_copy_is_damaged(cluster, self._blocks[answer])
+                            is_excused = self._is_destroyed(cluster, call)
                             self.expect(is_excused, f"epoch {epoch} lacks the reply to call {call}", "I83")
                     elif message not in keys:
                         cluster.probes.hit("keys.expired")
         self.raise_deferred()
+
+    def _is_destroyed(self, cluster: SimulatedCluster, call: int) -> bool:
+        """Whether an injected fault has destroyed the only copy of a call's reply."""
+        if call not in self._served:
+            return False
+        block = self._blocks.get(self._served[call])
+        return block is not None and _only_copy_is_damaged(cluster, block)
 
 
 def _stored_replies(reader: EpochReader, participant: str) -> dict[tuple[bytes, bytes], ChunkRef]:
