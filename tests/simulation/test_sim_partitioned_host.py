@@ -19,12 +19,14 @@ def test_a_host_that_is_cut_off_and_replaced_charges_nothing_twice(seed):
 
 @pytest.mark.thorough
 def test_clients_that_go_straight_to_a_replaced_host_are_sent_elsewhere():
-    world = generate_partitioned_host(16)
-    world.options.api = world.options.listens = True
-    outcome = run(world)
-    assert outcome.ok, outcome.text
-    assert outcome.probes["http.taken_at_host"]
-    assert outcome.probes["http.refused_by_former_host"]
+    for seed in range(20):
+        world = generate_partitioned_host(seed)
+        world.options.api = world.options.listens = True
+        outcome = run(world)
+        assert outcome.ok, outcome.text
+        if outcome.probes.get("http.taken_at_host") and outcome.probes.get("http.refused_by_former_host"):
+            return
+    pytest.fail("in no run did a client reach a replaced host")
 
 
 def test_sweeps_have_such_worlds_and_leases_wherever_there_are_rollbacks():

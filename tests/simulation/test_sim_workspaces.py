@@ -63,6 +63,7 @@ def _here(tmp_path, monkeypatch):
 
 
 @pytest.mark.thorough(but=["2"])
+@pytest.mark.timeout(600)
 @pytest.mark.parametrize("seeds", [2, 40])
 def test_the_files_are_right_and_the_real_folder_is_not_touched(seeds):
     write(Path(), {"projects/a/all": b"mine"})

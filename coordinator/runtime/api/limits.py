@@ -57,7 +57,7 @@ class LimitRequests:
         """Override figures of a limit. The change applies at once, and outlasts restarts and deploys.
 
         Body:
-            concurrency: The most steps that run at once.
+            concurrency: The most steps that run at once. Required without ``rate``, ``tokens`` or ``reset``.
             rate: The most steps that start in a period, such as ``600/m``.
             tokens: The most model tokens in a period, such as ``200000/m``.
             reset: true: first drop all earlier overrides, and return to the figures of the code.

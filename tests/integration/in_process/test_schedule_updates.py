@@ -169,7 +169,7 @@ async def test_sleeping_agents_follow_and_their_timers_are_listed(tmp_path, monk
 
     async with start(Plain) as team:
         await asyncio.gather(*(team.call(name, Ring()) for name in names))
-        await asleep(team, 0, exact=False)  # on a busy machine, agents may sleep before their calls have finished
+        await asleep(team, 0, exact=False)  # agents may fall asleep while their replies wait for an epoch
     for cls, woken, shown in (
         (declares("0 9 1 1 *"), 7, "0 9 1 1 * UTC"),
         (declares("2h"), 7, "7200s"),
