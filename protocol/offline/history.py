@@ -415,7 +415,7 @@ def shown_turn(turn: records.Turn, line: records.Lineage) -> Turn:
         cancelled_timers=[shown_timer(timer)["key"] for _, timer in turn.timers if timer.type == _CANCEL_TIMER],
         outputs=[Output(identity.hex(), sink, _value(payload)) for identity, sink, payload in turn.outputs],
         left_out=turn.left_out,
-        usage=usage_of([tally_of([turn])]) if turn.steps else Usage(),
+        usage=usage_of([tally_of([turn])]) if turn.steps else Usage(cost=0),
     )
 
 
