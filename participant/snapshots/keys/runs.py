@@ -25,8 +25,13 @@ if TYPE_CHECKING:
     from protocol.calls import Answer
     from protocol.epochs.manifest import ChunkRef
 
-PAGE_BYTES: Final = 64 * ROW.size
-"""A lookup reads one page of each run. Memory holds 12 bytes per page."""
+_PAGE_ROWS: Final = 64
+PAGE_BYTES: Final = _PAGE_ROWS * ROW.size
+"""A lookup reads about one page of each run. Memory holds 12 bytes per page."""
+_FINGERPRINT_BYTE: Final = 8
+"""This byte of a message id is independent of the id's position in a run."""
+_FINGERPRINTED_PAGES_MAX: Final = 4_096
+"""Bounds a run's fingerprints to 256 KiB. Most runs are smaller than that."""
 ROWS_PER_STEP: Final = 128
 """Rows processed between two yields."""
 BLOCK_HEADER_BYTES: Final = 5
@@ -80,6 +85,8 @@ class Run:
         self._first_ids = array("Q")
         """The first 8 bytes of each page."""
         self._checksums = array("I")
+        self._fingerprints: list[bytes] = []
+        """For each page, one byte of each id. They save about three of four reads for a new key."""
         self.blocks: list[Block] = []
         self.oldest = 0
         """The lowest `Row.at`."""
@@ -101,6 +108,8 @@ class Run:
         for start in range(0, len(rows), PAGE_BYTES):
             self._first_ids.append(int.from_bytes(rows[start : start + 8]))
             self._checksums.append(crc32(rows[start : start + PAGE_BYTES]))
+            if len(self._fingerprints) < _FINGERPRINTED_PAGES_MAX:
+                self._fingerprints.append(bytes(rows[start + _FINGERPRINT_BYTE : start + PAGE_BYTES : ROW.size]))
         self._scratch.append(rows)
 
     def keys(self, message: bytes) -> list[Row]:
@@ -108,7 +117,10 @@ class Run:
         prefix = int.from_bytes(message[:8])
         rows = []
         first_page = max(0, bisect_left(self._first_ids, prefix) - 1)
+        fingerprint = message[_FINGERPRINT_BYTE : _FINGERPRINT_BYTE + 1]
         for number in range(first_page, bisect_right(self._first_ids, prefix)):
+            if number < len(self._fingerprints) and fingerprint not in self._fingerprints[number]:
+                continue
             page = self._page(number)
             offset = page.find(message)
             while offset >= 0:

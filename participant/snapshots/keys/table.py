@@ -133,6 +133,8 @@ class KeyTable:
     def _newest_row(self, message: bytes) -> Row | None:
         if message == self._absent or not _has_key(message):
             return None
+        if (recent := self._batch.received.get(message)) is not None:
+            return recent
         for segment in reversed(self.segments):
             for row in segment.data.keys(message):
                 return row
