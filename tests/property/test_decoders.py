@@ -84,6 +84,12 @@ DECODERS = {
     "stored.decode_object": lambda data: stored.snapshot_of([stored.decode_object(data, digest(data))]),
     "outlines.decode_outline": documents.decode_manifest,
     "outlines.decode_rows": member_table,
+    # Its callers pass whole rows.
+    "key_runs.decode_rows_in": lambda data: list(
+        key_runs.decode_rows_in(
+            data[: len(data) - len(data) % key_runs.ROW.size], {data[16 : 16 + key_runs.SHARD_BYTES]}
+        )
+    ),
     "documents.is_canonical": documents.is_canonical,
     "tombstones.decode_tombstone": decode_tombstone,
     "pack.PackReader": read_pack,

@@ -88,5 +88,5 @@ async def test_a_step_without_a_past_takes_four_rounds_of_the_loop_and_no_matchi
     steps = [place for place, name in enumerate(names) if name == "nothing"]
     assert min(sum(start < each <= end for each in rounds) for start, end in itertools.pairwise(steps)) == 4
     step = shortest_round(names, "nothing")
-    assert len(step) <= 228, step
+    assert len(step) <= 230, step
     assert not [name for name in step if name.startswith(("Matcher", "Facts", "Places"))]

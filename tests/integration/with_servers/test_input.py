@@ -243,7 +243,7 @@ async def test_epochs_write_only_the_tokens_that_are_new(tmp_path) -> None:
         second = await made.epoch()
         one, two = (set(epoch._reader.snapshot("p1").input_tokens) for epoch in (first, second))
         assert one < two, "the earlier blocks are named again"
-        assert sum(chunk.bytes for chunk in two - one) < 100, "one row of 64 bytes, and its header"
+        assert sum(chunk.bytes for chunk in two - one) < 105, "one row of 69 bytes, and its header"
         assert len(second._reader.input_tokens("p1")) == 601
 
 
