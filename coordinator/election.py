@@ -238,7 +238,7 @@ class Election:
         until = write.sent_at + _less_drift(max(LEAD_NS, self.silence_ns))
         self.leads_until = until if holds_term and now < until else None
 
-    def is_unrivalled(self, now: int) -> bool:
+    def is_sole_leader(self, now: int) -> bool:
         """Whether this coordinator leads, and has committed so recently that no other one can have taken over."""
         return self.leads_until is not None and now < self._renewed_at + _less_drift(LEAD_NS)
 

@@ -171,14 +171,14 @@ FIRST_POLICY: Final = PolicySettings(keep_history_ns=HISTORY_NS)
 """The policy of a new cluster. An existing ledger without the history setting keeps history off."""
 
 
-def is_struggling(policy: PolicySettings, failures: int) -> bool:
+def exceeds_tolerable_failures(policy: PolicySettings, failures: int) -> bool:
     """More epochs failed in a row than the policy tolerates."""
     return 0 < policy.tolerable_failures < failures
 
 
 def interval_after(policy: PolicySettings, failures: int) -> Duration:
     """Return the interval in nanoseconds after `failures` consecutive aborts."""
-    if not is_struggling(policy, failures):
+    if not exceeds_tolerable_failures(policy, failures):
         return Duration(policy.interval_ns)
     beyond = min(failures - policy.tolerable_failures, SLOWDOWN_MAX.bit_length())
     return Duration(policy.interval_ns * min(2**beyond, SLOWDOWN_MAX))

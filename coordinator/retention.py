@@ -74,7 +74,7 @@ def wanted(rules: Retention, started_at: Mapping[int, int]) -> set[int]:
     return kept
 
 
-def perhaps_wanted(rules: Retention, started_at: Mapping[int, int], unknown: Collection[int]) -> set[int]:
+def possibly_retained(rules: Retention, started_at: Mapping[int, int], unknown: Collection[int]) -> set[int]:
     """Return the undated epochs that the rules might keep, given that each started between its neighbours."""
     kept: set[int] = set()
     epochs = sorted({*started_at, *unknown})

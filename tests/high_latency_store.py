@@ -4,7 +4,7 @@ import threading
 from contextlib import contextmanager
 
 from protocol.storage import MemoryStore
-from protocol.storage.distant import RemoteReads
+from protocol.storage.remote_reads import RemoteReads
 
 
 class DistantStore(MemoryStore):

@@ -27,7 +27,7 @@ def _in_workspace(backend: Any) -> Path | None:
     root = vars(backend).get("cwd")
     if host is None or host.files is None:
         return None
-    folder: Path | None = root and host.files.manager.stands_for(root)
+    folder: Path | None = root and host.files.manager.translate_path(root)
     if folder is None:
         warn_once(
             f"the files of the {type(backend).__name__} of an agent {host.id.partition('/')[0]} are not in its "

@@ -217,14 +217,14 @@ def assemble_objects(
 
 
 def assemble_from_store(
-    request: AssemblyRequest, store: ObjectStore, keys: ClusterKeys, at_hand: Mapping[str, bytes] | None = None
+    request: AssemblyRequest, store: ObjectStore, keys: ClusterKeys, cached_objects: Mapping[str, bytes] | None = None
 ) -> CutAssembled | CutRefused | SnapshotsUnreadable:
-    """Read the objects that the cache `at_hand` lacks, and assemble the cut. Blocks, so run it in a thread.
+    """Read the objects that the cache `cached_objects` lacks, and assemble the cut. Blocks, so run it in a thread.
 
     Returns:
         The event for the state machine. The driver fills in `took_ns`.
     """
-    cached = at_hand or {}
+    cached = cached_objects or {}
     digests = dict(request.snapshots)
     is_remote = distant(store) is not None
     data = {participant: cached[key] for participant, key in digests.items() if key in cached}

@@ -71,7 +71,7 @@ def explain_deadline(
         return Verdict(
             participant="",
             phase=phase,
-            cause=notes.trouble or f"all {record.members_count} reports were in, but the cut was not sealed in time",
+            cause=notes.last_error or f"all {record.members_count} reports were in, but the cut was not sealed in time",
             waiting=(),
             waiting_count=0,
         )
@@ -103,7 +103,7 @@ def waiting_notes(names: list[str], notes: EpochNotes, now: Instant) -> tuple[Wa
             WaitingNote(
                 participant=name,
                 phase=progress.phase if progress is not None else FIRST_PHASE,
-                waited_ns=max(0, now - (progress.told_at if progress is not None else notes.since)),
+                waited_ns=max(0, now - (progress.reported_at if progress is not None else notes.since)),
                 open_channels=channels[:OPEN_CHANNELS_MAX],
                 open_count=len(channels),
             )
@@ -130,13 +130,13 @@ def why(record: EpochRecord, notes: EpochNotes | None = None, now: Instant | Non
         sentences += _in_progress(record, notes, now)
     elif record.state == SEALED:
         sentences.append("It is sealed: its manifest is being stored, then it is committed.")
-        if notes is not None and notes.trouble:
+        if notes is not None and notes.last_error:
             sentences.append(
                 "If its manifest cannot be rebuilt and is not in the store, it is abandoned after a few seconds. "
                 f"To abandon it now, run `cleancut epoch abort {record.epoch}`."
             )
-    if notes is not None and notes.trouble:
-        sentences.append(f"Last error: {notes.trouble}.")
+    if notes is not None and notes.last_error:
+        sentences.append(f"Last error: {notes.last_error}.")
     sentences += _slowest(record)
     if len(record.terms) > 1:
         listed = ", ".join(str(term) for term in record.terms)

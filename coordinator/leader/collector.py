@@ -70,7 +70,7 @@ class Pace(msgspec.Struct, frozen=True, kw_only=True):
     """The delay while rounds or epochs are failing, since the disk may be full."""
     period_ns: int = 600 * _SECOND
     """The maximum delay, unless the cluster is idle."""
-    vain_rounds: int = 2
+    empty_rounds: int = 2
     """The cluster is idle once this many rounds have found nothing, with no change since the first one started.
     A single round could miss a delayed write."""
     by_itself: bool = True
@@ -87,7 +87,7 @@ class _Round(msgspec.Struct, kw_only=True):
     """The newest epoch when the listing finished."""
     marking_since: int = 0
     retire: RetireCommand | None = None
-    going: list[int] = msgspec.field(default_factory=list)
+    retiring: list[int] = msgspec.field(default_factory=list)
     """The epochs to retire."""
     held: dict[int, str] = msgspec.field(default_factory=dict)
     """Epochs that outlive the retention rules because they are still needed -> the reason."""
@@ -108,7 +108,7 @@ class Collector:
         restoring: The target epoch of a restore that is not in the ledger yet.
 
     Attributes:
-        trouble: The last round's error, or "".
+        last_error: The last round's error, or "".
         bases: Session -> the oldest epoch that it still builds on (`Heartbeat.base`).
     """
 
@@ -132,7 +132,7 @@ class Collector:
         """`_fingerprint` when the last round began."""
         self._empty_rounds = 0
         """Consecutive rounds since that value changed that found no garbage."""
-        self.trouble = ""
+        self.last_error = ""
         self.bases: dict[int, int] = {}
         self._compaction_job = 0
         """The job number of the running history compaction, or 0."""
@@ -153,7 +153,7 @@ class Collector:
         # Start with a cooldown, because a new leader is busy reconnecting participants.
         self._ended_at = now
         self._cooldown_ns = self._pace.retry_ns if self._pace else 0
-        self.trouble = ""
+        self.last_error = ""
         # The previous leader may have stopped in the middle of a round, or just after the rules changed.
         self._soon = state.retention is not None
         self._seen = None
@@ -178,10 +178,10 @@ class Collector:
         return self._round is not None or state.ended_through - self._through >= max(self._pace.epochs, self._kept // 4)
 
     @property
-    def swamped(self) -> bool:
+    def is_backlogged(self) -> bool:
         """Whether epochs pile up in the store: rounds fail or do not keep up, or the rules keep all epochs."""
         uncollected = self._context.ledger.state.ended_through - self._through
-        return bool(self.trouble) or uncollected > max(UNCOLLECTED_MAX, self._kept // 2)
+        return bool(self.last_error) or uncollected > max(UNCOLLECTED_MAX, self._kept // 2)
 
     # --- events -------------------------------------------------------------------------------------------------------
 
@@ -281,7 +281,7 @@ class Collector:
         """Whether a round would find nothing. Retention ignores the current time, so waiting creates no garbage."""
         assert self._pace is not None, "a round is due"
         urged = self._soon or self._stuck() or self._context.ledger.state.failures
-        return not urged and self._empty_rounds >= self._pace.vain_rounds and self._seen == self._fingerprint()
+        return not urged and self._empty_rounds >= self._pace.empty_rounds and self._seen == self._fingerprint()
 
     def _fingerprint(self) -> object:
         """Return a fingerprint of the state whose changes can create garbage."""
@@ -329,8 +329,8 @@ class Collector:
             or state.retention_in_force.keep_all
         ):
             return
-        wait = pace.retry_ns if self.trouble or state.failures or self._stuck() else pace.period_ns
-        if not self.trouble and (self._soon or self.behind):
+        wait = pace.retry_ns if self.last_error or state.failures or self._stuck() else pace.period_ns
+        if not self.last_error and (self._soon or self.behind):
             wait = pace.pause_ns
         yield Instant(self._ended_at + min(pace.period_ns, max(wait, self._cooldown_ns)))
 
@@ -363,8 +363,8 @@ class Collector:
             self._round = None
             self._context.refuse(asked.request, "still-kept", refusal)
             return
-        going = frozenset(round_.going)
-        kept = [record for record in ledger.retirement.kept() if record.epoch not in going]
+        retiring = frozenset(round_.retiring)
+        kept = [record for record in ledger.retirement.kept() if record.epoch not in retiring]
         sealed = [record for record in ledger.epochs.open() if record.state == SEALED]
         reported = [member.snapshot for record in sealed for member in record.members.values()]
         round_.marking_since = now
@@ -375,7 +375,7 @@ class Collector:
             through=round_.through,
             kept={record.epoch: record.manifest for record in kept},
             started_at={record.epoch: record.started_at for record in kept},
-            retired=going.union(
+            retired=retiring.union(
                 asked.give_up - state.epochs.keys(),
                 (number for number, record in state.epochs.items() if record.retired),
             ),
@@ -405,7 +405,7 @@ class Collector:
         # The objects of later epochs are not in the listing, so these epochs are left to the next round.
         stay.update(holds, (epoch for epoch in started_at if epoch > round_.through))
         spans = [list(span) for stays, span in groupby(started_at, stay.__contains__) if not stays][:RETIRED_SPANS_MAX]
-        round_.going = [epoch for span in spans for epoch in span]
+        round_.retiring = [epoch for span in spans for epoch in span]
         round_.retire = RetireCommand(
             incarnation=ledger.state.incarnation,
             rules=rules,
@@ -416,9 +416,9 @@ class Collector:
 
     def _marked(self, round_: _Round, garbage: Garbage, now: Instant) -> None:
         # The listing may have missed a manifest. It must still be deleted before its objects are.
-        unlisted = dict.fromkeys(map(manifest_key, round_.going), 0)
+        unlisted = dict.fromkeys(map(manifest_key, round_.retiring), 0)
         round_.garbage = Garbage({**unlisted, **garbage.sizes}, garbage.repacks)
-        if round_.asked.dry_run or not (round_.going or garbage.sizes or garbage.repacks):
+        if round_.asked.dry_run or not (round_.retiring or garbage.sizes or garbage.repacks):
             self._finish(round_, now)
         else:
             assert round_.retire is not None
@@ -440,8 +440,8 @@ class Collector:
         failure = next(iter(round_.failures), "")
         result = {"ok": False, "code": "not-collected", "sentence": failure} if failure else report(round_, self._kept)
         if not round_.asked.dry_run:
-            self._context.out.append(RoundEnded(result=result, again=bool(failure and self.trouble)))
-            self.trouble = failure
+            self._context.out.append(RoundEnded(result=result, again=bool(failure and self.last_error)))
+            self.last_error = failure
             self._ended_at = now
             self._through = round_.through
             self._empty_rounds = (

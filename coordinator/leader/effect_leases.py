@@ -26,14 +26,14 @@ class EffectLeases:
     Args:
         context: State shared by the leader's components.
         needed: Whether participants can be partitioned from this coordinator.
-        is_unrivalled: For a leader elected in a database: whether no other worker can be leading at an instant.
+        is_sole_leader: For a leader elected in a database: whether no other worker can be leading at an instant.
     """
 
-    def __init__(self, context: LeaderContext, *, needed: bool, is_unrivalled: Callable[[int], bool] | None) -> None:
-        self._is_unrivalled = is_unrivalled
+    def __init__(self, context: LeaderContext, *, needed: bool, is_sole_leader: Callable[[int], bool] | None) -> None:
+        self._is_sole_leader = is_sole_leader
         self._context = context
         self._needed = needed
-        self._takers = -1, False
+        self._can_take_over = -1, False
         """Cache: the ledger's `membership` version, and whether any participant can take over agents."""
         self._announced: LeaseRule = "none"
 
@@ -47,9 +47,12 @@ class EffectLeases:
         if policy.takeover_after_ns:
             return "strict"
         # Automatic takeover is off, but an operator's restore still moves agents to any host of their kind.
-        if self._takers[0] != state.membership:
-            self._takers = state.membership, any(record.kinds or record.hosts for record in state.participants.values())
-        return "strict" if self._takers[1] else "lenient"
+        if self._can_take_over[0] != state.membership:
+            self._can_take_over = (
+                state.membership,
+                any(record.kinds or record.hosts for record in state.participants.values()),
+            )
+        return "strict" if self._can_take_over[1] else "lenient"
 
     def rule_for(self, session: int) -> LeaseRule:
         """The rule, for the answer to a registration."""
@@ -58,15 +61,15 @@ class EffectLeases:
         lease.rule = self.rule
         return lease.rule
 
-    def surely_leads(self, now: Instant) -> bool:
+    def is_leadership_certain(self, now: Instant) -> bool:
         """Whether this leader cannot have been replaced without knowing it."""
-        if self._is_unrivalled is not None and not self._is_unrivalled(now):
+        if self._is_sole_leader is not None and not self._is_sole_leader(now):
             return False
         return not self._needed or self._context.leases.was_awake(now)
 
     def renew(self, lease: Lease, asked_at: int, now: Instant) -> None:
         """Answer a live session, unless this leader may have been replaced without knowing it."""
-        if self._is_unrivalled is not None and not self._is_unrivalled(now):
+        if self._is_sole_leader is not None and not self._is_sole_leader(now):
             return
         if lease.evict_at is None and self._context.leases.was_awake(now):
             self._send(lease.session, asked_at)

@@ -14,7 +14,7 @@ ended      Notify the members.
 =========  ==================================================================================================
 
 A sealed epoch is never aborted. While the store is failing, the leader retries indefinitely and shows the error in
-`trouble`.
+`last_error`.
 
 One failure is permanent: a new leader must rebuild the manifest, but a local snapshot is damaged or missing. Such an
 epoch could never be restored, and while open it blocks other epochs and rollbacks. So it is abandoned, which the
@@ -225,7 +225,7 @@ class Epochs:
         self._known.assembled(event)
         notes.refusals = 0
         notes.refused_since = None
-        notes.trouble = ""
+        notes.last_error = ""
         notes.phases["assemble"] = event.took_ns
         notes.retry_at = None
 
@@ -271,7 +271,7 @@ class Epochs:
         notes.storing = False
         notes.stored = True
         notes.forsaking = None
-        notes.trouble = ""
+        notes.last_error = ""
         self._refuse_abandon_request(
             notes, "sealed", f"the manifest of epoch {event.epoch} is in the store: it commits"
         )
@@ -296,7 +296,7 @@ class Epochs:
         notes = self.notes.get(event.epoch)
         if notes is not None:
             notes.storing = False
-            notes.trouble = event.cause
+            notes.last_error = event.cause
             notes.forsaking = notes.forsaking or AbortRecord(participant="", phase="manifest", cause=event.cause)
             notes.retry_at = None
 
@@ -308,7 +308,7 @@ class Epochs:
             notes.storing = False
             notes.forsaken = True
             # The request may date from an earlier term of this process, so its original reason may be gone.
-            why = notes.trouble or "its key in the store is taken, so its manifest can no longer be written"
+            why = notes.last_error or "its key in the store is taken, so its manifest can no longer be written"
             notes.forsaking = notes.forsaking or AbortRecord(participant="", phase="manifest", cause=why)
             notes.retry_at = None
 
@@ -443,13 +443,13 @@ class Epochs:
         if not notes.assembling and not refused and notes.may_try(now):
             notes.assembling = True
             request = request_for(self._context.ledger.state, self.with_reports(record))
-            at_hand = self._known.at_hand(request, notes.heads, now)
-            self._context.out.append(AssembleCut(epoch=record.epoch, request=request, at_hand=at_hand))
+            cached_objects = self._known.cached_objects(request, notes.heads, now)
+            self._context.out.append(AssembleCut(epoch=record.epoch, request=request, cached_objects=cached_objects))
 
     def _advance_sealed(self, record: EpochRecord, notes: EpochNotes, now: Instant) -> None:
         context = self._context
-        if not notes.seal_told:
-            notes.seal_told = True
+        if not notes.seal_announced:
+            notes.seal_announced = True
             if notes.seal_asked_at is not None:
                 notes.phases["seal"] = now - notes.seal_asked_at
             for _, member in sorted(record.members.items()):
@@ -511,10 +511,10 @@ class Epochs:
     def forsake(self, record: EpochRecord, cause: str, now: Instant, request: str) -> bool:
         """Abandon a sealed epoch for an operator. Return False if it is healthy, and so about to commit."""
         notes = self._notes_of(record, now)
-        if notes.stored or not notes.trouble:
+        if notes.stored or not notes.last_error:
             return False
         self._refuse_abandon_request(notes, "busy", "superseded by another request to abort this epoch")
-        why = f"{cause}; it was sealed, and: {notes.trouble}"
+        why = f"{cause}; it was sealed, and: {notes.last_error}"
         notes.forsaking = AbortRecord(participant="", phase="operator", cause=why)
         notes.forsake_request = request
         notes.retry_at = None
@@ -626,13 +626,13 @@ class Epochs:
 
     def stuck(self) -> bool:
         """Whether the store holds up an open epoch."""
-        return any(notes.trouble for notes in self.notes.values())
+        return any(notes.last_error for notes in self.notes.values())
 
     def next_instant(self) -> Iterator[Instant]:
         """Yield the instants at which this component needs a timer."""
         for notes in self.notes.values():
             yield notes.deadline
-            if not notes.seal_told and (due := notes.reports.due_at) is not None:
+            if not notes.seal_announced and (due := notes.reports.due_at) is not None:
                 yield due
             if notes.retry_at is not None:
                 yield notes.retry_at

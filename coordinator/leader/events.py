@@ -482,7 +482,7 @@ class AssembleCut(Plain, frozen=True, kw_only=True):
 
     epoch: int
     request: AssemblyRequest
-    at_hand: Mapping[str, bytes] = {}
+    cached_objects: Mapping[str, bytes] = {}
     """Objects that need not be read, by digest (`coordinator.leader.known_objects`)."""
 
 

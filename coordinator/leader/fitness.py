@@ -48,7 +48,7 @@ class _Worker(msgspec.Struct):
     is_asked: bool = False
     unreachable_since: int | None = None
     cannot_commit_since: int | None = None
-    unheard_peers: frozenset[str] = frozenset()
+    silent_peers: frozenset[str] = frozenset()
 
     @property
     def is_fit(self) -> bool:
@@ -82,7 +82,7 @@ class Fitness:
 
     # --- joining ------------------------------------------------------------------------------------------------------
 
-    def objection(self, message: Register, now: Instant) -> str | None:
+    def refusal_reason(self, message: Register, now: Instant) -> str | None:
         """Return why this worker may not join, "" if it may, or None while its probe is pending."""
         if self._can_commit is None or message.stands_in or self._is_own(message.participant):
             return ""
@@ -132,7 +132,7 @@ class Fitness:
         worker = self._workers.get(session)
         if worker is None:
             return
-        worker.unheard_peers = frozenset(alert.peer for alert in alerts.listed if alert.kind == UNREACHABLE_PEER)
+        worker.silent_peers = frozenset(alert.peer for alert in alerts.listed if alert.kind == UNREACHABLE_PEER)
         if DATABASE_AWAY not in alerts.totals:
             worker.cannot_commit_since = None
         elif worker.cannot_commit_since is None:
@@ -190,7 +190,7 @@ class Fitness:
         earlier = [worker for worker in self._workers.values() if worker.lease.participant < name]
         earlier.sort(key=lambda worker: worker.lease.participant)
         dialers = [worker for worker in earlier[-NEIGHBOURS:] if worker.is_fit]
-        if not dialers or any(name not in worker.unheard_peers for worker in dialers):
+        if not dialers or any(name not in worker.silent_peers for worker in dialers):
             own.unreachable_since = None
         elif own.unreachable_since is None:
             own.unreachable_since = now

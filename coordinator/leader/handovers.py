@@ -13,7 +13,7 @@ nothing: the agents stay suspended, and the status shows why.
 A member *declines* shards that contain an agent it cannot decode. They are then offered to the other hosts. When all
 have been tried, the shards are offered again as a last resort, so that only that agent waits.
 
-`Undeclared` finds agents that have messages waiting, of a kind that participants take but none declares. A taker
+`UndeclaredAgents` finds agents that have messages waiting, of a kind that participants take but none declares. A taker
 creates them, and they are placed by name, as if taken over from a participant that never started. If it does start,
 it runs without them. Shards would not allow that, which is why ``takes=`` does not imply ``hosts=``.
 """
@@ -77,7 +77,7 @@ class Handovers:
         self._rebalancing = Rebalancing(self._context)
         self._epoch_by: Instant | None = None
         """If agents have moved since the last epoch started: the latest time to ask for the next one."""
-        self._undeclared = Undeclared(self._context)
+        self._undeclared = UndeclaredAgents(self._context)
         self._attempts: dict[int, _Attempt] = {}
         """By the member's session. A member has one at a time, and so has a part, unless it `_is_divisible`."""
         self._first: dict[int, SuspendedPart] = {}
@@ -113,7 +113,7 @@ class Handovers:
         more_follow = self._attempts or (self._awaited and self._context.ledger.state.suspended)
         return not more_follow or now >= self._epoch_by
 
-    def trouble(self, part: SuspendedPart) -> str:
+    def last_error(self, part: SuspendedPart) -> str:
         """Why a member could not load agents of this part; "" if none has failed."""
         return next((cause for (key, _), (_, cause) in self._failures.items() if key == part.key), "")
 
@@ -396,7 +396,7 @@ def _fitting(agents: tuple[str, ...] | None) -> tuple[str, ...] | None:
     return agents if command_bytes(agents) <= COMMAND_BYTES_MAX // 2 else None
 
 
-class Undeclared:
+class UndeclaredAgents:
     """Detects agents that have messages waiting but that no participant declares."""
 
     def __init__(self, context: LeaderContext) -> None:

@@ -33,7 +33,7 @@ class KnownObjects:
         """The sessions of the last valid cut."""
         self._scrub_at = 0
 
-    def at_hand(self, request: AssemblyRequest, reported: Mapping[str, bytes], now: Instant) -> dict[str, bytes]:
+    def cached_objects(self, request: AssemblyRequest, reported: Mapping[str, bytes], now: Instant) -> dict[str, bytes]:
         """The objects that need not be read, by digest. `reported` has those that came in reports, by participant."""
         names = dict(request.snapshots)
         if now >= self._scrub_at:

@@ -91,7 +91,7 @@ from coordinator.ledger import (
 )
 from coordinator.ledger.commands import RetainCommand, sentence
 from coordinator.ledger.records import SEALED, STARTED
-from coordinator.policy import PolicySettings, earliest_for_caller, earliest_start, is_struggling
+from coordinator.policy import PolicySettings, earliest_for_caller, earliest_start, exceeds_tolerable_failures
 from coordinator.retention import Retention
 from protocol.control.alerts import MISSING_AGENT
 from protocol.control.messages import (
@@ -162,7 +162,7 @@ class Leader:
         effect_leases: Whether participants need effect leases, because they can be partitioned from this coordinator.
         in_database: The ledger and all logs share one database, so no log can be older than the ledger. Participants
             are interchangeable workers, which may declare the same agents and have short effect leases.
-        is_unrivalled: For a leader elected in a database: whether no other worker can be leading at an instant.
+        is_sole_leader: For a leader elected in a database: whether no other worker can be leading at an instant.
     """
 
     def __init__(
@@ -182,13 +182,13 @@ class Leader:
         collects: Pace | None = None,
         effect_leases: bool = True,
         in_database: bool = False,
-        is_unrivalled: Callable[[int], bool] | None = None,
+        is_sole_leader: Callable[[int], bool] | None = None,
     ) -> None:
         self._context = LeaderContext(ledger, client=client, lease_ns=lease_ns, ages=ages, in_database=in_database)
         self._epochs = Epochs(self._context)
-        self._effect_leases = EffectLeases(self._context, needed=effect_leases, is_unrivalled=is_unrivalled)
+        self._effect_leases = EffectLeases(self._context, needed=effect_leases, is_sole_leader=is_sole_leader)
         self._recovery_workers = RecoveryWorkers(self._context)
-        self.fitness = Fitness(self._context, can_commit=is_unrivalled)
+        self.fitness = Fitness(self._context, can_commit=is_sole_leader)
         self._members = Members(
             self._context, self._epochs.where, settle_ns, self._effect_leases, self._recovery_workers, self.fitness
         )
@@ -245,7 +245,7 @@ class Leader:
 
     def waits_for(self, now: Instant) -> str:
         """Explain what is blocking the next epoch, or return "" if only the policy is."""
-        return self._obstacle(now)[1]
+        return self._start_blocker(now)[1]
 
     def why(self, epoch: int, now: Instant) -> dict[str, Any] | None:
         """What an epoch waits, or waited, for (`coordinator.leader.blame.why`); None for an unknown one."""
@@ -275,7 +275,7 @@ class Leader:
             "proposals": len(self._context.proposals),
             "open_epochs": len(self._epochs.notes),
             "members_not_ready": len(self._context.leases.not_ready()),
-            "struggling": int(is_struggling(self._ledger.policy, self._ledger.state.failures)),
+            "struggling": int(exceeds_tolerable_failures(self._ledger.policy, self._ledger.state.failures)),
         }
 
     # --- the step ---------------------------------------------------------------------------------------------------
@@ -659,7 +659,7 @@ class Leader:
     # --- requests ---------------------------------------------------------------------------------------------------
 
     def _triggered(self, event: EpochTriggered, now: Instant) -> None:
-        code, text = ("not-leader", "this coordinator does not lead") if not self._active else self._obstacle(now)
+        code, text = ("not-leader", "this coordinator does not lead") if not self._active else self._start_blocker(now)
         self._trigger_refused = code == "not-ready"
         if event.patience_ns and (code in {"", "epoch-open", "too-soon"} or (code == "not-ready" and self._settles())):
             self._triggers.append((event, Instant(now + event.patience_ns)))
@@ -682,7 +682,7 @@ class Leader:
         waiting = self._triggers
         self._triggers = []
         for trigger, until in waiting:
-            code, text = self._obstacle(now)
+            code, text = self._start_blocker(now)
             if not code:
                 self._start(trigger.reason or "manual", replace(trigger, patience_ns=max(0, until - now)))
             elif now >= until or code == "no-members":
@@ -783,13 +783,13 @@ class Leader:
         if self._requested is None and self._handovers.wants_epoch(now):
             self._requested = "agents have moved"
         if self.limits is not None:
-            self.limits.reconcile(self._limits_time(now), is_sure=self._effect_leases.surely_leads(now))
+            self.limits.reconcile(self._limits_time(now), is_sure=self._effect_leases.is_leadership_certain(now))
         self._process_triggers(now)
         leaving = self._leaving
         due = self._due_at()
         asked = self._requested is not None or bool(leaving)
         wanted = asked or (due is not None and now >= due)
-        if wanted and self._members.ready and not self._obstacle(now)[0]:
+        if wanted and self._members.ready and not self._start_blocker(now)[0]:
             self._start(leaving or self._requested or self.schedule.reason)
 
     @property
@@ -806,7 +806,7 @@ class Leader:
         failures = self._ledger.state.failures
         if self._leaving and last_ended is not None:
             return Instant(last_ended + min(failures, 10) * _RETRY_PAUSE_NS)
-        if self._caller_waits and not failures and not self.collector.swamped:
+        if self._caller_waits and not failures and not self.collector.is_backlogged:
             return earliest_for_caller(policy, last_started=self.schedule.last_started, last_ended=last_ended)
         return earliest_start(policy, last_ended=last_ended)
 
@@ -823,7 +823,7 @@ class Leader:
         """When the policy wants the next epoch."""
         return self.schedule.due_at(self._epochs.last_ended)
 
-    def _obstacle(self, now: Instant) -> tuple[str, str]:
+    def _start_blocker(self, now: Instant) -> tuple[str, str]:
         """Return the code and message of whatever prevents an epoch from starting, or empty strings."""
         ledger = self._ledger
         open_epochs = ledger.epochs.open()

@@ -34,9 +34,9 @@ class Lease(msgspec.Struct, kw_only=True):
     session: int
     heard_at: Instant
     connection: int | None = None
-    why_gone: str = ""
+    disconnect_reason: str = ""
     """Why its last connection closed."""
-    gone_at: Instant | None = None
+    disconnected_at: Instant | None = None
     """When its connection closed. None if it is connected, or has never connected to this leader."""
     listens: bool = False
     """Its port accepted the last probe, so a closed connection does not mean that the process has ended."""
@@ -46,7 +46,7 @@ class Lease(msgspec.Struct, kw_only=True):
     """It became a member with the current topology version, and this leader saw that."""
     grace_ns: int = 0
     """Extra lease time, until its next message arrives."""
-    met: bool = False
+    has_registered: bool = False
     """It has registered with this leader."""
     backlogs: tuple[LimitBacklog, ...] = ()
     """From its last heartbeat."""
@@ -118,8 +118,8 @@ class Leases:
         lease = None if session is None else self._by_session.get(session)
         if lease is not None and lease.connection == connection:
             lease.connection = None
-            lease.why_gone = reason
-            lease.gone_at = now
+            lease.disconnect_reason = reason
+            lease.disconnected_at = now
             self._mark_not_ready(lease.session)
             return lease.session
         return None
@@ -138,8 +138,8 @@ class Leases:
         if replaced is not None:
             self._session_of[replaced] = None
         lease.connection = connection
-        lease.met = True
-        lease.gone_at = None
+        lease.has_registered = True
+        lease.disconnected_at = None
         lease.heard(now)
         self._session_of[connection] = session
         self._mark_not_ready(session)  # it has to accept the topology again, because it may have forgotten it
@@ -212,7 +212,7 @@ class Leases:
 
     def suspected(self) -> str:
         """A participant whose connection has closed and that is neither back nor lost; "" if there is none."""
-        return next((lease.participant for lease in self._by_session.values() if lease.gone_at is not None), "")
+        return next((lease.participant for lease in self._by_session.values() if lease.disconnected_at is not None), "")
 
     # --- leases -----------------------------------------------------------------------------------------------------
 
@@ -221,8 +221,8 @@ class Leases:
         lease.heard(now)
         if lease.connection is None:
             lease.grace_ns = RECONNECT_NS
-        if lease.gone_at is not None:
-            lease.gone_at = now
+        if lease.disconnected_at is not None:
+            lease.disconnected_at = now
         if lease.newcomer:
             self.topology_since = now
 
@@ -247,7 +247,7 @@ class Leases:
             for lease in self._by_session.values():
                 lease.heard_at = now
                 lease.grace_ns = RECONNECT_NS
-                lease.gone_at = None
+                lease.disconnected_at = None
             self.topology_since = now  # the answers of newcomers may have come meanwhile, unread
             return []
         return [
@@ -257,7 +257,7 @@ class Leases:
             or (
                 suspect_ns is not None
                 and not lease.listens
-                and lease.gone_at is not None
-                and now - lease.gone_at > suspect_ns
+                and lease.disconnected_at is not None
+                and now - lease.disconnected_at > suspect_ns
             )
         ]

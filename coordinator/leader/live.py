@@ -59,10 +59,10 @@ class LiveNotes:
         notes = self._epochs.notes.get(epoch)
         return notes.elapsed_ns(self._now) // MILLISECOND_NS if notes is not None else None
 
-    def trouble(self, epoch: int) -> str:
+    def last_error(self, epoch: int) -> str:
         """The last failure that this leader met with an open epoch; "" if there was none."""
         notes = self._epochs.notes.get(epoch)
-        return notes.trouble if notes is not None else ""
+        return notes.last_error if notes is not None else ""
 
     def recovery(self) -> tuple[str, str]:
         """What recovery is doing and why (`Rollbacks.state`)."""
@@ -73,9 +73,9 @@ class LiveNotes:
         until = self._rollbacks.waits_until(self._now)
         return None if until is None else (until - self._now) // MILLISECOND_NS
 
-    def resume_trouble(self, part: SuspendedPart) -> str:
+    def resume_error(self, part: SuspendedPart) -> str:
         """Why a member could not load these suspended agents; "" if none has failed."""
-        return self._handovers.trouble(part)
+        return self._handovers.last_error(part)
 
     def connected(self, session: int) -> bool:
         """Whether the session has a control connection here."""

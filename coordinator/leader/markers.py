@@ -23,7 +23,7 @@ def begin(context: LeaderContext, record: EpochRecord) -> MarkedChannels | None:
     Returns None if a member has not registered with this leader, since it will then mark all its channels anyway.
     """
     leases = (context.leases.lease(member.session) for member in record.members.values())
-    all_registered = all(lease is not None and lease.met for lease in leases)
+    all_registered = all(lease is not None and lease.has_registered for lease in leases)
     return MarkedChannels(record.members) if all_registered else None
 
 

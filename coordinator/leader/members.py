@@ -269,12 +269,12 @@ class Members:
                 continue
             if context.proposals.full:
                 return
-            objection = self._fitness.objection(message, now)
-            if objection is None:
+            refusal_reason = self._fitness.refusal_reason(message, now)
+            if refusal_reason is None:
                 continue
             del self._waiting[connection]
-            if objection:
-                self.refuse_for_now(connection, objection)
+            if refusal_reason:
+                self.refuse_for_now(connection, refusal_reason)
                 continue
             self._proposed[message.participant] = (connection, message)
             self._before[message.participant] = "" if known is None else known.boot_id
@@ -289,7 +289,7 @@ class Members:
         """Let the next epoch start before another participant without agents registers."""
         self._epoch_first = (self._context.ledger.state.epoch + 1, Instant(now + EPOCH_FIRST_NS))
 
-    def _stands_by(self, message: Register) -> bool:
+    def _is_standby(self, message: Register) -> bool:
         """Whether the registration declares an agent of another member that is lost, or about to be."""
         context = self._context
         participants = context.ledger.participants
@@ -311,11 +311,10 @@ class Members:
             # It has taken its log back from the recovery worker, or ending that worker costs no extra rollback.
             self._mark_lost(lease, f"{known.id} itself is back", now)
             return True
-        if lease is None or lease.gone_at is None:
+        if lease is None or lease.disconnected_at is None:
             return False  # the old process is connected, or may still be looking for this leader: ``id-taken``
-        cause = (
-            f"its connection closed ({lease.why_gone or 'no reason given'}) and another process of its name has come"
-        )
+        reason = lease.disconnect_reason or "no reason given"
+        cause = f"its connection closed ({reason}) and another process of its name has come"
         self._mark_lost(lease, cause, now)
         return True
 
@@ -350,7 +349,7 @@ class Members:
         context = self._context
         agents = tuple(sorted(message.agents))
         rest = agents[offset:]
-        command = _command(message, rest, announced=offset, standby=self._stands_by(message))
+        command = _command(message, rest, announced=offset, standby=self._is_standby(message))
         unfit = unfit_log(context.ledger.state.participants.get(message.participant), message)
         # A process that cannot replay a shared log has not read its end, where a recovery worker may have written.
         has_read_all = command.resumes or (unfit and not message.shared_log)
@@ -535,7 +534,7 @@ class Members:
         lease_ns = context.leases.lease_ns
         suspect_ns = None if context.ledger.policy.recovery == "off" else min(SUSPECT_NS, lease_ns)
         for lease in context.leases.silent(now, suspect_ns):
-            gone = f"disconnected ({lease.why_gone or 'no reason given'})"
+            gone = f"disconnected ({lease.disconnect_reason or 'no reason given'})"
             how = "silent" if lease.connection is not None else gone
             silent_ns = now - lease.heard_at
             self._mark_lost(lease, f"{how} for {silent_ns / 1e9:.1f} s; its lease is {lease_ns / 1e9:.1f} s", now)
@@ -564,7 +563,7 @@ class Members:
             return
         lease = self._prober.answered(event, now)
         if lease is not None:
-            gone = f"disconnected ({lease.why_gone or 'no reason given'})"
+            gone = f"disconnected ({lease.disconnect_reason or 'no reason given'})"
             self._mark_lost(lease, f"{gone}, and nothing listens at {event.address} any more", now)
 
     def process_ended(self, event: ProcessEnded, now: Instant) -> None:
@@ -576,7 +575,7 @@ class Members:
     def leader_lapsed(self, silent: str, now: Instant) -> None:
         """The previous leader's database lease expired: end its sessions, and cancel the others' reconnect grace."""
         records = self._context.ledger.state.participants
-        for lease in [lease for lease in self._context.leases.all() if not lease.met]:
+        for lease in [lease for lease in self._context.leases.all() if not lease.has_registered]:
             lease.grace_ns = 0
             if silent in {lease.participant, records[lease.participant].stands_in}:
                 self._mark_lost(lease, "its process was the leader, and has not renewed its lease in the database", now)
@@ -596,7 +595,7 @@ class Members:
         epoch, waiting, count = self._where(lease.participant, now)
         record = context.ledger.participants.by_session(lease.session)
         # A cluster without an identity may hold sessions from before an upgrade. Their input needs a rollback.
-        sends_again = lease.met or bool(context.ledger.state.identity)
+        sends_again = lease.has_registered or bool(context.ledger.state.identity)
         dismissed = sends_again and record is not None and record.agentless
         context.propose(
             ("mark-lost", str(lease.session)),

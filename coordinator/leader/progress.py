@@ -34,7 +34,7 @@ class ParticipantProgress(msgspec.Struct, kw_only=True):
 
     phase: str
     """The phase that it is in: one of `PARTICIPANT_PHASES`."""
-    told_at: Instant
+    reported_at: Instant
     """When it first reported this phase."""
     open_channels: tuple[str, ...] = ()
     """Sources of channels whose marker has not come."""
@@ -61,7 +61,7 @@ class EpochNotes(msgspec.Struct, kw_only=True):
     assembling: bool = False
     assembled: CutAssembled | None = None
     seal_asked_at: Instant | None = None
-    seal_told: bool = False
+    seal_announced: bool = False
     """Members know that it is sealed."""
     storing: bool = False
     """A write of the manifest, or of a tombstone in its place, is in progress."""
@@ -78,7 +78,7 @@ class EpochNotes(msgspec.Struct, kw_only=True):
     retry_at: Instant | None = None
     """Earliest next attempt at the store; None: at once."""
     retry_ns: int = STORE_RETRY_NS
-    trouble: str = ""
+    last_error: str = ""
     """The last error; empty if there is none."""
 
     def elapsed_ns(self, now: Instant) -> int:
@@ -89,20 +89,20 @@ class EpochNotes(msgspec.Struct, kw_only=True):
         """Whether the backoff after a failure has ended."""
         return self.retry_at is None or now >= self.retry_at
 
-    def failed(self, trouble: str, now: Instant) -> None:
+    def failed(self, last_error: str, now: Instant) -> None:
         """The store failed: wait before the next attempt, twice as long each time."""
-        self.trouble = trouble
+        self.last_error = last_error
         self.retry_at = Instant(now + self.retry_ns)
         self.retry_ns = min(2 * self.retry_ns, STORE_RETRY_NS_MAX)
 
-    def refused(self, participant: str, trouble: str, now: Instant) -> None:
+    def refused(self, participant: str, last_error: str, now: Instant) -> None:
         """Record a failure to rebuild a sealed epoch's manifest. Repeated failures abandon the epoch."""
-        self.failed(trouble, now)
+        self.failed(last_error, now)
         self.refusals += 1
         if self.refused_since is None:
             self.refused_since = now
         if self.refusals >= ABANDON_FAILURES_MIN and now >= self.refused_since + ABANDON_AFTER_NS:
-            self.forsaking = AbortRecord(participant=participant, phase="manifest", cause=trouble)
+            self.forsaking = AbortRecord(participant=participant, phase="manifest", cause=last_error)
             self.retry_at = None
 
     def awaited(self, participant: str) -> tuple[str, ...]:
@@ -122,7 +122,7 @@ class EpochNotes(msgspec.Struct, kw_only=True):
             return
         self.progress[participant] = ParticipantProgress(
             phase=phase,
-            told_at=old.told_at if old is not None and old.phase == phase else now,
+            reported_at=old.reported_at if old is not None and old.phase == phase else now,
             open_channels=tuple(sorted(open_channels)) if phase == "channels" else (),
         )
 

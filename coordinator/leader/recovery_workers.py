@@ -6,7 +6,7 @@ and needs no rules of its own.
 
 Rules:
     * No rollback abandons a lost member while some host may still recover it, or while only compatible code is
-      missing (`lacking`).
+      missing (`incompatibility`).
     * Any host is eligible, whatever its code. Only the recovery worker can find out that a log needs specific code.
     * A recovery worker gets a session only while its host is assigned, so no participant can impersonate another.
     * Recovery is needed even after a rollback without the participant, since its log may hold acknowledged input.
@@ -48,8 +48,8 @@ class _Absent(msgspec.Struct):
     asked: ParticipantRecord | None = None
     failed: dict[int, Instant | None] = msgspec.field(default_factory=dict)
     """By the host's session: when it may be asked again; None: never."""
-    trouble: str = ""
-    lacking: str = ""
+    last_error: str = ""
+    incompatibility: str = ""
     """Why the hosts' code is incompatible with the log, or "" if it may be compatible."""
 
     def hosts(self) -> list[ParticipantRecord]:
@@ -77,10 +77,10 @@ class RecoveryWorkers:
         absent = self._absent.get(participant)
         return absent is not None and self._wait_ns(absent) > 0 and bool(absent.hosts())
 
-    def lacking(self, participant: str) -> str:
+    def incompatibility(self, participant: str) -> str:
         """Explain why no live host has the code to recover this participant, or return "" if one may."""
         absent = self._absent.get(participant)
-        return "" if absent is None or absent.hosts() else absent.lacking
+        return "" if absent is None or absent.hosts() else absent.incompatibility
 
     def is_assigned(self, message: Register) -> bool:
         """Whether this recovery worker's host is the one that was assigned."""
@@ -91,9 +91,9 @@ class RecoveryWorkers:
         """Describe the recovery of the first lost member whose log is in a database, or return ""."""
         for member in self._context.ledger.participants.lost_members() if self._absent else ():
             absent = self._absent.get(member.id)
-            if absent is not None and self._wait_ns(absent) and not self.lacking(member.id):
-                if absent.trouble:
-                    return f"; {absent.trouble}"
+            if absent is not None and self._wait_ns(absent) and not self.incompatibility(member.id):
+                if absent.last_error:
+                    return f"; {absent.last_error}"
                 if absent.asked is not None:
                     return f"; {absent.asked.id} is resuming from the log of {member.id}"
                 if absent.able:
@@ -117,9 +117,9 @@ class RecoveryWorkers:
         if (absent.asked.session, absent.record.session) == (lease.session, message.lost):
             absent.asked = None
             absent.failed[lease.session] = None if message.final else Instant(now + RECOVERY_RETRY_NS)
-            absent.trouble = sentence(f"{lease.participant} cannot recover {absent.record.id}: {message.cause}")
+            absent.last_error = sentence(f"{lease.participant} cannot recover {absent.record.id}: {message.cause}")
             if message.unfit:
-                absent.lacking = absent.record.needs or sentence(message.cause)
+                absent.incompatibility = absent.record.needs or sentence(message.cause)
 
     def catch_up(self, session: int) -> None:
         """Resend the assignments of a session that has just registered."""
@@ -179,9 +179,9 @@ class RecoveryWorkers:
             member = members.get(record.id)
             absent.kinds = () if member is None else tuple(sorted({*record.hosts, *member.hosts}))
             absent.able = hosts
-            if member is None and absent.lacking:
+            if member is None and absent.incompatibility:
                 # A restore has given up the turns that needed code. The input in the log needs none.
-                absent.lacking = ""
+                absent.incompatibility = ""
                 absent.failed.clear()
             if absent.asked is not None and not absent.asked.live:
                 absent.asked = None

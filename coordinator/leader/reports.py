@@ -86,12 +86,12 @@ class Reports:
 
         This includes batches in flight, since they may be applied after the seal.
         """
-        reports = self._lacking(record)
+        reports = self._unrecorded(record)
         return reports if sum(self._sizes[report.participant] for report in reports) <= _BATCH_BYTES else None
 
     def added_to(self, record: EpochRecord) -> EpochRecord:
         """Return the record with the buffered reports applied, without modifying the original."""
-        if record.state != STARTED or not (reports := self._lacking(record)):
+        if record.state != STARTED or not (reports := self._unrecorded(record)):
             return record
         record = copy.copy(record)
         record.members = dict(record.members)
@@ -100,5 +100,5 @@ class Reports:
             enter_report(record, report)
         return record
 
-    def _lacking(self, record: EpochRecord) -> tuple[Report, ...]:
+    def _unrecorded(self, record: EpochRecord) -> tuple[Report, ...]:
         return tuple(report for name, report in self._taken.items() if not record.members[name].snapshot)

@@ -29,7 +29,7 @@ class RestorePoints:
     """What one leader knows of the committed epochs.
 
     Attributes:
-        trouble: The last transient error from reading a manifest, or "".
+        last_error: The last transient error from reading a manifest, or "".
     """
 
     def __init__(self, context: LeaderContext) -> None:
@@ -38,7 +38,7 @@ class RestorePoints:
 
     def forget(self) -> None:
         """Clear all state, at the start or end of a term."""
-        self.trouble = ""
+        self.last_error = ""
         self._contents: dict[int, Mapping[str, str]] = {}
         """Epoch -> agent -> participant, of manifests that were read."""
         self.shards: dict[int, tuple[tuple[str, Shards], ...]] = {}
@@ -143,14 +143,14 @@ class RestorePoints:
     def read(self, event: EpochRead) -> None:
         """A manifest was read, and is good."""
         self._reading = Retry()
-        self.trouble = ""
+        self.last_error = ""
         self._contents = {event.epoch: event.agents}
         self.shards = {event.epoch: event.shards}
 
     def unreadable(self, event: EpochUnreadable, now: Instant) -> None:
         """A manifest could not be read. If it never can be, an older epoch is chosen next."""
         self._reading.failed(now)
-        self.trouble = "" if event.final else f"epoch {event.epoch} cannot be read: {event.cause}"
+        self.last_error = "" if event.final else f"epoch {event.epoch} cannot be read: {event.cause}"
         if event.final:
             self._tried = True
             self._damaged[event.epoch] = event.cause

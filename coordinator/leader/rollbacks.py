@@ -87,7 +87,7 @@ class Rollbacks:
         self.points.forget()
         self.restoring.forget()
         self._need_since: Instant | None = None
-        self._gone_since: dict[str, Instant] = {}
+        self._absent_since: dict[str, Instant] = {}
         """Participant whose agents have no host -> when this leader began to wait for it."""
 
     @property
@@ -186,7 +186,7 @@ class Rollbacks:
         """A `RollbackCommand` has its result. If the ledger refused it, `reconcile` prepares another one."""
         if slot == "rollback" and result["ok"] and result.get("outcome") == "begun":
             self._need_since = None
-            self._gone_since.clear()
+            self._absent_since.clear()
             self.restoring.begun(now)
         request = self._request
         self._request = None
@@ -201,7 +201,7 @@ class Rollbacks:
         cause = self._need()
         if not cause:
             self._need_since = None
-            self._gone_since.clear()  # a participant that resumed from its log gets a full wait after its next crash
+            self._absent_since.clear()  # a participant that resumed from its log gets a full wait after its next crash
             self.waiting = ""
             return
         if self._need_since is None:
@@ -284,7 +284,7 @@ class Rollbacks:
         if epoch:
             known = self.points.agents_of(epoch, now)
             if known is None:
-                self.waiting = self.points.trouble or self.waiting
+                self.waiting = self.points.last_error or self.waiting
                 return
             agents = known
         else:
@@ -301,7 +301,7 @@ class Rollbacks:
         dropped = self._dropped(epoch, agents)
         agents = {agent: name for agent, name in agents.items() if agent not in dropped}
         live = [record for record in ledger.participants.all() if record.live]
-        given_up = {name: self._wait_expired(name, since, now) for name, since in self._gone_since.items()}
+        given_up = {name: self._wait_expired(name, since, now) for name, since in self._absent_since.items()}
         adopted = ledger.state.adoptions
         placement = place(
             agents,
@@ -318,7 +318,7 @@ class Rollbacks:
             else:
                 placement.missing[name] = (*placement.missing.get(name, ()), whole_kind(kind))
         for name in placement.missing:
-            self._gone_since.setdefault(name, now)
+            self._absent_since.setdefault(name, now)
         if placement.missing and live and self._request is not None and self._request.allow_unclaimed:
             dropped = tuple(sorted({*dropped, *(agent for names in placement.missing.values() for agent in names)}))
             placement = placement._replace(missing={})
@@ -410,7 +410,7 @@ class Rollbacks:
                 return ""  # it is back without its log, or the log is damaged
             absent.append(member.id)
         for name in absent:
-            if not self._wait_expired(name, self._gone_since.setdefault(name, now), now):
+            if not self._wait_expired(name, self._absent_since.setdefault(name, now), now):
                 return f"{name}, which may have its log"
         return ""
 
@@ -422,7 +422,7 @@ class Rollbacks:
             record = ledger.state.participants.get(member.id)
             if record is None or not ledger.participants.may_resume(record):
                 return ""
-            if not reason and (needs := record.needs or self._recovery_workers.lacking(member.id)):
+            if not reason and (needs := record.needs or self._recovery_workers.incompatibility(member.id)):
                 reason = (
                     f"its agents are waiting for code compatible with the log of {member.id}: {needs}. Start such "
                     "code, or undo all turns since the newest epoch with `cleancut epoch restore latest`"
@@ -559,7 +559,7 @@ class Rollbacks:
         if self._need_since is None:
             return None
         takeover_ns = self._ledger.policy.takeover_after_ns
-        ends = [Instant(since + takeover_ns) for since in self._gone_since.values()]
+        ends = [Instant(since + takeover_ns) for since in self._absent_since.values()]
         until = max([crash_loops.rollback_not_before(self._context), *ends])
         return until if until > now else None
 
@@ -572,7 +572,7 @@ class Rollbacks:
         yield crash_loops.rollback_not_before(self._context)
         takeover_ns = self._ledger.policy.takeover_after_ns
         if takeover_ns:
-            for since in self._gone_since.values():
+            for since in self._absent_since.values():
                 yield Instant(since + takeover_ns)
 
 

@@ -13,7 +13,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, NamedTuple
 
 from coordinator.ledger.commands import VerdictCommand, sentence
-from coordinator.ledger.rules import unjudged
+from coordinator.ledger.rules import awaiting_verdict
 from protocol.control.messages import AskRule, OutputsCleared
 from protocol.control.rules import HELD, UNKNOWN
 from protocol.ids import Instant
@@ -81,7 +81,7 @@ class Rules:
     def _ask(self, name: str, rule: RuleRecord, previous: _Request | None, now: Instant) -> None:
         context = self._context
         state = self._context.ledger.state
-        if waiting := unjudged(state, rule):
+        if waiting := awaiting_verdict(state, rule):
             # Skip to the newest epoch, unless the backlog is full: then its oldest epoch goes first.
             epoch = waiting[0 if len(waiting) >= RULE_BACKLOG_MAX else -1]
         elif (

@@ -14,7 +14,7 @@ from coordinator.leader import crash_loops
 from coordinator.leader.adaptive import Interval, choose_interval
 from coordinator.leader.ages import rollback_begun
 from coordinator.ledger.records import COMMITTED
-from coordinator.policy import MILLISECOND_NS, earliest_start, interval_after, is_struggling, next_start
+from coordinator.policy import MILLISECOND_NS, earliest_start, exceeds_tolerable_failures, interval_after, next_start
 from protocol.ids import Instant
 
 if TYPE_CHECKING:
@@ -117,7 +117,9 @@ class Schedule:
         ledger = self._context.ledger
         if not self._due or ledger.policy.kind != "event" or ledger.epochs.open():
             return ""
-        return "" if is_struggling(ledger.policy, ledger.state.failures) else next(iter(self._due.values()))
+        return (
+            "" if exceeds_tolerable_failures(ledger.policy, ledger.state.failures) else next(iter(self._due.values()))
+        )
 
     def _choose(self) -> Interval:
         policy = self._context.ledger.policy
@@ -126,7 +128,7 @@ class Schedule:
             chosen = choose_interval(policy, cost_ns=self._cost_ns(), mtbf_ns=self._mtbf_ns())
         else:
             chosen = Interval(policy.interval_ns, "as set")
-        if not is_struggling(policy, failures):
+        if not exceeds_tolerable_failures(policy, failures):
             return chosen
         slower = interval_after(msgspec.structs.replace(policy, interval_ns=chosen.ns), failures)
         return Interval(slower, f"it is longer, because {failures} epochs in a row have failed")

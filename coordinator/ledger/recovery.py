@@ -142,7 +142,7 @@ class Evidence(NamedTuple):
 
     originals: Collection[str] = ()
     """Participants whose original logs, not copies, were found in their own folders."""
-    brought_back: Collection[str] = ()
+    restored_from_backup: Collection[str] = ()
     """Participants whose logs come from the backup."""
     backup: str = ""
     """The backup's creation time as text, or "" if no backup was given."""
@@ -157,7 +157,7 @@ def mark_gap(state: LedgerState, evidence: Evidence, *, at: int) -> None:
     hosts = {member.id for member in state.topology.members if member.agents or member.shards}
     hosts |= {part.participant for part in state.suspended}
     in_database = {record.id for record in state.participants.values() if record.shared_log}
-    unseen = sorted({*evidence.brought_back, *(hosts & in_database), *hosts.difference(evidence.originals)})
+    unseen = sorted({*evidence.restored_from_backup, *(hosts & in_database), *hosts.difference(evidence.originals)})
     names = ", ".join(unseen[:_NAMED_MAX]) + (" and others" if unseen[_NAMED_MAX:] else "")
     if unseen and evidence.backup:
         why = f"the backup of {evidence.backup} was put back, and what {names} did since may be lost"
@@ -167,7 +167,7 @@ def mark_gap(state: LedgerState, evidence: Evidence, *, at: int) -> None:
         why = f"steps between epochs {Lineage(state).recovery_epoch} and {evidence.horizon} are forgotten by retention"
     else:
         return
-    holds = not (evidence.promises_steps and evidence.brought_back)
+    holds = not (evidence.promises_steps and evidence.restored_from_backup)
     # The session's number has just leapt, so no other gap has this name.
     state.gaps = state.gaps.with_open(Gap(name=f"recover/{state.session}", why=why, at=at, holds=holds))
 
@@ -208,7 +208,7 @@ def _require_rollback(state: LedgerState, epoch: int, rows: Collection[ManifestM
     if (before := state.rollback) is not None and before.running:
         before.state = SUPERSEDED
         before.ended_at = at
-    state.incarnation = _leap_numbers(state, seen, at)
+    state.incarnation = _advance_counters(state, seen, at)
     state.base = epoch
     state.leap = None
     state.rollbacks[state.incarnation] = RollbackRecord(
@@ -258,12 +258,12 @@ def _await_logs(state: LedgerState, seen: Numbers, at: int) -> None:
                 record.lost_as_member = False
                 state.topology.dismissed = (*state.topology.dismissed, record.id)
     first = state.leap.sessions[0] if state.leap is not None and state.just_recovered else state.session + 1
-    incarnation = _leap_numbers(state, seen, at)
+    incarnation = _advance_counters(state, seen, at)
     state.leap = Leap(incarnation=incarnation, sessions=(first, state.session))
     state.announced = {}
 
 
-def _leap_numbers(state: LedgerState, seen: Numbers, at: int) -> int:
+def _advance_counters(state: LedgerState, seen: Numbers, at: int) -> int:
     """Advance all counters except the incarnation, whose new value is returned instead."""
     known = Numbers(*map(max, numbers_of(state), seen))
     incarnation, state.session, state.epoch, state.term = (_leap(number, at) for number in known)

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from coordinator.ledger.savepoints import Savepoints
 
 
-def unjudged(state: LedgerState, rule: RuleRecord) -> list[int]:
+def awaiting_verdict(state: LedgerState, rule: RuleRecord) -> list[int]:
     """The newest epochs that wait for a rule's verdict, newest first."""
     epochs: list[int] = []
     for number in range(state.committed, max(rule.judged, state.committed - 10 * RULE_BACKLOG_MAX), -1):
@@ -40,7 +40,7 @@ def needed_by_rules(state: LedgerState) -> dict[int, str]:
     """Epoch -> why a rule needs it."""
     reasons: dict[int, str] = {}
     for name, rule in sorted(state.rules.items()):
-        reasons |= dict.fromkeys(unjudged(state, rule), f"rule {name} has not been checked on it yet")
+        reasons |= dict.fromkeys(awaiting_verdict(state, rule), f"rule {name} has not been checked on it yet")
         if rule.held:
             reasons[rule.held] = f"rule {name} last held in this epoch"
     return reasons
@@ -115,7 +115,7 @@ class Rules:
             state=command.state, first=epoch, last=epoch, since=command.at, until=command.at, says=command.says
         )
         spans = list(rule.spans)
-        waiting = unjudged(self._state, rule)
+        waiting = awaiting_verdict(self._state, rule)
         changed = not spans or spans[-1].state != command.state
         # A repeated verdict replaces the earlier one for this epoch.
         if spans and spans[-1].first == epoch:

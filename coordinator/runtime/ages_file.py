@@ -24,7 +24,7 @@ log = logging.getLogger("cleancut.driver")
 AGES_NAME: Final = "ages.json"
 
 
-class _Kept(msgspec.Struct, kw_only=True):
+class _SavedAges(msgspec.Struct, kw_only=True):
     boot: str
     """The machine's boot id (`protocol.system.uptime`)."""
     since: dict[str, int]
@@ -39,7 +39,7 @@ class AgesFile:
     def read(self) -> dict[str, int]:
         """Return the timestamps that earlier processes saved since the last reboot. Blocks."""
         try:
-            saved = msgspec.json.decode(read_small(self._path), type=_Kept)
+            saved = msgspec.json.decode(read_small(self._path), type=_SavedAges)
         except FileNotFoundError:
             return {}
         except (OSError, msgspec.MsgspecError, UnicodeError, RecursionError) as error:
@@ -53,7 +53,7 @@ class AgesFile:
 
     def write(self, since: Mapping[str, int]) -> None:
         """Replace the saved timestamps. Blocks."""
-        data = msgspec.json.encode(_Kept(boot=boot_id(), since=dict(since)))
+        data = msgspec.json.encode(_SavedAges(boot=boot_id(), since=dict(since)))
         try:
             # Overwrite in place: a rename or truncation makes ext4 flush the file, which delays the epoch's writes.
             with open(os.open(self._path, os.O_WRONLY | os.O_CREAT, 0o666), "wb", buffering=0) as file:

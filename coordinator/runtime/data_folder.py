@@ -44,7 +44,7 @@ class DataDir:
 
     def __init__(self, path: Path, *, cluster: str, coordinator: str) -> None:
         self.path = path
-        self._mine = {"cluster": cluster, "id": coordinator}
+        self._owner = {"cluster": cluster, "id": coordinator}
         self._format = 0
         try:
             path.mkdir(parents=True, exist_ok=True, mode=0o700)
@@ -60,7 +60,7 @@ class DataDir:
                 raise ConfigError("data_dir", f"{path} is in use by another running coordinator") from None
             raise _unusable(path, error) from None
         try:
-            self._check_identity(self._mine)
+            self._check_identity(self._owner)
         except BaseException:
             os.close(self._lock)
             raise
@@ -94,7 +94,7 @@ class DataDir:
     def raise_format(self) -> None:
         """Upgrade the folder's format number, so that older versions reject it. Raises `ConfigError`."""
         if self._format < DATA_FORMAT:
-            written = {**self._mine, "id": self._mine["id"] + _LATER, "format": DATA_FORMAT}
+            written = {**self._owner, "id": self._owner["id"] + _LATER, "format": DATA_FORMAT}
             try:
                 write_durably(self.path / IDENTITY_NAME, json.dumps(written).encode())
             except OSError as error:

@@ -522,7 +522,7 @@ class Driver:
     def _assemble_now(self, effect: AssembleCut) -> CutAssembled | CutRefused | SnapshotsUnreadable:
         """Validate the local snapshots and build the manifest. Runs in a thread."""
         fp("cut.before_assemble")
-        return assemble_from_store(effect.request, self._store, self._keys, effect.at_hand)
+        return assemble_from_store(effect.request, self._store, self._keys, effect.cached_objects)
 
     def _store_now(self, effect: StoreManifest) -> None:
         """Write the manifest, after the member table that it refers to. Runs in a thread."""

@@ -47,7 +47,7 @@ if TYPE_CHECKING:
     from coordinator.config import Address
     from coordinator.ledger import EpochRecord
     from coordinator.runtime.api.views import LiveView
-    from coordinator.runtime.disasters.traces import Traces
+    from coordinator.runtime.disasters.traces import StoreEvidence
     from coordinator.runtime.http.access import AccessCounts
     from coordinator.runtime.raft.seats import Seat
     from protocol.ports import ObjectStore
@@ -221,7 +221,7 @@ class Service:
                 await asyncio.sleep(RAISE_AGAIN_SECONDS)
         return None
 
-    def _read_store(self) -> tuple[Fork | None, str, Traces]:
+    def _read_store(self) -> tuple[Fork | None, str, StoreEvidence]:
         """Return the store's fork record (if any), its identity, and its evidence of past activity. Blocks.
 
         Raises:

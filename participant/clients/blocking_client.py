@@ -131,7 +131,7 @@ class BlockingStream(Generic[Reply_co]):
         async def fetch(into: list[tuple[Any, str]]) -> Exception | None:
             """Fetch all buffered items at once, because a thread switch costs more than an item."""
             try:
-                while not into or stream._at_hand:  # noqa: SLF001 - this is the same stream for threads
+                while not into or stream._next_is_buffered:  # noqa: SLF001 - this is the same stream for threads
                     into.append((await anext(items), stream.last_id))
             except Exception as error:  # noqa: BLE001 - it is raised after the items before it
                 return error

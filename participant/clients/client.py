@@ -301,7 +301,7 @@ class Client(UndoMethods):
             awaited = [host for host in page["unanswered"] if agent or not host.get("withdrawn")]
             if awaited and not partial and expired:
                 raise _incomplete("questions", awaited)
-            if not (partial or expired) and (awaited or self._turns_may_come(page["questions"])):
+            if not (partial or expired) and (awaited or self._should_wait_for_turns(page["questions"])):
                 await self._backend.pause()
                 continue
             rows += (row for row in page["questions"] if row["waits"] or row.get("resumes"))
@@ -309,7 +309,7 @@ class Client(UndoMethods):
             if not before:
                 return tuple(map(_question, reversed(rows)))
 
-    def _turns_may_come(self, rows: list[dict[str, Any]]) -> bool:
+    def _should_wait_for_turns(self, rows: list[dict[str, Any]]) -> bool:
         """Whether to wait for turns to reach these questions. Only a waiting turn knows deadline and answer type."""
         now = time.monotonic()
         known = self._unclaimed

@@ -177,9 +177,9 @@ class HttpBackend:
         return TaskHandle(token, http_sender(self.link))
 
     async def wait_quiet(self, seconds: float | None, *, timers: bool) -> int:
-        return await until_quiet(partial(self._look_for_work, timers=timers), seconds)
+        return await until_quiet(partial(self._poll_work, timers=timers), seconds)
 
-    async def _look_for_work(self, *, timers: bool) -> Work:
+    async def _poll_work(self, *, timers: bool) -> Work:
         ask = partial(self.link.ask, seconds=None)
         try:
             epoch = (await ask("POST", "epochs", body={"reason": QUIET_WANTED, "wait": True}))["epoch"]

@@ -51,7 +51,7 @@ class Kind(StrEnum):
     """A call that an agent makes."""
     QUESTION = "question"
     """A question that somebody outside answers."""
-    TRAIL = "trail"
+    REPLAY_HISTORY = "trail"
     """A page of a turn's replay history (`participant.agents.replay.history`). It is written already finished."""
 
 

@@ -216,7 +216,7 @@ class UndoneEffects:
                 continue
             if place is None or (begun and (entry.closed_after < 0 or entry.assignments[-1].message_id in running)):
                 self._begun.setdefault(entry.assignments[-1].message_id, {})[entry.token] = entry
-            if released or entry.kind is Kind.TRAIL:
+            if released or entry.kind is Kind.REPLAY_HISTORY:
                 continue
             if place is None:
                 self._unassigned[entry.token] = entry

@@ -83,7 +83,7 @@ class Directory:
         contact.probe_at = now + RETRY_SECONDS
         return True
 
-    def is_promising(self, host: Host | None) -> bool:
+    def is_worth_awaiting(self, host: Host | None) -> bool:
         """Whether to wait briefly for this host's probe: it has not failed yet, and not all other probes have."""
         contact = self._contact(host)
         if contact is None or contact.failures:

@@ -22,7 +22,16 @@ if TYPE_CHECKING:
 class EffectLease:
     """Says whether a step may begin, and how long a step that another host may have begun has to wait."""
 
-    __slots__ = ("_others_until", "_read_at", "_superseded", "_until", "_vouched_until", "brief", "rule", "vouch_ns")
+    __slots__ = (
+        "_confirmed_until",
+        "_others_until",
+        "_read_at",
+        "_superseded",
+        "_until",
+        "brief",
+        "confirmation_ns",
+        "rule",
+    )
 
     def __init__(self) -> None:
         self.rule: LeaseRule = "none"
@@ -32,9 +41,9 @@ class EffectLease:
         self._superseded = 0
         """The newest of our incarnations for which the store has shown a later one."""
         self._others_until = 0
-        self.vouch_ns = SUSPECT_NS
+        self.confirmation_ns = SUSPECT_NS
         """Minimum time between the leader's last contact with a session and its expiring that session."""
-        self._vouched_until = 0
+        self._confirmed_until = 0
         self._read_at = -1
         """Start time of the last fence read that found no newer incarnation."""
 
@@ -59,22 +68,22 @@ class EffectLease:
         """Extend the lease, given that no newer incarnation existed at `asked_at`."""
         self._until = max(self._until, asked_at + self.length_ns)
 
-    def vouched(self, asked_at: int) -> None:
+    def session_confirmed(self, asked_at: int) -> None:
         """The leader has answered that this session is live."""
         self.renewed(asked_at)
-        self._vouched_until = max(self._vouched_until, asked_at + self.vouch_ns)
+        self._confirmed_until = max(self._confirmed_until, asked_at + self.confirmation_ns)
 
     def disconnected(self) -> None:
         """Invalidate the leader's confirmation, since it may expire a disconnected session immediately."""
-        self._vouched_until = 0
+        self._confirmed_until = 0
 
-    def is_vouched(self, now: int) -> bool:
+    def is_session_confirmed(self, now: int) -> bool:
         """Whether the leader's confirmation that this participant owns its agents is still valid."""
-        return now < self._vouched_until or self.rule == "none"
+        return now < self._confirmed_until or self.rule == "none"
 
     def was_current(self, at: int, incarnation: int) -> bool:
         """Whether this participant is known to have still owned its agents at time `at`."""
-        return not self.is_superseded(incarnation) and (self.is_vouched(at) or at <= self._read_at)
+        return not self.is_superseded(incarnation) and (self.is_session_confirmed(at) or at <= self._read_at)
 
     def fence_read(self, asked_at: int, incarnation: int, *, raised: bool) -> None:
         """The store has answered whether it has a fence above this incarnation."""

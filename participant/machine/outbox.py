@@ -484,7 +484,7 @@ class Outbox:
         self.released = self.newest
         self.waiting_bytes = 0
         self._epoch_wanted = False
-        self._let_emit(out)
+        self._allow_emits(out)
 
     def _release_cleared(self, now: Instant, out: list[OutboxEffect]) -> None:
         through = 0
@@ -550,7 +550,7 @@ class Outbox:
         queue.failing = False
         out.append(DiscardOutputs(outputs=tuple(acknowledged)))
         if self.waiting_bytes <= self._bytes_max:
-            self._let_emit(out)
+            self._allow_emits(out)
         self._deliver(now, out)
 
     def _failed(self, event: BatchFailed, now: Instant, out: list[OutboxEffect]) -> None:
@@ -566,7 +566,7 @@ class Outbox:
             out.append(ReportSinkFailing(sink=event.sink, reason=event.reason))
         self._deliver(now, out)
 
-    def _let_emit(self, out: list[OutboxEffect]) -> None:
+    def _allow_emits(self, out: list[OutboxEffect]) -> None:
         if self._emits_refused:
             self._emits_refused = False
             out.append(RefuseEmits(reason=""))

@@ -748,7 +748,7 @@ class Participant(Lifecycle, UndoMethods):
             for host in tuple(self._program.roster.hosts)  # another thread may be asking
             if not only or host.id == only
             for question in tuple(host.questions.values())
-            if not question.unsure
+            if not question.unconfirmed
         )
         asleep = (question for name, turn in turns for question in questions_of(name, turn, now))
         return tuple({question.token: question for question in (*interrupted, *asleep, *awake)}.values())

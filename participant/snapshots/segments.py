@@ -348,7 +348,7 @@ def _segments(wanted: _KeySelection, writer: ChunkWriter) -> Generator[None, Non
     for batch, values in wanted.batches():
         at = 0
         while at < len(batch):
-            fitting = _surely_fitting(batch, values, at, target - size)
+            fitting = _count_within_size(batch, values, at, target - size)
             part_keys = batch[at : at + (fitting or FEW_ENTRIES)]
             part_values = values[at : at + (fitting or FEW_ENTRIES)]
             at += len(part_keys)
@@ -426,7 +426,7 @@ def _encoded_segments(wanted: _KeySelection, writer: ChunkWriter) -> Generator[N
     return tuple(segments)
 
 
-def _surely_fitting(keys: list[Any], values: list[Any], at: int, room: int) -> int:
+def _count_within_size(keys: list[Any], values: list[Any], at: int, room: int) -> int:
     """Return a number of entries from `at` on that is guaranteed to fit into `room` bytes, found by halving.
 
     Returns 0 if only a few fit, or if their size cannot be bounded cheaply (for example, one is `MISSING`).

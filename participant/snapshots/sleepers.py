@@ -4,8 +4,8 @@ The record references chunks of a committed epoch. A message or timer immediatel
 object, with the record in `AgentHost.stored`. The agent is then *waking*: it queues messages but runs no turn until
 `load_stored` has loaded the chunks.
 
-An agent can also sleep during a suspended turn (`AgentHost.away`). Its mailbox and journal are then in the chunks. New
-messages go after the stored ones, and answers wait in the mailbox until it is loaded.
+An agent can also sleep during a suspended turn (`AgentHost.suspended_turn`). Its mailbox and journal are then in the
+chunks. New messages go after the stored ones, and answers wait in the mailbox until it is loaded.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from participant.agents.hosting.placeholder import NO_STATE, Unmade
+from participant.agents.hosting.placeholder import NO_STATE, PlaceholderAgent
 from participant.effects.coverage import added
 from protocol.epochs.turn_index import turn_of
 from protocol.errors import RecoveryError
@@ -44,7 +44,9 @@ def is_quiet(host: AgentHost) -> bool:
 
 
 def _stays_suspended(host: AgentHost) -> bool:
-    return host.away is not None and len(host.mailbox) <= (SLEEPING_MESSAGES_MAX if host.stored is None else 0)
+    return host.suspended_turn is not None and len(host.mailbox) <= (
+        SLEEPING_MESSAGES_MAX if host.stored is None else 0
+    )
 
 
 def without_bodies(host: AgentHost) -> tuple[Envelope, ...]:
@@ -54,9 +56,17 @@ def without_bodies(host: AgentHost) -> tuple[Envelope, ...]:
 
 def turn_at_cut(host: AgentHost, origin: int) -> SleepingTurn | None:
     """Return the suspended turn with times relative to `origin`, or None if the agent cannot sleep in one."""
-    if host.away is None or not _stays_suspended(host) or not all(message.version for message, _ in host.mailbox):
+    if (
+        host.suspended_turn is None
+        or not _stays_suspended(host)
+        or not all(message.version for message, _ in host.mailbox)
+    ):
         return None
-    return host.stored.waits if host.stored else replace(host.away, messages=without_bodies(host)).shifted(-origin)
+    return (
+        host.stored.waits
+        if host.stored
+        else replace(host.suspended_turn, messages=without_bodies(host)).shifted(-origin)
+    )
 
 
 def was_quiet(record: AgentSnapshot) -> bool:
@@ -99,7 +109,7 @@ def form_of(record: AgentSnapshot) -> tuple[object, ...]:
 def waking(host: AgentHost, record: AgentSnapshot) -> AgentHost:
     """Initialize a new host from a sleeping agent's record, without loading its state."""
     host.stored = record
-    host.away = host.slept_in = turn_of(record)
+    host.suspended_turn = host.slept_in = turn_of(record)
     host.set_lineage(record.was or record.id)
     host.add_unreachable_ledgers(record.ledgers)
     return host
@@ -113,7 +123,7 @@ def load_stored(host: AgentHost, saved: SavedAgent, allowed: PickleAllowed | Non
     """
     record = host.stored
     assert record is not None, "the agent is already awake"
-    if isinstance(host.agent, Unmade):
+    if isinstance(host.agent, PlaceholderAgent):
         raise RecoveryError(host.agent.why)
     host.load(
         saved.fields,

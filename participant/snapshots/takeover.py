@@ -120,14 +120,14 @@ def plan(
         # an identity keeps the simpler rule, because a stored turn log may start from a restore that used it.
         prefer_hosts = hosting and old.participant not in names and (manifest.identity or old.left)
         candidates = hosting if prefer_hosts else names
-        if heir_of(old.participant, renamed_ids(old.agents, renames), candidates, placed) == me:
+        if successor_of(old.participant, renamed_ids(old.agents, renames), candidates, placed) == me:
             inherits.append(old.participant)
     shards = {old.participant: old.shards & own for old in manifest.members if old.shards and own.overlaps(old.shards)}
     fresh = tuple(agent for agent in sorted(mine) if agent not in in_epoch)
     return Plan(agents, fresh, tuple(inherits), shards, own - Shards.union(shards.values()))
 
 
-def heir_of(participant: str, agents: Iterable[str], members: Collection[str], placed: Mapping[str, str]) -> str:
+def successor_of(participant: str, agents: Iterable[str], members: Collection[str], placed: Mapping[str, str]) -> str:
     """Return the member that forwards an old participant's messages when their sender is unknown."""
     if participant in members:
         return participant

@@ -9,7 +9,8 @@ Theory of operation:
     * `participant.state.history` keeps the old values that open cuts need, with copy-on-write per key.
     * After a turn sets or changes a mutable value, the next turn gets a decoded copy of the new parts. An agent thus
       sees what a restore would give it, and two fields never share an object. A reference retained elsewhere, as in a
-      plain attribute or a background task, cannot affect the state; `participant.state.kept` warns of writes to it.
+      plain attribute or a background task, cannot affect the state; `participant.state.retained_references` warns of
+      writes to it.
     * A working copy that is cached between turns is compared with the committed form when it is read.
 
 Reading a mutable value costs one encoding at the read and one at the commit, even if it is unchanged. Long lists and
@@ -32,9 +33,9 @@ from participant.state.encoding.serializers import Serializer, unpickle_own
 from participant.state.forms import BlocksForm, Form, PickleForm, RedactedForm, whole_form
 from participant.state.history import MISSING, Cell, CutClock
 from participant.state.in_step import STEP_WATCH
-from participant.state.kept import Kept
 from participant.state.keyed_state import KeyedState
 from participant.state.long.values import LongCell
+from participant.state.retained_references import RetainedReferences
 from protocol.errors import LocalProtocolError, Unsavable
 
 if TYPE_CHECKING:
@@ -109,7 +110,7 @@ class AgentState:
         self.as_json = False
         """Epochs hold the fields as JSON."""
         self.touched: list[Cell] = []
-        self.kept = Kept()
+        self.kept = RetainedReferences()
         self.logged = False
         """Turn commits go into a write-ahead log."""
         self.changes: list[Change] = []

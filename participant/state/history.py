@@ -95,7 +95,7 @@ class Cell:
         self.state = state
         self.touched = False
         self.turns = 0
-        """Turns that had a working copy since the field was made or loaded; see `participant.state.kept`."""
+        """Turns that had a working copy since the field was made or loaded; see `retained_references`."""
         self.start(state.clock)
 
     def start(self, clock: CutClock) -> None:

@@ -602,7 +602,7 @@ class Cluster(UndoMethods):
         """
         manifest = await self._while_time_passes(self.coordinator.wait_epoch(number))
         if self._rules:
-            await self.coordinator.wait_judged(number)
+            await self.coordinator.wait_verdicts(number)
         return EpochView(self.store, manifest, self._registry)
 
     @property

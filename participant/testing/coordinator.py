@@ -48,7 +48,7 @@ class Coordinator(LocalCoordinator, Protocol):
     def verdicts(self) -> dict[str, tuple[VerdictState, int, str]]:
         """Return each rule's state, epoch and message."""
 
-    async def wait_judged(self, number: int) -> None:
+    async def wait_verdicts(self, number: int) -> None:
         """Wait until the rules have their verdicts on this epoch."""
 
     def let_go(self, rule: str) -> None:

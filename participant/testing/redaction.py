@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from participant.testing.moment import KEYS, NAME
 from protocol.epochs.digests import digest, manifest_key, pack_key, snapshot_key
 from protocol.epochs.documents import encode_local_snapshot, packs_of, sign_manifest
-from protocol.epochs.layers import encode_alone
+from protocol.epochs.layers import encode_standalone
 from protocol.epochs.manifest import LAYERED, ChunkRef
 from protocol.epochs.outlines import sign_outline
 from protocol.epochs.packs import PackBuilder
@@ -181,7 +181,7 @@ def _rewritten(moment: Moment, change: Callable[[bytes], bytes]) -> Moment:
     ]
     members = []
     for row, part in zip(manifest.members, parts, strict=True):
-        data = (encode_alone if part.format == LAYERED else encode_local_snapshot)(part)
+        data = (encode_standalone if part.format == LAYERED else encode_local_snapshot)(part)
         store.put(snapshot_key(digest(data)), data)
         members.append(replace(row, snapshot=digest(data)))
     manifest = replace(manifest, members=tuple(members), packs=packs_of(parts))

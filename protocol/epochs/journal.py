@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 Position: TypeAlias = tuple[str, str, int, bytes]
 """Identifies a step or question within its turn: kind, name, ordinal, key."""
-TRAIL: Final = "trail"
+REPLAY_HISTORY: Final = "trail"
 """Entry kind whose result is a page of the turn's replay history (`participant.agents.replay.history`)."""
 CANCEL: Final = "cancel"
 """The kind of the entry which says that the message is cancelled (`participant.agents.hosting.cancelling`)."""

@@ -124,7 +124,7 @@ def encode_object(head: Head, frames: Iterable[bytes] = ()) -> bytes:
     return b"".join((_HEADER, _frame(head), *frames))
 
 
-def encode_alone(snapshot: LocalSnapshot) -> bytes:
+def encode_standalone(snapshot: LocalSnapshot) -> bytes:
     """A whole local snapshot as one object."""
     records = whole_records(snapshot)
     bare = msgspec.structs.replace(snapshot, agents=(), input_tokens=msgspec.UNSET, sleepers=msgspec.UNSET)

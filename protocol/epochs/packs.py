@@ -526,8 +526,8 @@ class ChunkReader:
 
     __slots__ = ("_expected", "_fetched", "_local_packs", "_readers", "_store")
 
-    def __init__(self, store: ObjectStore, at_hand: dict[str, bytes] | None = None) -> None:
-        self._local_packs = at_hand or {}
+    def __init__(self, store: ObjectStore, local_packs: dict[str, bytes] | None = None) -> None:
+        self._local_packs = local_packs or {}
         """Packs that are not in the store, by digest."""
         self._store = store
         self._readers: OrderedDict[str, PackReader] = OrderedDict()

@@ -8,8 +8,8 @@ from protocol.epochs import key_runs
 from protocol.epochs.layers import MAGIC, apply_layer
 from protocol.epochs.stored import StoredEpoch, read_objects, read_outline
 from protocol.errors import ObjectCorrupt, ObjectMissing, UnknownAgent
-from protocol.offline.kept import CachingReader, is_removed
 from protocol.offline.reader import EpochReader
+from protocol.offline.retained_epochs import CachingReader, is_removed
 
 if TYPE_CHECKING:
     from collections.abc import Iterable

@@ -16,7 +16,7 @@ from protocol.history.names import ListedSegment, segments_in
 from protocol.history.segments import Segment
 from protocol.keys import ClusterKeys
 from protocol.offline.findings import Finding, Findings
-from protocol.offline.kept import CONTENT_PREFIXES, CachingReader, Progress, each_epoch, is_removed
+from protocol.offline.retained_epochs import CONTENT_PREFIXES, CachingReader, Progress, each_epoch, is_removed
 from protocol.offline.verify import Verifier
 from protocol.ports import ObjectStore
 

@@ -33,7 +33,7 @@ from protocol.history.names import segments_in
 from protocol.history.segments import read_whole
 from protocol.keys import ClusterKeys
 from protocol.limits import MANIFEST_BYTES_MAX, PACK_OBJECT_BYTES_MAX
-from protocol.offline.kept import CONTENT_PREFIXES, CachingReader, Progress, each_epoch, is_removed
+from protocol.offline.retained_epochs import CONTENT_PREFIXES, CachingReader, Progress, each_epoch, is_removed
 from protocol.offline.verify import Verifier
 from protocol.ports import ObjectStore
 

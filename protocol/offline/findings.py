@@ -57,14 +57,14 @@ class VerifyReport(msgspec.Struct, frozen=True, kw_only=True):
     notes: tuple[str, ...]
 
 
-class EnoughFound(Exception):
+class StopVerification(Exception):
     """Ends a verification: the caller wanted the first finding only, or the report is full."""
 
 
 class Findings:
     """Collects findings, counts and notes of one epoch.
 
-    Raises from every method that finds something: `EnoughFound`, when no more are wanted.
+    Raises from every method that finds something: `StopVerification`, when no more are wanted.
     """
 
     def __init__(self, *, stop_at_first: bool) -> None:
@@ -98,7 +98,7 @@ class Findings:
         )
         if len(self.findings) >= self._max:
             self.notes.append(f"stopped after {len(self.findings)} finding{'s' if self._max > 1 else ''}")
-            raise EnoughFound
+            raise StopVerification
 
     def attempt(
         self, read: Callable[[], _T], *, key: str = "", participant: str = "", channel: str = "", place: str = ""

@@ -38,7 +38,7 @@ from protocol.epochs.contents import (
 )
 from protocol.epochs.dead_letters import Letter
 from protocol.epochs.digests import snapshot_key
-from protocol.epochs.journal import TRAIL, FinishedStep, OpenQuestion
+from protocol.epochs.journal import REPLAY_HISTORY, FinishedStep, OpenQuestion
 from protocol.epochs.manifest import AgentSnapshot, ChunkRef, FieldRef, IncomingCut, LocalSnapshot, Manifest
 from protocol.epochs.packs import ChunkReader
 from protocol.epochs.sleeper_files import find, is_tombstone, record_in
@@ -146,7 +146,7 @@ class EpochReader:
 
     def host_of(self, agent: str) -> str:
         """The participant that hosted an agent. Raises `UnknownAgent`."""
-        if alone := self._read_alone(agent):
+        if alone := self._read_single_agent(agent):
             return alone[0]
         failure: StoreError | None = None
         for participant in list(self._unlisted):
@@ -160,7 +160,7 @@ class EpochReader:
             raise failure or UnknownAgent(f"epoch {self._manifest.epoch} holds no agent {ascii(agent)[:150]}")
         return self._hosts[agent]
 
-    def _read_alone(self, agent: str) -> tuple[str, AgentSnapshot] | None:
+    def _read_single_agent(self, agent: str) -> tuple[str, AgentSnapshot] | None:
         """Look up one on-demand agent's host and record, if that avoids reading all of the host's sleeping agents."""
         if agent not in self._alone:
             host = next((name for name in self._unlisted if agent in (self._stored.rows[name].shards or ())), None)
@@ -239,7 +239,7 @@ class EpochReader:
 
     def agent_snapshot(self, agent: str) -> AgentSnapshot:
         """An agent's part of its host's local snapshot: references, not yet values."""
-        if alone := self._read_alone(agent):
+        if alone := self._read_single_agent(agent):
             return alone[1]
         host = self.host_of(agent)
         agents = self.snapshot(host).agents
@@ -289,7 +289,7 @@ class EpochReader:
     def journal(self, agent: str) -> list[FinishedStep]:
         """Finished steps of the agent's turn that was running at the cut."""
         entries = decode_journal(self._join(self.agent_snapshot(agent).journal), f"finished steps of {agent}")
-        return [entry for entry in entries if entry.kind != TRAIL]
+        return [entry for entry in entries if entry.kind != REPLAY_HISTORY]
 
     def questions(self, agent: str) -> list[OpenQuestion]:
         """Questions of the agent that nobody had answered at the cut."""

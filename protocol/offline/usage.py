@@ -13,7 +13,7 @@ from protocol.epochs.tombstones import is_abandoned
 from protocol.epochs.walk import ObjectRef, walk_epoch
 from protocol.errors import ObjectCorrupt, ObjectMissing, UnsupportedVersion
 from protocol.history.names import segments_in
-from protocol.offline.kept import CONTENT_PREFIXES, CachingReader, Progress, each_epoch, is_removed
+from protocol.offline.retained_epochs import CONTENT_PREFIXES, CachingReader, Progress, each_epoch, is_removed
 from protocol.ports import ObjectStore
 
 Piece: TypeAlias = tuple[str, str]

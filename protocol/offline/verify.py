@@ -52,7 +52,7 @@ from protocol.ids import ParticipantId, TopologyVersion
 from protocol.keys import ClusterKeys
 from protocol.limits import KIB, MANIFEST_BYTES_MAX
 from protocol.members import Member
-from protocol.offline.findings import EnoughFound, Finding, Findings, VerifyReport
+from protocol.offline.findings import Finding, Findings, StopVerification, VerifyReport
 from protocol.offline.verify_contents import ContentVerifier
 from protocol.ports import ObjectStore
 from protocol.shards import NO_SHARDS
@@ -155,7 +155,7 @@ class Verifier:
         run = _EpochVerification(
             self._store, self._keys, self._contents if self._deep else None, epoch, into, chain=self._chain
         )
-        with suppress(EnoughFound):
+        with suppress(StopVerification):
             run.check()
         return VerifyReport(
             epoch=epoch,
@@ -193,7 +193,7 @@ class _EpochVerification:
         self.signature: SignatureState = "not checked"
 
     def check(self) -> None:
-        """Run all checks in order. Raises `EnoughFound`."""
+        """Run all checks in order. Raises `StopVerification`."""
         self._key = self._findings.attempt(partial(manifest_key, self._epoch), key=EPOCHS_PREFIX) or ""
         data = self._get(self._key, MANIFEST_BYTES_MAX) if self._key else None
         if data is None:

@@ -14,7 +14,7 @@ from psycopg.conninfo import conninfo_to_dict
 from protocol.errors import ConfigError
 from protocol.postgres import own_schema
 from protocol.postgres.prepared import NOT_KEPT, Prepared, run_in_schema
-from protocol.postgres.statements import Frequent
+from protocol.postgres.statements import FrequentStatement
 from protocol.postgres_url import parse_connection_string
 
 _DEFAULTS: Final = {
@@ -100,7 +100,7 @@ class Connection:
         assert self._open is not None, "opened before"
         if not self._names_schema and not (self.survey and self.survey.is_final):
             self._find_schema(self._open)
-        if self._prepares and isinstance(statement, Frequent):
+        if self._prepares and isinstance(statement, FrequentStatement):
             try:
                 if statement not in self._prepared:
                     self._prepared[statement] = Prepared(self._open, statement, values, self._statement_schema)

@@ -23,7 +23,7 @@ _OUR_RELATIONS: Final = """relname ^@ 'cleancut_'
 STANDBY: Final = "it is a standby, which may lack commits: name the primary"
 
 
-class Frequent(str):
+class FrequentStatement(str):
     """A statement that is worth preparing, and whose plan is good whatever size the tables have."""
 
     __slots__ = ()

@@ -28,7 +28,7 @@ from protocol.epochs.documents import (
     sign_manifest,
     verify_signature,
 )
-from protocol.epochs.layers import encode_alone, holds_keys, whole_records
+from protocol.epochs.layers import encode_standalone, holds_keys, whole_records
 from protocol.epochs.manifest import LAYERED, Count, DigestText, LocalSnapshot, Name, Number, Text
 from protocol.epochs.outlines import member_table, sign_outline
 from protocol.epochs.packs import ChunkReader
@@ -182,7 +182,7 @@ def make_fork(
         if imported and not dry_run:
             snapshot = _without_ledger(snapshot)
         # Positions in the original's input log mean nothing here: the fork has an input log of its own.
-        written = (encode_alone if snapshot.format == LAYERED else encode_local_snapshot)(
+        written = (encode_standalone if snapshot.format == LAYERED else encode_local_snapshot)(
             msgspec.structs.replace(snapshot, cluster=cluster, input_position=msgspec.UNSET)
         )
         named = digest(written)

@@ -20,8 +20,8 @@ from protocol.ids import ClusterName
 from protocol.limits import MIB
 from protocol.ports import PutResult
 from protocol.storage.bucket_client import BucketClient, Client, RequestFailed
-from protocol.storage.distant import RemoteReads
 from protocol.storage.names import SEGMENT, check_key, check_prefix
+from protocol.storage.remote_reads import RemoteReads
 
 T = TypeVar("T")
 _NO_OBJECT: Final = frozenset({"NoSuchKey", "BlobNotFound"})

@@ -25,8 +25,8 @@ from protocol.postgres.pool import Pool
 from protocol.postgres.receipts import receipts_for, report_object
 from protocol.postgres.statements import STANDBY, UNSAFE, create_tables_sql, loses_commits
 from protocol.postgres_url import without_secrets
-from protocol.storage.distant import RemoteReads
 from protocol.storage.names import check_key, check_prefix
+from protocol.storage.remote_reads import RemoteReads
 from protocol.system.disk_space import SERVER_UNAVAILABLE
 
 # ruff: noqa: S608 - statements are made of constants

@@ -65,7 +65,7 @@ if TYPE_CHECKING:
 
 COMPACTED_EVERY: Final = 32
 """Entries between two compactions."""
-PACE = Pace(epochs=1, pause_ns=100_000_000, retry_ns=500_000_000, period_ns=1_000_000_000, vain_rounds=8)
+PACE = Pace(epochs=1, pause_ns=100_000_000, retry_ns=500_000_000, period_ns=1_000_000_000, empty_rounds=8)
 """Garbage collection runs almost continuously, since a run lasts seconds. A put may arrive five periods late."""
 
 
@@ -203,7 +203,7 @@ class CoordinatorProcess(Process):
         number: int,
         dump: tuple[str, int] | None,
         place: str = "",
-        is_unrivalled: Callable[[int], bool] | None = None,
+        is_sole_leader: Callable[[int], bool] | None = None,
     ) -> None:
         """Create the process.
 
@@ -213,7 +213,7 @@ class CoordinatorProcess(Process):
             number: The instance number, counting starts from 1.
             dump: A ledger snapshot, and the number of entries that it covers.
             place: The participant in which it runs as a thread, or "" if it has its own machine.
-            is_unrivalled: See `Leader`.
+            is_sole_leader: See `Leader`.
         """
         super().__init__(cluster.world, stream(cluster.options.seed, f"coordinator:{name}"), name)
         self.cluster = cluster
@@ -257,7 +257,7 @@ class CoordinatorProcess(Process):
             collects=PACE if options.collects else None,
             effect_leases=options.leases,
             in_database=options.brisk,
-            is_unrivalled=is_unrivalled,
+            is_sole_leader=is_sole_leader,
         )
         self.refusals = Refusals(self)
         self.lines: dict[int, ControlLine] = {}

@@ -107,7 +107,7 @@ class WorkerCoordinator(CoordinatorProcess):
             worker.number,
             None,
             place=worker.place,
-            is_unrivalled=self._is_unrivalled,
+            is_sole_leader=self._is_sole_leader,
         )
         self._last_published = CoordinatorStatus(urls=(self.rows.election.url,))
         self._listeners: dict[ParticipantProcess, LeaderUpdates] = {}
@@ -142,8 +142,8 @@ class WorkerCoordinator(CoordinatorProcess):
         self.rows.election.url = f"http://{self.name}:1"
         return self.rows
 
-    def _is_unrivalled(self, now: int) -> bool:
-        return self.rows.election.is_unrivalled(now)
+    def _is_sole_leader(self, now: int) -> bool:
+        return self.rows.election.is_sole_leader(now)
 
     async def _probe_api(self, url: str) -> ProbeResult:
         await asyncio.sleep(self.cluster.probe_latency_ns() / 1e9)
@@ -172,14 +172,14 @@ class WorkerCoordinator(CoordinatorProcess):
         self.leads_in = term if leads else None
         self.driver.leadership_changed(leads, term)
         self._detect_outage()
-        if (news := self.rows.whereabouts) != self._last_published:
+        if (news := self.rows.leader_status) != self._last_published:
             self._last_published = news
             for process, listener in self._listeners.items():
                 process.enter(cast("Any", process.loop.call_soon), listener.tell, news)
 
     def _detect_outage(self) -> None:
         head = self.rows.election.head
-        failed = bool(self.rows.trouble)
+        failed = bool(self.rows.last_error)
         self.outage_detector.saw(
             head, self.now, self.rows.election.patience_ns, ours=head.holder == self.rows.election.holder, failed=failed
         )

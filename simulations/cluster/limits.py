@@ -23,7 +23,7 @@ import participant.runtime.cluster.hosting.arrival as arrival
 import participant.runtime.cluster.hosting.scrubber as scrubber
 import participant.runtime.cluster.operators.failures as failures
 import participant.runtime.execution.history as history
-import participant.runtime.execution.replay.failure_records as mishaps
+import participant.runtime.execution.replay.failure_records as failure_records
 import participant.runtime.execution.replay.run as replay_run
 import participant.runtime.execution.steps.ledger_client as ledger_client
 import participant.runtime.execution.turn_log.file as turn_logger
@@ -166,7 +166,10 @@ class Limits:
             (scrubber, "SCRUB_NS", 300_000_000 if self.quick_scrub else SCRUB_NS),
             (scrubber, "SCRUB_AT_REST_ON_BUCKET", SCRUB_AT_REST),
             (scrubber, "STORE_SECONDS_MAX", 2 * self.store_seconds),
-            *((module, "read_clocks", clocks) for module in (listeners, failures, arrival, mishaps, replay_run)),
+            *(
+                (module, "read_clocks", clocks)
+                for module in (listeners, failures, arrival, failure_records, replay_run)
+            ),
             (driver, "STORE_SECONDS_MAX", self.store_seconds),
             (driver, "OWN_STORE_THREADS", self.store_threads),
             (parts, "STORE_SECONDS_MAX", 2 * self.store_seconds),

@@ -6,7 +6,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, TypeVar
 
 from protocol.errors import StoreError
-from protocol.storage.distant import RemoteReads
+from protocol.storage.remote_reads import RemoteReads
 from simulations.cluster.loop import Killed
 from simulations.world.event_queue import SECOND
 from simulations.world.prng import stream

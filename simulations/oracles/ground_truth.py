@@ -520,7 +520,7 @@ class ProcessRecord:
 
     def rejoined(self) -> None:
         """Record that the process rejoined as the next session of its lineage."""
-        self._truth.turns.goes_on(self)
+        self._truth.turns.check_resumed(self)
 
     # --- epochs -------------------------------------------------------------------------------------------------------
 

@@ -135,7 +135,7 @@ class Shrinker:
         if self.what.options.change:
             yield with_options(self.what, change="", change_ns=0)
         yield from self.shorter_runs()
-        yield from self.plainer_worlds(workload="bank", topology="mesh", burst=1, tick_ns=500 * MS)
+        yield from self.simpler_worlds(workload="bank", topology="mesh", burst=1, tick_ns=500 * MS)
 
     def shorter_runs(self) -> Iterator[Run]:
         """Try shorter phases of faults: one that ends soon after the last fault, and still shorter ones."""
@@ -145,7 +145,7 @@ class Shrinker:
             if bound < self.what.options.faults_ns:
                 yield with_options(self.what, faults_ns=bound)
 
-    def plainer_worlds(self, **more: Any) -> Iterator[Run]:  # noqa: ANN401 - options of any type
+    def simpler_worlds(self, **more: Any) -> Iterator[Run]:  # noqa: ANN401 - options of any type
         """Try to set one option after the other to its usual value.
 
         Args:

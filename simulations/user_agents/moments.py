@@ -18,8 +18,8 @@ from protocol.errors import ConfigError
 from protocol.keys import ClusterKeys
 from simulations.faults.operators.forking import FORK_NAME, FORK_SECRET, Forked
 from simulations.oracles.cuts.membership import StartedWith
-from simulations.user_agents.leaps import ANSWER, SLEEP, Leaps, awaited_in, of_kind
 from simulations.user_agents.on_demand import HostingPlan, HostingWorkload
+from simulations.user_agents.time_skips import ANSWER, SLEEP, TimeSkips, awaited_in, of_kind
 from simulations.user_agents.turn_recorder import TurnRecorder
 from simulations.world.patcher import Patcher
 from simulations.world.prng import stream
@@ -93,7 +93,7 @@ class MomentPlan(HostingPlan):
     def begin_run(self, run: Run) -> None:
         self.stand_ins = StandIns(self._stand_ins, self.moment)
         super().begin_run(run)
-        self.story, self.leaps = TurnRecorder(), Leaps(run.options.seed, self.leaps_max)
+        self.story, self.leaps = TurnRecorder(), TimeSkips(run.options.seed, self.leaps_max)
         self.outside.may_decide = self.leaps.may_decide
         self.unanswered: list[str] = []
         """Questions that this run waited for and that were never answered."""

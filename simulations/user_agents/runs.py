@@ -220,7 +220,7 @@ class UserShrinker(Shrinker):
             yield _merged(before, before.options.nodes - 1)
             if self.what is before:
                 break
-        yield from self.plainer_worlds()
+        yield from self.simpler_worlds()
 
     def _without_messages(self) -> Iterator[Run]:
         """Runs that each leave out one more `start` message.

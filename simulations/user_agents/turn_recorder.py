@@ -20,13 +20,13 @@ from participant.agents.hosting.turn import Turn
 from participant.agents.messaging.message_types import RESERVED_PREFIX
 from participant.agents.persistence.history import make_readable
 from participant.agents.scheduling.schedules import CANCEL_TIMER_TYPE
-from protocol.epochs.journal import CANCEL, TRAIL
+from protocol.epochs.journal import CANCEL, REPLAY_HISTORY
 from protocol.history import records
 from protocol.offline.history import Lookup
 from protocol.storage.listing import list_sizes
 from simulations.commands.pictures.style import STYLE
 from simulations.faults.operators.forking import FORK_NAME
-from simulations.user_agents.leaps import ANSWER, TIMEOUT, of_kind, timer_of
+from simulations.user_agents.time_skips import ANSWER, TIMEOUT, of_kind, timer_of
 from simulations.world.storage.store_view import OpenMemory
 
 if TYPE_CHECKING:
@@ -105,7 +105,7 @@ class TurnRecorder:
         position = self._number, now - turn.began, machine.incarnation, machine.newest_epoch
         record = records.Turn(*position, message, records.COMMITTED, "", turn.context.attempt)
         record.steps = [
-            records.step_of(entry, {}) for entry in turn.steps_for_log() if entry.kind not in {TRAIL, CANCEL}
+            records.step_of(entry, {}) for entry in turn.steps_for_log() if entry.kind not in {REPLAY_HISTORY, CANCEL}
         ]
         outcomes = (ANSWER if step.state == "done" else TIMEOUT for step in record.steps if step.kind == "question")
         self.occurred.update(of_kind(outcome, message.target) for outcome in outcomes)

@@ -141,7 +141,7 @@ class Case(Agent, kind="case", sleeps_while_waiting=True):
         try:
             await self._ask(name)
         except asyncio.CancelledError:
-            self._oracle.require(host.away is None, f"{self.id} sleeps although its turn must stay awake")
+            self._oracle.require(host.suspended_turn is None, f"{self.id} sleeps although its turn must stay awake")
             raise
 
     async def _node(self, name: str) -> None:
@@ -153,7 +153,9 @@ class Case(Agent, kind="case", sleeps_while_waiting=True):
         try:
             await self._ask(name)
         except asyncio.CancelledError:
-            self._oracle.require(host.away is None, f"{self.id} is suspended inside a step that must not be repeated")
+            self._oracle.require(
+                host.suspended_turn is None, f"{self.id} is suspended inside a step that must not be repeated"
+            )
             raise
 
     async def _pay(self, ctx: Context, what: str) -> None:

@@ -174,7 +174,7 @@ def manifest():
 
 SAMPLES = [
     outlines.sign_outline(documents.decode_manifest(manifest()), KEYS),
-    layers.encode_alone(msgspec.structs.replace(documents.decode_local_snapshot(snapshot()), format=2)),
+    layers.encode_standalone(msgspec.structs.replace(documents.decode_local_snapshot(snapshot()), format=2)),
     msgspec.json.encode({"a": [1, digest(b""), {"agents": ["a/b"]}]}),
     frame(),
     msgspec.msgpack.encode([["a/b", envelope()]]),

@@ -130,15 +130,15 @@ def test_a_result_may_change_only_if_it_never_became_durable_and_nothing_outside
 
 
 def test_the_log_of_a_process_that_was_overtaken_must_take_nothing(monkeypatch):
-    goes_on = Turns.goes_on
+    check_resumed = Turns.check_resumed
 
     def and_is_not_fenced(turns, truth):
-        goes_on(turns, truth)
+        check_resumed(turns, truth)
         if truth.superseded:
             truth._process.observer.log_flushed(1_000)
             truth._process.observer.event_arrives(LogSynced(1_000))
 
-    monkeypatch.setattr(Turns, "goes_on", and_is_not_fenced)
+    monkeypatch.setattr(Turns, "check_resumed", and_is_not_fenced)
     # Whether a run with these faults comes to that depends on its timing. The search starts at a seed that does.
     outcomes = (replay("twin-that-goes-on-after-its-successor", other_seed=more) for more in range(30, 90))
     outcome = next(outcome for outcome in outcomes if outcome.probes.get("turns.overtaken"))

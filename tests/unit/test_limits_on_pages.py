@@ -80,7 +80,7 @@ NAMED = [
     ("reference/steps.md", f"{limits.STEP_THREADS_MAX} threads for steps"),
     ("outside.md", f"`TimeoutError` after {limits.STEP_SECONDS // 60} minutes"),
     *(
-        ("reference/failures.md", f"| {cause.isolate_after} | {cause.guilty_after} |")
+        ("reference/failures.md", f"| {cause.isolate_after} | {cause.poison_after} |")
         for cause in (CRASHED, UNKNOWN, KILLED)
     ),
     ("reference/input.md", f"When {(limits.UNROUTED_BYTES_MAX + 2 * limits.IN_FLIGHT_BYTES_MAX) // MIB} MiB are held"),

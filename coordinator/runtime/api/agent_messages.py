@@ -81,8 +81,8 @@ _KEYS: Final[dict[str, type]] = {
 class AgentMessages:
     """Handlers that submit and cancel input."""
 
-    def __init__(self, way: AgentRouter, replies: ReplyRequests, streams: StreamRequests) -> None:
-        self._way = way
+    def __init__(self, router: AgentRouter, replies: ReplyRequests, streams: StreamRequests) -> None:
+        self._router = router
         self.replies = replies
         self._streams = streams
         self._large: dict[int, int] = {}
@@ -127,9 +127,9 @@ class AgentMessages:
         _demand_unicode(document.get("token", ""))
         if document.get("token") == "":
             raise ApiError(400, "bad-value", "token is empty", "leave it out to cancel the current turn")
-        if not self._way.reaches(agent):
+        if not self._router.reaches(agent):
             seconds = DEPLOY_SECONDS_MAX + ANSWER_SECONDS_MAX + GRACE_SECONDS
-            return await self._way.forward.pass_on(request, body=document, seconds_max=seconds)
+            return await self._router.forward.pass_on(request, body=document, seconds_max=seconds)
         cancellation = dict(document, type=CANCEL_TYPE, body=None, headers={ORDERED_BY: caller_of(request)})
         _, answer = await self.hand_over(request, agent, cancellation, 0)
         return json_answer(
@@ -196,9 +196,9 @@ class AgentMessages:
             # Copy the trace context into the body, so that it survives forwarding to the leader.
             state = ",".join(request.headers.getall("tracestate", ()))
             document["headers"] = given | trace_of(request.headers["traceparent"], state)
-        if not self._way.reaches(agent):
+        if not self._router.reaches(agent):
             seconds = max(DEPLOY_SECONDS_MAX + ANSWER_SECONDS_MAX, wait or 0) + GRACE_SECONDS + 2 + seconds_for(size)
-            return await self._way.forward.pass_on(
+            return await self._router.forward.pass_on(
                 request, body=document, seconds_max=seconds, lasting=wait is not None
             )
         began = asyncio.get_running_loop().time()
@@ -257,7 +257,7 @@ class AgentMessages:
                 headers=tuple(document["headers"].items()) if "headers" in document else (),
             )
 
-        participant, answer = await self._way.hand_over(request, agent, make, size)
+        participant, answer = await self._router.hand_over(request, agent, make, size)
         if answer.code:
             status = _STATUS_OF.get(answer.code, 409)
             headers = {"Retry-After": "1"} if status == 429 else {}
@@ -338,14 +338,14 @@ def _read_input(data: bytes) -> tuple[dict[str, Any], int]:
     return document, len(data)
 
 
-def add_ingest_routes(app: web.Application, way: AgentRouter) -> AgentMessages:
+def add_ingest_routes(app: web.Application, router: AgentRouter) -> AgentMessages:
     """Register the routes for input, replies and streams. The slash in an agent id may be written ``%2F``."""
-    replies = ReplyRequests(way)
-    streams = StreamRequests(way, replies)
-    messages = AgentMessages(way, replies, streams)
+    replies = ReplyRequests(router)
+    streams = StreamRequests(router, replies)
+    messages = AgentMessages(router, replies, streams)
     app.router.add_post("/v1/agents/{agent:.+}/messages", messages.post)
     app.router.add_post("/v1/agents/{agent:.+}/cancel", messages.cancel)
-    app.router.add_get("/v1/hosts", HostList(way).hosts)
+    app.router.add_get("/v1/hosts", HostList(router).hosts)
     app.router.add_get("/v1/inputs/{token:.+}", replies.by_token)
     app.router.add_get("/v1/agents/{agent:.+}/replies/{message:[0-9a-f]+}", replies.by_message)
     app.router.add_get("/v1/streams/{token:.+}", streams.by_token, allow_head=False)

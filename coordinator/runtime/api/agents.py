@@ -225,7 +225,7 @@ class AgentRequests:
             offset: Number of entries to skip.
 
         Returns:
-            `participant.runtime.cluster.operators.agent_now.agent_now`, and ``participant`` (values beyond a megabyte
+            `participant.runtime.cluster.operators.live_agent.agent_now`, and ``participant`` (values beyond a megabyte
             in all are given as ``left_out_bytes``).
 
         Refusals:

@@ -81,15 +81,15 @@ class ClusterAlerts:
             if (live.heartbeat_age_ms(record.session) or 0) > SILENT_MS_MAX:
                 unknown[record.id] = "silent"
         for part in service.ledger.state.suspended:
-            suspended = _suspended(part, live.resume_trouble(part), records)
+            suspended = _suspended(part, live.resume_error(part), records)
             known[part.participant] = known.get(part.participant, Alerts()).plus([suspended])
         for participant, undone in undone_in_ended_sessions(service).items():
             known[participant] = known.get(participant, Alerts()).plus(undone)
         for participant, alert in (*rule_alerts(service.ledger), *limit_alerts(service)):
             known[participant] = known.get(participant, Alerts()).plus([alert])
-        outsiders = getattr(service, "outsiders", None)  # only a worker's coordinator has them
-        if outsiders is not None:
-            for worker, not_joined in outsiders.alerts.items():
+        unjoined_workers = getattr(service, "unjoined_workers", None)  # only a worker's coordinator has them
+        if unjoined_workers is not None:
+            for worker, not_joined in unjoined_workers.alerts.items():
                 known[worker] = known.get(worker, Alerts()).plus([not_joined])
         return {
             "takeover": takeover(service),
@@ -118,12 +118,12 @@ class ClusterAlerts:
                 await asyncio.sleep(FOLLOW_SECONDS)
 
 
-def _suspended(part: SuspendedPart, trouble: str, live: list[ParticipantRecord]) -> Alert:
+def _suspended(part: SuspendedPart, last_error: str, live: list[ParticipantRecord]) -> Alert:
     agents = part.agents
     renamed = rename_hint({part.participant: (*agents, *map(whole_kind, part.shards.kinds))}, live)
     if part.shards and not agents:
-        detail = trouble or f"{part.participant} has left {part.shards} in epoch {part.epoch}"
-        if not trouble and not renamed and part.shards & part.bound:
+        detail = last_error or f"{part.participant} has left {part.shards} in epoch {part.epoch}"
+        if not last_error and not renamed and part.shards & part.bound:
             detail += "; those that need its effect ledger go elsewhere only after takeover_after"
         return Alert(kind=SUSPENDED, agent=whole_kind(part.shards.kinds[0]), detail=detail + renamed)
     if len(agents) > 1:
@@ -132,7 +132,7 @@ def _suspended(part: SuspendedPart, trouble: str, live: list[ParticipantRecord])
         contents = "it"
     else:
         contents = "messages for other agents"
-    detail = trouble or f"{part.participant} has left {contents} in epoch {part.epoch}{renamed}"
+    detail = last_error or f"{part.participant} has left {contents} in epoch {part.epoch}{renamed}"
     return Alert(kind=SUSPENDED, agent=agents[0] if agents else "", count=max(1, len(agents)), detail=detail)
 
 

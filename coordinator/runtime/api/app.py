@@ -382,7 +382,9 @@ class Api:
         out.counters("control_connections_total", "Control connections and what ended them.", "what", driver.hub.counts)
         out.counters("requests_refused_total", "Requests refused, by cause.", "cause", service.access.refused)
         out.counters("inputs_total", "Outside input over the API, by outcome.", "what", driver.hub.ingests.counts)
-        out.counter("connections_turned_away_total", "Connections over the limit.", service.listener.turned_away)
+        out.counter(
+            "connections_turned_away_total", "Connections over the limit.", service.listener.rejected_connections
+        )
         out.gauges("machine", "State of the leader's machine.", "what", driver.leader.statistics())
         out.counters("driver_total", "What the leader's driver did.", "what", driver.counts)
         out.gauge("epochs_kept", "Epochs that can be restored.", len(ledger.retirement.kept()))

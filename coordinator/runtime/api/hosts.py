@@ -35,15 +35,17 @@ _TICKETS_REMEMBERED_MAX: Final = 16_384
 class HostList:
     """Handler for ``GET /v1/hosts``."""
 
-    def __init__(self, way: AgentRouter) -> None:
-        self._way = way
+    def __init__(self, router: AgentRouter) -> None:
+        self._router = router
         self._authority = ""
         self._ticket = lru_cache(_TICKETS_REMEMBERED_MAX)(self._sign)
 
     def _sign(self, grant: Grant, process: str) -> str:
         """Sign a ticket for one host process. Returns "" on a host, since only coordinators can sign."""
         return (
-            token_of(self._way.cluster()[1], msgspec.structs.replace(grant, host=process)) if self._way.relays else ""
+            token_of(self._router.cluster()[1], msgspec.structs.replace(grant, host=process))
+            if self._router.relays
+            else ""
         )
 
     async def hosts(self, request: web.Request) -> web.Response:
@@ -61,7 +63,7 @@ class HostList:
         agent = request.query.get("agent", "")
         asked_at = f"{request.scheme}://{request.headers.get('Host', '')}"
         plain = not query_flag(request, "tls") and is_plain_loopback(asked_at)
-        cluster, keys, members = self._way.cluster()
+        cluster, keys, members = self._router.cluster()
         ticket = partial(self._ticket, _grant_of(request, cluster)) if keys.separate else None
         hosts = hosts_of(members, plain=plain, agent=agent and checked_agent(agent), ticket=ticket)
         if GRANT_KEY in request and (grant := request[GRANT_KEY]).is_bound:

@@ -112,8 +112,8 @@ class KeyRequests:
             checks.append(
                 check("keys", ok=False, detail=f"participant keys expire soon: {', '.join(ending[:10])}", hint=hint)
             )
-        if self._audit.trouble:
-            detail = f"entries wait in memory: {self._audit.trouble}"
+        if self._audit.last_error:
+            detail = f"entries wait in memory: {self._audit.last_error}"
             hint = "they are written when the store works again"
             checks.append(check("audit", ok=False, detail=detail, hint=hint))
         if self._audit.lost:

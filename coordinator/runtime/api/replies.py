@@ -54,14 +54,14 @@ def _seconds(text: str) -> float:
 class ReplyRequests:
     """Handlers for replies. Also limits the number of waiting clients."""
 
-    def __init__(self, way: AgentRouter) -> None:
-        self._way = way
+    def __init__(self, router: AgentRouter) -> None:
+        self._router = router
         self._waiting = 0
 
     def waiting_slot(self) -> Self:
         """Return a context manager that holds a slot for a waiting client. Raises 429 if none is free."""
-        if self._waiting >= self._way.waiting_max:
-            text = f"{self._way.waiting_max} clients are already waiting for replies"
+        if self._waiting >= self._router.waiting_max:
+            text = f"{self._router.waiting_max} clients are already waiting for replies"
             raise ApiError(429, "overloaded", text, "try again, with the same token", headers={"Retry-After": "1"})
         return self
 
@@ -82,10 +82,10 @@ class ReplyRequests:
         if not token.isprintable():
             raise ApiError(400, "bad-value", f"{token[:40]!a} is not a valid token")
         with self.waiting_slot():
-            if not self._way.reaches():
+            if not self._router.reaches():
                 return await self._passed_on(request, seconds)
             end = asyncio.get_running_loop().time() + seconds
-            call = await self._way.find(token, end)
+            call = await self._router.find(token, end)
             demand_agent(request, call["agent"])
             return await self.reply(call["agent"], call["message"], end, token=token)
 
@@ -106,16 +106,16 @@ class ReplyRequests:
             raise ApiError(400, "bad-value", f"{message[:40]!a} is not a valid message id")
         seconds = wait_wanted(request) or 0.0
         with self.waiting_slot():
-            if not self._way.reaches(agent):
+            if not self._router.reaches(agent):
                 return await self._passed_on(request, seconds)
-            self._way.demand_host(agent)
+            self._router.demand_host(agent)
             end = asyncio.get_running_loop().time() + seconds
             raw = query_flag(request, "raw")
             called = request.query.get("called", "")
             return await self.reply(agent, message, end, raw=raw, called=called, once=query_flag(request, "once"))
 
     async def _passed_on(self, request: web.Request, seconds: float) -> web.Response:
-        return await self._way.forward.pass_on(request, seconds_max=seconds + ASK_SECONDS, lasting=True)
+        return await self._router.forward.pass_on(request, seconds_max=seconds + ASK_SECONDS, lasting=True)
 
     async def reply(
         self,
@@ -138,8 +138,8 @@ class ReplyRequests:
             query = ReadReply(
                 agent=agent, message=bytes.fromhex(message), wait_ms=wait_ms, raw=raw, called=token or called, once=once
             )
-            outcome = json.loads(known) if known else await self._way.ask(query)
-            if outcome["state"] not in {PENDING, ELSEWHERE} or loop.time() >= end or not self._way.reaches(agent):
+            outcome = json.loads(known) if known else await self._router.ask(query)
+            if outcome["state"] not in {PENDING, ELSEWHERE} or loop.time() >= end or not self._router.reaches(agent):
                 break
             await asyncio.sleep(min(end, began + PAUSE_SECONDS) - loop.time())
         if outcome["state"] == REJECTED:

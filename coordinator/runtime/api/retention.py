@@ -78,5 +78,5 @@ def retention_status(service: RunningCoordinator) -> dict[str, Any]:
         "oldest": kept[0].epoch if kept else None,  # the oldest epoch that can be restored
         "horizon": state.horizon,  # input, steps and outputs before this epoch may be forgotten
         # why the collector's last round failed; null: it did not, or no leader answers
-        "trouble": (service.leads and service.driver.leader.collector.trouble) or None,
+        "trouble": (service.leads and service.driver.leader.collector.last_error) or None,
     }

@@ -32,7 +32,7 @@ class Connections(Protocol):
     """What the routes need of the listener."""
 
     @property
-    def turned_away(self) -> int:
+    def rejected_connections(self) -> int:
         """Connections that were refused because there were too many."""
         ...
 

@@ -47,8 +47,8 @@ class _Call(NamedTuple):
 class StreamRequests:
     """Handlers for streams."""
 
-    def __init__(self, way: AgentRouter, replies: ReplyRequests) -> None:
-        self._way = way
+    def __init__(self, router: AgentRouter, replies: ReplyRequests) -> None:
+        self._router = router
         self._replies = replies
         self._pages = 0
         self._pace = RateLimiter()
@@ -65,8 +65,8 @@ class StreamRequests:
         if not token.isprintable():
             raise ApiError(400, "bad-value", f"{token[:40]!a} is not a valid token")
         with self._replies.waiting_slot():
-            if self._way.reaches():
-                call = await self._way.find(token, asyncio.get_running_loop().time() + ASK_SECONDS)
+            if self._router.reaches():
+                call = await self._router.find(token, asyncio.get_running_loop().time() + ASK_SECONDS)
             else:
                 answer = await self._of_leader(request, f"/v1/streams/{quote(token, safe='')}?wait=0s", ASK_SECONDS)
                 if answer.status != 200:
@@ -119,10 +119,10 @@ class StreamRequests:
             response = events_response()
             with suppress(ConnectionError, TimeoutError):  # the client reconnects with its Last-Event-ID
                 await response.prepare(request)
-                while after != _END and not self._way.closed:
-                    if self._way.reaches(call.agent):
+                while after != _END and not self._router.closed:
+                    if self._router.reaches(call.agent):
                         after = await self._follow(request, response, call, after)
-                    elif was_forwarded(request) or not self._way.relays:
+                    elif was_forwarded(request) or not self._router.relays:
                         break
                     else:
                         after = await self._relay(request, response, call, after)
@@ -130,7 +130,7 @@ class StreamRequests:
 
     async def _relay(self, request: web.Request, response: web.StreamResponse, call: _Call, after: str) -> str:
         """Relay the leader's events while this coordinator is a follower. Returns the last event id."""
-        router = self._way
+        router = self._router
         loop = asyncio.get_running_loop()
         path = f"/v1/agents/{quote(call.agent, safe='')}/streams/{call.message}"
         path += f"?raw={call.raw:d}&once={call.once:d}&called={quote(call.called, safe='')}"
@@ -163,7 +163,7 @@ class StreamRequests:
         failed_reads = 0
         written = loop.time()
         try:
-            while self._way.reaches(call.agent) and not self._way.closed:
+            while self._router.reaches(call.agent) and not self._router.closed:
                 ended = reply.done()
                 page = asyncio.create_task(self._page_or_error(request, call, after, 0 if ended else KEEPALIVE_SECONDS))
                 await asyncio.wait({page} if ended else {page, reply}, return_when=asyncio.FIRST_COMPLETED)
@@ -200,7 +200,7 @@ class StreamRequests:
                 return _failed(error)
             if answer.status == 200:
                 return {"id": _END, "event": "reply", "data": document_of(answer)["reply"]}
-            if not self._way.reaches(call.agent):
+            if not self._router.reaches(call.agent):
                 await asyncio.sleep(PAUSE_SECONDS)
 
     async def _page_or_error(self, request: web.Request, call: _Call, after: str, seconds: float) -> web.Response:
@@ -211,15 +211,15 @@ class StreamRequests:
 
     async def stream_page(self, request: web.Request, call: _Call, after: str, seconds: float) -> web.Response:
         """The next events, once there are some or the time is up. The reply is not among them."""
-        if not self._way.reaches(call.agent):
+        if not self._router.reaches(call.agent):
             if pause := self._pace.wait(asyncio.get_running_loop().time()):
                 await asyncio.sleep(pause)
             path = f"/v1/agents/{quote(call.agent, safe='')}/streams/{call.message}"
             query = f"wait={round(seconds * 1000)}ms&after={after}&raw={call.raw:d}"
             return await self._of_leader(request, f"{path}?{query}", seconds)
-        self._way.demand_host(call.agent)
+        self._router.demand_host(call.agent)
         listener = Listener(call.agent, bytes.fromhex(call.message), after, call.raw, waits=seconds > 0)
-        events = await self._way.read(listener, seconds)
+        events = await self._router.read(listener, seconds)
         if events is None:
             text = f"the participant of {call.agent} is unavailable or starting"
             raise ApiError(503, "not-connected", text, "try again", headers={"Retry-After": "1"})
@@ -232,7 +232,7 @@ class StreamRequests:
         )
 
     async def _of_leader(self, request: web.Request, path: str, seconds: float) -> web.Response:
-        forward = self._way.forward
+        forward = self._router.forward
         return await forward.pass_on(request, seconds_max=seconds + ASK_SECONDS, path=path, lasting=True, reads=True)
 
 

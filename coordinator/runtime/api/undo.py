@@ -30,8 +30,8 @@ COMMAND_SECONDS: Final = 60.0
 class UndoRequests:
     """Handlers for undo, redo and copy."""
 
-    def __init__(self, way: AgentRouter, messages: AgentMessages) -> None:
-        self._way = way
+    def __init__(self, router: AgentRouter, messages: AgentMessages) -> None:
+        self._router = router
         self._messages = messages
 
     async def undo(self, request: web.Request) -> web.Response:
@@ -113,8 +113,8 @@ class UndoRequests:
             raise ApiError(400, "bad-value", "when_busy must be wait, cancel or refuse")
         if body.get("before") == "" or not (body.get("before", "") + body.get("token", "")).isprintable():
             raise ApiError(400, "bad-value", "a token must be a non-empty printable string")
-        if not self._way.reaches():
-            return await self._way.forward.pass_on(request, body=body, seconds_max=2 * COMMAND_SECONDS, lasting=True)
+        if not self._router.reaches():
+            return await self._router.forward.pass_on(request, body=body, seconds_max=2 * COMMAND_SECONDS, lasting=True)
         try:
             if not isinstance(command, Copy):
                 if body.get("check"):
@@ -155,9 +155,9 @@ class UndoRequests:
         return msgspec.msgpack.decode(decode_answer(base64.b64decode(outcome["reply"])).value)
 
 
-def add_undo_routes(app: web.Application, way: AgentRouter, messages: AgentMessages) -> None:
+def add_undo_routes(app: web.Application, router: AgentRouter, messages: AgentMessages) -> None:
     """`POST /v1/agents/{kind}/{name}/undo`, ``redo`` and ``copy``."""
-    orders = UndoRequests(way, messages)
-    app.router.add_post("/v1/agents/{agent:.+}/undo", orders.undo)
-    app.router.add_post("/v1/agents/{agent:.+}/redo", orders.redo)
-    app.router.add_post("/v1/agents/{agent:.+}/copy", orders.copy)
+    requests = UndoRequests(router, messages)
+    app.router.add_post("/v1/agents/{agent:.+}/undo", requests.undo)
+    app.router.add_post("/v1/agents/{agent:.+}/redo", requests.redo)
+    app.router.add_post("/v1/agents/{agent:.+}/copy", requests.copy)

@@ -63,11 +63,11 @@ class LiveView(Protocol):
         """Whether the session has a control connection here."""
         ...
 
-    def trouble(self, epoch: int) -> str:
+    def last_error(self, epoch: int) -> str:
         """What holds up an open epoch; "": nothing."""
         ...
 
-    def resume_trouble(self, part: SuspendedPart) -> str:
+    def resume_error(self, part: SuspendedPart) -> str:
         """Why a member could not load these suspended agents; "": none has failed."""
         ...
 
@@ -298,7 +298,7 @@ def stuck(ledger: Ledger, live: LiveView | None, sealed_for: SealedFor) -> list[
         if record.state != SEALED:
             continue
         seconds = sealed_for(record) // 1_000_000_000
-        why = live.trouble(record.epoch) if live is not None else ""
+        why = live.last_error(record.epoch) if live is not None else ""
         if not why and seconds >= STUCK_AFTER_SECONDS:
             why = f"it was sealed {seconds} s ago"
         if why:
@@ -478,7 +478,7 @@ def status(
         version: This build's version.
         sealed_for: Nanoseconds since an epoch was sealed.
     """
-    from coordinator.policy import is_struggling
+    from coordinator.policy import exceeds_tolerable_failures
 
     state = ledger.state
     return {
@@ -497,6 +497,6 @@ def status(
         # interval_ms, why, and idle (no epoch until something changes); null if epochs are manual or there is no leader
         "schedule": None if live is None else live.schedule(),
         # whether more epochs in a row have aborted than the policy tolerates
-        "struggling": is_struggling(ledger.policy, state.failures),
+        "struggling": exceeds_tolerable_failures(ledger.policy, state.failures),
         "version": version,  # of the coordinator that answers
     }

@@ -15,7 +15,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Final, Protocol, assert_never, cast
 
 from coordinator.leader.collector_jobs import Delete, Done, Failed, Garbage, Listed, ListStore, Mark, Repack
-from coordinator.retention import perhaps_wanted, wanted
+from coordinator.retention import possibly_retained, wanted
 from protocol.epochs.digests import (
     EPOCHS_PREFIX,
     FENCES_PREFIX,
@@ -173,7 +173,7 @@ class StoreWork:
                 unreadable[epoch] = error
         marks.keys.update(tombstones[-TOMBSTONES_KEPT:])
         times = {**job.started_at, **started_at}
-        damaged = {epoch: unreadable[epoch] for epoch in perhaps_wanted(job.rules, times, unreadable)}
+        damaged = {epoch: unreadable[epoch] for epoch in possibly_retained(job.rules, times, unreadable)}
         for epoch in sorted(wanted(job.rules, times) & started_at.keys()):
             try:
                 yield from marks.add(walk_epoch(marks.store, epoch, seen=marks.seen))

@@ -52,7 +52,7 @@ class RowGroup:
         was_contacted: Whether another worker recently asked this leader for a session.
 
     Attributes:
-        trouble: The error of the last round; empty if it succeeded.
+        last_error: The error of the last round; empty if it succeeded.
     """
 
     def __init__(
@@ -72,7 +72,7 @@ class RowGroup:
     ) -> None:
         self.rows = rows
         self.election = Election(holder)
-        self.trouble = ""
+        self.last_error = ""
         self._ledger = ledger
         self._now = now
         self._thread = thread
@@ -112,14 +112,14 @@ class RowGroup:
     @property
     def unready(self) -> tuple[str, ...]:
         """Why this worker should get no traffic, as far as the database shows."""
-        if self.trouble:
+        if self.last_error:
             return ("the database cannot be used",)
         if self.election.is_outside:
             return ("this worker has no session: it and the leader must be able to reach each other",)
         return ()
 
     @property
-    def whereabouts(self) -> CoordinatorStatus:
+    def leader_status(self) -> CoordinatorStatus:
         """The leader's URL, the term and all known coordinator URLs, for the local worker."""
         head = self.election.head
         own = self.election.url
@@ -154,7 +154,7 @@ class RowGroup:
                         return
         finally:
             waiting.pop(done, None)
-        raise Unreachable(self.trouble or f"{self.rows.where} has not confirmed the request")
+        raise Unreachable(self.last_error or f"{self.rows.where} has not confirmed the request")
 
     # --- rounds -------------------------------------------------------------------------------------------------------
 
@@ -164,7 +164,7 @@ class RowGroup:
             while not self._ending:
                 self._wake.clear()
                 pause_ns = await self._try_round()
-                if self.trouble and not self._ending:
+                if self.last_error and not self._ending:
                     await asyncio.sleep(LEAD_BEAT_NS / 2e9)
                 elif pause_ns and not self._proposed:
                     with suppress(TimeoutError):
@@ -199,14 +199,14 @@ class RowGroup:
                 self._seat_renewal_due = self._now() + SEAT_NS
                 await self._in_thread(self.rows.renew_seat, election.holder, election.url)
         except StoreError as error:
-            if not self.trouble:
+            if not self.last_error:
                 log.warning("this worker's coordinator cannot use the database and will retry: %s", error)
-            self.trouble = str(error)
+            self.last_error = str(error)
             self._resign()
             return 0
-        if self.trouble:
+        if self.last_error:
             log.warning("this worker's coordinator has reconnected to the database")
-        self.trouble = ""
+        self.last_error = ""
         self._notify_leadership()
         if not is_current:
             return 0

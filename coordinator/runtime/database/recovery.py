@@ -31,7 +31,7 @@ from protocol.restore.forks import FORK_KEY, Fork, read_fork, signed_bytes
 if TYPE_CHECKING:
     from coordinator.ledger import Ledger
     from coordinator.runtime.disasters.recovery import Recovered
-    from protocol.offline.kept import Progress
+    from protocol.offline.retained_epochs import Progress
     from protocol.ports import ObjectStore
     from protocol.postgres.cluster import Cluster
     from protocol.postgres.pool import Pool

@@ -28,9 +28,9 @@ from coordinator.policy import FIRST_POLICY, MILLISECOND_NS
 from coordinator.runtime.api.app import build_app
 from coordinator.runtime.changes import Changes
 from coordinator.runtime.database.group import RowGroup
-from coordinator.runtime.database.outsiders import POLL_SECONDS, READ_SEATS, UnjoinedWorkers
 from coordinator.runtime.database.recovery import recover_if_older
 from coordinator.runtime.database.rows import LedgerRows
+from coordinator.runtime.database.unjoined_workers import POLL_SECONDS, READ_SEATS, UnjoinedWorkers
 from coordinator.runtime.disasters.copies import LedgerCopies
 from coordinator.runtime.disasters.traces import read_traces
 from coordinator.runtime.driver import Clock, Driver
@@ -151,7 +151,7 @@ class DatabaseService:
             coordinator=name,
             client=self.group.election.holder,
             policy=policy,
-            is_unrivalled=self.group.election.is_unrivalled,
+            is_sole_leader=self.group.election.is_sole_leader,
             in_database=True,
             fork=fork,
             identity=ensure_format(self.store, cluster.name, create=False),
@@ -168,7 +168,7 @@ class DatabaseService:
             fences={STORE_FENCE: StoreFence(self.store, cluster.name)},
         )
         self.driver.defers_restores = command
-        self.outsiders = UnjoinedWorkers()
+        self.unjoined_workers = UnjoinedWorkers()
         self._outage_detector = OutageDetector()
         self.driver.hub.on_busy_report = lambda worker: self._outage_detector.busy(worker, self.clock.now())
         self._copies = LedgerCopies(self.ledger, self.driver, self.store, self.keys)
@@ -195,7 +195,7 @@ class DatabaseService:
     async def _catch_up_first(self, request: web.Request, handler: Handler) -> web.StreamResponse:
         """Catch up before serving, so that clients behind a load balancer read their own writes."""
         reads_ledger = request.path.startswith("/v1/") and request.path != "/v1/participant"
-        if reads_ledger and self.caught_up and not (self.group.leads or self.group.trouble):
+        if reads_ledger and self.caught_up and not (self.group.leads or self.group.last_error):
             with suppress(Unreachable):
                 await self.group.barrier(LEAD_NS / 1e9)
         return await handler(request)
@@ -237,7 +237,7 @@ class DatabaseService:
         self._rounds = asyncio.create_task(self._run_election(), name="election")
 
     async def _run_election(self) -> None:
-        watch = asyncio.create_task(self._watch_outsiders(), name="outsiders")
+        watch = asyncio.create_task(self._watch_unjoined_workers(), name="unjoined_workers")
         try:
             await self.group.run()
         except Exception as error:  # noqa: BLE001 - top-level handler: a replica that cannot follow must end
@@ -245,7 +245,7 @@ class DatabaseService:
         finally:
             watch.cancel()
 
-    async def _watch_outsiders(self) -> None:
+    async def _watch_unjoined_workers(self) -> None:
         while True:
             await asyncio.sleep(POLL_SECONDS)
             seats = []
@@ -254,7 +254,7 @@ class DatabaseService:
             if self.leads and (listed > len(self.group.joined) or listed == LEADERS_SEATS_MAX):
                 with suppress(StoreError):
                     seats = await asyncio.wrap_future(self._thread.submit(self._pool.run, READ_SEATS))
-            self.outsiders.update(seats, self.group.joined)
+            self.unjoined_workers.update(seats, self.group.joined)
 
     def fail(self, error: BaseException) -> None:
         """Stop taking part, so that another coordinator leads."""
@@ -292,7 +292,7 @@ class DatabaseService:
         election = self.group.election
         ours = election.head.holder == election.holder
         self._outage_detector.saw(
-            election.head, self.clock.now(), election.patience_ns, ours=ours, failed=bool(self.group.trouble)
+            election.head, self.clock.now(), election.patience_ns, ours=ours, failed=bool(self.group.last_error)
         )
         self.driver.leadership_changed(leads, term)
         self.forward.abort_stale_requests(election.head.url)
@@ -384,8 +384,8 @@ class _Listeners:
         self._all: list[Listener] = []
 
     @property
-    def turned_away(self) -> int:
-        return sum(listener.turned_away for listener in self._all)
+    def rejected_connections(self) -> int:
+        return sum(listener.rejected_connections for listener in self._all)
 
     async def add(self, listener: Listener) -> Address:
         self._all.append(listener)

@@ -107,17 +107,19 @@ class WorkerCoordinator:
         await self.service.start()
         if (policy := self.service.ledger.state.policy) is not None:
             self.durability = policy.durability
-        return self._whereabouts()
+        return self._leader_status()
 
-    def _whereabouts(self) -> CoordinatorStatus:
-        return self.service.group.whereabouts._replace(failure=self.service.failure, unready=self.service.group.unready)
+    def _leader_status(self) -> CoordinatorStatus:
+        return self.service.group.leader_status._replace(
+            failure=self.service.failure, unready=self.service.group.unready
+        )
 
     async def _watch(self, tell: Callable[[CoordinatorStatus], None]) -> None:
         reported = None
 
         def has_changed() -> bool:
-            return self._whereabouts() != reported
+            return self._leader_status() != reported
 
         while await self.service.changes.wait_until(has_changed, math.inf):
-            reported = self._whereabouts()
+            reported = self._leader_status()
             self._loop.call_soon_threadsafe(tell, reported)

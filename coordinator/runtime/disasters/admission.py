@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
     from coordinator.config import CoordinatorConfig
     from coordinator.ledger.records import LedgerState
-    from coordinator.runtime.disasters.traces import Traces
+    from coordinator.runtime.disasters.traces import StoreEvidence
 
 log = logging.getLogger("cleancut.service")
 
@@ -38,7 +38,7 @@ class Admission:
         waiting: Why a coordinator without data has not caught up yet; otherwise empty.
     """
 
-    def __init__(self, config: CoordinatorConfig, traces: Traces) -> None:
+    def __init__(self, config: CoordinatorConfig, traces: StoreEvidence) -> None:
         self._config = config
         self._traces = traces
         self._empty: set[str] = set()

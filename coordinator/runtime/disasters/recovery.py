@@ -19,7 +19,7 @@ from protocol.epochs.stored import StoredEpoch, read_outline, with_members
 from protocol.epochs.tombstones import is_abandoned
 from protocol.errors import ObjectCorrupt, ObjectMissing, StoreError
 from protocol.limits import MANIFEST_BYTES_MAX
-from protocol.offline.kept import each_epoch
+from protocol.offline.retained_epochs import each_epoch
 from protocol.offline.verify import Verifier, newest_epoch
 from protocol.restore.forks import read_fork
 from protocol.storage import ensure_format
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from protocol.epochs.ledger_copy import LedgerCopy
     from protocol.ids import ClusterName
     from protocol.keys import ClusterKeys
-    from protocol.offline.kept import Progress
+    from protocol.offline.retained_epochs import Progress
     from protocol.ports import ObjectStore
 
 

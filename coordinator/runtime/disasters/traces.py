@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 _FENCE_KEY: Final = re.compile(rf"{FENCES_PREFIX}(\d{{20}})\.json")
 
 
-class Traces(NamedTuple):
+class StoreEvidence(NamedTuple):
     epoch: int
     """The newest epoch with a manifest, not counting a fork's initial epoch; 0 if there is none."""
     numbers: Numbers
@@ -48,7 +48,7 @@ class Traces(NamedTuple):
         return ""
 
 
-def read_traces(store: ObjectStore, keys: ClusterKeys, fork: Fork | None) -> Traces:
+def read_traces(store: ObjectStore, keys: ClusterKeys, fork: Fork | None) -> StoreEvidence:
     """Inspect the manifests, the fences and the ledger copy. Blocks, and raises `StoreError`."""
     copy = read_copy(store, keys)
     listed = sorted(filter(None, map(epoch_of_key, store.list(EPOCHS_PREFIX))), reverse=True)
@@ -57,7 +57,7 @@ def read_traces(store: ObjectStore, keys: ClusterKeys, fork: Fork | None) -> Tra
     numbers = Numbers(max(fences, default=0), 0, max(own, default=0), 0)
     if copy is not None:
         numbers = Numbers(*map(max, numbers, copy.numbers))
-    return Traces(next((epoch for epoch in own if _has_manifest(store, epoch)), 0), numbers, copy)
+    return StoreEvidence(next((epoch for epoch in own if _has_manifest(store, epoch)), 0), numbers, copy)
 
 
 def _has_manifest(store: ObjectStore, epoch: int) -> bool:

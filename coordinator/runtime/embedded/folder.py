@@ -221,7 +221,7 @@ class FolderCoordinator:
         coordinator = self._service.coordinator
         if not ledger.participants.live_count:
             return ""
-        troubles = map(coordinator.leader.live(coordinator.clock.now()).resume_trouble, ledger.state.suspended)
+        troubles = map(coordinator.leader.live(coordinator.clock.now()).resume_error, ledger.state.suspended)
         _, damaged, why = coordinator.leader.live(coordinator.clock.now()).recovery()[1].partition("no committed epoch")
         return ledger.state.stopped or damaged + why or next(filter(None, troubles), "")
 

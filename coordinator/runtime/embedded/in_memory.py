@@ -214,7 +214,7 @@ class InMemoryCoordinator(EmbeddedCoordinator):
         """Return (verdict, epoch, explanation) for each rule, by name."""
         return {name: self.ledger.rules.standing(rule) for name, rule in self.ledger.state.rules.items()}
 
-    async def wait_judged(self, number: int) -> None:
+    async def wait_verdicts(self, number: int) -> None:
         """Wait until all rules that have a host have their verdict on this epoch."""
         rules = self.ledger.state.rules
         hosts = self.ledger.rules.live_hosts

@@ -123,8 +123,8 @@ class FolderService:
         self.changes = self.coordinator.changes
         self._copies = None if cleaning else LedgerCopies(self.ledger, self.driver, self.store, self.keys)
         self.forward: LeaderClient = NoLeader(f"{NOT_RUNNING}, and only it can do this", "start it")
-        self.group = _Alone()
-        self.listener: Listener | _Alone = self.group
+        self.group = _NoGroupOrListener()
+        self.listener: Listener | _NoGroupOrListener = self.group
         self.caught_up = True
         self.leader_url = None
         self._runner: web.AppRunner | None = None
@@ -175,7 +175,7 @@ class FolderService:
 
     async def close(self) -> None:
         """Shut down."""
-        if not isinstance(self.listener, _Alone):
+        if not isinstance(self.listener, _NoGroupOrListener):
             self.listener.stop_listening()
         if self._copies is not None:
             await self._copies.close()
@@ -251,8 +251,8 @@ class _NoJournal(NamedTuple):
         """No file is open."""
 
 
-class _Alone:
-    turned_away = 0
+class _NoGroupOrListener:
+    rejected_connections = 0
 
     async def barrier(self, timeout: float) -> None:
         """The only ledger is never behind."""

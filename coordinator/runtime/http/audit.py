@@ -77,7 +77,7 @@ class Audit:
     """One coordinator's audit writer. `writes` is false for a read-only CLI command."""
 
     def __init__(self, store: ObjectStore, keys: ClusterKeys, *, writes: bool = True) -> None:
-        self.trouble = ""
+        self.last_error = ""
         """Why entries are not written at the moment."""
         self.lost = 0
         """Objects for which there was no room in memory."""
@@ -146,10 +146,10 @@ class Audit:
     async def _wait(self, key: str) -> None:
         try:
             async with asyncio.timeout(WAIT_SECONDS_MAX):
-                while key in self._unwritten and not self.trouble:
+                while key in self._unwritten and not self.last_error:
                     await self._written.wait()
         except TimeoutError:
-            self.trouble = "the store is slow"
+            self.last_error = "the store is slow"
 
     def _put_tally(self) -> None:
         if self._timer is not None:
@@ -168,7 +168,7 @@ class Audit:
                 log.log(
                     logging.DEBUG if self.lost > 1 else logging.ERROR,
                     "audit entries are being dropped: %s",
-                    self.trouble,
+                    self.last_error,
                 )
             return
         self._unwritten[key] = entries
@@ -188,17 +188,17 @@ class Audit:
                     "audit entries cannot be written to the store yet: %s",
                     error,
                 )
-                self.trouble = str(error) or repr(error)
+                self.last_error = str(error) or repr(error)
                 warned = True
                 # It goes to the end, so that one object that is refused does not hold up the others.
                 self._unwritten[key] = self._unwritten.pop(key)
             else:
-                self.trouble = ""
+                self.last_error = ""
                 if self._unwritten[key] is entries:
                     del self._unwritten[key]
             self._written.set()
             self._written.clear()
-            if self.trouble:
+            if self.last_error:
                 await asyncio.sleep(RETRY_SECONDS)
 
     def _write_now(self, key: str, entries: tuple[AuditEntry, ...]) -> None:

@@ -40,7 +40,7 @@ class EventLog:
         self.boot_id = boot_id
         self.newest = 0
         self._ring: deque[dict[str, Any]] = deque(maxlen=EVENTS_KEPT_MAX)
-        self._news = asyncio.Event()
+        self._wakeup = asyncio.Event()
         self._closed = False
         self.readers = 0
 
@@ -54,8 +54,8 @@ class EventLog:
         """
         self.newest += 1
         self._ring.append({"seq": self.newest, "kind": kind, "at_ms": at_ms, **details})
-        self._news.set()
-        self._news = asyncio.Event()
+        self._wakeup.set()
+        self._wakeup = asyncio.Event()
 
     def since(self, seq: int) -> tuple[int, list[dict[str, Any]]]:
         """Return the number of evicted events after `seq`, and the events that are still buffered."""
@@ -70,7 +70,7 @@ class EventLog:
             return True
         try:
             async with asyncio.timeout(seconds):
-                await self._news.wait()
+                await self._wakeup.wait()
         except TimeoutError:
             return False
         return True
@@ -78,7 +78,7 @@ class EventLog:
     def close(self) -> None:
         """End all streams."""
         self._closed = True
-        self._news.set()
+        self._wakeup.set()
 
     @property
     def closed(self) -> bool:

@@ -69,7 +69,7 @@ def connections_max() -> int:
     return int(max(1, min(CONNECTIONS_MAX, files_max() - FILES_KEPT)))
 
 
-class _TurnedAway(asyncio.Protocol):
+class _RejectedConnection(asyncio.Protocol):
     """Refuse a connection beyond the limit."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -86,7 +86,7 @@ class Listener:
         self._wanted = address
         self._connections_max = connections_max()
         self._server: asyncio.Server | None = None
-        self.turned_away = 0
+        self.rejected_connections = 0
         """Connections refused because there were too many."""
 
     async def start(self) -> Address:
@@ -123,9 +123,9 @@ class Listener:
         server = self._runner.server
         assert server is not None
         if len(server.connections) >= self._connections_max:
-            self.turned_away += 1
+            self.rejected_connections += 1
             self._shortage.warn()
-            return _TurnedAway()
+            return _RejectedConnection()
         return server()
 
     def stop_listening(self) -> None:

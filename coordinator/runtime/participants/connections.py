@@ -105,8 +105,8 @@ class Connection:
         "_allowance",
         "_closing",
         "_last",
-        "_news",
         "_waiting",
+        "_wakeup",
         "alerts",
         "bound_to",
         "ending",
@@ -142,7 +142,7 @@ class Connection:
         self.unanswered = 0
         """Number of requests without a response, including those that have timed out."""
         self._waiting: deque[bytes] = deque()
-        self._news = asyncio.Event()
+        self._wakeup = asyncio.Event()
         self._closing: tuple[int, str] | None = None
         self._allowance = float(MESSAGES_BURST)
         self._last = now
@@ -157,13 +157,13 @@ class Connection:
             return
         self._waiting.append(data)
         self.waiting_bytes += len(data)
-        self._news.set()
+        self._wakeup.set()
 
     def close(self, code: int, reason: str) -> None:
         """Close once the queue has drained. The first reason given is kept."""
         if self._closing is None:
             self._closing = (code, reason)
-        self._news.set()
+        self._wakeup.set()
 
     @property
     def closing(self) -> tuple[int, str] | None:
@@ -189,8 +189,8 @@ class Connection:
         while not self._waiting:
             if self._closing is not None:
                 return None
-            self._news.clear()
-            await self._news.wait()
+            self._wakeup.clear()
+            await self._wakeup.wait()
         data = self._waiting.popleft()
         self.waiting_bytes -= len(data)
         return data

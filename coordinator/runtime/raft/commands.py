@@ -25,7 +25,7 @@ _PICKLED_OVERHEAD_MAX: Final = 64
 """Bytes that pickle protocol 2 puts around ``(0, (text,))``."""
 
 
-class _NoNames(pickle.Unpickler):
+class _DataOnlyUnpickler(pickle.Unpickler):
     """An unpickler for numbers, text, bytes, tuples, lists and dictionaries."""
 
     def find_class(self, module: str, name: str, /) -> NoReturn:
@@ -42,7 +42,7 @@ def restricted_load(file: BinaryIO) -> object:
         MalformedFrame: Not a pickle, or one that names a class or function.
     """
     try:
-        loaded: object = _NoNames(file).load()
+        loaded: object = _DataOnlyUnpickler(file).load()
     except MalformedFrame:
         raise
     except Exception as error:

@@ -79,14 +79,14 @@ class Connection(asyncio.Protocol):
         self.peer_rejoining = False
         self.peer_members = self.peer_generation = 0
         self.peer_validity = 0, 0
-        self.heard_at = self.spoke_at = loop.time()
+        self.heard_at = self.last_sent_at = loop.time()
         self.closed: asyncio.Future[None] = loop.create_future()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """The handshake of TLS is over, so the certificate is from our authority. Find out whose it is."""
         assert isinstance(transport, asyncio.Transport)
         self._transport = transport
-        self.heard_at = self.spoke_at = self._loop.time()
+        self.heard_at = self.last_sent_at = self._loop.time()
         raw = transport.get_extra_info("socket")
         if raw is not None:
             raw.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -118,7 +118,7 @@ class Connection(asyncio.Protocol):
                 body = bytes(self._buffer[position + LENGTH.size : end])
                 position = end
                 if self.peer is None:
-                    self._greeted(body)
+                    self._on_hello(body)
                 elif body:
                     self._owner.frame_received(self, body)
         except SnapshotError as error:
@@ -149,7 +149,7 @@ class Connection(asyncio.Protocol):
         if self._transport.get_write_buffer_size() > RAFT_SEND_BYTES_MAX:
             self.abort("the peer is not reading its messages")
             return
-        self.spoke_at = self._loop.time()
+        self.last_sent_at = self._loop.time()
         self._transport.write(data)
 
     def send_keepalive(self) -> None:
@@ -187,7 +187,7 @@ class Connection(asyncio.Protocol):
         self._reason = other_version(f"coordinator {peer}", version, self._owner.id)
         self._transport.close()
 
-    def _greeted(self, body: bytes) -> None:
+    def _on_hello(self, body: bytes) -> None:
         hello = decode_hello(body)
         if hello.version != PROTOCOL_VERSION:
             self._refuse_version(hello.version)

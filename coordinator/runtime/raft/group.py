@@ -400,11 +400,11 @@ class _Core:
         self._proposed: dict[int, None] = {}
         self._tick_scheduled = False
         self._idle: asyncio.TimerHandle | None = None
-        self._housekept_at = 0.0
+        self._last_housekeeping_at = 0.0
         self._ended = loop.create_future()
         self._lock: int | None = None
-        self._led = self._raw_leads = False
-        self._told_term = 0
+        self._announced_leading = self._raw_leads = False
+        self._announced_term = 0
         self._resigned = False
         self._members: Members | None = None
         self.space = DiskSpace(self._resign)
@@ -546,8 +546,8 @@ class _Core:
                 pinned.step_down(self._replica)
             self._publish(self._replica)
             now = self._loop.time()
-            if now - self._housekept_at > HOUSEKEEPING_SECONDS:
-                self._housekept_at = now
+            if now - self._last_housekeeping_at > HOUSEKEEPING_SECONDS:
+                self._last_housekeeping_at = now
                 self._housekeep(self._replica)
         except Exception as error:  # noqa: BLE001 - the driver's edge: the library's state may be torn
             self.fail(error)
@@ -566,9 +566,9 @@ class _Core:
             return
         self._resigned = True
         self._group._view = _View(term=self._group.term, ticked_at=self._group._view.ticked_at)  # noqa: SLF001
-        if self._led:
-            self._led = False
-            self._group._post([partial(self._group._leadership_changed, False, self._told_term)])  # noqa: FBT003, SLF001
+        if self._announced_leading:
+            self._announced_leading = False
+            self._group._post([partial(self._group._leadership_changed, False, self._announced_term)])  # noqa: FBT003, SLF001
 
     def _publish(self, replica: Replica) -> None:
         raw_leads = bool(replica._isLeader())  # noqa: SLF001 - the library's own name for it
@@ -595,11 +595,11 @@ class _Core:
             for number in list(self._proposed):
                 self._answered(number, None, FAIL_REASON.LEADER_CHANGED)
         self._raw_leads = raw_leads
-        if leads != self._led or (leads and term != self._told_term):
-            if leads and self._led:
-                self.deliver(partial(self._group._leadership_changed, False, self._told_term))  # noqa: FBT003, SLF001
-            self._led = leads
-            self._told_term = term
+        if leads != self._announced_leading or (leads and term != self._announced_term):
+            if leads and self._announced_leading:
+                self.deliver(partial(self._group._leadership_changed, False, self._announced_term))  # noqa: FBT003, SLF001
+            self._announced_leading = leads
+            self._announced_term = term
             self.deliver(partial(self._group._leadership_changed, leads, term))  # noqa: SLF001
         if (old.leader, old.ready) != (new.leader, new.ready):
             self.deliver(self._group._changed.set)  # noqa: SLF001

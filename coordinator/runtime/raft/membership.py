@@ -55,7 +55,7 @@ class Membership:
     def __init__(self, raft: Any, founders: Members, contacts: Collection[str], timing: RaftTiming) -> None:  # noqa: ANN401 - the library is untyped
         self._raft = raft
         self._me: str = raft.selfNode.id
-        self._founders = founders
+        self._initial_members = founders
         self._contacts = contacts
         self._timing = timing
         self.current = founders
@@ -104,7 +104,7 @@ class Membership:
         if read is not None and read[2] == term:
             newest = newest_in(log[index - log[0][1] + 1 :]) or (self._index, self.current)
         else:
-            newest = newest_in(log[:]) or (0, raft.store.members or self._founders)
+            newest = newest_in(log[:]) or (0, raft.store.members or self._initial_members)
         self._index, self.current = newest
         self._read = log[-1][1:]
         state = (self.current, self.is_committed, raft.raftCurrentTerm)

@@ -49,7 +49,7 @@ def report_refusals(context: ssl.SSLContext, refused: Callable[[str], None]) -> 
     more data, which sends the alert, and fails afterwards.
     """
 
-    class Telling(ssl.SSLObject):
+    class ReportingSSLObject(ssl.SSLObject):
         failure: ssl.SSLError | None = None
 
         def do_handshake(self) -> None:
@@ -62,7 +62,7 @@ def report_refusals(context: ssl.SSLContext, refused: Callable[[str], None]) -> 
                 refused(explained(error))
                 raise ssl.SSLWantReadError from None
 
-    context.sslobject_class = Telling
+    context.sslobject_class = ReportingSSLObject
 
 
 def explained(error: BaseException) -> str:

@@ -197,7 +197,7 @@ class TlsTransport(Transport):  # type: ignore[misc] # the library is untyped
         for connection in list(self._connections.values()):
             if now - connection.heard_at > timing.connection:
                 connection.abort(f"silent for {timing.connection} s")
-            elif now - connection.spoke_at > timing.connection / 3:
+            elif now - connection.last_sent_at > timing.connection / 3:
                 connection.send_keepalive()
         for connection in list(self._unknown):
             if now - connection.heard_at > timing.handshake:

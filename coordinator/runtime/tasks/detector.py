@@ -75,7 +75,7 @@ class Detector:
         """Cancelled tasks of which all members knew at the last probe."""
         self._to_wake: dict[str, None] = {}
         """Agents that have a timer of a cancelled task. Their hosts cannot see it while they sleep."""
-        self._news = asyncio.Event()
+        self._wakeup = asyncio.Event()
         self._running = False
         self._requesting = False
         self.read_failure = ""
@@ -113,7 +113,7 @@ class Detector:
 
     def wake(self) -> None:
         """Start the next round soon."""
-        self._news.set()
+        self._wakeup.set()
 
     async def count(self, epoch: EpochRecord, tokens: Collection[str]) -> dict[str, Remaining] | None:
         """Return what a committed epoch has of these tasks, or None if it cannot be read now."""
@@ -136,7 +136,7 @@ class Detector:
         loop = asyncio.get_running_loop()
         interval = _POLL_SECONDS_MIN
         while self._waiters and self._coordinator.leader.leading:
-            self._news.clear()
+            self._wakeup.clear()
             began = loop.time()
             await self._probe(list(self._waiters))
             probe_seconds = loop.time() - began
@@ -146,8 +146,8 @@ class Detector:
             await asyncio.sleep(min(max(_POLL_SECONDS_MIN, 4 * probe_seconds), _POLL_SECONDS_MAX))
             with suppress(TimeoutError):
                 async with asyncio.timeout(interval):
-                    await self._news.wait()
-            interval = _POLL_SECONDS_MIN if self._news.is_set() else min(1.5 * interval, _POLL_SECONDS_MAX)
+                    await self._wakeup.wait()
+            interval = _POLL_SECONDS_MIN if self._wakeup.is_set() else min(1.5 * interval, _POLL_SECONDS_MAX)
         self._running = False
         for waiter in self._waiters.values():
             if not waiter.future.done():

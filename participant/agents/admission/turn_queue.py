@@ -283,7 +283,7 @@ class TurnQueue:
 
 def _is_stalled(host: AgentHost) -> bool:
     """Whether an agent waits for a retry, which may be due already, or has a suspended turn."""
-    if host.away is not None or host.next_retry() is not None:
+    if host.suspended_turn is not None or host.next_retry() is not None:
         return True
     can_start = host.turn is None and host.parked is None and not host.dead
     return can_start and bool(host.mailbox) and host.mailbox[0][0].attempts > 0

@@ -26,13 +26,13 @@ class Cause(NamedTuple):
     """How many deaths it takes to act, given what is known about the last one. Weaker evidence needs more."""
 
     isolate_after: int
-    guilty_after: int
+    poison_after: int
 
 
-CRASHED: Final = Cause(isolate_after=2, guilty_after=3)
+CRASHED: Final = Cause(isolate_after=2, poison_after=3)
 """The process had a fatal error, or ran out of memory."""
-UNKNOWN: Final = Cause(isolate_after=3, guilty_after=6)
-KILLED: Final = Cause(isolate_after=7, guilty_after=10)
+UNKNOWN: Final = Cause(isolate_after=3, poison_after=6)
+KILLED: Final = Cause(isolate_after=7, poison_after=10)
 """The process did not crash. An operator may have killed it, but so may a supervisor that limits memory or time."""
 _NOTED_DEATHS: Final = 2
 """The count with which a worker's message becomes a suspect; see `CrashRecords`."""
@@ -77,7 +77,7 @@ def after_death(left: Iterable[Mark], cause: Cause) -> list[Mark]:
     """The marks with which a process starts, given those that the dead process left."""
     unique = {mark.message: mark for mark in sorted(left, key=lambda mark: (mark.deaths, mark.state))}
     counted = [_counted(mark) for mark in unique.values()]
-    guilty = _find_guilty([mark for mark in counted if mark.state in RUNNING], cause)
+    guilty = _find_poison([mark for mark in counted if mark.state in RUNNING], cause)
     marks = []
     for mark in counted:
         if mark is guilty or mark.state == State.GUILTY:
@@ -138,17 +138,17 @@ def _counted(mark: Mark) -> Mark:
     return Mark(mark.message, mark.state, deaths, most_steps)
 
 
-def _find_guilty(running: list[Mark], cause: Cause) -> Mark | None:
+def _find_poison(running: list[Mark], cause: Cause) -> Mark | None:
     for mark in running:
         if mark.state == State.ENDS:
-            return mark if mark.deaths >= CRASHED.guilty_after else None
+            return mark if mark.deaths >= CRASHED.poison_after else None
     suspects = [mark for mark in running if mark.state != State.OPEN]
     if len(suspects) != 1:
         return None
-    needed = cause.guilty_after
+    needed = cause.poison_after
     if len(running) > 1:
         # New messages are never delayed, and one of them may have caused this death.
-        needed = max(needed, UNKNOWN.guilty_after)
+        needed = max(needed, UNKNOWN.poison_after)
     return suspects[0] if suspects[0].deaths >= needed else None
 
 

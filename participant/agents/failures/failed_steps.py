@@ -18,7 +18,7 @@ import msgspec
 from participant.agents.steps.rules import QuestionExpired, StepFailed
 from participant.effects.entries import State
 from protocol.calls import CALL
-from protocol.epochs.journal import ROUND, TRAIL
+from protocol.epochs.journal import REPLAY_HISTORY, ROUND
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -50,7 +50,9 @@ def reset_failed_steps(journal: dict[Position, FinishedStep], error: BaseExcepti
     """Prepare the journal of a message for a retry, after its last attempt has raised this error."""
     if not _comes_from_step(error, _DEPTH_MAX):
         return
-    for step in reversed([step for step in journal.values() if not step.kind.startswith((ROUND, CALL, TRAIL))]):
+    for step in reversed(
+        [step for step in journal.values() if not step.kind.startswith((ROUND, CALL, REPLAY_HISTORY))]
+    ):
         if step.state == State.DONE.value or step.reason.startswith(DONE_BUT):
             return
         next_round(journal, step)

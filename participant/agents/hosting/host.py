@@ -130,7 +130,7 @@ class WaitingQuestion:
     """The type that an answer must have; None: the turn has not asked again since a restore."""
     at: int
     """Instant at which it was asked."""
-    unsure: bool = False
+    unconfirmed: bool = False
     """It was restored from a snapshot, and the effect ledger has not yet confirmed that it is still unanswered."""
     asked_at: int = 0
     """`at` by the wall clock, as the effect ledger has it; 0: not known."""
@@ -157,7 +157,6 @@ class AgentHost:
         "agent",
         "asked",
         "awaited_until",
-        "away",
         "caller",
         "carried",
         "check_target",
@@ -194,6 +193,7 @@ class AgentHost:
         "steps",
         "stop_cause",
         "stored",
+        "suspended_turn",
         "targets",
         "timer_keys",
         "timers",
@@ -217,7 +217,7 @@ class AgentHost:
         """The agent was created by its first message, and is placed by shard rather than by name."""
         self.stored: AgentSnapshot | None = None
         """Set while it wakes: its state is still in the store (`participant.snapshots.sleepers`)."""
-        self.away: SleepingTurn | None = None
+        self.suspended_turn: SleepingTurn | None = None
         """Set while the turn of the message at the head is suspended. No turn starts meanwhile."""
         self.slept_in: SleepingTurn | None = None
         """The last value of `away`. It describes the open questions until their turn has asked them again."""
@@ -439,7 +439,7 @@ class AgentHost:
             and self.turn is None
             and not self.dead
             and self.parked is None
-            and self.away is None
+            and self.suspended_turn is None
             and self.carried is None
             and self.wait_until <= now
         )
@@ -448,8 +448,8 @@ class AgentHost:
         """Instant of the next timer or the next attempt, whichever comes first; None: there is neither."""
         due = self.timers[0][0] if self.timers else None
         retry = None if self.turn is not None else self.next_retry()
-        if self.away is not None:
-            retry = self.away.until
+        if self.suspended_turn is not None:
+            retry = self.suspended_turn.until
         if retry is None or due is None:
             return due if retry is None else retry
         return min(due, retry)
@@ -511,8 +511,12 @@ class AgentHost:
 
     def resume_if_due(self, now: int) -> None:
         """Let a turn that was suspended, or parked because its resolver raised, run again once it is due."""
-        if self.away is not None and self.away.until is not None and self.away.until <= now:
-            self.away = None
+        if (
+            self.suspended_turn is not None
+            and self.suspended_turn.until is not None
+            and self.suspended_turn.until <= now
+        ):
+            self.suspended_turn = None
         if self.parked is not None and 0 < self.parked.again_at <= now:
             self.parked = None
 
@@ -580,7 +584,7 @@ class AgentHost:
         outputs: Iterable[Output] = (),
         journal: Iterable[FinishedStep] = (),
         questions: Iterable[OpenQuestion] = (),
-        unsure: bool = False,
+        unconfirmed: bool = False,
         dead: bool = False,
         stop_cause: StopCause | None = None,
         letters: Iterable[Letter] = (),
@@ -602,7 +606,8 @@ class AgentHost:
                 outbox, which renumbers them.
             journal: Finished steps of messages that were not handled yet.
             questions: Open questions of these messages. They resume with the time that was left.
-            unsure: The questions may have been answered since the cut, so hide them until the effect ledger is read.
+            unconfirmed: The questions may have been answered since the cut, so hide them until the effect ledger is
+                read.
             dead: The agent had been stopped by its failure policy.
             stop_cause: Why it was stopped.
             letters: Its dead letters, oldest first.
@@ -636,7 +641,7 @@ class AgentHost:
         self.past = past
         if self.files is not None:
             self.files.load(files)
-        self._load_journal(journal, questions, now, unsure=unsure)
+        self._load_journal(journal, questions, now, unconfirmed=unconfirmed)
         self.dead = dead
         self.stop_cause = stop_cause
         self.letters = DeadLetterQueue(letters)
@@ -738,7 +743,7 @@ class AgentHost:
         return bool(self.mailbox) and self.mailbox[0][0].type == MIGRATION_TYPE
 
     def _load_journal(
-        self, journal: Iterable[FinishedStep], questions: Iterable[OpenQuestion], now: int, *, unsure: bool
+        self, journal: Iterable[FinishedStep], questions: Iterable[OpenQuestion], now: int, *, unconfirmed: bool
     ) -> None:
         self.journals = {}
         for step in journal:
@@ -753,7 +758,7 @@ class AgentHost:
                 deadline=None if saved.left_ns < 0 else now + saved.left_ns,
                 answer=None,
                 at=now,
-                unsure=unsure,
+                unconfirmed=unconfirmed,
             )
 
     def frozen_journal(self, now: int) -> tuple[tuple[FinishedStep, ...], tuple[OpenQuestion, ...]]:

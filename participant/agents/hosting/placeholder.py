@@ -18,7 +18,7 @@ NO_STATE: Final = 0
 """The state version that epochs and logs record for an agent that could not be created."""
 
 
-class Unmade(Agent):
+class PlaceholderAgent(Agent):
     """Never gets past ``on_start``. So its messages wait, operators see why, and the next process tries again."""
 
     def __init__(self, agent: str, why: str) -> None:
@@ -31,4 +31,4 @@ class Unmade(Agent):
         raise RecoveryError(f"{self.why}. Its messages wait until a new process can create it")
 
 
-Unmade.state_version = NO_STATE  # users' classes cannot have it
+PlaceholderAgent.state_version = NO_STATE  # users' classes cannot have it

@@ -39,7 +39,7 @@ from participant.effects.parked import Parked
 from participant.state.held import commit_and_keep
 from protocol.calls import UNDO_FIELD
 from protocol.envelope import Envelope
-from protocol.epochs.journal import TRAIL, FinishedStep
+from protocol.epochs.journal import REPLAY_HISTORY, FinishedStep
 from protocol.errors import LocalProtocolError, describe
 from protocol.plain import Plain
 
@@ -264,11 +264,11 @@ class Turn(msgspec.Struct, eq=False):
         """See `TurnResult.steps`."""
         message = self.context.turn_id
         run = self.context.run
-        steps = tuple(step for step in self._host.journals.get(message, {}).values() if step.kind != TRAIL)
+        steps = tuple(step for step in self._host.journals.get(message, {}).values() if step.kind != REPLAY_HISTORY)
         if steps or run is None or not run.in_ledger:
             return steps
         # Log a placeholder step, so that recovery knows that this turn's effect ledger entries were not rolled back.
-        return (FinishedStep(message, TRAIL, "", 0, "done", b"", "", b"", ""),)
+        return (FinishedStep(message, REPLAY_HISTORY, "", 0, "done", b"", "", b"", ""),)
 
     def rollback(self, error: BaseException, now: int) -> FailureOutcome | Parked:
         """Undo the turn. The failure policy decides what becomes of its message.

@@ -12,8 +12,8 @@ Rules:
     * The effect ledger gets a page before the next external effect, but only if the turn has observed something
       nondeterministic. So a sequential handler writes none.
     * A run that cannot reach an event skips it. The history then becomes what this run observed.
-    * For display only, it also records failures (``mishaps``): steps, questions and calls that raised, or whose wait
-      was cancelled. The journal has no outcome for these, and replay ignores them.
+    * For display only, it also records failures (``failed_calls``): steps, questions and calls that raised, or whose
+      wait was cancelled. The journal has no outcome for these, and replay ignores them.
 
 A *lane* is the handler or one of its asyncio tasks, with a name that stays the same on replay.
 """
@@ -28,7 +28,7 @@ import msgspec
 
 from participant.effects.entries import SUSPENDED_CLAIM, Kind, State
 from protocol.epochs.course import IN_DOUBT
-from protocol.epochs.journal import TRAIL, FinishedStep, Position
+from protocol.epochs.journal import REPLAY_HISTORY, FinishedStep, Position
 from protocol.history.records import Step, merge_step
 
 if TYPE_CHECKING:
@@ -123,12 +123,12 @@ class Page(msgspec.Struct, array_like=True, frozen=True):
     past: int
     """The history digest of the run that wrote the page."""
     first: int
-    """The index at which this page's events (`sights`) replace any earlier ones."""
-    sights: list[ReplayEvent]
+    """The index at which this page's events replace any earlier ones."""
+    events: list[ReplayEvent]
     calls: list[RecordedCall]
     times: list[tuple[Position, int]]
     reads: list[tuple[bytes, bytes]] = []
-    mishaps: list[tuple[Position, Step]] = []
+    failed_calls: list[tuple[Position, Step]] = []
 
 
 class _Written:
@@ -213,11 +213,11 @@ class ReplayHistory:
         ledger_is_newer = bool(in_ledger) and in_ledger[-1].number >= known
         calls: dict[Position, RecordedCall] = {}
         for page in (*in_journal, *in_ledger) if ledger_is_newer else (*in_ledger, *in_journal):
-            self.events[page.first :] = page.sights
+            self.events[page.first :] = page.events
             calls.update((call.position, call) for call in page.calls)
             self._times.update(page.times)
             self.reads.update(page.reads)
-            self.failed_calls.update(page.mishaps)
+            self.failed_calls.update(page.failed_calls)
             self.failures = max(self.failures, page.failures)
         self.pages = in_ledger[-1].number + 1 if ledger_is_newer else known
         self.calls = list(calls.values())
@@ -332,9 +332,11 @@ class ReplayHistory:
         if not written.stale and (written.events, written.calls, written.times, written.reads) == self._lengths():
             return
         if not self._journal_pages:
-            for position in [position for position in journal if position[:2] == (TRAIL, self.name)]:
+            for position in [position for position in journal if position[:2] == (REPLAY_HISTORY, self.name)]:
                 del journal[position]
-        page = FinishedStep(message, TRAIL, self.name, self._journal_pages, "done", self._page(written), "", b"", "")
+        page = FinishedStep(
+            message, REPLAY_HISTORY, self.name, self._journal_pages, "done", self._page(written), "", b"", ""
+        )
         journal[page.position] = page
         self._journal_pages += 1
 
@@ -360,15 +362,15 @@ class ReplayHistory:
         new = self.events[first:], self.calls[written.calls :], self._timed[written.times :]
         reads = list(self.reads.items())[written.reads :]
         written.events, written.calls, written.times, written.reads = self._lengths()
-        mishaps = list(written.failed_calls.items())
+        failed_calls = list(written.failed_calls.items())
         written.failed_calls = {}
         written.stale = False
-        return encode(Page(self.pages, self.failures, self._past, first, *new, reads, mishaps))
+        return encode(Page(self.pages, self.failures, self._past, first, *new, reads, failed_calls))
 
 
 def calls_in(journal: Iterable[FinishedStep]) -> list[RecordedCall]:
     """The calls in the replay histories of a turn's journal, including those inside steps."""
-    pages = (entry.result for entry in journal if entry.kind == TRAIL and entry.result)
+    pages = (entry.result for entry in journal if entry.kind == REPLAY_HISTORY and entry.result)
     try:
         return [call for page in pages for call in decode_page(page).calls]
     except msgspec.DecodeError:
@@ -377,9 +379,9 @@ def calls_in(journal: Iterable[FinishedStep]) -> list[RecordedCall]:
 
 def failed_calls_in(journal: Iterable[FinishedStep]) -> dict[Position, Step]:
     """The failures in the replay histories of a turn's journal."""
-    pages = (entry.result for entry in journal if entry.kind == TRAIL and entry.result)
+    pages = (entry.result for entry in journal if entry.kind == REPLAY_HISTORY and entry.result)
     try:
-        return {position: step for page in pages for position, step in decode_page(page).mishaps}
+        return {position: step for page in pages for position, step in decode_page(page).failed_calls}
     except msgspec.DecodeError:
         return {}  # the run that reads this history logs the warning
 

@@ -63,6 +63,6 @@ def at_end(seen: Course | None, entry: Entry, incarnation: int, *, own: bool) ->
 def errors_of_doubts(entries: Collection[Entry]) -> dict[bytes, str]:
     """Map claim ids to the last error of their step, according to the replay history pages among these entries."""
     turns = {entry.message_id for entry in entries if entry.kind is Kind.STEP and entry.state is State.CLAIMED}
-    pages = (finished_of(entry) for entry in entries if entry.kind is Kind.TRAIL and entry.message_id in turns)
+    pages = (finished_of(entry) for entry in entries if entry.kind is Kind.REPLAY_HISTORY and entry.message_id in turns)
     steps = (step for page in pages for step in failed_calls_in([page]).values())
     return {step.course.claim: step.reason for step in steps if step.course and step.state == "failed"}

@@ -83,7 +83,7 @@ def is_portable(entry: Entry, *, in_journal: bool, resumable: bool) -> bool:
     # Later turns look up a key, and no journal has an operator's decision or a place from before a rollback.
     if entry.key or entry.accepted or entry.places:
         return False
-    if entry.kind is Kind.TRAIL:
+    if entry.kind is Kind.REPLAY_HISTORY:
         return True  # the journal gets the whole replay history when the turn is suspended
     if entry.ended:
         return in_journal

@@ -24,7 +24,7 @@ _NONE: Final = encode(None)
 
 def erased(entry: Entry) -> Entry:
     """Return the entry without its content. The result equals an entry that is already erased."""
-    if entry.kind is Kind.TRAIL:
+    if entry.kind is Kind.REPLAY_HISTORY:
         page = decode_page(entry.result)
         return replace(entry, result=encode(Page(page.number, page.failures, page.past, 0, [], [], [])))
     blank = replace(entry, shown=_PLACEHOLDER, payload=entry.payload and encode(_PLACEHOLDER), result=b"", reason="")

@@ -214,7 +214,7 @@ class UndoManager:
             UNDO_RESULTS_BYTES_MAX if self._may_store_values else 0,  # results are not redacted
         )
 
-    def _unended(self, message: Envelope, journal: Collection[FinishedStep]) -> dict[Position, Step]:
+    def _unfinished_steps(self, message: Envelope, journal: Collection[FinishedStep]) -> dict[Position, Step]:
         """The steps that raised, were abandoned or still run. They are not in the journal, but may have happened."""
         turn = self._host.turn
         if turn is not None and turn.envelope.id == message.id and turn.context.run is not None:
@@ -234,7 +234,7 @@ class UndoManager:
         key = timing.key_of(message)
         handled = Handled(0, message.id, message.source, message.type, origin, self._wall(), False, key, [], [])  # noqa: FBT003 - `UndoStack.add` decides
         record = Record(handled)
-        unended = unended or self._unended(message, steps)
+        unended = unended or self._unfinished_steps(message, steps)
         record.effects = self._effects(message, steps, unended, calls)
         for step in steps:
             unended.pop(step.position, None)

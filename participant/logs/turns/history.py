@@ -11,7 +11,7 @@ from participant.agents.scheduling.timers import key_of
 from participant.logs.turns.records import EndedRecord, TurnRecord, decode_records
 from protocol.calls import MOVE_TYPE
 from protocol.epochs.contents import decode_envelope, decode_value
-from protocol.epochs.journal import CANCEL, TRAIL
+from protocol.epochs.journal import CANCEL, REPLAY_HISTORY
 from protocol.errors import ObjectCorrupt
 from protocol.offline.reader import shown, shown_message, shown_step, shown_timer
 
@@ -66,7 +66,9 @@ def _turn(number: int, record: TurnRecord) -> dict[str, Any]:
         "outcome": "cancelled" if cancelled else "committed",
         "attempt": record.attempt,  # from 1
         "fields": sorted(field for field, _, _ in record.changes),  # that have changed
-        "steps": [shown_step(step) for step in record.steps if step.kind not in {TRAIL, CANCEL}],  # that it did
+        "steps": [
+            shown_step(step) for step in record.steps if step.kind not in {REPLAY_HISTORY, CANCEL}
+        ],  # that it did
         # messages that it sent
         "sends": [shown_message(decode_envelope(envelope, name)) for _, _, envelope in record.sends],
         "timers": [  # that it set

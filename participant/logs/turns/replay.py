@@ -695,5 +695,5 @@ class Replay:
         if loaded and agent.host.stored is not None and self._shards is not None:
             self._shards.load(agent.host)
             agent.mailbox = agent.host.mailbox
-            agent.host.away = None  # the log does not record whether its suspended turn has resumed
+            agent.host.suspended_turn = None  # the log does not record whether its suspended turn has resumed
         return agent

@@ -18,7 +18,7 @@ from __future__ import annotations
 import logging
 from typing import TYPE_CHECKING, Final
 
-from participant.agents.hosting.placeholder import Unmade
+from participant.agents.hosting.placeholder import PlaceholderAgent
 from participant.agents.persistence.carried import CarriedState, MissingKind, version_needed
 from participant.agents.persistence.compatibility import LoadResult, incompatible_kinds
 from participant.agents.persistence.loading import check_fields, load_fields, preserved_fields, preserving_records
@@ -109,7 +109,7 @@ class ReplayedState:
     def _choose(self, record: TurnRecord, noted: int) -> None:
         """Prepare the state that this turn's changes apply to, following the cases in the module docstring."""
         host = self._host
-        if isinstance(host.agent, Unmade):
+        if isinstance(host.agent, PlaceholderAgent):
             raise RecoveryError(host.agent.why)
         in_migration = record.message_type == MIGRATION_TYPE
         if record.state:

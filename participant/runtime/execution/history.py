@@ -34,7 +34,7 @@ from participant.runtime.base.threads import THREADS_MAX, DaemonThreads, in_thre
 from protocol.calls import ANSWER_TYPE, CALL, CANCELLED, decode_answer
 from protocol.control.alerts import INCOMPLETE_HISTORY, Alert, one_line
 from protocol.envelope import MIGRATION_TYPE, Envelope
-from protocol.epochs.journal import CANCEL, TRAIL
+from protocol.epochs.journal import CANCEL, REPLAY_HISTORY
 from protocol.errors import describe
 from protocol.history.names import TOMBSTONES, TURNS
 from protocol.history.records import (
@@ -148,11 +148,11 @@ class Recorder(Part):
         core: The shared runtime dependencies.
         store: The cluster's object store.
         turn_log: Set with durability ``turn``.
-        troubled: Returns the agents whose turns run or wait.
+        active_hosts: Returns the agents whose turns run or wait.
     """
 
     def __init__(
-        self, core: Core, store: ObjectStore, turn_log: TurnLog | None, troubled: Callable[[], list[AgentHost]]
+        self, core: Core, store: ObjectStore, turn_log: TurnLog | None, active_hosts: Callable[[], list[AgentHost]]
     ) -> None:
         self._core = core
         self.asleep: Callable[[str], Awaitable[list[AgentHost]]] | None = None
@@ -160,7 +160,7 @@ class Recorder(Part):
         self._now = core.clock.now
         self._store = store
         self._turn_log = turn_log
-        self._troubled = troubled
+        self._active_hosts = active_hosts
         self.on = False
         """Whether the cluster keeps a history."""
         self._turns = _Buffer(TURNS)
@@ -199,7 +199,7 @@ class Recorder(Part):
         if on != self.on:
             self.on = on
             self.added(self._core.roster.hosts)
-            for host in self._troubled() if on and self._running else ():
+            for host in self._active_hosts() if on and self._running else ():
                 if host.history is not None and host.mailbox and _needs_a_person(host, host.mailbox[0][0]):
                     self.waits(host, next((question.question for question in host.questions.values()), b""))
 
@@ -350,7 +350,7 @@ class Recorder(Part):
         journal: Iterable[FinishedStep], failures: dict[Position, Step], answered: dict[bytes, int]
     ) -> list[Step]:
         steps = []
-        for entry in (record for record in journal if record.kind not in {TRAIL, CANCEL}):
+        for entry in (record for record in journal if record.kind not in {REPLAY_HISTORY, CANCEL}):
             step = step_of(entry, answered)
             failure = failures.pop(entry.position, None)
             if failure is not None and step.kind == CALL and (step.state == "open" or step.state == failure.state):
@@ -697,7 +697,7 @@ class Recorder(Part):
                 await asyncio.sleep(0)
             for host in hosts[at : at + _LISTED_AT_ONCE]:
                 # Most agents have no message, or only one that already has a note.
-                if (len(host.mailbox) > bool(host.questions or host.away) or host.retries) and host.history:
+                if (len(host.mailbox) > bool(host.questions or host.suspended_turn) or host.retries) and host.history:
                     running += islice(self._running_with(host, is_needed), RUNNING_LISTED_MAX + 1 - len(running))
         now = self._next_number(self._now())
         before = self._listed

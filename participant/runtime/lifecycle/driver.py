@@ -98,13 +98,13 @@ class Driver(Wiring):
         self._tick_due = False
         self._gil = GilSharing() if observer is None else None  # a simulated world has no threads
         self._timer: Cancellable | None = None
-        self._idle_news = asyncio.Event()
-        self._idle_news.set()
+        self._idle_wakeup = asyncio.Event()
+        self._idle_wakeup.set()
         self.has_successor: Callable[[SnapshotError | None], bool] = lambda _: False
         """Called when the driver ends. Returns True if the end is hidden from the program, as when a worker rejoins."""
         self.record_ns_max = 0
         """The longest time for which a cut has blocked the event loop, in nanoseconds."""
-        self._room_timer: asyncio.TimerHandle | None = None
+        self._full_disk_timer: asyncio.TimerHandle | None = None
         super().__init__(
             config, program, resources, boot_id=boot_id, lifetime=lifetime, events=events, observer=observer
         )
@@ -203,7 +203,7 @@ class Driver(Wiring):
         self.lifetime.ended.set()
         self.replies.stop()
         self.departure.notify()
-        self._idle_news.set()
+        self._idle_wakeup.set()
         self._outputs_changed.set()
         if last:
             self.events.end()
@@ -310,9 +310,9 @@ class Driver(Wiring):
         """Whether turns must wait because the turn log cannot be written. Their records would fill the memory."""
         if self.turn_log is None or not self.space.wait_reason:
             return False
-        if self._room_timer is not None:
-            self._room_timer.cancel()
-        self._room_timer = self._loop.call_later(FULL_DISK_RETRY_SECONDS, self.wake)
+        if self._full_disk_timer is not None:
+            self._full_disk_timer.cancel()
+        self._full_disk_timer = self._loop.call_later(FULL_DISK_RETRY_SECONDS, self.wake)
         return True
 
     def _tick(self) -> None:
@@ -350,8 +350,8 @@ class Driver(Wiring):
             self._gil.pause_if_busy(more=more)
         if more:
             self.wake()
-        elif not self._idle_news.is_set() and self._idle:
-            self._idle_news.set()
+        elif not self._idle_wakeup.is_set() and self._idle:
+            self._idle_wakeup.set()
 
     # --- work to wait for ---------------------------------------------------------------------------------------------
 
@@ -370,8 +370,8 @@ class Driver(Wiring):
     async def wait_idle(self, *, retries: bool = False) -> None:
         """See `Participant.wait_idle`. With `retries`, also wait until no message waits for its next attempt."""
         while not (self._idle and not (retries and self.scheduler.waiting)) and not self.lifetime.ended.is_set():
-            self._idle_news.clear()
-            await self._idle_news.wait()
+            self._idle_wakeup.clear()
+            await self._idle_wakeup.wait()
 
     async def _drained(self) -> None:
         """Wait until all messages are handled, and all outputs have reached their sinks. An epoch releases them."""

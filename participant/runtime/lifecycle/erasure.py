@@ -175,7 +175,7 @@ class Erasure:
         # Forgetting an agent does not stop its steps, and each will still record a result.
         findings.problems += (f"step {token} is still running" for token in kinds if token in steps.running)
         tokens = [token for token in kinds if token not in steps.running]
-        count = sum(kinds[token] is not Kind.TRAIL for token in tokens)
+        count = sum(kinds[token] is not Kind.REPLAY_HISTORY for token in tokens)
         findings.counts["shared_steps" if steps.backend.shared else "steps"] += count
         if request.phase == "erase":
             await steps.erase(request.agent, tokens, erased)

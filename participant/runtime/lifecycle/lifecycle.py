@@ -20,7 +20,7 @@ from participant.config import ParticipantConfig
 from participant.runtime.api.ingress.measures import measures
 from participant.runtime.base.clock import Clock
 from participant.runtime.base.own_loop import OwnLoop
-from participant.runtime.cluster.control.durability import SecondStart, clusters_durability, has_turn_log
+from participant.runtime.cluster.control.durability import DurabilityRestart, clusters_durability, has_turn_log
 from participant.runtime.lifecycle.driver import Driver
 from participant.runtime.lifecycle.folder_mode.open_folder import OpenFolder
 from participant.runtime.network.connection.client import Control
@@ -90,7 +90,7 @@ class Lifecycle:
         self._serves = False
         """Set when `run` starts this participant, so startup need not wait for its agents."""
         self._driver: Driver | None = None
-        self._second_start: SecondStart | None = None
+        self._second_start: DurabilityRestart | None = None
         self._rejoin: Rejoin | None = None
         self._earlier: Driver | None = None
         """The temporary driver that recovers an earlier program's log before `_driver` starts."""
@@ -139,7 +139,7 @@ class Lifecycle:
             # What the program has given as an object cannot be opened twice.
             opens_again = self._wire is None and self._folder is None and isinstance(self.config.effects, str)
             if opens_again and not alone and resources.folder is not None and not await has_turn_log(resources):
-                self._second_start = SecondStart(self._restart_with_other_durability)
+                self._second_start = DurabilityRestart(self._restart_with_other_durability)
         if self._is_real and self._wire is None and self.config.durability == "turn":
             from participant.runtime.lifecycle.previous_program import earlier_driver, hand_over_logged_agents
 
@@ -154,7 +154,7 @@ class Lifecycle:
             if driver.steps is not None:
                 await driver.steps.questions.wait_checked()
 
-    async def _start_driver(self, resources: Resources, second_start: SecondStart | None = None) -> Driver:
+    async def _start_driver(self, resources: Resources, second_start: DurabilityRestart | None = None) -> Driver:
         driver = self._driver = Driver(
             self.config,
             self._program,

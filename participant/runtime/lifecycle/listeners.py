@@ -117,7 +117,7 @@ class TurnOutcomes(_Listener):
         self._events.publish(event(agent=outcome.agent, step=outcome.step, token=outcome.token, reason=outcome.reason))
 
 
-class CallSurroundings(_Listener, CallEnvironment):
+class DriverCallEnvironment(_Listener, CallEnvironment):
     """Gives the call runner access to routing, the turn log, replies and reads."""
 
     def __init__(self, core: Core, *, replies: Replies, reads: Reads, turn_log: TurnLog | None) -> None:

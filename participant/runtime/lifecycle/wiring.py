@@ -58,8 +58,8 @@ from participant.runtime.execution.turns.process_end import ProcessEnd
 from participant.runtime.execution.turns.scheduler import TurnScheduler
 from participant.runtime.execution.turns.targets import TargetCheck
 from participant.runtime.lifecycle.listeners import (
-    CallSurroundings,
     DeliveryOutcomes,
+    DriverCallEnvironment,
     EpochOutcomes,
     StepOutcomes,
     TurnLogOutcomes,
@@ -69,7 +69,7 @@ from participant.runtime.network.connection.client import ControlClient
 from participant.runtime.network.connection.loop_watch import LoopWatch
 from participant.runtime.network.transports.peer_link import PeerLink
 from participant.runtime.network.transports.peer_watch import PeerWatch, Watched
-from participant.runtime.persistence.disk.original import CopyDetector
+from participant.runtime.persistence.disk.copy_detector import CopyDetector
 from participant.runtime.persistence.epochs.key_upkeep import KeyClock, KeyUpkeep
 from participant.runtime.persistence.epochs.writer import EpochWriter
 from participant.runtime.shared.alerts import AlertCollector, disk_alerts
@@ -461,7 +461,7 @@ class Wiring(ABC):
             log=resources.log,
             boot_id=boot_id,
             wall_seconds=self._wall_seconds,
-            vouched=None if resources.shared_log is None else self.lease.wait_vouched,
+            session_confirmed=None if resources.shared_log is None else self.lease.wait_session_confirmed,
         )
         key_clock = KeyClock(self._wall_seconds, self.clock)
         self.epoch_writer = EpochWriter(
@@ -647,7 +647,9 @@ class Wiring(ABC):
             sleeping=self.sleeping,
             allow_cloudpickle=config.allow_cloudpickle,
         )
-        scheduler.calls.environment = CallSurroundings(core, replies=self.replies, reads=self.reads, turn_log=turn_log)
+        scheduler.calls.environment = DriverCallEnvironment(
+            core, replies=self.replies, reads=self.reads, turn_log=turn_log
+        )
 
     def _make_control(self, resources: Resources, boot_id: str) -> None:
         """Create the parts that serve the coordinators and clients."""

@@ -54,7 +54,7 @@ def begin_move(url: str, cluster: str) -> str:
     return name_of_move(url, cluster)
 
 
-def at_hand(paths: Collection[Path], cluster: str, identity: str, *urls: str) -> set[str]:
+def available_logs(paths: Collection[Path], cluster: str, identity: str, *urls: str) -> set[str]:
     """Combine `held_in` over folders and databases. Also raises `Refused` if a log exists in two locations."""
     names = {name for url in urls if url for name in held_in(url, cluster, identity)}
     for path in paths:

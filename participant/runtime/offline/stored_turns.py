@@ -32,7 +32,7 @@ from protocol.calls import ANSWER_TYPE, CALL, CANCELLED, decode_answer
 from protocol.envelope import Envelope
 from protocol.epochs import contents, layers
 from protocol.epochs.course import IN_DOUBT, Course
-from protocol.epochs.journal import CANCEL, TRAIL, with_call_note
+from protocol.epochs.journal import CANCEL, REPLAY_HISTORY, with_call_note
 from protocol.epochs.packs import ChunkReader
 from protocol.epochs.sleeper_files import record_in
 from protocol.epochs.stored import StoredEpoch, read_objects, read_outline, with_members
@@ -160,7 +160,7 @@ class _OpenTurns:
         ledgers = {own.name if isinstance(own, Path) else "": own for own in folders.values()}  # a database has one
         for own in ledgers.values():
             for entry in folder_reader.read_effects(own).entries.values():
-                if entry.kind is Kind.TRAIL:
+                if entry.kind is Kind.REPLAY_HISTORY:
                     self._pages[entry.message_id].append(entry)
                 elif entry.state is not State.RELEASED:
                     self._entries[entry.assignments[-1].message_id].append(entry)
@@ -264,7 +264,7 @@ class _OpenTurns:
         for position, entry in self._journals.get(turn, {}).items():
             if entry.kind == CALL and entry.state == "open" and entry.key in self._answers:
                 steps[position] = step_of(with_call_note(entry, answer=decode_answer(self._answers[entry.key])), {})
-            elif entry.kind not in {TRAIL, CANCEL} and (entry.state == "done" or position not in steps):
+            elif entry.kind not in {REPLAY_HISTORY, CANCEL} and (entry.state == "done" or position not in steps):
                 steps[position] = step_of(entry, {})
         pages = *self._journals.get(turn, {}).values(), *map(finished_of, self._pages.get(turn, ()))
         for position, seen in failed_calls_in(pages).items():

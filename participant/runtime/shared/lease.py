@@ -105,11 +105,11 @@ class LeaseManager(Part):
         finally:
             self._waiting -= 1
 
-    async def wait_vouched(self) -> None:
+    async def wait_session_confirmed(self) -> None:
         """Wait until the leader has recently confirmed that this session is live."""
-        while not self.lease.is_vouched(now := self._now()):
+        while not self.lease.is_session_confirmed(now := self._now()):
             self._ask_leader(now)
-            await self._until(lambda: self.lease.is_vouched(self._now()), _LEADER_SECONDS)
+            await self._until(lambda: self.lease.is_session_confirmed(self._now()), _LEADER_SECONDS)
 
     async def wait_for_other_leases(self, *, moved: bool) -> None:
         """Wait until any previous host's lease has expired. See `EffectLease.others_left_ns`."""
@@ -126,7 +126,7 @@ class LeaseManager(Part):
         lease = self.lease
         since = self._now()
         incarnation = self._core.machine.incarnation
-        if not lease.is_vouched(since + lease.vouch_ns // 2):
+        if not lease.is_session_confirmed(since + lease.confirmation_ns // 2):
             self._ask_leader(since)
         elif not lease.is_superseded(incarnation):
             return True
@@ -160,10 +160,10 @@ class LeaseManager(Part):
         self.lease.rule = message.lease_rule
         self._leader_due = None
         if not isinstance(message, LeaseRenewed):
-            self.lease.vouch_ns = min(SUSPECT_NS, message.lease_ns)
+            self.lease.confirmation_ns = min(SUSPECT_NS, message.lease_ns)
             self.lease.brief = bool(message.brief_lease)
         elif message.asked_at is not None:
-            self.lease.vouched(message.asked_at)
+            self.lease.session_confirmed(message.asked_at)
         self._changed()
 
     def entered(self, effect: EnterTopology) -> None:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from participant.agents.agent import Agent
 from participant.agents.hosting.host import AgentHost
-from participant.agents.hosting.placeholder import Unmade
+from participant.agents.hosting.placeholder import PlaceholderAgent
 from participant.agents.messaging.messages import MessageRegistry
 from participant.agents.persistence.carried import MissingKind
 from participant.agents.versions.policy import MessageVersions
@@ -191,7 +191,7 @@ class Program:
 
         Args:
             agent: Its id.
-            new: The agent has no saved state. If creating it fails, an `Unmade` placeholder is used instead.
+            new: The agent has no saved state. If creating it fails, an `PlaceholderAgent` placeholder is used instead.
 
         Raises:
             RecoveryError: The agent cannot be created.
@@ -213,7 +213,7 @@ class Program:
         except SnapshotError as error:
             if not new:
                 raise
-            host = AgentHost(Unmade(agent, str(error)), self.registry, self.cut_clock)
+            host = AgentHost(PlaceholderAgent(agent, str(error)), self.registry, self.cut_clock)
         host.on_demand = True
         return host
 

@@ -55,7 +55,7 @@ class Checkout:
         self._get = get
         self._rules = rules
         self._syncs = 0
-        self.in_the_way: list[str] = []
+        self.blocked_paths: list[str] = []
         """Paths that could not be checked out because of unsaved or concurrently changed content."""
 
     def run(self, folder: int, seen: SeenFolder, tree: Digest, earlier: Sequence[Digest]) -> None:
@@ -113,7 +113,7 @@ class Checkout:
                     elif not is_folder and (existing is None or name in files):
                         self._replace(folder, prefix, entry, files.get(name), existing)
                     else:
-                        self.in_the_way.append(prefix + name)
+                        self.blocked_paths.append(prefix + name)
         self._sync(folder)
 
     @contextmanager
@@ -121,7 +121,7 @@ class Checkout:
         try:
             yield
         except _ChangedMeanwhile as error:
-            self.in_the_way.append(str(error))
+            self.blocked_paths.append(str(error))
 
     def _enter(self, folder: int, name: str, seen: SeenFolder, views: list[_View], entry: TreeEntry | None) -> None:
         """Make a subfolder equal to `entry`, or empty it."""

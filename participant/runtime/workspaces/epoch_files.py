@@ -93,7 +93,7 @@ class EpochFiles:
         if (cut.owner, cut.loads) != folders.generation:
             raise RecoveryError(f"agent {folders.agent} was restored after the cut")
         folders.in_use = {tree: epoch for tree, epoch in folders.in_use.items() if epoch >= self._epoch}
-        in_use = [*folders.in_use, *(tree for loan in manager.undo.loans for tree in loan.trees)]
+        in_use = [*folders.in_use, *(tree for request in manager.undo.copy_requests for tree in request.trees)]
         in_use += [tree for tracker in folders.trackers.values() for tree in tracker.in_use()]
         record, new = folders.store.plan(cut.wanted, in_use, cut.record, self._pool)
         return record, new, sum(map(folders.store.size_of, new))

@@ -91,7 +91,7 @@ class Folder:
         work = Checkout(self._blobs.get, self._rules)
         with self._opened() as folder:
             work.run(folder, self._seen, Digest(tree), [Digest(earlier) for earlier in begun_from])
-        return [os.fsencode(path) for path in work.in_the_way]
+        return [os.fsencode(path) for path in work.blocked_paths]
 
     def sync_changes(self, before: str, after: str) -> None:
         """Make durable what programs have written. The damage of a power cut would otherwise be an outside edit."""

@@ -1,7 +1,7 @@
 """Saves and restores an agent's workspaces before and after each handler and commit. File I/O runs in threads.
 
 A workspace is a folder whose content is part of the agent's state: the state field holds the digest of a saved *tree*.
-An *outside edit* is a change made by anyone but the agent. A folder *rests* while none of the agent's code runs.
+An *outside edit* is a change made by anyone but the agent. A folder is *idle* while none of the agent's code runs.
 """
 
 from __future__ import annotations
@@ -87,7 +87,7 @@ class WorkspaceManager:
         turn = self.files.host.turn
         return turn is not None and turn.context is self._context
 
-    def stands_for(self, given: Path) -> Path | None:
+    def translate_path(self, given: Path) -> Path | None:
         """Translate a path below a workspace's pattern or usual folder to its folder here. None if it is elsewhere."""
         for name in self.files.cells:
             pattern = self.folders.site.pattern(self.folders.field(name))
@@ -97,7 +97,7 @@ class WorkspaceManager:
         return None
 
     def is_shared(self, path: Path) -> bool:
-        """Whether a result of `stands_for` lies in a workspace with ``shared=True``."""
+        """Whether a result of `translate_path` lies in a workspace with ``shared=True``."""
         shared = (name for name in self.files.cells if self.folders.field(name).shared)
         return any(path.is_relative_to(self.folders.path(name)) for name in shared)
 
@@ -118,7 +118,7 @@ class WorkspaceManager:
 
     def _differs_from_state(self) -> bool:
         notes = [(read_note(self.folders.path(name)), cell.committed) for name, cell in self.files.cells.items()]
-        return any(note and not (note.rests and note.tree == tree) for note, tree in notes)
+        return any(note and not (note.idle and note.tree == tree) for note, tree in notes)
 
     async def fetch(self) -> None:
         """Synchronize the folders with the agent's state, unless a running turn already does so."""
@@ -132,7 +132,7 @@ class WorkspaceManager:
         else:
             await self.folders.for_all(ChangeTracker.save_outside_edits)
 
-    async def _begin(self, turn: bytes, message: bytes, *, rests: bool = True) -> None:
+    async def _begin(self, turn: bytes, message: bytes, *, idle: bool = True) -> None:
         if self._cleanup is not None and not self._cleanup.done():
             await asyncio.wait({self._cleanup})
         if not (self._left_clean and self._is_synced):
@@ -144,9 +144,9 @@ class WorkspaceManager:
         # An input that a restore has left out may still be queued, but its turn will not resume.
         unhandled = self.files.host.unhandled()
         open_turns = {bytes(envelope.turn_id) for envelope, _ in unhandled if not why_left_out(envelope)}
-        self._left_clean = rests
+        self._left_clean = idle
         await self.folders.for_all(
-            lambda tracker: tracker.begin(trees[tracker.name], turn, message, open_turns, rests=rests)
+            lambda tracker: tracker.begin(trees[tracker.name], turn, message, open_turns, idle=idle)
         )
         self._synced_generation = generation
 
@@ -218,7 +218,7 @@ class WorkspaceManager:
         runner = cast("StepRunner | None", context.host.steps)
         # Folders are prepared more slowly than turns can start, so a whole backlog could pile up here.
         with nullcontext() if runner is None else runner.gate.queueing(context):
-            await self._begin(context.turn_id, bytes(context.message_id), rests=False)
+            await self._begin(context.turn_id, bytes(context.message_id), idle=False)
         self.steps.new_turn(enabled=True)
         self._start_handler(context)
         try:
@@ -252,7 +252,7 @@ class WorkspaceManager:
         if turn is not None:
             await asyncio.wait({turn})
         await self.steps.wait_for_leftovers()
-        await self.folders.for_all(lambda tracker: tracker.rest(PARKED) if parks else tracker.abort())
+        await self.folders.for_all(lambda tracker: tracker.mark_idle(PARKED) if parks else tracker.abort())
 
     def _save(self, *, last: bool) -> asyncio.Future[_Saved]:
         assigned = {name: cell.current for name, cell in self.files.cells.items() if cell.touched}

@@ -56,7 +56,7 @@ class FolderNote(msgspec.Struct, frozen=True, omit_defaults=True):
     """The folder's tree when Cleancut first used it."""
     tree: str
     """The tree at the last save."""
-    rests: bool = False
+    idle: bool = msgspec.field(default=False, name="rests")
     """None of the agent's code runs, so whatever differs from `tree` is an outside edit."""
     message: bytes = b""
     turn: bytes = b""
@@ -98,7 +98,7 @@ def read_note(folder: Path) -> FolderNote | None:
     with suppress(AttributeError, OSError, ValueError, msgspec.MsgspecError):
         return msgspec.msgpack.decode(os.getxattr(folder, _ATTRIBUTE), type=FolderNote)
     with suppress(OSError, ValueError, msgspec.MsgspecError):
-        inode, note = msgspec.msgpack.decode(_beside(folder).read_bytes(), type=tuple[int, FolderNote])
+        inode, note = msgspec.msgpack.decode(_sidecar_path(folder).read_bytes(), type=tuple[int, FolderNote])
         # A folder that was deleted and recreated may reuse its inode number.
         if inode == folder.stat().st_ino and any(folder.iterdir()):
             return note
@@ -112,7 +112,7 @@ def write_note(folder: Path, note: FolderNote, *, durably: bool) -> None:
     except (AttributeError, OSError) as error:
         if isinstance(error, OSError) and error.errno not in {errno.ENOTSUP, errno.EPERM}:
             raise
-        write_durably(_beside(folder), msgspec.msgpack.encode((folder.stat().st_ino, note)))
+        write_durably(_sidecar_path(folder), msgspec.msgpack.encode((folder.stat().st_ino, note)))
     else:
         if durably:
             sync(folder)
@@ -123,10 +123,10 @@ def remove_note(folder: Path) -> None:
     for attribute in (_ATTRIBUTE, _HEARTBEAT_ATTRIBUTE):
         with suppress(AttributeError, OSError):
             os.removexattr(folder, attribute)
-    _beside(folder).unlink(missing_ok=True)
+    _sidecar_path(folder).unlink(missing_ok=True)
 
 
-def _beside(folder: Path) -> Path:
+def _sidecar_path(folder: Path) -> Path:
     return folder.with_name(f".{folder.name}.cleancut")
 
 
@@ -174,7 +174,7 @@ def _stamp(folder: Path) -> None:
         os.setxattr(folder, _HEARTBEAT_ATTRIBUTE, time.time_ns().to_bytes(8))
     except (AttributeError, OSError):
         with suppress(OSError):
-            os.utime(_beside(folder))
+            os.utime(_sidecar_path(folder))
 
 
 def down_since(folder: Path) -> int:
@@ -182,5 +182,5 @@ def down_since(folder: Path) -> int:
     with suppress(AttributeError, OSError):
         return int.from_bytes(os.getxattr(folder, _HEARTBEAT_ATTRIBUTE)) + _HEARTBEAT_SLACK_NS
     with suppress(OSError):
-        return _beside(folder).stat().st_mtime_ns + _HEARTBEAT_SLACK_NS
+        return _sidecar_path(folder).stat().st_mtime_ns + _HEARTBEAT_SLACK_NS
     return 0

@@ -276,13 +276,13 @@ class WorkspaceService(WorkspaceEnvironment, Part):
         If the restore skipped the input that created it, the agent never runs a turn that would do this.
         """
 
-        def is_unbegun() -> bool:
+        def is_uncreated() -> bool:
             here = incarnation == self._incarnation and agent in self._core.machine.router.shards
             return here and self._core.roster.get(agent) is None and agent not in self._sleepers.asleep
 
-        while is_unbegun() and agent in self._managers:  # noqa: ASYNC110 - `_release_when_idle` waits so for its undone steps, too
+        while is_uncreated() and agent in self._managers:  # noqa: ASYNC110 - `_release_when_idle` waits so for its undone steps, too
             await asyncio.sleep(0.1)
-        if is_unbegun() and (files := self._make(agent, new=True).files) is not None:
+        if is_uncreated() and (files := self._make(agent, new=True).files) is not None:
             manager = self._managers[agent] = WorkspaceManager(self, files)
             await manager.follow_rollback()
             self._release_when_idle(agent)
@@ -315,7 +315,7 @@ class WorkspaceService(WorkspaceEnvironment, Part):
             uses_damaged_pack = damaged and any(
                 ref.pack in damaged for shelf in manager.files.stored.shelves for ref in shelf.refs
             )
-            if manager.folders.tasks or manager.undo.loans or uses_damaged_pack:
+            if manager.folders.tasks or manager.undo.copy_requests or uses_damaged_pack:
                 manager.files.committed = None
                 manager.files.host.touch()
 
@@ -359,10 +359,10 @@ class WorkspaceService(WorkspaceEnvironment, Part):
             manager = cast("WorkspaceManager", cut.owner.manager)
             files.committed = cut
             files.stored = manager.folders.store.stored = cut.record
-            for loan in [loan for loan in manager.undo.loans if loan.epoch < epoch]:
-                manager.undo.loans.remove(loan)
-                if not loan.stored.done():
-                    loan.stored.set_result(cut.record)
+            for request in [request for request in manager.undo.copy_requests if request.epoch < epoch]:
+                manager.undo.copy_requests.remove(request)
+                if not request.stored.done():
+                    request.stored.set_result(cut.record)
         horizon = self.horizon()
         gone = [entry for entry in self._forgotten if entry[0] < epoch]
         if (gone or horizon > self._swept) and (self._sweeping is None or self._sweeping.done()):

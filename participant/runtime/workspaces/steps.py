@@ -1,7 +1,7 @@
 """Saves an agent's workspaces around its steps and waits, and replays the file changes of recorded steps.
 
 A *place* is a hash of the position of a step or wait in its turn, and is the same in every replay. A *token* is a step
-id. While the turn only waits, its folders *rest*: any change is then an *outside edit*, which rollbacks preserve.
+id. While the turn only waits, its folders are *idle*: any change is then an *outside edit*, which rollbacks preserve.
 """
 
 from __future__ import annotations
@@ -112,7 +112,7 @@ class StepHooks:
 
     async def _begin_wait(self, context: Context, place: bytes) -> None:
         self._waits[place] = self._enclosing(context)
-        await self._rest_if_waiting(context)
+        await self._mark_idle_if_waiting(context)
 
     async def _end_wait(self, context: Context, place: bytes) -> None:
         # The garbage collector ends the coroutines of a loop that is gone.
@@ -122,9 +122,9 @@ class StepHooks:
         self._waits.pop(place, None)
         with suppress(SnapshotError, OSError):  # A persistent error is raised again at commit.
             await self._folders.for_all(lambda tracker: tracker.wake(place))
-        await self._rest_if_waiting(context)
+        await self._mark_idle_if_waiting(context)
 
-    async def _rest_if_waiting(self, context: Context) -> None:
+    async def _mark_idle_if_waiting(self, context: Context) -> None:
         waiting = {place for places in self._waits.values() for place in places}
         if self._waits and all(step.place in waiting for step in self._calling) and not top_of(context).closed:
             wait = next(reversed(self._waits))
@@ -132,7 +132,7 @@ class StepHooks:
             if suspended:
                 wait = self._suspended[0]  # the next run starts this step first
             with suppress(SnapshotError, OSError):  # A persistent error is raised again at commit.
-                await self._folders.for_all(lambda tracker: tracker.rest(wait, suspended=suspended))
+                await self._folders.for_all(lambda tracker: tracker.mark_idle(wait, suspended=suspended))
 
     # --- steps --------------------------------------------------------------------------------------------------------
 
@@ -154,7 +154,7 @@ class StepHooks:
         if self.enabled and not self._may_write(call):
             await self._end_wait(context, _wait_place(context, call.position))
         elif self._suspended and isinstance(sys.exception(), Exception):
-            await self._rest_if_waiting(context)  # the last running step may have failed
+            await self._mark_idle_if_waiting(context)  # the last running step may have failed
 
     def respell(self, call: Call) -> None:
         """Make the arguments of a step or question compare equal wherever the folders are."""
@@ -231,7 +231,7 @@ class StepHooks:
         finally:
             self._calling.pop(step, None)
             self._overlapped.discard(step)
-        await self._rest_if_waiting(context)
+        await self._mark_idle_if_waiting(context)
         return value
 
     async def _note_written(self, call: StepCall, step: Step, before: dict[str, str]) -> None:
@@ -338,7 +338,7 @@ class StepHooks:
             return replayed
 
         replayed = all((await self._folders.for_all(replay_and_pass)).values())
-        await self._rest_if_waiting(context)
+        await self._mark_idle_if_waiting(context)
         return replayed
 
     def _changes_in_original(self, field: str, token: str) -> list[FileChange]:

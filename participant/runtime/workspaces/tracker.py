@@ -7,7 +7,7 @@ the change set. In a shared folder nothing may be discarded, so it is also saved
 Terms:
     * A *tree* is the digest of a saved folder, and a *change set* is a (before, after) pair of trees.
     * The *journal* is the workspace's numbered list of changes. The *note* is the metadata attached to the folder.
-    * An *outside edit* is a change by anyone but the agent. A folder *rests* while none of the agent's code runs.
+    * An *outside edit* is a change by anyone but the agent. A folder is *idle* while none of the agent's code runs.
     * A *place* is a hash of the position of a step or wait in its turn, and is the same in every replay.
     * Steps are *entangled* if they overlapped with an interrupted step, so that their changes cannot be separated.
 """
@@ -92,10 +92,10 @@ class ChangeTracker:
 
     # --- turns --------------------------------------------------------------------------------------------------------
 
-    def begin(self, committed: str, turn: bytes, message: bytes, open_turns: Container[bytes], *, rests: bool) -> None:
+    def begin(self, committed: str, turn: bytes, message: bytes, open_turns: Container[bytes], *, idle: bool) -> None:
         """Synchronize the folder with the agent's state, for a run of a turn or, without `turn`, for a read.
 
-        With `rests`, none of the agent's own code will run.
+        With `idle`, none of the agent's own code will run.
         """
         copy = self.copy
         copy.attach(committed, open_turns)
@@ -110,9 +110,9 @@ class ChangeTracker:
         is_open = copy.note.turn in open_turns and (copy.note.wait or any(map(journal.by_agent, changes)))
         if is_open and not turn and not is_restore:
             # The turn is waiting, perhaps for a decision about a step, so operators must be able to see its files.
-            copy.write_note(rests=True, wait=copy.note.wait or PARKED, durably=True)
+            copy.write_note(idle=True, wait=copy.note.wait or PARKED, durably=True)
             return
-        resumes = copy.note.turn == turn and copy.note.rests and copy.note.wait != PARKED
+        resumes = copy.note.turn == turn and copy.note.idle and copy.note.wait != PARKED
         copy.note = replace(copy.note, wait=b"", rewound=False)
         keeps_lost_turns = copy.shared and bool(checkpoints) and not was_requested
         if is_restore and not keeps_lost_turns:
@@ -120,12 +120,12 @@ class ChangeTracker:
         elif not is_restore and (not copy.shared or any(change.place == _UNDO for change in changes)):
             copy.roll_back(committed, rollback, "" if resumes else "an interrupted turn")
         # A checkpoint would hide the kept changes from a later restore. Only an undo needs one, in case it fails.
-        if not keeps_lost_turns or (turn and rests):
+        if not keeps_lost_turns or (turn and idle):
             self._checkpoint(IN_LINE, committed, turn)
         self._new_run()
-        if not (rests or copy.shared):
+        if not (idle or copy.shared):
             self._run.unfinished = copy.journal.unfinished_steps(message, turn)
-        copy.write_note(rests=rests, turn=turn, message=message, rewound=bool(self._run.unfinished), durably=True)
+        copy.write_note(idle=idle, turn=turn, message=message, rewound=bool(self._run.unfinished), durably=True)
 
     def _restore_point(self) -> int:
         if not self.copy.shared:
@@ -165,7 +165,7 @@ class ChangeTracker:
         if self._running and not last:
             copy.write_note()
         else:
-            copy.write_note(rests=last, steps=(), since=())
+            copy.write_note(idle=last, steps=(), since=())
         change_sets = [*self._run.superseded, *self.change_sets(copy.note.message, copy.note.turn)]
         return copy.tree, merge.coalesce(change_sets)
 
@@ -189,31 +189,31 @@ class ChangeTracker:
         if not copy.shared or any(change.place == _UNDO for change in copy.journal.after(self._run.start)):
             copy.roll_back(self._committed, copy.journal.rollback(self._committed, turn), "a turn that did not commit")
         self._checkpoint(IN_LINE, self._committed, turn)
-        copy.write_note(rests=True, steps=(), since=(), durably=True)
+        copy.write_note(idle=True, steps=(), since=(), durably=True)
 
     # --- waits --------------------------------------------------------------------------------------------------------
 
-    def rest(self, wait: bytes, *, suspended: bool = False) -> None:
+    def mark_idle(self, wait: bytes, *, suspended: bool = False) -> None:
         """Record that the turn is now only waiting. If a drain `suspended` it, `wait` is its next step's place."""
-        if not self.copy.note.rests:
+        if not self.copy.note.idle:
             self._save_handler_writes(wait)
             # A replay does not repeat a suspension, so the handler's writes must stay in the step's change set.
             if not suspended:
                 self._run.section = self._store.count
-        self.copy.write_note(rests=True, wait=wait)
+        self.copy.write_note(idle=True, wait=wait)
 
     def wake(self, ended: bytes = b"") -> None:
         """Save outside edits before the agent's code continues. `ended` is the place of a finished wait, if any."""
         copy = self.copy
         self._run.passed.add(ended)
-        if copy.note.rests and copy.note.wait:
+        if copy.note.idle and copy.note.wait:
             self._run.passed.add(copy.note.wait)
             copy.save_outside_edits()
-            copy.write_note(rests=False, wait=b"", durably=True)
+            copy.write_note(idle=False, wait=b"", durably=True)
 
     def save_outside_edits(self) -> None:
         """Save the folder, if the turn waits."""
-        if self.copy.note.rests and self.copy.read_note() is not None:
+        if self.copy.note.idle and self.copy.read_note() is not None:
             self.copy.save_outside_edits()
             self.copy.write_note()
 
@@ -225,7 +225,7 @@ class ChangeTracker:
         """Save the handler's writes, and revert those that only repeat an earlier run over newer content."""
         copy = self.copy
         self.wake()
-        if copy.note.rests:
+        if copy.note.idle:
             copy.save_outside_edits()
         elif (change := copy.save_own_changes(place)) is not None:
             with suppress(*LOST):
@@ -292,7 +292,7 @@ class ChangeTracker:
         run.since.setdefault(step.place, run.section)
         self._running[step.place] = step
         copy.claim.running_steps = len(self._running)
-        if not copy.note.rests:
+        if not copy.note.idle:
             self._note_steps([*copy.note.steps, (step.place, children.ticks(), step.repeatable)])
 
     def _was_edited_while_suspended(self, step: Step) -> bool:
@@ -305,7 +305,7 @@ class ChangeTracker:
     def present_tree(self) -> str:
         """Save the folder in the middle of a turn, and return its tree."""
         self.wake()
-        if not self.copy.note.rests:
+        if not self.copy.note.idle:
             self.copy.save_own_changes()
             self.copy.write_note()
         return self.copy.tree
@@ -400,7 +400,7 @@ class ChangeTracker:
         if step.place in self._running:
             self._stop(step)
             self.copy.wait_for_programs()
-            if not self.copy.note.rests:
+            if not self.copy.note.idle:
                 self._record_end(step, INTERRUPTED, [])
                 self.copy.write_note()
 
@@ -411,7 +411,7 @@ class ChangeTracker:
     def _record_end(self, step: Step, kind: str, beside: list[Step]) -> bool:
         copy = self.copy
         self.wake()
-        if copy.note.rests:  # the step has outlived its turn, so no rollback is meant for it
+        if copy.note.idle:  # the step has outlived its turn, so no rollback is meant for it
             copy.save_outside_edits()
             return False
         copy.save_own_changes()

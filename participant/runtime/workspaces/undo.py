@@ -46,7 +46,7 @@ class FileUndo:
 
     def __init__(self, folders: AgentFolders) -> None:
         self._folders = folders
-        self.loans: list[CopyRequest] = []
+        self.copy_requests: list[CopyRequest] = []
         self.unavailable: Exception | None = None
         """Why the folders could not be opened for the running command."""
 
@@ -60,7 +60,7 @@ class FileUndo:
             copy = tracker.copy
             present = copy.scan()
             change_sets = _change_sets(tracker, turns)
-            if copy.tree and not copy.note.rests:
+            if copy.tree and not copy.note.idle:
                 change_sets.append((copy.tree, present))
             target, paths = merge.revert(copy.store, change_sets, present, overwrite=overwrite, shared=copy.shared)
             conflicts.extend(FileConflict(tracker.name, as_text(path)) for path in paths)
@@ -95,10 +95,10 @@ class FileUndo:
         wanted = frozenset(trees) - {""}
         stored = self._folders.files.stored
         if not wanted <= set(stored.kept):
-            loan = CopyRequest(wanted, site.epoch(), asyncio.get_running_loop().create_future())
-            self.loans.append(loan)
+            request = CopyRequest(wanted, site.epoch(), asyncio.get_running_loop().create_future())
+            self.copy_requests.append(request)
             site.want_epoch(f"the files of {self._folders.agent} are copied")
-            stored = await loan.stored
+            stored = await request.stored
         return msgspec.msgpack.encode(Files(shelves=stored.shelves))
 
     async def copy(self, ticket: bytes, trees: dict[str, str]) -> FileResult:

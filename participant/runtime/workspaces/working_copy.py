@@ -1,8 +1,8 @@
 """Keeps a workspace folder, its note and its journal consistent.
 
 A *tree* is the digest of a saved folder. The *journal* (`protocol.trees.journal`) is the numbered list of changes
-between trees. The *note* is metadata on the folder that records which journal entry it reflects, and whether it *rests*
-(none of the agent's code is running). An *outside edit* is a change by anyone but the agent.
+between trees. The *note* is metadata on the folder that records which journal entry it reflects, and whether it is
+*idle* (none of the agent's code is running). An *outside edit* is a change by anyone but the agent.
 
 To survive a kill at any point, the write order is always journal, files, note. So a note that is behind the journal
 means that files remain to be written. That one rule finishes an interrupted checkout, fills the folder on a new worker,
@@ -185,10 +185,10 @@ class WorkingCopy:
         number = head.number if head else 0
         note = replace(self.note, tree=tree, saved_at=saved_at, unsaved=unsaved[:UNSAVED_MAX], number=number, **changes)
         note = replace(note, last_edit=self._last_edit())
-        if note.rests and not self.note.rests:
+        if note.idle and not self.note.idle:
             with suppress(*LOST):
                 self.folder.sync_changes(self._synced, tree)
-        if note.rests or self.note.rests:
+        if note.idle or self.note.idle:
             self._synced = tree
         self._write(note, durably=durably)
 
@@ -210,7 +210,7 @@ class WorkingCopy:
             merged = replace(note, number=number, fetched=fetched, resumed=resumed, origin=origin)
             write_note(path, merged, durably=durably)
         self.note = note
-        if note.rests or self.shared:
+        if note.idle or self.shared:
             self._heartbeat.stop(path)
         else:
             self._heartbeat.start(path)
@@ -303,7 +303,7 @@ class WorkingCopy:
         """End or wait for the programs that interrupted steps have left running."""
         note = self.note
         # The programs of a step that still runs, perhaps for another agent, would look the same.
-        if note.steps and not note.rests and not self.claim.folder_has_running_steps():
+        if note.steps and not note.idle and not self.claim.folder_has_running_steps():
             since = min(ticks for _, ticks, _ in note.steps)
             repeatable = all(repeatable for _, _, repeatable in note.steps)
             children.wait_for_children(self.folder.path, note.process, since, end=repeatable)
@@ -332,11 +332,11 @@ class WorkingCopy:
             self.wait_for_programs()
         present = self.scan()
         if on_disk is None:
-            self.note = replace(self._owner, first=present, tree=present, rests=True, saved_at=self._scanned.at)
+            self.note = replace(self._owner, first=present, tree=present, idle=True, saved_at=self._scanned.at)
         elif on_disk.agent != self._owner.agent:
             number = max(own_number, on_disk.number)
             self.note = replace(
-                self._owner, first=on_disk.first, tree=on_disk.tree, number=number, fetched=on_disk.fetched, rests=True
+                self._owner, first=on_disk.first, tree=on_disk.tree, number=number, fetched=on_disk.fetched, idle=True
             )
         head = self.journal.head
         is_behind = head is not None and head.number > self.note.number
@@ -418,7 +418,7 @@ class WorkingCopy:
         present = self._scanned.tree
         self.store.secure(self.tree)
         try:
-            if note.steps and not (note.rests or note.begun_from or self.shared):
+            if note.steps and not (note.idle or note.begun_from or self.shared):
                 # The step that was interrupted here has been dealt with elsewhere.
                 before = Save(base, note.saved_at, note.unsaved)
                 keep = attribution.not_by_agent(self.store.get, self.folder.path, before, self._scanned)
@@ -458,7 +458,7 @@ class WorkingCopy:
             self.record(OUTSIDE)
         self._recorded = Save(note.tree, note.saved_at, note.unsaved)
         count = self.store.count
-        if note.rests:
+        if note.idle:
             self._record_outside()
         elif not note.saved_at:
             self.record(HANDLER, merge.file_changes_only(self.store, self.tree, present))

@@ -192,6 +192,7 @@ class Schema:
     __slots__ = (
         "_depth_known",
         "_encode",
+        "_fast_check",
         "_from_json",
         "_full_header",
         "_has_choices",
@@ -199,7 +200,6 @@ class Schema:
         "_loose",
         "_make",
         "_native",
-        "_sure",
         "declared",
         "decode",
         "has_records",
@@ -243,7 +243,7 @@ class Schema:
         self._from_json: Callable[[bytes], Any] | None = None
         self.has_records = survey.records > 0
         self._encode = arrays.encoded if arrays.library_of(self.declared) else ENCODER.encode
-        self._sure = fast_check_for(self.info)
+        self._fast_check = fast_check_for(self.info)
         self._make = maker(self.info) if needs_maker(self.info) else None
         self.write: Callable[[Any], bytes] = encode if survey.moments or survey.loose else ENCODER.encode
         """Encodes a value that has already been checked."""
@@ -412,7 +412,7 @@ class Schema:
         try:
             data = self._encode(value)
             # For Any, `is_plain` has counted the levels.
-            sure = self._sure(value) and (
+            sure = self._fast_check(value) and (
                 self._depth_known or self.declared is Any or len(data) <= NESTING_MAX or depth_is_legal(value)
             )
         except Exception:  # noqa: BLE001 - a value's own code may raise anything; the slow path reports it
@@ -423,12 +423,12 @@ class Schema:
 
     def shortcut(self) -> tuple[Callable[[Any], bool], Callable[[Any], bytes]] | None:
         """Return a (check, encoder) fast path, if any. When both succeed, only the size limit remains to check."""
-        return (self._sure, self._encode) if self.plain is None and self._depth_known else None
+        return (self._fast_check, self._encode) if self.plain is None and self._depth_known else None
 
     def passes_fast_check(self, value: Any) -> bool:  # noqa: ANN401 - of the declared type
         """Whether a type check alone proves that the value round-trips. If not, its encoding may be ambiguous."""
         try:
-            return self._sure(value)
+            return self._fast_check(value)
         except Exception:  # noqa: BLE001 - a value's own code may raise anything; `encode` explains
             return False
 

@@ -86,7 +86,7 @@ class SimulatedService(Service):
         self.driver = process.driver
         self.events, self.changes = EventLog(self.boot_id), Changes()
         self.group = cast("Any", _Group(process, self.changes))
-        self.listener = cast("Any", SimpleNamespace(turned_away=0))
+        self.listener = cast("Any", SimpleNamespace(rejected_connections=0))
         self.forward = LeaderClient(process.name, lambda: self.leader_url, seconds_max=60.0)
         self._admission = cast("Any", SimpleNamespace(waiting=""))
         self._ledger_events = LedgerEvents(self.ledger, self.events, level_max=logging.DEBUG)

@@ -75,8 +75,8 @@ def mark_not_restored(patcher: Patcher) -> None:
     """An epoch does not give the marks of cancelled messages back."""
 
     def make(load: Callable[..., None]) -> Callable[..., None]:
-        def mutated(self: AgentHost, steps: Any, questions: Any, now: int, *, unsure: bool) -> None:  # noqa: ANN401 - the method's own
-            load(self, [step for step in steps if step.kind != CANCEL], questions, now, unsure=unsure)
+        def mutated(self: AgentHost, steps: Any, questions: Any, now: int, *, unconfirmed: bool) -> None:  # noqa: ANN401 - the method's own
+            load(self, [step for step in steps if step.kind != CANCEL], questions, now, unconfirmed=unconfirmed)
 
         return mutated
 

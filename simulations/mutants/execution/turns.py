@@ -223,9 +223,9 @@ def own_agents_only(patcher: Patcher) -> None:
     """A participant whose agents differ from the declared ones discards its log."""
     from coordinator.ledger.registration import Registration
 
-    def make(goes_on: Any) -> Any:
+    def make(check_resumed: Any) -> Any:
         def mutated(self: Any, known: Any, command: Any) -> Any:
-            return None if known is not None and known.agents != known.declared else goes_on(self, known, command)
+            return None if known is not None and known.agents != known.declared else check_resumed(self, known, command)
 
         return mutated
 

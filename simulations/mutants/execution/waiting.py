@@ -25,7 +25,7 @@ def put_away_in_tool(patcher: Patcher) -> None:
 
 def answer_overslept(patcher: Patcher) -> None:
     """A sleeping turn misses answers given after the restored epoch."""
-    patcher.method(StepRunner, "look_for_answers", lambda _: lambda self: None)
+    patcher.method(StepRunner, "wake_answered_turns", lambda _: lambda self: None)
 
 
 def answer_stays_closed(patcher: Patcher) -> None:

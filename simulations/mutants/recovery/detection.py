@@ -36,7 +36,7 @@ def worker_port_ignored(patcher: Patcher) -> None:
 
 def unreachable_admitted(patcher: Patcher) -> None:
     """A worker joins without a check of its address."""
-    patcher.method(Fitness, "objection", lambda _: lambda self, message, now: "")
+    patcher.method(Fitness, "refusal_reason", lambda _: lambda self, message, now: "")
 
 
 def unreachable_kept(patcher: Patcher) -> None:

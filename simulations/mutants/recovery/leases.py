@@ -34,13 +34,13 @@ def not_outwaited(patcher: Patcher) -> None:
 
 def vouched_for_ever(patcher: Patcher) -> None:
     """The leader's permission for a host to serve clients never expires."""
-    patcher.method(EffectLease, "is_vouched", lambda _: lambda self, now: True)
+    patcher.method(EffectLease, "is_session_confirmed", lambda _: lambda self, now: True)
 
 
 def old_read_counts(patcher: Patcher) -> None:
     """One read of the fence confirms all later requests of clients."""
 
     def was_current(self: EffectLease, at: int, incarnation: int) -> bool:
-        return not self.is_superseded(incarnation) and (self.is_vouched(at) or self._read_at >= 0)
+        return not self.is_superseded(incarnation) and (self.is_session_confirmed(at) or self._read_at >= 0)
 
     patcher.method(EffectLease, "was_current", lambda _: was_current)

@@ -51,8 +51,8 @@ class _Job:
     """The binding (position, outcome) pairs, in order."""
     decisions: dict[str, str] = field(default_factory=dict)
     """Position -> the binding result of that part of the handler."""
-    firm_outcomes: int = 0
-    firm_decisions: set[str] = field(default_factory=set)
+    binding_outcomes: int = 0
+    binding_decisions: set[str] = field(default_factory=set)
     """The outcomes and decisions on which a result or effect depends. They stay binding after a failed attempt."""
     results: dict[tuple[str, str], object] = field(default_factory=dict)
     """(position, call label) -> result."""
@@ -75,8 +75,8 @@ class SeenSoFar(NamedTuple):
     def make_permanent(self) -> None:
         """Make these observations permanently binding, because the call returned a result or had an effect."""
         known = self.run.known
-        known.firm_outcomes = max(known.firm_outcomes, self.ends)
-        known.firm_decisions.update(position for position, _ in self.run.decisions[: self.decisions])
+        known.binding_outcomes = max(known.binding_outcomes, self.ends)
+        known.binding_decisions.update(position for position, _ in self.run.decisions[: self.decisions])
 
 
 class TurnRun:
@@ -102,9 +102,9 @@ class TurnRun:
         if isinstance(error, Exception) and not isinstance(error, Parking) and self._is_live():
             known = self.known
             self.has_failed = True
-            del known.outcomes[known.firm_outcomes :]
+            del known.outcomes[known.binding_outcomes :]
             known.decisions = {
-                position: result for position, result in known.decisions.items() if position in known.firm_decisions
+                position: result for position, result in known.decisions.items() if position in known.binding_decisions
             }
 
     def so_far(self) -> SeenSoFar:

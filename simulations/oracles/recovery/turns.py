@@ -175,7 +175,7 @@ class Turns:
     def began(self, process: ProcessRecord, number: int, before: RecoveryPoint | None = None) -> None:
         """Start a lineage whose first recovery point is its base."""
         if (lineage := self._lineages.get(_key(process))) is not None and lineage.by_recovery_worker:
-            process.superseded, self._overtaken[process] = True, None  # as in `goes_on`
+            process.superseded, self._overtaken[process] = True, None  # as in `check_resumed`
             return
         point = before or self.recovery_point(process, number)
         point.number = number
@@ -450,7 +450,7 @@ class Turns:
         lineage.cuts = [cut for cut in lineage.cuts if cut[0] <= point.number]
         process.superseded = True
 
-    def goes_on(self, process: ProcessRecord) -> None:
+    def check_resumed(self, process: ProcessRecord) -> None:
         """Check a process that rejoins as the next session of its lineage.
 
         Raises:

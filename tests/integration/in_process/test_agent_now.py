@@ -8,7 +8,7 @@ import pytest
 
 from cleancut import Agent, Context, Participant, handler, keyed, value
 from participant.runtime.cluster.operators import agent_list
-from participant.runtime.cluster.operators.agent_now import agent_now
+from participant.runtime.cluster.operators.live_agent import agent_now
 from participant.runtime.offline.stored_agents import stored_agents
 from participant.runtime.offline.stored_dead_letters import stored_letters
 from participant.state.encoding.json_schema import json_schema

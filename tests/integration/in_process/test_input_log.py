@@ -513,7 +513,7 @@ async def test_a_participant_that_dies_just_after_joining_without_agents_keeps_i
         raise RecoveryError("killed")
 
     async with Desk(tmp_path, relays=True) as first:
-        first.input_log._write_unpassed = dies
+        first.input_log._reappend_undelivered = dies
         with pytest.raises(RecoveryError, match="killed"):
             await first.input_log.restore(
                 WriterId(2, 2), first.input_log.hold(epoch=None, ancestry=back), newest_epoch=3

@@ -83,7 +83,7 @@ async def test_a_participant_that_writes_to_another_store_gets_no_epoch():
         cluster.participants["p2"]._running().epoch_writer._store = DistantStore()
         epochs = cluster.coordinator.leader._epochs
         number = cluster.coordinator.start_epoch("test")
-        await until(lambda: number in epochs.notes and "no such object" in epochs.notes[number].trouble)
+        await until(lambda: number in epochs.notes and "no such object" in epochs.notes[number].last_error)
         assert list(cluster.store.list(EPOCHS_PREFIX)) == []
         await cluster.crash("p2")
         await cluster.crash("p1")

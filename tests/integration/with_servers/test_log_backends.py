@@ -518,9 +518,9 @@ async def test_commands_name_the_database(postgres, log_url, tmp_path):
         said = await asyncio.to_thread(cleancut, "questions", "list", "--local", cluster.folder / "local")
         assert f"its log is in postgresql://127.0.0.1:{postgres.port}/postgres#shop/a" in said
 
-        with psycopg.connect(log_url) as in_the_way, pytest.MonkeyPatch.context() as patch:
+        with psycopg.connect(log_url) as blocker, pytest.MonkeyPatch.context() as patch:
             patch.setattr(database_module, "SILENT_SECONDS", 0.1)
-            in_the_way.execute("LOCK cleancut_logs")
+            blocker.execute("LOCK cleancut_logs")
             call = asyncio.ensure_future(buy(host, "waits"))
             await until(is_told)
             said = await asyncio.to_thread(cleancut, "doctor")

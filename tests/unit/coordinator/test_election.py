@@ -138,8 +138,8 @@ def test_a_leader_survives_a_slow_commit_but_knows_that_it_may_have_a_rival():
     first.silence_ns = SILENCE_NS
     append(first)
     assert 5 * LEAD_NS < first.leads_until < SILENCE_NS
-    assert first.is_unrivalled(LEAD_NS // 2)
-    assert not first.is_unrivalled(LEAD_NS)
+    assert first.is_sole_leader(LEAD_NS // 2)
+    assert not first.is_sole_leader(LEAD_NS)
 
 
 def test_workers_that_all_cannot_reach_each_other_do_not_pass_the_lease_around():

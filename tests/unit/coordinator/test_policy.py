@@ -4,8 +4,8 @@ from coordinator.policy import (
     SLOWDOWN_MAX,
     PolicySettings,
     earliest_start,
+    exceeds_tolerable_failures,
     interval_after,
-    is_struggling,
     next_start,
 )
 from protocol.errors import ConfigError
@@ -87,10 +87,10 @@ def test_tolerable_failures_change_nothing_and_each_one_beyond_doubles_the_inter
     intervals = [interval_after(POLICY, failures) for failures in range(7)]
     assert intervals == [1_000, 1_000, 1_000, 1_000, 2_000, 4_000, 8_000]
     assert interval_after(POLICY, 1_000_000) == 1_000 * SLOWDOWN_MAX
-    assert [is_struggling(POLICY, n) for n in (3, 4)] == [False, True]
+    assert [exceeds_tolerable_failures(POLICY, n) for n in (3, 4)] == [False, True]
 
 
 def test_no_number_of_failures_is_too_many_for_zero():
     endless = PolicySettings(interval_ns=1_000, tolerable_failures=0)
     assert interval_after(endless, 10**9) == 1_000
-    assert not is_struggling(endless, 10**9)
+    assert not exceeds_tolerable_failures(endless, 10**9)

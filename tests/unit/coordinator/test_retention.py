@@ -101,11 +101,11 @@ def test_a_forgotten_epoch_that_is_damaged_is_named_and_stays_until_it_is_fixed_
     whole, objects[key] = objects[key], b"rot"
     before = dict(objects)
     assert "--give-up 4" in ask(world)["sentence"]
-    assert key in world.leader.collector.trouble
+    assert key in world.leader.collector.last_error
     assert objects == before
     objects[key] = whole
     assert ask(world)["epochs"] == []
-    assert not world.leader.collector.trouble
+    assert not world.leader.collector.last_error
     objects[manifest_key(4)] = b"rot"
     assert not ask(world, dry_run=True, rules=NONE.changed({"keep_hourly": 3}))["ok"]
     assert 4 in ask(world, dry_run=True, rules=NONE.changed({"keep_hourly": 2}))["epochs"]
@@ -155,7 +155,7 @@ def test_probes_and_the_oldest_tombstones_go(world):
 def test_coordinators_that_have_lost_their_data_delete_nothing(world):
     world.bucket.objects |= {manifest_key(500): b"{}", "snapshots/" + "0" * 64: b"{}"}
     world.run(40)
-    assert "holds epoch 500" in world.leader.collector.trouble
+    assert "holds epoch 500" in world.leader.collector.last_error
     assert not world.counts["deletes"]
 
 

@@ -62,7 +62,7 @@ def add(session: Session, *, newcomer: str, wait: bool) -> None:
     settings = None
     generation = listed.get("removals", {}).get(name, 0)
     if folder is not None and name not in group and session.one_folder is None:
-        settings = _write_newcomer(folder, CoordinatorId(name), peer, group, generation)
+        settings = _write_member_files(folder, CoordinatorId(name), peer, group, generation)
     if generation and name not in group and settings is None:
         note(f"{name} was removed before, so its certificate needs generationQualifier={generation} in its subject")
     body = {"raft": str(peer.raft), "http": str(peer.http)}
@@ -146,7 +146,9 @@ def _update_description(session: Session, *, add: str = "", remove: str = "", ot
         note(f"{path} cannot be written ({error.strerror}); change its list of coordinators yourself")
 
 
-def _write_newcomer(folder: Path, name: CoordinatorId, peer: PeerConfig, group: Group, generation: int) -> Path | None:
+def _write_member_files(
+    folder: Path, name: CoordinatorId, peer: PeerConfig, group: Group, generation: int
+) -> Path | None:
     """Write a new coordinator's certificate and settings, using a member's settings as the template.
 
     Returns the settings file, or None if `keys init` did not create this folder.

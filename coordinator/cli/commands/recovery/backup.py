@@ -48,7 +48,7 @@ def backup(session: Session, *, dest: str) -> None:
     from coordinator.runtime.disasters.copies import copy_of
     from coordinator.runtime.disasters.recovery import newest_ledger
     from protocol.epochs.ledger_copy import read_copy, write_copy
-    from protocol.offline.kept import is_removed
+    from protocol.offline.retained_epochs import is_removed
     from protocol.offline.verify import newest_epoch
     from protocol.storage.urls import folder_of
 

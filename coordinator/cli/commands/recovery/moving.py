@@ -81,7 +81,7 @@ class Move:
         self._old = old
         self._url = url
         self._store = store
-        self._stays = is_same_store(store or url, old.store)
+        self._keeps_store = is_same_store(store or url, old.store)
         self._secret = read_secret(old.secret_file)
         self._keys = ClusterKeys.from_secret(self._secret)
         self._source = connect(old.store, old.cluster, writable=True)
@@ -109,7 +109,7 @@ class Move:
             self._require_all_logs(ledger, identity)
             create_own_schema(pool)
             target = connect(self._store or url, old.cluster, writable=True)
-            copies = not self._stays and (
+            copies = not self._keeps_store and (
                 "move" not in before or moving.is_filling(target) or not moving.read_format(target)
             )
             name = self._logs.begin_move(url, old.cluster)
@@ -163,7 +163,10 @@ class Move:
     def _require_all_logs(self, ledger: Ledger, identity: str) -> None:
         """Check for missing logs before the source is closed. Afterwards they would look like lost disks."""
         old = self._old
-        available = {*old.given_up, *self._logs.at_hand(old.logs, old.cluster, identity, self._url, old.database)}
+        available = {
+            *old.given_up,
+            *self._logs.available_logs(old.logs, old.cluster, identity, self._url, old.database),
+        }
         if old.redis:
             available |= self._logs.held_in_redis(old.redis, old.cluster, identity)
         if missing := sorted(logs_needed(ledger.state) - available):
@@ -184,7 +187,7 @@ class Move:
     def _close_source(self, name: str) -> None:
         where = shown(self._url)
         folder = self._old.folder
-        closed = "" if self._stays else f"has moved to {where}: go on with database="
+        closed = "" if self._keeps_store else f"has moved to {where}: go on with database="
         moving.mark(self._source, move=name, ledger_in=where, store_in=self._store, closed=closed)
         if folder is not None:
             # Earlier versions know only the second key.

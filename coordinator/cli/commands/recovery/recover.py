@@ -326,7 +326,7 @@ def _evidence(recovered: Recovered, local: Path, index: Index | None, brought: l
     folders = (local / name for name in recovered.ledger.state.participants)
     return Evidence(
         originals=[folder.name for folder in folders if (folder / LOG_NAME).is_dir() and is_original(folder)],
-        brought_back=_logs_among(brought),
+        restored_from_backup=_logs_among(brought),
         backup="" if index is None else format_time(index.taken_at),
         promises_steps=index is not None and index.format == 1,
         horizon=recovered.horizon,

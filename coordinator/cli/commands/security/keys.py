@@ -132,7 +132,7 @@ def init(
     if source is not None and durability:
         raise click.UsageError("with --from the cluster keeps the folder's durability: leave --durability out")
     if source is not None:
-        from coordinator.runtime.embedded.growth import ClusterConversion
+        from coordinator.runtime.embedded.conversion import ClusterConversion
 
         growth = context.with_resource(ClusterConversion(source, folder))
         if name != growth.cluster and context.get_parameter_source("name") is not click.core.ParameterSource.DEFAULT:

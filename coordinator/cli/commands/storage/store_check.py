@@ -38,7 +38,7 @@ def check(session: Session, *, deep: bool, store: str | None, cluster: str | Non
 
     from coordinator.cli.sources.offline import note_old_listings
     from protocol.offline.check import check_store
-    from protocol.offline.kept import is_removed
+    from protocol.offline.retained_epochs import is_removed
     from protocol.storage.listing import list_sizes
 
     opened = session.open_store(store, cluster)

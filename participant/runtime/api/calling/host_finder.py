@@ -83,7 +83,7 @@ class HostFinder:
         if directory.hosts is None and not self._list_failed:
             await self._wait(_LIST)
         host = self._probe_host_of(agent)
-        if host is not None and host.url and directory.is_promising(host):
+        if host is not None and host.url and directory.is_worth_awaiting(host):
             await self._wait(host.url)
         return directory.url(host)
 

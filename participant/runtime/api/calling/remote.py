@@ -172,7 +172,7 @@ class Feed:
         self._following: asyncio.Task[Outcome] | None = None
         self._begun = asyncio.Event()
         self._after = ""
-        self._news = Notifier()
+        self._wakeup = Notifier()
 
     async def read(self, request: bytes, after: str, seconds: float, news: Notifier) -> list[Event] | None:
         """See `Stream`. The wait may be cancelled, and nothing is lost."""
@@ -186,7 +186,7 @@ class Feed:
         if self._batches.empty():
             if not seconds and self._following.done():
                 return []
-            self._news = news
+            self._wakeup = news
             await news.wait(seconds or _LAST_READ_SECONDS)
         if self._batches.empty():
             return None
@@ -230,7 +230,7 @@ class Feed:
                             last = events.pop()
                         if events:
                             await self._batches.put(events)
-                            self._news.notify()
+                            self._wakeup.notify()
                             after = events[-1].id
             except (Overloaded, Refused) as error:
                 outcome = await remote.after_refusal(error)

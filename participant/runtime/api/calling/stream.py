@@ -67,7 +67,7 @@ class Stream(Generic[Reply_co]):
         self._reply: Any = _NONE_YET
         self._last_id = after
         self._begun = False
-        self._at_hand = False
+        self._next_is_buffered = False
         """Whether the next item is already buffered."""
 
     @property
@@ -112,7 +112,7 @@ class Stream(Generic[Reply_co]):
                 for event in events or ():
                     item = self._value(event)
                     self._last_id = event.id
-                    self._at_hand = events is not None and event is not events[-1]
+                    self._next_is_buffered = events is not None and event is not events[-1]
                     yield item
                 if isinstance(item, Words) and not call.done() and (rest := next_read - loop.time()) > 0:
                     await news.wait(rest)

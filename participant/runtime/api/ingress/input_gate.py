@@ -74,7 +74,8 @@ class InputGate:
         log: The log in that storage.
         boot_id: Hex digits that identify this process.
         wall_seconds: Returns the seconds since 1970.
-        vouched: Waits until the leader confirms that this session is still live. None unless the log is shared.
+        session_confirmed: Waits until the leader confirms that this session is still live. None unless the log is
+            shared.
     """
 
     def __init__(
@@ -94,10 +95,10 @@ class InputGate:
         log: Log | None,
         boot_id: str,
         wall_seconds: Callable[[], int],
-        vouched: Callable[[], Awaitable[None]] | None = None,
+        session_confirmed: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
         self._core = core
-        self._vouched = vouched
+        self._session_confirmed = session_confirmed
         self._program = program
         self._backpressure = backpressure
         self._turn_log = turn_log
@@ -203,7 +204,7 @@ class InputGate:
     def _coming(self, target: AgentId) -> list[Envelope]:
         return [] if self.log is None else self.log.coming(target)
 
-    def _in_the_way(self, target: AgentId, when_busy: WhenBusy) -> list[CancelTarget]:
+    def _messages_to_cancel(self, target: AgentId, when_busy: WhenBusy) -> list[CancelTarget]:
         return messages_to_cancel(
             target, self._core.roster.get(target), self._coming(target), when_busy, self.asleep(target)
         )
@@ -284,7 +285,7 @@ class InputGate:
     ) -> Taken:
         self._require_capacity(agent)
         target = agent_id(agent)
-        cancels = None if when_busy == "wait" else partial(self._in_the_way, target, when_busy)
+        cancels = None if when_busy == "wait" else partial(self._messages_to_cancel, target, when_busy)
         if self.log is None:
             if token:
                 raise Refused(
@@ -423,10 +424,10 @@ class InputGate:
         self._core.tasks.spawn(self._let_in(restore, joins=epoch is None), name=name)
 
     async def _let_in(self, restore: Callable[[], Awaitable[int]], *, joins: bool) -> None:
-        if joins and self._vouched is not None and self._turn_log is not None:
+        if joins and self._session_confirmed is not None and self._turn_log is not None:
             # Acknowledge nothing yet: if a recovery worker finds no turn log, this process counts as never joined.
             await self._turn_log.wait_begun()
-            await self._vouched()
+            await self._session_confirmed()
         try:
             count = await restore()
         except RecoveryError as error:

@@ -212,7 +212,7 @@ class InputLog(Part):
         """Set when all older input has entered, so that new input can be taken."""
         self._ticket = 0
         self._left_out: tuple[LeftOut, ...] = ()
-        self._sieve: InputFilter | None = None
+        self._input_filter: InputFilter | None = None
         self.position = 0
         """Position of the newest input that has entered."""
         self._resumed = False
@@ -350,7 +350,7 @@ class InputLog(Part):
         self.position = self.enters_after(epoch, position, ancestry) if began is None or position is None else position
         self._resumed = began is not None
         self._left_out = () if ancestry is None else ancestry.left_out
-        self._sieve = None
+        self._input_filter = None
         self._membership_from = self.position if began is None else began
         self._entering = True
         return self._ticket
@@ -460,24 +460,24 @@ class InputLog(Part):
             self._index.apply(number, record)
             await self._log.wait_durable(number)
             self._check_ticket(ticket)
-        await self._write_unpassed(first, ticket)
+        await self._reappend_undelivered(first, ticket)
         self._writable.set()
         if self._left_out:
-            await self._make_sieve(ticket)
+            await self._build_input_filter(ticket)
         count = await self._replay(ticket)
         self._open_for_input(ticket)
         return count
 
-    async def _make_sieve(self, ticket: int) -> None:
+    async def _build_input_filter(self, ticket: int) -> None:
         from participant.logs.later_input import InputFilter, cuts_in
 
         oldest = self._index.taken_in(self.position + 1)
         epochs = {rule.epoch for rule in self._left_out if not rule.named and rule.incarnation > oldest}
         cuts = await asyncio.to_thread(cuts_in, self._records, epochs)
         self._check_ticket(ticket)
-        self._sieve = InputFilter(self._left_out, cuts)
+        self._input_filter = InputFilter(self._left_out, cuts)
 
-    async def _write_unpassed(self, first: int, ticket: int) -> None:
+    async def _reappend_undelivered(self, first: int, ticket: int) -> None:
         """Re-append input that an earlier relaying process may not have delivered, so that it is replayed."""
         passed = self.passed
         end = self.position
@@ -564,7 +564,7 @@ class InputLog(Part):
         self._check_ticket(ticket)
         self._held = False
         self._open.set()
-        self._let_enter()
+        self._admit_waiting()
 
     def stop(self) -> None:
         """Take no more input, and let none enter, because the participant ends."""
@@ -637,7 +637,7 @@ class InputLog(Part):
         if cancels is not None and (named := cancels()):
             self._append_cancellation(target, named, BY_NEWER_INPUT)
         number = self._append(InputRecord(hashed, digests[0], data, now), envelope)
-        self._let_enter()
+        self._admit_waiting()
         await self._log.wait_durable(number)
         self._counts["taken"] += 1
         return Taken(identity, number, duplicate=False)
@@ -652,7 +652,7 @@ class InputLog(Part):
             number = self._append_cancellation(target, named, by)
             self._ordering[number] = enters
             try:
-                self._let_enter()
+                self._admit_waiting()
                 await self._log.wait_durable(number)
             finally:
                 del self._ordering[number]
@@ -741,9 +741,9 @@ class InputLog(Part):
             self._waiting_bytes -= self._sizes.popleft()[1]
         if not self._held:
             fp("input.durable")
-            self._let_enter()
+            self._admit_waiting()
 
-    def _let_enter(self) -> None:
+    def _admit_waiting(self) -> None:
         waiting = self._waiting
         while waiting and not self._held and (self._turns_logged or waiting[0][0] <= self._log.durable):
             self._enter(*waiting.popleft())
@@ -752,8 +752,8 @@ class InputLog(Part):
         self.position = position
         if position in self._ordering:
             self._ordering[position]()
-        if self._sieve is not None:
-            delivery = self._sieve.marked(position, delivery)
+        if self._input_filter is not None:
+            delivery = self._input_filter.marked(position, delivery)
         self._enters(delivery, self._index.taken_in(position))
         if record.token and self._table_replaces_receipt(MessageId(delivery[0].id)):
             self._redundant.append((position, record.token))

@@ -150,7 +150,7 @@ class Reads(Part):
             self._hosted.get(kind) if kind in program.hosted or isinstance(program.factories.get(kind), type) else None
         )
 
-    def _may_come(self, agent: str) -> bool:
+    def _may_arrive(self, agent: str) -> bool:
         """Whether an agent is not here, and a restore or a handover that is in progress may bring it."""
         core = self._core
         machine = self._core.machine
@@ -167,14 +167,14 @@ class Reads(Part):
             Overloaded: That takes too long.
         """
         end = self._core.clock.now() + 2 * READ_SECONDS * 1_000_000_000
-        while self._may_come(agent) and self._class_here(agent) is None:
+        while self._may_arrive(agent) and self._class_here(agent) is None:
             if self._core.clock.now() >= end:
                 raise Overloaded(f"{agent} cannot be called now: it is being restored or moved")
             await asyncio.sleep(_PAUSE_SECONDS)
 
     def awaits_restore(self, agent: str, message: type) -> bool:
         """Whether this may be a read of an agent that a restore of this participant is about to bring."""
-        if self._scheduler.running or not self._may_come(agent):
+        if self._scheduler.running or not self._may_arrive(agent):
             return False
         cls = self._class_here(agent)
         return cls is None or ((entry := _entry(cls, message)) is not None and entry.read_only)
@@ -218,7 +218,7 @@ class Reads(Part):
             await asyncio.sleep(_PAUSE_SECONDS)  # its `on_start` or `on_restored` is about to run
         began = core.clock.now() if request.type == FOLLOW_TYPE else 0
         while not core.lifetime.ended.is_set():
-            if self._scheduler.running and not self._may_come(agent):
+            if self._scheduler.running and not self._may_arrive(agent):
                 if not core.machine.router.is_here(agent):
                     return None
                 mismatch = self._program.versions.mismatch(agent, request.type, request.version, request.body)

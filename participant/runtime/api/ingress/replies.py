@@ -227,7 +227,7 @@ class Replies(Part):
             return None
         if (pinned := self._pinned.get(agent, {}).get(request)) is not None:
             return pinned
-        data = self._key_upkeep.at_hand(location.block)
+        data = self._key_upkeep.read_local(location.block)
         return _IN_STORE if data is None else _stored_outcome(agent, location, data)
 
     async def _pin_stored(self, agent: str, request: bytes, seconds: float) -> bool:

@@ -36,7 +36,7 @@ async def clusters_durability(config: ParticipantConfig, resources: Resources, g
     """Return the cluster's durability mode, or that of `config` if no coordinator reports it.
 
     A program may start its coordinators after its participant, so this waits only if assuming ``epoch`` would ignore
-    an existing turn log. Otherwise a wrong guess is harmless, because `SecondStart` corrects it.
+    an existing turn log. Otherwise a wrong guess is harmless, because `DurabilityRestart` corrects it.
     """
     control = resources.control
     if resources.folder is None or not isinstance(control, ControlClient):
@@ -65,7 +65,7 @@ async def has_turn_log(resources: Resources) -> bool:
     return resources.folder is not None and await asyncio.to_thread(resources.folder.has, BASE_NAME)
 
 
-class SecondStart:
+class DurabilityRestart:
     """Restarts a participant if the first coordinator that it reaches uses the other durability mode.
 
     It has had no session yet, so no agent has run and no input was acknowledged. Pending operations are retried.

@@ -35,7 +35,7 @@ class RuleHost:
         self._control = control
         own = MessageRegistry(registry.types())  # the other one belongs to the event loop
         own.sent = registry.sent
-        self._judge = RuleEvaluator(rule, store, own)
+        self._evaluator = RuleEvaluator(rule, store, own)
         self._asked: asyncio.Queue[AskRule] = asyncio.Queue(1)
         self._logged: tuple[str, str] = HELD, ""
         core.tasks.spawn(self._serve(), name=f"rule {rule.name}")
@@ -59,7 +59,7 @@ class RuleHost:
                 if work is None or work.done():
                     running_epoch = request.epoch
                     work = asyncio.get_running_loop().run_in_executor(
-                        thread, self._judge.verdict, running_epoch, request.manifest
+                        thread, self._evaluator.verdict, running_epoch, request.manifest
                     )
                     if (await asyncio.wait([work], timeout=seconds))[0]:
                         verdict = work.result()
@@ -73,8 +73,8 @@ class RuleHost:
     def _report(self, request: AskRule, verdict: Verdict) -> None:
         name = verdict.rule
         detail = one_line(verdict.says)
-        slow = self._judge.series.slow
-        error = self._judge.error
+        slow = self._evaluator.series.slow
+        error = self._evaluator.error
         if verdict.state != self._logged[0]:
             level = logging.INFO if verdict else logging.WARNING
             log.log(level, "rule %s: %s in epoch %d. %s", name, verdict.state, verdict.epoch, detail, exc_info=error)

@@ -82,7 +82,7 @@ class Forgetting(Part):
         if host is not None:
             asleep = [(message, b"") for message in self._sleepers.messages_of(agent)]
             calls = [delivery for delivery in (*asleep, *dropped) if delivery[0].is_call]
-            if (turn := turn or host.away) is not None and self._steps is not None:
+            if (turn := turn or host.suspended_turn) is not None and self._steps is not None:
                 self._steps.forgotten(host, turn)
             for message, data in calls:
                 letter = DeadLettered(agent=host.id, message=message, data=data, reason=FORGOTTEN, attempts=0, at=0)

@@ -43,7 +43,7 @@ class OnDemand:
         self._turn_log = turn_log
         self._released = released
         """Called when shards have left."""
-        self._looked_for: set[tuple[str, str]] = set()
+        self._searched_aliases: set[tuple[str, str]] = set()
         """The (kind, alias) pairs of a renamed class that were already searched for existing agents."""
 
     def begin(self, message: Envelope) -> AgentHost | None:
@@ -62,10 +62,10 @@ class OnDemand:
         self._forgetting.pass_outputs(host)
         core.roster.add((host,))
         if len(host.agent.__cleancut_kinds__) > 1:
-            self._warn_of_twin(host)
+            self._warn_of_renamed_kind(host)
         return host
 
-    def _warn_of_twin(self, host: AgentHost) -> None:
+    def _warn_of_renamed_kind(self, host: AgentHost) -> None:
         """Warn if the new agent's class was renamed, and the caller may mean an existing agent of the other kind."""
         roster = self._core.roster
         asleep = self._sleepers.asleep
@@ -75,8 +75,8 @@ class OnDemand:
             begins = f"{host.id} starts with empty state"
             if twin in roster.by_id or twin in asleep:
                 log.warning("%s, although %s has state. Agents keep their ids: call it %s", begins, twin, twin)
-            elif twin not in self._core.machine.router.shards and (kind, other) not in self._looked_for:
-                self._looked_for.add((kind, other))
+            elif twin not in self._core.machine.router.shards and (kind, other) not in self._searched_aliases:
+                self._searched_aliases.add((kind, other))
                 here = chain(roster.by_id, asleep.recent, (record.id for record in asleep.filed.samples()))
                 if any(agent.startswith(f"{other}/") for agent in here):
                     log.warning("%s, and another host may have %s. Agents keep their ids: use those", begins, twin)

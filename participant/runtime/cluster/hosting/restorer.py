@@ -178,7 +178,7 @@ class Restorer(Part):
             now=self._core.clock.now,
         )
         if recovered is None:
-            if self._turns.disturbed:
+            if self._turns.agents_modified:
                 self.forget()
         else:
             self._output_delivery.check(recovered.hosts)

@@ -123,7 +123,7 @@ def _row(agent: str, host: AgentHost | None, sleepers: Sleepers, calls: CallRunn
         "stopped": host.dead,
         "dead_letters": len(host.letters),
         **({} if message is None else {"turn": _turn(message)}),
-        **sleeping_turn_row(host.away),
+        **sleeping_turn_row(host.suspended_turn),
     }
 
 

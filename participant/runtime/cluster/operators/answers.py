@@ -19,8 +19,8 @@ from participant.agents.steps.rules import DidNotHappen, encode_given
 from participant.effects.documents import cursor, shown_asleep, shown_effect, shown_question, standing
 from participant.effects.entries import Kind, State, is_declined
 from participant.runtime.base.threads import in_thread
-from participant.runtime.cluster.operators.agent_now import agent_now
 from participant.runtime.cluster.operators.failure_answers import answer_failures
+from participant.runtime.cluster.operators.live_agent import agent_now
 from participant.runtime.execution.steps.interrupted_questions import pending_inputs
 from participant.runtime.execution.steps.settlement import Happened, TakeRecorded, input_token_of, settle
 from participant.state.encoding.json_schema import explain_invalid, json_schema

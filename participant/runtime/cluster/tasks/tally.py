@@ -47,7 +47,7 @@ class Tally:
     def add_agent(self, host: AgentHost) -> None:
         """Count the messages, timers and dead letters of an agent in memory."""
         # The open turn of an agent that is still waking is in the store, and is counted as a sleeping turn.
-        in_turn = host.stored is None and bool(host.turn or host.away or host.parked)
+        in_turn = host.stored is None and bool(host.turn or host.suspended_turn or host.parked)
         current = host.mailbox[0][0] if in_turn and host.mailbox else None
         self.add_messages((message for message, _ in host.unhandled()), current)
         for _, _, message, _ in host.timers:
@@ -60,7 +60,7 @@ class Tally:
             if parked is not None and len(work.unsettled) < TASK_ITEMS_SHOWN_MAX:
                 work.unsettled.append(UnsettledStep(parked.token, host.id, parked.step, parked.cause))
             for question in host.questions.values():
-                if question.message_id == current.turn_id and not question.unsure:
+                if question.message_id == current.turn_id and not question.unconfirmed:
                     _add_question(work, host.id, question.token, question.question)
         for letter in host.letters.all():
             self._add_failure(host, letter.message, letter.reason)

@@ -19,7 +19,7 @@ from participant.agents.steps.matching import Matcher
 from participant.agents.steps.nested import EarlierNestedCalls
 from participant.effects.entries import WITHDRAWN, Kind, State, plain_name, step_around
 from protocol.calls import CALL, CANCELLED, decode_note
-from protocol.epochs.journal import TRAIL, Position
+from protocol.epochs.journal import REPLAY_HISTORY, Position
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator
@@ -57,8 +57,8 @@ def read_earlier(
     turn_id: bytes, journal: dict[Position, FinishedStep], entries: list[Entry], failures: int, past: int
 ) -> tuple[EarlierRuns, ReplayHistory, Matcher]:
     """Parse a turn's records. `failures` counts its failed attempts, and `past` is the agent's history digest."""
-    pages = _pages(step.result for step in journal.values() if step.kind == TRAIL)
-    in_ledger = _pages(entry.result for entry in entries if entry.kind is Kind.TRAIL)
+    pages = _pages(step.result for step in journal.values() if step.kind == REPLAY_HISTORY)
+    in_ledger = _pages(entry.result for entry in entries if entry.kind is Kind.REPLAY_HISTORY)
     history = ReplayHistory(pages, in_ledger, failures, past)
     earlier = EarlierRuns(event_count=len(history.events))
     known = {record.position: record for record in history.calls}
@@ -69,7 +69,7 @@ def read_earlier(
         earlier.alike.setdefault((step.kind, step.name, step.intent, bool(step.key)), []).append(position)
     earlier.failed = {step.position for step in journal.values() if step.state != State.DONE}
     # An entry that this turn has taken over from another has that turn's position.
-    own = (entry for entry in entries if entry.kind is not Kind.TRAIL and entry.message_id == turn_id)
+    own = (entry for entry in entries if entry.kind is not Kind.REPLAY_HISTORY and entry.message_id == turn_id)
     for entry in sorted(own, key=lambda item: item.ended_at):
         position = entry.kind.value, entry.name, entry.ordinal, entry.key
         earlier.tokens[position] = entry.token
@@ -97,7 +97,7 @@ def read_earlier(
 
 def begun_in(journal: Collection[FinishedStep], entries: Collection[Entry]) -> EarlierNestedCalls:
     """Summarize which steps earlier runs started inside each step, from the journal and the nested ledger entries."""
-    pages = _pages(step.result for step in journal if step.kind == TRAIL)
+    pages = _pages(step.result for step in journal if step.kind == REPLAY_HISTORY)
     summary = EarlierNestedCalls()
     calls = {(record.position[1], record.traits.repeatable) for page in pages for record in page.calls}
     calls.update((entry.name, bool(entry.traits) and decode_traits(entry.traits).repeatable) for entry in entries)

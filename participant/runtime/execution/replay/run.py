@@ -239,7 +239,9 @@ class Run:
                 self.have_run.update(step_around(entry.name) for entry in entries)
                 # The turn will not reach these again if their enclosing step has a recorded outcome.
                 self.calls.tokens.update((entry.token, None) for entry in entries if step_around(entry.name))
-                self.inside = [entry for entry in entries if step_around(entry.name) and entry.kind is not Kind.TRAIL]
+                self.inside = [
+                    entry for entry in entries if step_around(entry.name) and entry.kind is not Kind.REPLAY_HISTORY
+                ]
             journal = {position: step for position, step in journal.items() if step_around(step.name) == within}
             entries = [
                 entry for entry in entries if step_around(entry.name) == within and entry.state is not State.RELEASED
@@ -257,7 +259,7 @@ class Run:
             self.sequencer.has_steps_left = lambda: any(True for _ in self.unmatched_steps())
             # Pages from before a rollback are dropped when this run commits. If a crash loses that commit, only pages
             # of the current incarnation are recovered, so write one.
-            pages = {entry.incarnation for entry in entries if entry.kind is Kind.TRAIL}
+            pages = {entry.incarnation for entry in entries if entry.kind is Kind.REPLAY_HISTORY}
             history.due |= self._ledger is not None and bool(pages) and self._ledger.incarnation() not in pages
         else:
             history = ReplayHistory([], [], failures, self._history_digest)
@@ -511,7 +513,7 @@ class Run:
             self.sequencer.held.pop(future, None)
         operation.parks = False
 
-    def has_come_further(self) -> bool:
+    def later_attempt_got_further(self) -> bool:
         """Whether a later attempt got further than this one, before a rollback undid both."""
         history = self.sequencer.history
         if history is None or self.cancelled:

@@ -352,7 +352,7 @@ class Sleepers(Part):
         return [host for host in resident if host.on_demand and is_quiet(host) and host.id not in held]
 
     def _scan(self) -> None:
-        self._epoch_writer.hurries &= self._open > _TURNS_AT_ONCE
+        self._epoch_writer.is_urgent &= self._open > _TURNS_AT_ONCE
         before = self._seen
         self._seen = {}
         self._scan_timer = None
@@ -375,7 +375,7 @@ class Sleepers(Part):
         many_wait = self._many_wait
         for host in hosts[-count:]:
             self._may_wait.discard(host)
-            if host in self._leaving and (host.away is None or not is_quiet(host)):
+            if host in self._leaving and (host.suspended_turn is None or not is_quiet(host)):
                 self._leaving.remove(host)
             if self._core.roster.get(host.id) is host and (is_quiet(host) or may_be_suspended(host)):
                 progress = progress_of(host)
@@ -383,7 +383,7 @@ class Sleepers(Part):
                 if earlier != progress:
                     since = now
                 self._seen[host] = progress, since
-                stays_awake = many_wait and host.away is None and now - since > _SUSPEND_WITHIN_NS
+                stays_awake = many_wait and host.suspended_turn is None and now - since > _SUSPEND_WITHIN_NS
                 if host.mailbox and not stays_awake:
                     self._may_wait.add(host)
                 in_batch = (many_wait or host in self._leaving) if host.mailbox else host in self._from_backlog
@@ -404,10 +404,10 @@ class Sleepers(Part):
         if waiting := [host for host in idle if host.turn is not None]:
             self._scheduler.suspend(waiting)
             if self._many_wait:
-                self._leaving.update(host for host in waiting if host.away is not None)
+                self._leaving.update(host for host in waiting if host.suspended_turn is not None)
             self._seen.update((host, (progress_of(host), self._seen[host][1])) for host in waiting)
             idle = [host for host in idle if host.turn is None]
-        self._epoch_writer.hurries |= self._open > _TURNS_AT_ONCE and any(host.away for host in idle)
+        self._epoch_writer.is_urgent |= self._open > _TURNS_AT_ONCE and any(host.suspended_turn for host in idle)
         # The interval is not fixed in advance, because a batch may shorten it at any time.
         may_ask = self._asked_at is None or now - self._asked_at >= max(_ASK_NS, self._batch_idle_ns)
         if self._evict(idle) < len(idle) and may_ask and not self._core.machine.open_epochs:
@@ -424,8 +424,8 @@ class Sleepers(Part):
                 self._observer.fell_asleep(host)
             self._seen.pop(host, None)
             self._add(host.id, host.next_wake(), turn_at_cut(host, 0))
-            if host.away is not None and self._steps is not None:
-                self._steps.fell_asleep(host, host.away)
+            if host.suspended_turn is not None and self._steps is not None:
+                self._steps.fell_asleep(host, host.suspended_turn)
             # Break the reference cycle with its fields. An idle process rarely runs the garbage collector.
             host.state.cells = {}
         self._set_alarm()

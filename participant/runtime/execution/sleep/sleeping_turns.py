@@ -1,9 +1,9 @@
 """Looks up suspended turns, and resumes one when its question is answered.
 
-A turn that only waits is suspended: dropped from memory, and replayed later. It is described by `AgentHost.away` while
-its agent is in memory, and by `AgentSnapshot.waits` while the agent sleeps. The scheduler resumes it at its deadline,
-or on a cancellation or reply, which are messages and wake the agent. A person's answer is not a message: it is stored
-in the effect ledger so that it survives rollbacks, and has to be looked up there.
+A turn that only waits is suspended: dropped from memory, and replayed later. It is described by
+`AgentHost.suspended_turn` while its agent is in memory, and by `AgentSnapshot.waits` while the agent sleeps. The
+scheduler resumes it at its deadline, or on a cancellation or reply, which are messages and wake the agent. A person's
+answer is not a message: it is stored in the effect ledger so that it survives rollbacks, and has to be looked up there.
 
 As in a handover, the next epoch saves the turn's mailbox and journal. Suspension itself writes nothing, and a crash at
 any point at worst runs the turn once more.
@@ -100,13 +100,13 @@ class SleepingTurns(Part, Sleeping):
 
     def count_all(self) -> int:
         return self.count() + sum(
-            len(host.questions) for host in self._scheduler.needing_attention() if host.away is not None
+            len(host.questions) for host in self._scheduler.needing_attention() if host.suspended_turn is not None
         )
 
     def of(self, agent: str) -> SleepingTurn | None:
         """Return an agent's suspended turn, whether or not the agent is in memory."""
         host = self._core.roster.get(agent)
-        return host.away if host is not None and host.stored is None else self._sleepers.turn_of(agent)
+        return host.suspended_turn if host is not None and host.stored is None else self._sleepers.turn_of(agent)
 
     def is_here(self, agent: str) -> bool:
         return self._core.roster.get(agent) is not None or agent in self._core.machine.router.shards
@@ -162,7 +162,7 @@ class SleepingTurns(Part, Sleeping):
         """Check whether newly arrived sleeping agents had questions answered after their epoch."""
         del effect
         if self._steps is not None and self._scheduler.running and self.count():
-            self._steps.look_for_answers()
+            self._steps.wake_answered_turns()
 
     def added(self, hosts: Sequence[AgentHost]) -> None:
         self._waking.update((host, None) for host in hosts if host.stored is not None and host.stored.waits)

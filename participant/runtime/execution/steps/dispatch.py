@@ -290,7 +290,7 @@ class Dispatcher:
     async def _entry(self, token: str) -> Entry | None:
         entry = await self._ledger.ask(partial(self._ledger.backend.entry, token))
         if entry is not None and entry.accepted:
-            self._questions.resting.decided.add(token)
+            self._questions.dormant_entries.decided.add(token)
         return entry
 
     async def _unmatched_entries(
@@ -393,7 +393,7 @@ class Dispatcher:
             # The turn may end during the waits below. Its history must still count the execution in progress.
             call.course = self._running.by_token[do.token].call.course
         if run.has_records and self._may_be_closed(state) and run.reached_before(state.operation):
-            await self._questions.resting.use(state.host.id, do.token)
+            await self._questions.dormant_entries.use(state.host.id, do.token)
             run.cancel_if_over()
         if run.sequencer.closed or run.in_ledger or (context.within and run.contexts_to_persist()):
             # Write the replay history before the claim, whose sync makes both durable.
@@ -414,8 +414,8 @@ class Dispatcher:
             permit = None
             needs_gate = self._gate.drains or self._gate.controls or call.needs_thread or call.demand
             slots = self._gate.step_slots
-            if existing is None and not needs_gate and len(slots.held) < slots.plenty:
-                slots.held[id(call)] = None  # `take_if_plenty`, without the cost of a call
+            if existing is None and not needs_gate and len(slots.held) < slots.uncontended_below:
+                slots.held[id(call)] = None  # `take_if_uncontended`, without the cost of a call
             elif existing is None:
                 if call.demand is None:
                     slot = await self._gate.admit(context, calls, call)
@@ -520,8 +520,8 @@ class Dispatcher:
         if outcome is None or not self._may_be_closed(state) or token != state.token:
             return
         ledger = self._ledger
-        await self._questions.resting.use(state.host.id, token, ended_too=True)
-        self._questions.resting.decided.add(token)
+        await self._questions.dormant_entries.use(state.host.id, token, ended_too=True)
+        self._questions.dormant_entries.decided.add(token)
         entry = ledger.new_entry(state.host.id, state.context, state.call, token)
         entry.intent = outcome.intent
         entry.shown = outcome.shown

@@ -171,7 +171,7 @@ class StepGate:
             self._runner.update_waiting(context, calls)
 
     async def _wait_for_step_slot(self, context: Context, calls: TurnSteps, call: StepCall) -> None:
-        if self.step_slots.take_if_plenty(call):
+        if self.step_slots.take_if_uncontended(call):
             return
         granted = self.step_slots.request(call, self._flow_of(context), urgent=bool(context.within))
         if not granted.done():
@@ -182,7 +182,7 @@ class StepGate:
     async def readmit(self, step: RunningStep, context: Context) -> None:
         """Wait for a slot for a step's next attempt, or until `stops_retries`."""
         slots = self.step_slots
-        while not (slots.holds(step.call) or self.stops_retries(step) or slots.take_if_plenty(step.call)):
+        while not (slots.holds(step.call) or self.stops_retries(step) or slots.take_if_uncontended(step.call)):
             step.backoff = slots.request(step.call, self._flow_of(context), urgent=True)
             release_threads(context)
             if step.slot is not None:

@@ -150,7 +150,7 @@ class HistoryPages:
 
     def _token(self, context: Context, turn_id: bytes, name: str, number: int) -> str:
         lineage = cast("AgentHost", context.host).lineage
-        return effect_token(self._cluster(), lineage, turn_id, Kind.TRAIL, name, number)
+        return effect_token(self._cluster(), lineage, turn_id, Kind.REPLAY_HISTORY, name, number)
 
     def _state_of(self, context: Context) -> _Writing:
         if context not in self._writing:

@@ -206,7 +206,7 @@ class LedgerClient:
         now = time_ns()
         return Entry(
             token=token,
-            kind=Kind.TRAIL,
+            kind=Kind.REPLAY_HISTORY,
             agent=context.self_id,
             message_id=history.turn_id,
             name=history.name,

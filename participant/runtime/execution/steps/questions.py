@@ -93,7 +93,7 @@ class Questions:
         """Turns that wait for an answer, by token. A question with a key may be asked twice at the same time."""
         self.asked = self.replayed = 0
         self._checking: set[asyncio.Task[None]] = set()
-        self.resting = DormantEntries(ledger, runner)
+        self.dormant_entries = DormantEntries(ledger, runner)
         self.interrupted = InterruptedQuestions(hosts)
         self.sleeping = Sleeping()
         """The driver sets it."""
@@ -107,14 +107,14 @@ class Questions:
             if entry is not None and entry.ended:
                 _unlist(host, question.token)
             # A question unknown to this ledger, as in a fork, accepts no answer until its turn asks it again.
-            question.unsure &= entry is None
+            question.unconfirmed &= entry is None
 
         async def check_all() -> None:
             for first in range(0, len(asked), _CHECKED_AT_ONCE):
                 await asyncio.gather(*(check(*pair) for pair in asked[first : first + _CHECKED_AT_ONCE]))
 
         for _, question in asked:
-            question.unsure = True
+            question.unconfirmed = True
         if asked:
             self.add_check(self._runner.spawn(check_all()))
 
@@ -126,11 +126,11 @@ class Questions:
 
     async def wake_answered(self, closed_from: int | None) -> None:
         """Resume suspended turns whose questions have ended. See `DormantEntries.ended_questions`."""
-        for entry in await self.resting.ended_questions(closed_from):
+        for entry in await self.dormant_entries.ended_questions(closed_from):
             agent = entry.assignments[-1].agent
             turn = self.sleeping.of(agent)
             if turn is not None and turn.question(entry.token) is not None:
-                await self.resting.reopen(entry)  # a cut may still have the turn asleep
+                await self.dormant_entries.reopen(entry)  # a cut may still have the turn asleep
                 self.sleeping.answered(agent, entry.token)
 
     def has_updates(self, host: AgentHost, tokens: Iterable[str]) -> bool:
@@ -172,7 +172,7 @@ class Questions:
             if elsewhere and not self._ledger.backend.shared:
                 raise Refused("no-question", f"question {token} has moved with {agent}; answer it at that agent's host")
             if elsewhere or question is not None:
-                await self.resting.reopen(known)
+                await self.dormant_entries.reopen(known)
         note = Course(ANSWERED, self._ledger.fence().incarnation).after(by and ANSWERED_BY + by)
         response = await self._ledger.ask(
             lambda: self._ledger.backend.end(token, self._ledger.fence(), b"", State.DONE, result=data, reason=note)
@@ -185,7 +185,7 @@ class Questions:
         turn = self.sleeping.of(agent)
         unseen = elsewhere and self._ledger.backend.shared and not known.ended
         if unseen or (turn is not None and turn.question(token) is not None):
-            await self.resting.use(agent, token, ended_too=True)
+            await self.dormant_entries.use(agent, token, ended_too=True)
         self.sleeping.answered(agent, token)
         for host in self._hosts:
             _unlist(host, token)
@@ -213,7 +213,7 @@ class Questions:
             old = {
                 (restored.message_id, restored.ordinal, restored.question): restored
                 for restored in host.questions.values()
-                if restored.unsure
+                if restored.unconfirmed
             }
             if same := old.get((context.turn_id, call.ordinal, call.question)):
                 _inherit(host, same.token, token)
@@ -233,7 +233,7 @@ class Questions:
             answer = await self._ledger.ask(lambda: self._ledger.backend.claim(entry, self._ledger.fence()))
             known = answer.entry
             if shown is not None and not known.ended:
-                await self.resting.reopen(known)
+                await self.dormant_entries.reopen(known)
             alone = all(waiter is future or waiter.done() for waiter in self.awaited[token])
             if not known.ended and known.payload != call.question and alone:
                 # With another text it is another question. An answer counts only for what the person saw.
@@ -275,7 +275,7 @@ class Questions:
         known = host.questions.get(token)
         if known is not None:
             known.answer = call.result
-            known.unsure = False
+            known.unconfirmed = False
             known.message_id = context.turn_id
             known.ordinal = call.ordinal
             return known
@@ -354,7 +354,7 @@ class Questions:
             ended = await ledger.ask(
                 lambda: ledger.backend.end(token, ledger.fence(), b"", State.EXPIRED, reason=WITHDRAWN)
             )
-            await self.resting.release(ended.entry)
+            await self.dormant_entries.release(ended.entry)
 
 
 def _wake_followers(host: AgentHost) -> None:
@@ -364,7 +364,7 @@ def _wake_followers(host: AgentHost) -> None:
 
 def _unlist(host: AgentHost, token: str) -> None:
     # During a handover a turn stays suspended even if answered. The next host needs the question to find the answer.
-    if host.away is None and host.questions.pop(token, None) is not None:
+    if host.suspended_turn is None and host.questions.pop(token, None) is not None:
         host.touch()
 
 
@@ -372,7 +372,7 @@ def _inherit(host: AgentHost, original: str, token: str) -> None:
     """Give a question inherited by a fork its new token, keeping the remaining time."""
     if (question := host.questions.pop(original, None)) is not None:
         question.token = token
-        question.unsure = True
+        question.unconfirmed = True
         host.questions[token] = question
 
 

@@ -170,7 +170,7 @@ class StepRunner(Part):
         """Session and message id of the replayed log's turns that may have run steps. None without a log replay."""
         self._expiring: asyncio.Task[None] | None = None
         self._lost_from: int | None = None
-        """The epoch of the last rollback or replay, until `look_for_answers` has used it."""
+        """The epoch of the last rollback or replay, until `wake_answered_turns` has used it."""
 
     # --- from contexts ------------------------------------------------------------------------------------------------
 
@@ -203,7 +203,7 @@ class StepRunner(Part):
         if done and run is not None and not calls.failed:
             run.say_what_is_left()
         if calls.parking is not None and not done and cast("AgentHost", context.host).may_have_slept:
-            self.spawn(self.questions.resting.use(context.self_id, calls.parking.token, ended_too=True))
+            self.spawn(self.questions.dormant_entries.use(context.self_id, calls.parking.token, ended_too=True))
         if not done or self._closed:
             return
         calls.tokens.update(dict.fromkeys(self._inner_tokens(context)))
@@ -217,7 +217,7 @@ class StepRunner(Part):
         host = cast("AgentHost", context.host)
         journal = host.journals.get(context.turn_id, {})
         for step in [step for step in journal.values() if step.kind in _KINDS and step_around(step.name)]:
-            if step.kind == Kind.TRAIL:
+            if step.kind == Kind.REPLAY_HISTORY:
                 yield from self.histories.tokens(context, context.turn_id, step.name, decode_page(step.result).number)
             else:
                 yield self.dispatcher.token_at(host, context, step.position, round_of(journal, step.position))
@@ -288,7 +288,7 @@ class StepRunner(Part):
         for agent, tokens in portable.items():
             if tokens:
                 suspended = {token: claims[token] for token in tokens if token in claims}
-                self.questions.resting.close(agent, tokens, (), self._epoch(), suspended)
+                self.questions.dormant_entries.close(agent, tokens, (), self._epoch(), suspended)
 
     def added(self, hosts: Sequence[AgentHost]) -> None:
         for host in hosts:
@@ -353,7 +353,7 @@ class StepRunner(Part):
         Raises:
             StoreError: The ledger does not answer.
         """
-        await self.questions.resting.wait_checked()
+        await self.questions.dormant_entries.wait_checked()
         if self._unreported_rollback is None:
             return
         try:
@@ -409,12 +409,16 @@ class StepRunner(Part):
         tokens = [*turn.steps]
         journal = host.journals.get(message, {})
         token = functools.partial(effect_token, self._cluster(), host.lineage, message)
-        pages = {page.name: decode_page(page.result).number for page in journal.values() if page.kind == Kind.TRAIL}
-        tokens += (token(Kind.TRAIL, name, number) for name, count in pages.items() for number in range(count))
+        pages = {
+            page.name: decode_page(page.result).number for page in journal.values() if page.kind == Kind.REPLAY_HISTORY
+        }
+        tokens += (token(Kind.REPLAY_HISTORY, name, number) for name, count in pages.items() for number in range(count))
         for step in (record for record in journal.values() if record.kind in {Kind.STEP, Kind.QUESTION}):
             base_token = token(Kind(step.kind), step.name, step.ordinal, step.key)
             tokens.append(round_token(base_token, round_of(journal, step.position)))
-        self.questions.resting.close(host.id, tokens, [question.token for question in turn.questions], self._epoch())
+        self.questions.dormant_entries.close(
+            host.id, tokens, [question.token for question in turn.questions], self._epoch()
+        )
 
     def forgotten(self, host: AgentHost, turn: SleepingTurn) -> None:
         """Clean up after an agent that is deleted while its turn is suspended."""
@@ -422,7 +426,7 @@ class StepRunner(Part):
         for question in turn.questions:
             self.questions.withdraw(host, question.token)
 
-    def look_for_answers(self) -> None:
+    def wake_answered_turns(self) -> None:
         """Wake the sleeping turns whose questions have ended since their epoch."""
         learning = self.tokens.loading
         lost_from = self._lost_from
@@ -435,7 +439,7 @@ class StepRunner(Part):
         self._lost_from = None
         task = self.spawn(wake_answered())
         self.questions.add_check(task)
-        self.questions.resting.holds_epochs(task)
+        self.questions.dormant_entries.holds_epochs(task)
         self.start_polling()
 
     def turn_parked(self, token: str) -> None:
@@ -449,7 +453,7 @@ class StepRunner(Part):
     async def entries(self, states: Sequence[State] = (State.CLAIMED,)) -> list[Entry]:
         """Entries of the ledger in these states."""
         entries = await self._ledger.ask(lambda: self.backend.entries(states))
-        return [entry for entry in entries if entry.kind is not Kind.TRAIL]
+        return [entry for entry in entries if entry.kind is not Kind.REPLAY_HISTORY]
 
     async def open_entries(self) -> list[Entry]:
         """Open questions, and steps in doubt or in progress.

@@ -24,16 +24,16 @@ class StepSlots:
 
     def __init__(self, max_steps: int) -> None:
         self._max_steps = max_steps
-        self.plenty = max_steps / 2
+        self.uncontended_below = max_steps / 2
         """While fewer slots are held, no step waits for one."""
         self.held: dict[int, Group | None] = {}
         """Each step's group, or None if it took its slot while there were plenty."""
         self._by_group: Counter[Group] = Counter()
         self.queue: FairQueue[tuple[StepCall, asyncio.Future[None]]] = FairQueue()
 
-    def take_if_plenty(self, call: StepCall) -> bool:
+    def take_if_uncontended(self, call: StepCall) -> bool:
         """Take a slot if at least half are free. This fast path does not work out the step's flow."""
-        if len(self.held) >= self.plenty:
+        if len(self.held) >= self.uncontended_below:
             return False
         self.held[id(call)] = None
         return True

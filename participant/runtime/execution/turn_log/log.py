@@ -179,7 +179,7 @@ class TurnLog(Part):
         self._resume_received_at: Clocks | None = None
         self._closed = NO_SHARDS
         self._writing = asyncio.Lock()
-        self.disturbed = False
+        self.agents_modified = False
         """Whether recovery has started to modify agents. If it then fails, their state is invalid."""
         self.given_up = os.environ.get(GIVE_UP_LOG, "").strip()
         """The lineage whose log an operator has chosen to discard."""
@@ -243,7 +243,7 @@ class TurnLog(Part):
             highest = await asyncio.to_thread(self._folder.highest)
             writer = max(writer, highest or writer)
             await self._log.log.begin(writer)
-            self.disturbed = True
+            self.agents_modified = True
             # Reread it: until the takeover above, the previous writer could commit an epoch and truncate the log.
             if getattr(self._folder, "in_database", False):
                 base = await asyncio.to_thread(read_base, self._folder) or base
@@ -276,10 +276,10 @@ class TurnLog(Part):
             # Fence any older writer before peers learn where the log ends.
             await self._logger.claim(writer, hosts.values())
         except (CorruptLog, ObjectCorrupt, ObjectMissing, RecoveryError) as error:
-            if self.disturbed:
+            if self.agents_modified:
                 # A newer process may have restarted the log since its base was read. That log must not be discarded.
                 await asyncio.to_thread(self._folder.check)
-            if base is not None and self.disturbed and _is_incompatibility(error):
+            if base is not None and self.agents_modified and _is_incompatibility(error):
                 resumption = Resumption(session=base.session, line=base.line, incarnation=base.incarnation)
                 self._base = base
                 self.incompatible = UnfitLog(resumption, one_line(str(error), REASON_CHARS_MAX))

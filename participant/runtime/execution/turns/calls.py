@@ -59,7 +59,7 @@ from protocol.calls import (
 )
 from protocol.control.alerts import DEADLOCK, Alert, one_line
 from protocol.envelope import OUTSIDE, Envelope
-from protocol.epochs.journal import TRAIL, FinishedStep, with_call_note
+from protocol.epochs.journal import REPLAY_HISTORY, FinishedStep, with_call_note
 from protocol.errors import LimitExceeded, LocalProtocolError
 from protocol.limits import (
     CALL_SECONDS,
@@ -169,7 +169,7 @@ class _Caller(msgspec.Struct):
 
     @property
     def entries(self) -> int:
-        return sum(position[0] != TRAIL for position in self.host.journals[self.context.turn_id])
+        return sum(position[0] != REPLAY_HISTORY for position in self.host.journals[self.context.turn_id])
 
     @property
     def waits_for_turns(self) -> list[Wait]:
@@ -583,10 +583,10 @@ class CallRunner:
     def _take(self, host: AgentHost, message: Envelope) -> None:
         answer = call_journal.apply_signal(host, message)
         caller = self._callers.get(host.id)
-        if host.away is not None and message.type == PROBE_TYPE:
-            self._probed_suspended(host, host.away, decode_probe(message.body))
+        if host.suspended_turn is not None and message.type == PROBE_TYPE:
+            self._probed_suspended(host, host.suspended_turn, decode_probe(message.body))
         elif message.type == CANCEL_TYPE or (answer is not None and answer.to):
-            host.away = None
+            host.suspended_turn = None
         if message.type == CANCEL_TYPE:
             self._cancelling.requested(host)
         elif answer is not None and not answer.to:
@@ -675,7 +675,7 @@ class CallRunner:
         waits = [Wait(since, request, host.id, target, name) for since, request, target, name in turn.calls]
         can_forward = all(self.may_send(host) and self.environment.is_reachable(wait.target) for wait in waits)
         if probe.path[0].caller == host.id or not can_forward:
-            host.away = None
+            host.suspended_turn = None
         elif all(wait.caller != host.id for wait in probe.path):
             # Its own probes may have been lost at the agent that is probing now, and a suspended turn does not resend.
             newer = (wait for wait in oldest_by_target(waits) if wait.rank > probe.path[0].rank)

@@ -170,7 +170,7 @@ class Canceller:
         parked = context.calls is not None and context.calls.parking is not None
         # An earlier run may have started its cleanup, while this one is parked before the first cleanup call.
         cleaning_up = cancellation.is_cleaning_up or (parked and cancellation.was_seen and run.is_behind())
-        if (parked or isinstance(error, Exception)) and (cleaning_up or run.has_come_further()):
+        if (parked or isinstance(error, Exception)) and (cleaning_up or run.later_attempt_got_further()):
             return False
         try:
             host.state.rollback()

@@ -189,7 +189,7 @@ class Commits:
             record for record in run.unmatched_steps(after_failures=restarted) if record.position not in pending.passed
         ]
         if not unmatched or self._steps is None:
-            _warn_if_half_way(context, run, pending.lanes)
+            _warn_if_between_steps(context, run, pending.lanes)
             commit = partial(self._scheduler.commit_so_far, host, progress=not (behind or nothing_done))
             if host.files is None:
                 commit()
@@ -206,7 +206,7 @@ def _has_changes(host: AgentHost, context: Context, run: Run) -> bool:
     )
 
 
-def _warn_if_half_way(context: Context, run: Run, committing: set[str]) -> None:
+def _warn_if_between_steps(context: Context, run: Run, committing: set[str]) -> None:
     """Warn if another task is between two steps. Waiting for it could deadlock, since it may wait for this task."""
     steps = [record for record in run.history.calls if record.position[0] == "step" and not record.traits.repeatable]
     lanes = run.sequencer.busy_lanes() - committing if steps else ()

@@ -234,7 +234,7 @@ class TurnScheduler(Part):
         """Bytes of the encoded messages in all mailboxes, including those of running turns."""
         self.turns = 0
         self.times = HistogramsByName()
-        self.turns_failed = self.turns_put_away = 0
+        self.turns_failed = self.turns_suspended = 0
         self.slice_ns_max = 0
 
     @property
@@ -301,7 +301,7 @@ class TurnScheduler(Part):
         return {
             "turns": self.turns,
             "turns_failed": self.turns_failed,
-            "turns_put_away": self.turns_put_away,
+            "turns_put_away": self.turns_suspended,
             "turns_cancelled": self._cancelling.count,
             "turns_rejected": self._cancelling.rejected,
             "mailbox_bytes": self.mailbox_bytes,
@@ -574,7 +574,7 @@ class TurnScheduler(Part):
             host.turn.abandon()
         # Stale entries in the queue and heap are harmless once the agent has no work, and are removed lazily.
         host.mailbox.clear()
-        host.away = None
+        host.suspended_turn = None
         host.timers = []
         host.timer_keys = None
         host.retries = Retries()
@@ -590,7 +590,7 @@ class TurnScheduler(Part):
         host.awaited_until = None
         self.flag(host)
         if host.beginning:
-            host.away = None  # `on_restored` or a migration comes first, and may change what the turn does
+            host.suspended_turn = None  # `on_restored` or a migration comes first, and may change what the turn does
         self._take_signals(host)
         if host.id not in self.held:
             self._unblock(self._runners[host.id])
@@ -660,19 +660,19 @@ class TurnScheduler(Part):
             self._threads.abandon(host)
             if host in self._threads.abandoned:
                 self._unschedule([runner])
-            host.away = host.slept_in = waits
+            host.suspended_turn = host.slept_in = waits
             self.admission.stall(host, self._flows.of_turn(host))
             host.touch()
             self.flag(host)
             self._schedule_wake(runner)
-            self.turns_put_away += 1
+            self.turns_suspended += 1
             if host.history is not None:
                 host.history.sleeps(host)
         self._listener.wake()
 
     def resume_suspended(self, host: AgentHost) -> None:
         """Replay a suspended turn, as soon as its agent is awake."""
-        host.away = None
+        host.suspended_turn = None
         host.touch()
         self.reschedule(host.id)
 
@@ -744,7 +744,7 @@ class TurnScheduler(Part):
     def cancel_marked(self, host: AgentHost) -> None:
         """End the messages of an agent that were marked because their task is cancelled."""
         if host.mailbox and mark_of(host, host.mailbox[0][0]) is not None:
-            host.away = None
+            host.suspended_turn = None
         self._cancelling.requested(host)
         self._listener.wake()
 
@@ -779,10 +779,13 @@ class TurnScheduler(Part):
         """Run consecutive turns of one agent. `began` and the slice's `end` are stopwatch readings."""
         host = runner.host
         host.state.clock.touched[host.id] = None  # `host.touch()`, without the cost of a call
-        if host.away is not None:
+        if host.suspended_turn is not None:
             self._schedule_wake(runner)
-            if host.history is not None and len(host.away.messages) < len(host.mailbox) <= SLEEPING_MESSAGES_MAX:
-                host.away = replace(host.away, messages=without_bodies(host))
+            if (
+                host.history is not None
+                and len(host.suspended_turn.messages) < len(host.mailbox) <= SLEEPING_MESSAGES_MAX
+            ):
+                host.suspended_turn = replace(host.suspended_turn, messages=without_bodies(host))
                 host.history.sleeps(host)
             return
         if host.carried is not None:
@@ -850,7 +853,7 @@ class TurnScheduler(Part):
         suspects = self.suspects
         turns = runner.host.turns
         assert suspects is not None, "crash detection is enabled"
-        if suspect.guilty:
+        if suspect.is_poison:
             suspects.retire(suspect)
             self._not_handled(host, host.refuse(verdict(suspect.mark.deaths), suspect.mark.deaths, now))
             return True

@@ -41,7 +41,7 @@ class SharedMarks:
         self._evidence = CrashRecords()
         self._condition = threading.Condition()
         self._changes = self._taken = self._written = 0
-        self._writer_running = self._hurry = self._late = self._closed = False
+        self._writer_running = self._flush_now = self._late = self._closed = False
 
     def take(self) -> Slot:
         """Allocate a slot for one mark."""
@@ -87,7 +87,7 @@ class SharedMarks:
             threading.Thread(target=self._keep_writing, name="participant-marks", daemon=True).start()
 
     def _wait_for(self, change: int) -> None:
-        self._hurry |= change > self._taken
+        self._flush_now |= change > self._taken
         if not self._condition.wait_for(lambda: self._written >= change or self._late or self._closed, _WRITE_SECONDS):
             self._late = True
 
@@ -104,12 +104,12 @@ class SharedMarks:
             self._written = self._taken
             self._late = False
             self._condition.notify_all()
-            self._condition.wait_for(lambda: self._hurry, _LINGER_SECONDS)
+            self._condition.wait_for(lambda: self._flush_now, _LINGER_SECONDS)
             if self._closed or self._changes == self._taken:
                 self._writer_running = False
                 return None
             self._taken = self._changes
-            self._hurry = False
+            self._flush_now = False
             legacy = msgspec.structs.replace(self._evidence, marks=(*self._marks.values(),))
             return msgspec.msgpack.encode(legacy)
 

@@ -44,7 +44,7 @@ class SharedSuspects(Suspects):
         self._agents: set[str] = set()
         self._shards = NO_SHARDS
         """The shards inherited from a failed worker. `_agents` has the inherited named agents."""
-        self._wary_until = self._writes_left = 0
+        self._recording_until = self._writes_left = 0
         self._recorded: set[bytes] = set()
 
     async def recover(self) -> None:
@@ -74,13 +74,13 @@ class SharedSuspects(Suspects):
             self._isolate(UNKNOWN, now)
         self._agents.update(agents)
         self._shards |= shards
-        self._wary_until = max(self._wary_until, now + legacy.wary_ns)
+        self._recording_until = max(self._recording_until, now + legacy.wary_ns)
         self._writes_left = WARY_WRITES_MAX
         await asyncio.to_thread(self._shared.set_evidence, self._evidence(now), wait=True)
 
     def begins(self, message: Envelope, now: int) -> Suspect | None:
         """Like `Suspects.begins`, but may block the event loop on a database commit."""
-        if now < self._wary_until and self._writes_left and self._is_inherited(message.target):
+        if now < self._recording_until and self._writes_left and self._is_inherited(message.target):
             key = key_of(message)
             if key not in self._recorded and key not in self._suspects:
                 self._writes_left -= 1
@@ -100,7 +100,7 @@ class SharedSuspects(Suspects):
         now = self._core.clock.now()
         pending = {*self._first_messages()}
         self._recorded &= pending
-        if now >= self._wary_until:
+        if now >= self._recording_until:
             for key, suspect in list(self._suspects.items()):
                 if key not in pending and suspect.watch is None:
                     self.turn_over(suspect, committed=True)
@@ -122,7 +122,7 @@ class SharedSuspects(Suspects):
         return (key_of(host.mailbox[0][0]) for host in hosts if host.mailbox and self._is_inherited(host.id))
 
     def _evidence(self, now: int) -> CrashRecords:
-        return CrashRecords(noted=tuple(sorted(self._recorded)), wary_ns=max(0, self._wary_until - now))
+        return CrashRecords(noted=tuple(sorted(self._recorded)), wary_ns=max(0, self._recording_until - now))
 
 
 def _decoded(data: bytes | None) -> CrashRecords:

@@ -42,7 +42,7 @@ class Suspect(msgspec.Struct):
     watch: Watch | None = None
 
     @property
-    def guilty(self) -> bool:
+    def is_poison(self) -> bool:
         """Whether it must not be handled again."""
         return self.mark.state == State.GUILTY
 
@@ -181,7 +181,7 @@ class Suspects:
         for slot in list(self._open):
             self._closed(slot)
         for suspect in list(self._suspects.values()):
-            if not suspect.guilty:
+            if not suspect.is_poison:
                 self.turn_over(suspect, committed=True)
         self._marks.close()
         if self._cause is not None:

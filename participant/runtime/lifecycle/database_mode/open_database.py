@@ -92,7 +92,7 @@ class OpenDatabase:
         with closing(await in_thread(partial(Pool, config.database, tables=TABLES))) as pool:
             cluster = self._cluster = await in_thread(self._join, pool)
             bound, known_as = await hosts_of(config, self._port, pool, cluster)
-        self._news = LeaderUpdates(cluster.trust(), cluster.authority)
+        self._leader_updates = LeaderUpdates(cluster.trust(), cluster.authority)
         self.coordinator = coordinator = await (await in_thread(import_quickly, _COORDINATOR)).start(
             config.database,
             cluster,
@@ -100,7 +100,7 @@ class OpenDatabase:
             durability=config.durability,
             hosts=(bound, known_as),
             port=self._port,
-            tell=self._news.tell,
+            tell=self._leader_updates.tell,
         )
         DATA_LOCATIONS.append(("--database", config.database))
         if "durability" in self._named and coordinator.durability not in {"", config.durability}:
@@ -177,7 +177,7 @@ class OpenDatabase:
     def control(self, config: ParticipantConfig) -> WorkerControl:
         """A new control connection."""
         assert self._cluster is not None, "opened before"
-        return WorkerControl(self._news, self._cluster.keys.participant_token(config.participant_id))
+        return WorkerControl(self._leader_updates, self._cluster.keys.participant_token(config.participant_id))
 
     async def close(self) -> None:
         """End the coordinator."""

@@ -37,10 +37,10 @@ class LeaderUpdates:
         """The URLs in `last`. Updated in place, because the monitor thread shares the list."""
         self._changed = asyncio.Event()
 
-    def tell(self, news: CoordinatorStatus) -> None:
+    def tell(self, updates: CoordinatorStatus) -> None:
         """Publish an update from the coordinator."""
-        self.last = news
-        self.urls[:] = news.urls
+        self.last = updates
+        self.urls[:] = updates.urls
         self._changed.set()
         self._changed.clear()
 
@@ -55,29 +55,29 @@ class WorkerControl(ControlClient):
 
     of_workers = True
 
-    def __init__(self, news: LeaderUpdates, token: str, dialer: Dialer | None = None) -> None:
-        dialer = dialer or WebSocketDialer(token, news.tls)
-        super().__init__(coordinators=news.urls, token=token, tls=news.tls, dialer=dialer)
-        self._news = news
-        self.urls = news.urls
-        self.authority = news.authority
+    def __init__(self, updates: LeaderUpdates, token: str, dialer: Dialer | None = None) -> None:
+        dialer = dialer or WebSocketDialer(token, updates.tls)
+        super().__init__(coordinators=updates.urls, token=token, tls=updates.tls, dialer=dialer)
+        self._leader_updates = updates
+        self.urls = updates.urls
+        self.authority = updates.authority
 
     @property
     def unready(self) -> tuple[str, ...]:
         """See `CoordinatorStatus.unready`."""
-        return self._news.last.unready
+        return self._leader_updates.last.unready
 
     def beside(self, token: str) -> WorkerControl:
         """Create another connection, for a recovery worker that runs a failed participant in this process."""
-        return WorkerControl(self._news, token)
+        return WorkerControl(self._leader_updates, token)
 
     async def _stay_connected(self) -> None:
         known = CoordinatorStatus()
         async with self._dialer:
-            await self._news.wait_for_change(known)
-            while (known := self._news.last).failure is None:
+            await self._leader_updates.wait_for_change(known)
+            while (known := self._leader_updates.last).failure is None:
                 connection_task = self._tasks.spawn(self._stay_connected_to(known.leader), name="control")
-                await self._news.wait_for_change(known)
+                await self._leader_updates.wait_for_change(known)
                 if connection_task.done():
                     return
                 was_bound = self._registered
@@ -85,7 +85,7 @@ class WorkerControl(ControlClient):
                 await asyncio.wait({connection_task})
                 if was_bound:
                     self._lost("another term has begun")
-                await self._news.wait_for_change(CoordinatorStatus())
+                await self._leader_updates.wait_for_change(CoordinatorStatus())
             self._end(known.failure)
 
     async def _stay_connected_to(self, url: str) -> None:

@@ -86,7 +86,7 @@ class LoopWatch:
         self._timer: asyncio.TimerHandle | None = None
         self._cooldown: asyncio.TimerHandle | None = None
         self._late_at = float("inf")
-        self._ran_at = self._punctual_at = monotonic()
+        self._ran_at = self._on_time_at = monotonic()
         self._busy_until = 0.0
         self._blocker: dict[str, str] = {}
         """The `agent` and `sentence` to report while the loop is busy."""
@@ -118,7 +118,7 @@ class LoopWatch:
     def _pulse(self) -> None:
         now = monotonic()
         if now <= self._late_at:
-            self._punctual_at = now
+            self._on_time_at = now
         elif self._cooldown_enabled and self._cooldown is None:
             seconds = min(max((now - self._ran_at) * COOLDOWN_SHARE, COOLDOWN_SECONDS_MIN), COOLDOWN_SECONDS_MAX)
             self._cooldown = self._loop.call_later(seconds, self._end_cooldown)
@@ -137,7 +137,7 @@ class LoopWatch:
     def _check(self) -> Report:
         now = monotonic()
         blocked_for = now - self._ran_at
-        behind = now - self._punctual_at
+        behind = now - self._on_time_at
         if now > self._late_at:
             self._find_blocker(now, behind)
         else:
@@ -158,7 +158,7 @@ class LoopWatch:
         agent, handler = self._running(task)
         function = handler or _describe(task)
         previous = self._sample
-        if previous is not None and previous.wall < self._punctual_at:
+        if previous is not None and previous.wall < self._on_time_at:
             self._blocked_seconds.clear()
         holder = (self._ran_at, id(task), agent, function)
         self._sample = Sample(holder, now, process_time(), seconds_queued(self._thread))

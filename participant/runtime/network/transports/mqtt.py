@@ -168,7 +168,7 @@ class MqttTransport:
         self._repeats: defaultdict[str, RetransmitThrottle] = defaultdict(RetransmitThrottle)
         self._written = self._confirmed = 0
         """Bytes of large frames on this connection, and how many of them came before a ping that was answered."""
-        self._deaf = False
+        self._receives_nothing = False
         """Whether the broker delivers nothing to us, not even our own greeting."""
         self._not_delivered = (
             f"the MQTT broker's access rules must let us read {self._root}/+/{participant}: it delivers nothing"
@@ -260,7 +260,7 @@ class MqttTransport:
         if self._client is None:
             where = f"{self._settings.host}:{self._settings.port}"
             return dict.fromkeys(self._peers, self._not_subscribed or f"no connection to the MQTT broker at {where}")
-        if self._deaf:
+        if self._receives_nothing:
             return dict.fromkeys(self._peers, self._not_delivered)
         refused = [peer for peer in self._peers if self._topic(peer) in self._client.refused]
         return {peer: f"the MQTT broker's access rules must let us write {self._topic(peer)}" for peer in refused}
@@ -338,7 +338,7 @@ class MqttTransport:
         self._counts["connections"] += 1
         if self._started is not None and not self._started.done():
             self._started.set_result(None)
-        self._deaf = False
+        self._receives_nothing = False
         self._greet(self._me)
         for peer in self._peers:
             self._greet(peer)
@@ -384,9 +384,9 @@ class MqttTransport:
         """Check that our last greeting to ourselves arrived, then greet again, since ACLs may change at any time."""
         own = self._topic(self._me)
         deaf = not client.delivered and own not in client.refused
-        if deaf and not self._deaf:
+        if deaf and not self._receives_nothing:
             log.warning("%s, not even our own message", self._not_delivered)
-        self._deaf = deaf
+        self._receives_nothing = deaf
         client.delivered = False
         client.refused &= {own, *map(self._topic, self._peers)}
         for topic in sorted({own, *client.refused}):
@@ -403,9 +403,9 @@ class MqttTransport:
             end = clock() + seconds_for(min(self._written - self._confirmed, CHANNEL_WINDOW_BYTES))
             to_come = 0
             while not pings.received:
-                if clock() >= end and client.bytes_to_come == to_come:
+                if clock() >= end and client.bytes_remaining == to_come:
                     raise aiomqtt.MqttError("no answer to a ping")
-                to_come = client.bytes_to_come
+                to_come = client.bytes_remaining
                 await pings.answered()
 
     async def _write(self, client: aiomqtt.Client) -> None:
@@ -457,7 +457,7 @@ class MqttTransport:
 
     def _arrived(self, message: aiomqtt.Message) -> None:
         payload = message.payload
-        self._deaf = False
+        self._receives_nothing = False
         if self._sink is None:
             return
         if len(payload) > FRAME_BYTES_MAX:

@@ -80,7 +80,7 @@ class MqttClient(aiomqtt.Client):
         return [self._queue.get_nowait() for _ in range(len(self.messages))]
 
     @property
-    def bytes_to_come(self) -> int:
+    def bytes_remaining(self) -> int:
         """Number of bytes remaining in the packet that is being received."""
         return self._client._in_packet["to_process"]  # noqa: SLF001 - paho does not show it
 

@@ -39,7 +39,7 @@ class PeerLink:
         self._codec = codec
         self._wire = wire
         self._feed = feed
-        self._strangers: dict[str, None] = {}
+        self._logged_sources: dict[str, None] = {}
         self._counts = dict.fromkeys(("frames_malformed", "frames_forged"), 0)
         self._streamed_frames = 0
         self.load_reported: Callable[[FrameHeader, bytes], None] | None = None
@@ -118,8 +118,8 @@ class PeerLink:
         except WireError:
             source = "?"
             self._counts["frames_malformed"] += 1
-        if source not in self._strangers and len(self._strangers) < STRANGERS_REMEMBERED_MAX:
-            self._strangers[source] = None
+        if source not in self._logged_sources and len(self._logged_sources) < STRANGERS_REMEMBERED_MAX:
+            self._logged_sources[source] = None
             log.warning("dropped a frame claiming to be from %s; further ones are only counted: %s", source, error)
 
     def statistics(self) -> dict[str, int]:

@@ -42,7 +42,7 @@ class ClusterOwnership:
         self.origin = origin
         self._name = name
         self._of_store = of_store or name
-        self._told = told
+        self._reported_identity = told
         self._read_copy = of_copy
 
     @cached_property
@@ -53,7 +53,7 @@ class ClusterOwnership:
     @property
     def owner(self) -> str:
         """The identity with which to mark a log on takeover, or "" if this process is not yet admitted."""
-        reported = self._told()
+        reported = self._reported_identity()
         return "" if reported == self._name != self._of_store else reported
 
     def is_ours(self, owners: Collection[str]) -> bool:

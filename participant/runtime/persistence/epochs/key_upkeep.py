@@ -111,13 +111,13 @@ class KeyUpkeep(Part):
 
     # --- replies ------------------------------------------------------------------------------------------------------
 
-    def at_hand(self, block: Block) -> bytes | None:
+    def read_local(self, block: Block) -> bytes | None:
         """Return a block's bytes if that needs no request to the store."""
         return block.local() or self._cache.get(block)
 
     async def fetch(self, block: Block, seconds: float) -> bytes | None:
         """Return a block's bytes, `EMPTY_BLOCK` if it is damaged, or None if the store fails or takes too long."""
-        if (data := self.at_hand(block)) is not None:
+        if (data := self.read_local(block)) is not None:
             return data
         if block not in self._reading:
             self._reading[block] = self._tasks.spawn(self._fetch(block), name="read old replies")
@@ -240,7 +240,7 @@ class KeyUpkeep(Part):
     async def _salvage(self, block: Block) -> None:
         """Load a block of a damaged pack, so that the next epoch writes it again."""
         try:
-            block.data = self.at_hand(block) or await self._read(block)
+            block.data = self.read_local(block) or await self._read(block)
         except (ObjectCorrupt, ObjectMissing) as error:
             log.error("some old replies are lost, but their calls will not run again: %s", error)  # noqa: TRY400
             block.data = EMPTY_BLOCK

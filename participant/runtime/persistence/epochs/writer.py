@@ -149,7 +149,7 @@ class EpochWriter(Part):
         self._cut_clock = cut_clock
         self._limits = EncodingLimits(salt=secrets.token_bytes(16) if getattr(store, "encrypted", False) else b"")
         self.capturer = Capturer(cut_clock, self._limits)
-        self.hurries = False
+        self.is_urgent = False
         """Set when many turns need an epoch before they can be evicted from memory. Each encoding slice then runs as
         long as the other work before it did, so that steady input cannot starve the epoch."""
         self._cluster = cluster
@@ -317,7 +317,7 @@ class EpochWriter(Part):
         await asyncio.sleep(0)
         now = self._stopwatch()
         other_work_ns = now - began - took
-        share_ns = other_work_ns if self.hurries else int((other_work_ns - TURN_SLICE_NS) * OVERLOAD_SHARE)
+        share_ns = other_work_ns if self.is_urgent else int((other_work_ns - TURN_SLICE_NS) * OVERLOAD_SHARE)
         return now, max(CAPTURE_SLICE_NS, min(share_ns, _SLICE_NS_MAX))
 
     async def in_slices(self, steps: Generator[None, None, _T]) -> _T:

@@ -252,7 +252,7 @@ class LocalEffects(BaseEffects):
         part = self._require_log()
         kind = answer.entry.kind
         records = map(encode_change, changes)
-        if what == "claim" and kind is Kind.TRAIL:
+        if what == "claim" and kind is Kind.REPLAY_HISTORY:
             # Replay history needs no write of its own: it shares the sync of the claim that follows.
             part.append(*records, start=False)
         elif what == "claim":

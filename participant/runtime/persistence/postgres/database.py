@@ -28,7 +28,7 @@ from participant.runtime.persistence.postgres.schema import SCHEMA, TABLES
 from protocol.data_format import DATA_FORMAT, too_new
 from protocol.errors import ConfigError, FencedError, StoreError
 from protocol.postgres.receipts import receipts_for
-from protocol.postgres.statements import ASYNC_REPLICAS, STANDBY, UNSAFE, Frequent, loses_commits
+from protocol.postgres.statements import ASYNC_REPLICAS, STANDBY, UNSAFE, FrequentStatement, loses_commits
 from protocol.system.disk_space import SERVER_OLDER, SERVER_UNAVAILABLE, DiskSpace
 
 if TYPE_CHECKING:
@@ -434,7 +434,7 @@ def _statement(changes: tuple[str, ...], call: str) -> str:
     )
     statement = f"{_COMMIT}{steps} SELECT {answer}"
     # A plan for deleting that was made for an empty table would read all of it later.
-    return statement if "DELETE" in steps else Frequent(statement)
+    return statement if "DELETE" in steps else FrequentStatement(statement)
 
 
 def connection_to(url: str) -> Connection:

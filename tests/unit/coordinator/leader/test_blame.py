@@ -81,7 +81,7 @@ def test_a_repeated_phase_keeps_its_first_timestamp():
     notes = begin_notes(record("a"), Instant(0))
     notes.record_phase("a", "channels", ("b", "c"), Instant(1))
     notes.record_phase("a", "channels", ("c",), Instant(2))
-    assert (notes.progress["a"].told_at, notes.progress["a"].open_channels) == (1, ("c",))
+    assert (notes.progress["a"].reported_at, notes.progress["a"].open_channels) == (1, ("c",))
 
 
 def test_leader_itself_is_to_blame_when_all_reports_are_in():

@@ -32,7 +32,7 @@ class Fleet:
         self.context = LeaderContext(Ledger("shop"), client="leader.1", lease_ns=0, in_database=True)
         self.context.ledger.state.leader = "leader"
         self.fitness = Fitness(self.context, lambda _: self.leader_commits)
-        self.effect_leases = EffectLeases(self.context, needed=True, is_unrivalled=lambda _: self.leader_commits)
+        self.effect_leases = EffectLeases(self.context, needed=True, is_sole_leader=lambda _: self.leader_commits)
         for session, name in enumerate(["a", "b", "leader"], 1):
             self.context.leases.attach(name, session, session, 0)
             self.fitness.attached(session, registration(name), 0)
@@ -109,13 +109,13 @@ def test_a_leader_that_cannot_commit_renews_no_lease_and_gives_workers_the_whole
 
 def test_a_worker_is_admitted_once_its_address_answers():
     fleet = Fleet()
-    for unreachable, objection in (({"new"}, "the leader cannot reach new at ws://new:1"), (set(), "")):
+    for unreachable, refusal_reason in (({"new"}, "the leader cannot reach new at ws://new:1"), (set(), "")):
         fleet.unreachable = unreachable
-        assert fleet.fitness.objection(registration("new"), 0) is None
+        assert fleet.fitness.refusal_reason(registration("new"), 0) is None
         fleet.answer_probes()
-        assert fleet.fitness.objection(registration("new"), 0) == objection
+        assert fleet.fitness.refusal_reason(registration("new"), 0) == refusal_reason
     assert fleet.fitness.was_contacted(0)
 
 
 def test_an_address_at_which_another_worker_answers_is_refused():
-    assert "is the address of a" in Fleet().fitness.objection(registration("new", host="a"), 0)
+    assert "is the address of a" in Fleet().fitness.refusal_reason(registration("new", host="a"), 0)

@@ -10,7 +10,7 @@ from coordinator.retention import Retention
 from coordinator.runtime.collector.work import StoreWork
 from participant.snapshots.capture import run_to_completion
 from protocol.epochs.digests import digest, manifest_key, snapshot_key
-from protocol.epochs.layers import encode_alone
+from protocol.epochs.layers import encode_standalone
 from protocol.epochs.manifest import LAYERED, LocalSnapshot, ManifestMember
 from protocol.limits import SCRUB_NS
 from protocol.members import Member
@@ -22,7 +22,7 @@ MEMBERS = tuple(Member(id=f"p{number}", session=number, agents=(), targets=()) f
 
 def head(member):
     fields = {"cluster": "test", "incarnation": 1, "epoch": 5, "topology": 2, "outgoing": (), "incoming": ()}
-    return encode_alone(
+    return encode_standalone(
         LocalSnapshot(format=LAYERED, participant=member.id, session=member.session, agents=(), **fields)
     )
 
@@ -49,7 +49,7 @@ class Leader:
 
     def assemble(self, request=REQUEST, reported=HEADS, now=1):
         self.store.operations.clear()
-        event = assemble_from_store(request, self.store, KEYS, self.known.at_hand(request, reported, now))
+        event = assemble_from_store(request, self.store, KEYS, self.known.cached_objects(request, reported, now))
         if isinstance(event, CutAssembled):
             self.known.assembled(event)
         return event

@@ -342,8 +342,8 @@ def test_why_reports_cause_and_remedy():
     told = " ".join(machine.why(1, now)["sentences"])
     assert "expected digest" in told
     assert "`cleancut epoch abort 1`" in told
-    assert "expected digest" in machine.live(now).trouble(1)
-    assert machine.live(now).trouble(2) == ""
+    assert "expected digest" in machine.live(now).last_error(1)
+    assert machine.live(now).last_error(2) == ""
 
 
 def test_the_manifest_of_an_abandoned_epoch_is_missing_and_not_corrupt():

@@ -70,8 +70,8 @@ def test_a_process_that_knows_more_than_the_ledger_ends_the_use_of_all_logs(show
         (Evidence(originals="ab", backup="noon"), None, None),
         (Evidence(originals="a"), "the logs of b have lost their end", True),
         (Evidence(backup="noon", promises_steps=True), "the backup of noon was put back, and what a, b did", True),
-        (Evidence(originals="b", brought_back="a", backup="noon"), "what a did", True),
-        (Evidence(originals="b", brought_back="a", backup="noon", promises_steps=True), "what a did", False),
+        (Evidence(originals="b", restored_from_backup="a", backup="noon"), "what a did", True),
+        (Evidence(originals="b", restored_from_backup="a", backup="noon", promises_steps=True), "what a did", False),
         (Evidence(originals="ab", horizon=9), "forgotten by retention", True),
     ],
 )

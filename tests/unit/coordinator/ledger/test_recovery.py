@@ -8,7 +8,7 @@ import pytest
 from coordinator.ledger import Ledger, PinCommand
 from coordinator.ledger.commands import ReadmitCommand, RetireCommand
 from coordinator.ledger.recovery import candidates, numbers_of, recover, stored_record
-from coordinator.runtime.disasters.traces import Traces
+from coordinator.runtime.disasters.traces import StoreEvidence
 from protocol.epochs.ledger_copy import Numbers
 from protocol.epochs.manifest import ManifestMember
 from protocol.epochs.suspension import SuspendedPart
@@ -134,5 +134,5 @@ def test_a_running_ledger_keeps_a_backups_epoch_again_only_if_it_is_the_one_that
     ],
 )
 def test_a_ledger_is_old_if_the_store_shows_any_number_that_it_has_not_given_out(world, epoch, numbers, said):
-    unknown = Traces(epoch, numbers, None).unknown_to(world.ledger.state)
+    unknown = StoreEvidence(epoch, numbers, None).unknown_to(world.ledger.state)
     assert (said in unknown, bool(unknown)) == (True, bool(said))

@@ -73,10 +73,10 @@ async def test_a_failing_store_blocks_no_command_and_loses_no_entry(monkeypatch,
     async with aclosing(Closing(store, KEYS)) as audit:
         for _ in range(3):
             await audit.order(AuditEntry(kind="order", at_ms=now_ms()))
-        await until(lambda: "no room" in audit.trouble)
+        await until(lambda: "no room" in audit.last_error)
         assert len(read(audit).entries) == 3
         store.fails = False
-        await until(lambda: len(read(store).entries) == 3 and not audit.trouble)
+        await until(lambda: len(read(store).entries) == 3 and not audit.last_error)
     assert caplog.text.count("audit entries cannot be written to the store yet") == 1
 
 
@@ -94,7 +94,7 @@ async def test_an_object_that_the_store_refuses_forever_blocks_no_other(monkeypa
         for what in ("refused", "taken"):
             await audit.order(AuditEntry(kind="order", at_ms=now_ms(), what=what))
         await until(lambda: [each.what for each in read(store).entries] == ["taken"])
-        await until(lambda: audit.trouble == "never")
+        await until(lambda: audit.last_error == "never")
     assert "1 objects of the audit are lost" in caplog.text
 
 
@@ -107,7 +107,7 @@ async def test_a_hanging_store_blocks_no_command_and_overflow_is_counted(monkeyp
         for _ in range(5):
             entry = AuditEntry(kind="order", at_ms=now_ms())
             await audit.order(entry, await audit.order(entry))
-        assert (audit.trouble, audit.lost) == ("the store is slow", 3)
+        assert (audit.last_error, audit.lost) == ("the store is slow", 3)
         over.set()
         await until(lambda: not audit._unwritten)
     assert (audit.lost, caplog.text.count("audit entries are being dropped: the store is slow")) == (3, 1)

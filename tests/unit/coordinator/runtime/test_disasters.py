@@ -87,7 +87,7 @@ def back_up(tmp_path, *, finish=True):
     return files.copied
 
 
-def brought_back(tmp_path):
+def restored_from_backup(tmp_path):
     restore_files(tmp_path / "backup", read_index("DEST", tmp_path / "backup"), tmp_path / "new")
     return {path.name: path for path in (tmp_path / "new/local/main/log").iterdir()}
 
@@ -104,7 +104,7 @@ def test_a_log_that_restarts_while_it_is_copied_is_copied_again(tmp_path, log, m
     with monkeypatch.context() as patch:
         patch.setattr(shutil, "copyfile", overtaken)
         back_up(tmp_path)
-    assert {name: path.read_text() for name, path in brought_back(tmp_path).items()} == {"2.log": "one two"}
+    assert {name: path.read_text() for name, path in restored_from_backup(tmp_path).items()} == {"2.log": "one two"}
 
 
 def test_only_changes_are_copied_and_an_unfinished_backup_leaves_the_last_one_whole(tmp_path, log):
@@ -115,7 +115,7 @@ def test_only_changes_are_copied_and_an_unfinished_backup_leaves_the_last_one_wh
         assert back_up(tmp_path) == 1
         (log / "1.log").write_text("one two")
         back_up(tmp_path, finish=False)
-    files = brought_back(tmp_path)
+    files = restored_from_backup(tmp_path)
     assert (sorted(files), files["1.log"].read_text()) == (["1.log", "archive.sqlite"], "one")
     with closing(sqlite3.connect(files["archive.sqlite"])) as database:
         assert database.execute("SELECT * FROM steps").fetchall() == [(1,), (2,)]
@@ -125,5 +125,5 @@ def test_a_backup_that_has_lost_a_file_brings_nothing_back(tmp_path, log):
     back_up(tmp_path)
     next((tmp_path / "backup").rglob("1.log")).unlink()
     with pytest.raises(StoreError, match="has lost this file"):
-        brought_back(tmp_path)
+        restored_from_backup(tmp_path)
     assert not (tmp_path / "new").exists()

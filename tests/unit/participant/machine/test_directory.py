@@ -54,7 +54,7 @@ def test_a_host_gets_requests_only_between_a_probe_and_a_failure():
     directory.listed(directory.hosts, plain=True)
     assert [directory.url(a), directory.url(b), directory.wants_probe(a, 100)] == [A, "", False]
     assert not any(directory.failed(A, 100, probe=False) for _ in range(500))
-    assert [directory.url(a), directory.wants_probe(a, 100), directory.is_promising(a)] == ["", False, False]
+    assert [directory.url(a), directory.wants_probe(a, 100), directory.is_worth_awaiting(a)] == ["", False, False]
     assert directory.wants_probe(a, 100 + RETRY_SECONDS)
 
 
@@ -66,10 +66,10 @@ def test_a_caller_that_uses_tls_never_takes_an_address_without():
 
 def test_behind_a_firewall_only_the_first_probe_is_waited_for_and_probes_become_rare():
     directory, a, b = listed()
-    assert directory.is_promising(a)
+    assert directory.is_worth_awaiting(a)
     probes = [now for now in range(600) if directory.wants_probe(a, now) and directory.failed(A, now, probe=True)]
     assert probes[-1] - probes[-2] == PROBE_PAUSE_SECONDS_MAX
-    assert not directory.is_promising(b)
+    assert not directory.is_worth_awaiting(b)
 
 
 def test_the_list_is_fetched_again_when_it_is_old_and_soon_when_it_is_wrong():

@@ -77,13 +77,13 @@ def test_nobody_is_waited_for_in_the_first_incarnation_or_after_a_crash_where_no
 def test_input_needs_leader_confirmation_or_a_later_fence_read():
     lease = under("strict")
     assert not lease.was_current(T, 1)
-    lease.vouched(T)
-    assert lease.was_current(T + lease.vouch_ns - 1, 1)
-    assert not lease.was_current(T + lease.vouch_ns, 1)
+    lease.session_confirmed(T)
+    assert lease.was_current(T + lease.confirmation_ns - 1, 1)
+    assert not lease.was_current(T + lease.confirmation_ns, 1)
     lease.disconnected()
     lease.fence_read(T + 1, 1, raised=False)
     assert lease.holds(T + 2)
     assert [lease.was_current(T + each, 1) for each in (0, 1, 2)] == [True, True, False]
-    lease.vouched(T + 3)
+    lease.session_confirmed(T + 3)
     lease.fence_read(T + 3, 1, raised=True)
     assert [lease.was_current(T + 4, incarnation) for incarnation in (1, 2)] == [False, True]

@@ -4,7 +4,7 @@ import pytest
 
 from protocol.epochs.digests import digest
 from protocol.epochs.heads import HeadDecoder
-from protocol.epochs.layers import encode_alone
+from protocol.epochs.layers import encode_standalone
 from protocol.epochs.manifest import LAYERED, IncomingCut, LocalSnapshot, OutgoingCut
 from protocol.epochs.stored import decode_object
 from protocol.errors import ObjectCorrupt
@@ -27,7 +27,7 @@ def decoded(heads: HeadDecoder | None, **positions: int) -> LocalSnapshot:
             for peer, at in positions.items()
         ),
     )
-    data = encode_alone(snapshot)
+    data = encode_standalone(snapshot)
     return decode_object(data, digest(data), heads).head.snapshot
 
 

@@ -1,4 +1,4 @@
-"""What chunks cost at a distant store, and that damage and repacking are found there as anywhere."""
+"""What chunks cost at a remote store, and that damage and repacking are found there as anywhere."""
 
 import os
 
@@ -10,7 +10,7 @@ from protocol.epochs.manifest import ChunkRef
 from protocol.epochs.packs import ChunkReader, PackBuilder, remember_index, repack
 from protocol.errors import ObjectCorrupt, ObjectMissing, StoreError
 from protocol.ports import map_parallel
-from protocol.storage import distant
+from protocol.storage import remote_reads
 from tests.high_latency_store import DistantStore
 
 
@@ -59,7 +59,7 @@ def test_much_state_is_read_a_part_at_a_time(monkeypatch):
 
 
 def test_only_the_newest_indexes_are_remembered(monkeypatch):
-    monkeypatch.setattr(distant, "INDEXES_BYTES_MAX", 6000)
+    monkeypatch.setattr(remote_reads, "INDEXES_BYTES_MAX", 6000)
     store = DistantStore()
     old, middle, new = every = [stored(store, 30) for _ in range(3)]
     for data, refs, _ in every:

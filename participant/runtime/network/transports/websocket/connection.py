@@ -75,7 +75,7 @@ class WebSocket(asyncio.BufferedProtocol):
         self._inbox: deque[bytes] = deque()
         self._deliver: Callable[[bytes], None] = self._keep
         self._pings: Pings | None = None
-        self._owed_pong: bytes | None = None
+        self._pending_pong: bytes | None = None
         self._next_pong_at = 0.0
         self._end: Closed | None = None
         self._reads = True
@@ -210,8 +210,8 @@ class WebSocket(asyncio.BufferedProtocol):
 
     def resume_writing(self) -> None:
         self._writable.set()
-        if self._owed_pong is not None:
-            self._pong(self._owed_pong)
+        if self._pending_pong is not None:
+            self._pong(self._pending_pong)
 
     def get_buffer(self, _hint: int, /) -> memoryview:
         return self._buffer
@@ -231,7 +231,7 @@ class WebSocket(asyncio.BufferedProtocol):
         if nbytes >= PIECE_BYTES_MIN and not self._mask and (now := self._clock()) >= self._next_pong_at:
             # The client's ping may wait behind this data (`protocol.system.slow_links`).
             self._next_pong_at = now + NOTIFY_SECONDS
-            self._pong(self._owed_pong or b"")
+            self._pong(self._pending_pong or b"")
 
     # --- inside
 
@@ -275,8 +275,8 @@ class WebSocket(asyncio.BufferedProtocol):
 
     def _pong(self, payload: bytes) -> None:
         """While the other end does not read, only its newest ping is answered. So pongs cannot pile up."""
-        self._owed_pong = None if self._writable.is_set() else payload
-        if self._owed_pong is None:
+        self._pending_pong = None if self._writable.is_set() else payload
+        if self._pending_pong is None:
             self._control(PONG, payload)
 
     def _control(self, opcode: int, payload: bytes) -> None:

@@ -135,7 +135,7 @@ class _Connection:
             self.drained.set()
 
 
-class _TurnedAway(asyncio.Protocol):
+class _RejectedConnection(asyncio.Protocol):
     """Ends a connection beyond the limit."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -375,12 +375,12 @@ class WebSocketTransport:
 
     def _protocol(self) -> asyncio.BaseProtocol:
         if self._sink is None:
-            return _TurnedAway()
+            return _RejectedConnection()
         unsorted = 0 if self._shared is None else len(self._shared.unsorted)
         if len(self._accepted) + len(self._dialing) + unsorted >= max(files_max() - _FILES_KEPT, files_max() / 2):
             self._counts["refused"] += 1
             self._shortage.warn()
-            return _TurnedAway()
+            return _RejectedConnection()
         return self._websocket() if self._shared is None else self._shared.protocol()
 
     def _websocket(self) -> asyncio.BaseProtocol:

@@ -34,7 +34,7 @@ def test_a_small_topology_is_shown_whole():
 
 def test_a_sealed_epoch_is_stuck_when_the_leader_has_trouble_or_elsewhere_when_it_takes_long():
     class Live:
-        def trouble(self, epoch: int) -> str:
+        def last_error(self, epoch: int) -> str:
             return f"the parts of {epoch} are gone"
 
     log = sealed("a")

@@ -5,7 +5,7 @@ from participant.agents.failures.deaths import CRASHED, KILLED, NOT_COUNTED, UNK
 OPEN, WAITS, RUNS = State.OPEN, State.WAITS, State.RUNS
 
 
-def guilty_after(*deaths, cause=CRASHED):
+def blamed_after(*deaths, cause=CRASHED):
     """Each death says of some messages what their turns were doing: a state, or a state and the finished steps."""
     marks = {}
     for death in deaths:
@@ -18,51 +18,51 @@ def guilty_after(*deaths, cause=CRASHED):
 
 def test_a_message_is_marked_poison_after_the_third_crash():
     deaths = [{"bad": OPEN}, {"bad": RUNS}, {"bad": RUNS}]
-    assert guilty_after(*deaths[:2]) == []
-    assert guilty_after(*deaths) == guilty_after(*deaths, {}, {"other": OPEN}) == ["bad"]
+    assert blamed_after(*deaths[:2]) == []
+    assert blamed_after(*deaths) == blamed_after(*deaths, {}, {"other": OPEN}) == ["bad"]
 
 
 def test_a_turn_that_waits_beside_it_is_not_blamed():
     later = {"slow": WAITS, "bad": RUNS}
-    assert guilty_after({"slow": OPEN, "bad": OPEN}, later, later) == ["bad"]
+    assert blamed_after({"slow": OPEN, "bad": OPEN}, later, later) == ["bad"]
 
 
 def test_a_turn_that_waits_is_never_blamed_for_kills_from_outside():
-    assert guilty_after({"slow": OPEN}, *[{"slow": WAITS}] * 300) == []
+    assert blamed_after({"slow": OPEN}, *[{"slow": WAITS}] * 300) == []
 
 
 def test_a_turn_that_runs_during_only_some_external_kills_is_not_blamed():
-    assert guilty_after({"slow": OPEN}, *[{"slow": RUNS}, {"slow": WAITS}] * 50) == []
+    assert blamed_after({"slow": OPEN}, *[{"slow": RUNS}, {"slow": WAITS}] * 50) == []
 
 
 def test_a_turn_that_computes_gets_more_chances_while_the_kills_come_from_outside():
-    deaths = [{"busy": OPEN}, *[{"busy": RUNS}] * (KILLED.guilty_after - 1)]
-    assert guilty_after(*deaths[:-1], cause=KILLED) == []
-    assert guilty_after(*deaths, cause=KILLED) == ["busy"]
-    assert guilty_after(*deaths[:2], {"busy": State.ENDS}, cause=KILLED) == ["busy"]
+    deaths = [{"busy": OPEN}, *[{"busy": RUNS}] * (KILLED.poison_after - 1)]
+    assert blamed_after(*deaths[:-1], cause=KILLED) == []
+    assert blamed_after(*deaths, cause=KILLED) == ["busy"]
+    assert blamed_after(*deaths[:2], {"busy": State.ENDS}, cause=KILLED) == ["busy"]
 
 
 def test_a_turn_that_gets_further_each_time_is_not_blamed_until_it_does_not():
     deaths = [{"long": OPEN}, *({"long": (RUNS, steps)} for steps in range(20))]
-    assert guilty_after(*deaths) == []
-    assert guilty_after(*deaths, {"long": (RUNS, 3)}, {"long": (RUNS, 19)}) == ["long"]
+    assert blamed_after(*deaths) == []
+    assert blamed_after(*deaths, {"long": (RUNS, 3)}, {"long": (RUNS, 19)}) == ["long"]
 
 
 def test_two_that_always_run_in_parallel_are_distinguished_only_when_one_runs_alone():
     deaths = [{"busy": OPEN, "bad": OPEN}, *[{"busy": RUNS, "bad": RUNS}] * 300]
-    assert guilty_after(*deaths) == []
-    assert guilty_after(*deaths, {"bad": RUNS}) == ["bad"]
+    assert blamed_after(*deaths) == []
+    assert blamed_after(*deaths, {"bad": RUNS}) == ["bad"]
 
 
 def test_in_a_crowd_of_ever_new_turns_it_takes_more_deaths():
-    deaths = [{"bad": RUNS if n else OPEN, f"new {n}": OPEN} for n in range(UNKNOWN.guilty_after)]
-    assert guilty_after(*deaths[:-1]) == []
-    assert guilty_after(*deaths) == ["bad"]
+    deaths = [{"bad": RUNS if n else OPEN, f"new {n}": OPEN} for n in range(UNKNOWN.poison_after)]
+    assert blamed_after(*deaths[:-1]) == []
+    assert blamed_after(*deaths) == ["bad"]
 
 
 def test_two_alternating_poison_messages_are_both_found():
     first, second = {"a": RUNS}, {"b": RUNS}
-    assert guilty_after({"a": OPEN, "b": OPEN}, first, second, first, second, second) == ["a", "b"]
+    assert blamed_after({"a": OPEN, "b": OPEN}, first, second, first, second, second) == ["a", "b"]
 
 
 def test_a_message_with_two_marks_is_counted_once():

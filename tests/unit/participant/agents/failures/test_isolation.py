@@ -36,7 +36,7 @@ def blamed(seed, cause):
     durations = {b"%d" % number: rng.choice([1, 5, 30, math.inf]) for number in range(rng.randrange(12))}
     durations[POISON] = rng.choice([1, 5, 30])
     left = [Mark(message, State.OPEN) for message in durations]
-    for _ in range(cause.guilty_after + 6):
+    for _ in range(cause.poison_after + 6):
         marks = after_death(left, cause)
         guilty = [mark.message for mark in marks if mark.state == State.GUILTY]
         if guilty:

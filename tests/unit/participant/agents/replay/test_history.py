@@ -18,7 +18,7 @@ from protocol.history.records import Step
 MESSAGE = b"m" * 16
 
 
-def sight(number, **more):
+def event(number, **more):
     return ReplayEvent(("step", "pay", number, b""), number, **more)
 
 
@@ -31,31 +31,31 @@ def pages_of(journal):
 
 
 def test_a_page_is_written_only_after_a_nondeterministic_event():
-    trail = fresh()
-    trail.add(sight(0))
-    assert not trail.due
-    trail.add(sight(1, raced=True))
-    assert trail.due
-    assert decode_page(trail.for_ledger()[1]).sights == [sight(0), sight(1, raced=True)]
-    assert not trail.due
+    history = fresh()
+    history.add(event(0))
+    assert not history.due
+    history.add(event(1, raced=True))
+    assert history.due
+    assert decode_page(history.for_ledger()[1]).events == [event(0), event(1, raced=True)]
+    assert not history.due
 
 
 def test_an_always_failing_step_writes_few_pages_and_a_lost_page_loses_no_failure():
-    trail, of, journal = fresh(), sight(0).of, {}
+    history, of, journal = fresh(), event(0).of, {}
     for attempt in range(1, 101):
-        trail.record_failure(
+        history.record_failure(
             of,
             Step(
                 "step", "pay", 0, "failed", attempt, attempt, "", b"", f"error {attempt}", course=Course(runs=attempt)
             ),
         )
-        if trail.due:
-            trail.for_ledger()
-    assert trail.pages == 20
-    trail.for_ledger()
-    trail.lost()
-    again = fresh(in_ledger=[decode_page(trail.for_ledger()[1])])
-    again.add(sight(0))
+        if history.due:
+            history.for_ledger()
+    assert history.pages == 20
+    history.for_ledger()
+    history.lost()
+    again = fresh(in_ledger=[decode_page(history.for_ledger()[1])])
+    again.add(event(0))
     again.write(journal, MESSAGE)
     found = failed_calls_in(journal.values())[of]
     assert (found.began, found.course.runs, found.reason, found.failed_with) == (1, 100, "error 100", "error 99")
@@ -63,43 +63,43 @@ def test_an_always_failing_step_writes_few_pages_and_a_lost_page_loses_no_failur
 
 def test_when_the_first_of_a_batch_is_skipped_the_rest_does_not_join_the_batch_before():
     first = fresh()
-    for each in (sight(0), sight(1), sight(2, joins=True)):
+    for each in (event(0), event(1), event(2, joins=True)):
         first.add(each)
-    trail = fresh(in_ledger=[decode_page(first.for_ledger()[1])])
-    trail.follow(*trail.batch())
-    trail.skip(trail.batch()[:1])
-    assert trail.events == [sight(0), sight(2)]
-    assert list(trail.ahead) == [sight(2).of]
+    history = fresh(in_ledger=[decode_page(first.for_ledger()[1])])
+    history.follow(*history.batch())
+    history.skip(history.batch()[:1])
+    assert history.events == [event(0), event(2)]
+    assert list(history.ahead) == [event(2).of]
 
 
 @pytest.mark.parametrize("seed", range(50))
 def test_journal_and_ledger_give_the_replay_history_back_whatever_runs_do_and_whichever_pages_are_lost(seed):
     chance = random.Random(seed)
     journal, ledger = {}, []
-    trail = fresh()
+    history = fresh()
     for number in range(60):
         match chance.choice(["see", "see", "see", "pass over", "cut", "claim", "lose", "fail", "restart"]):
-            case "see" if trail.ahead:
-                trail.follow(trail.batch()[0])
+            case "see" if history.ahead:
+                history.follow(history.batch()[0])
             case "see":
-                trail.add(sight(number, raced=True))
-            case "pass over" if trail.ahead:
-                trail.skip(trail.batch())
+                history.add(event(number, raced=True))
+            case "pass over" if history.ahead:
+                history.skip(history.batch())
             case "cut":
-                trail.write(journal, MESSAGE)
-                assert fresh(pages_of(journal), ledger).events == trail.events
+                history.write(journal, MESSAGE)
+                assert fresh(pages_of(journal), ledger).events == history.events
             case "claim":
-                ledger.append(decode_page(trail.for_ledger()[1]))
-                assert fresh(pages_of(journal), ledger).events == fresh((), ledger).events == trail.events
+                ledger.append(decode_page(history.for_ledger()[1]))
+                assert fresh(pages_of(journal), ledger).events == fresh((), ledger).events == history.events
             case "lose":
-                trail.for_ledger()
-                trail.lost()
+                history.for_ledger()
+                history.lost()
             case "fail" | "restart" as end:
                 if end == "fail":
-                    trail.failed(lambda _: chance.random() < 0.3)
-                trail.write(journal, MESSAGE)
-                trail, before = fresh(pages_of(journal), ledger), trail
-                assert (trail.events, trail.failures) == (before.events, before.failures)
+                    history.failed(lambda _: chance.random() < 0.3)
+                history.write(journal, MESSAGE)
+                history, before = fresh(pages_of(journal), ledger), history
+                assert (history.events, history.failures) == (before.events, before.failures)
 
 
 def after(history):

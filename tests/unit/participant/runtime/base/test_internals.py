@@ -107,7 +107,7 @@ def test_each_holder_adds_one_reference():
 async def test_the_private_names_of_aiomqtt_and_paho_exist():
     client = MqttClient("127.0.0.1")  # never connected
     assert client.socket() is None
-    assert client.bytes_to_come == 0
+    assert client.bytes_remaining == 0
     client._queue.put_nowait("message")
     assert client.take_waiting() == ["message"]
 

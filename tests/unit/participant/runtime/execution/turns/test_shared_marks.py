@@ -24,7 +24,7 @@ class Worker:
     def left(self):
         return msgspec.msgpack.decode(self.written[-1], type=CrashRecords)
 
-    def guilty(self):
+    def poison_messages(self):
         return {
             mark.message: mark.deaths for mark in self.left().after_death().suspects() if mark.state == State.GUILTY
         }
@@ -35,16 +35,16 @@ def _patient(monkeypatch):
     monkeypatch.setattr(shared_marks, "_WRITE_SECONDS", 60)
 
 
-def test_only_the_message_running_alone_at_the_sixth_crash_is_poison():
+def test_only_the_message_running_alone_at_the_sixth_crash_poison_messages():
     worker = Worker()
     worker.slots[b"a"].set_state(State.RUNS)
-    assert worker.guilty() == {b"a": 6}
+    assert worker.poison_messages() == {b"a": 6}
     worker.slots[b"b"].set_state(State.RUNS)
-    assert worker.guilty() == {}
+    assert worker.poison_messages() == {}
     worker.slots[b"a"].set_state(State.WAITS)
-    block_until(lambda: worker.guilty() == {b"b": 6})
+    block_until(lambda: worker.poison_messages() == {b"b": 6})
     worker.slots[b"b"].clear()
-    block_until(lambda: worker.guilty() == {})
+    block_until(lambda: worker.poison_messages() == {})
 
 
 def test_a_turn_that_wakes_all_the_time_costs_one_write_for_each_step():

@@ -67,7 +67,7 @@ class _Reference:
         self.own = UNSHARED
 
 
-class Kept:
+class RetainedReferences:
     """Tracks the references into one agent's state that user code has retained."""
 
     __slots__ = ("references",)

@@ -8,8 +8,8 @@ import subprocess
 import pytest
 
 from participant import Agent, Participant
-from participant.runtime.persistence.disk import original
-from participant.runtime.persistence.disk.original import CopyDetector
+from participant.runtime.persistence.disk import copy_detector
+from participant.runtime.persistence.disk.copy_detector import CopyDetector
 from protocol.system.folder import ORIGINAL_NAME
 from protocol.system.original import _SLACK_NS
 from tests.waiting import block_until
@@ -72,7 +72,7 @@ def test_the_original_folder_does_not_warn(shop, caplog, commands):
 
 
 def test_a_file_system_with_a_clock_of_its_own_says_nothing(shop, caplog, monkeypatch):
-    monkeypatch.setattr(original.time, "time_ns", lambda: 10**18)
+    monkeypatch.setattr(copy_detector.time, "time_ns", lambda: 10**18)
     assert not starts_as_a_copy(shop, caplog)
     assert not starts_as_a_copy(shop, caplog)
 

@@ -58,7 +58,7 @@ def awaited_in(reader: EpochReader) -> dict[str, list[int]]:
     return awaited
 
 
-class Leaps:
+class TimeSkips:
     """The leaps of one run.
 
     Attributes:
