@@ -45,7 +45,7 @@ class Customer(Agent, kind="customer"):
         if not say.text:
             return "welcome"
         try:
-            await ctx.step(charge, say.text, key="signup")
+            await ctx.step(charge, say.text, key=f"signup of {say.text}")
         except StepFailed as error:
             return str(error)
         await ctx.step(save, self.files / "note", say.text)

@@ -27,7 +27,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from coordinator.leader.collector_jobs import Delete, Failed, Garbage, Job, Listed, ListStore, Mark
+from coordinator.leader.collector_jobs import Delete, Failed, Garbage, Job, Listed, ListStore, Mark, Repack
 from coordinator.leader.events import CollectRequested, ReadmitRequested, RoundEnded, RunJob
 from coordinator.leader.needed_epochs import held
 from coordinator.ledger.commands import RetainCommand, RetireCommand
@@ -253,6 +253,7 @@ class Collector:
         manifests = [key for key in round_.garbage.sizes if epoch_of_key(key)]
         others = [key for key in round_.garbage.sizes if not epoch_of_key(key)]
         round_.stages.extend((_deletes(manifests), _deletes(others), deque(round_.garbage.repacks)))
+        round_.stages.append(_deletes(list(round_.garbage.reminders)))
         self._sweep(round_, now)
 
     # --- reconciliation -----------------------------------------------------------------------------------------------
@@ -417,8 +418,8 @@ class Collector:
     def _marked(self, round_: _Round, garbage: Garbage, now: Instant) -> None:
         # The listing may have missed a manifest. It must still be deleted before its objects are.
         unlisted = dict.fromkeys(map(manifest_key, round_.retiring), 0)
-        round_.garbage = Garbage({**unlisted, **garbage.sizes}, garbage.repacks)
-        if round_.asked.dry_run or not (round_.retiring or garbage.sizes or garbage.repacks):
+        round_.garbage = Garbage({**unlisted, **garbage.sizes}, garbage.repacks, garbage.reminders)
+        if round_.asked.dry_run or not (round_.retiring or garbage.sizes or garbage.repacks or garbage.reminders):
             self._finish(round_, now)
         else:
             assert round_.retire is not None
@@ -428,7 +429,8 @@ class Collector:
         stages = round_.stages
         while stages and not (stages[0] or round_.running or round_.failures):
             stages.popleft()
-        concurrency = 1 if len(stages) == 1 else COLLECTOR_JOBS_MAX  # a repack has its whole pack in memory
+        is_repacking = stages and stages[0] and isinstance(stages[0][0], Repack)
+        concurrency = 1 if is_repacking else COLLECTOR_JOBS_MAX  # a repack has its whole pack in memory
         # One bad object does not block the rest of its stage. Many failures mean that the store is down.
         while stages and stages[0] and len(round_.running) < concurrency and len(round_.failures) < COLLECTOR_JOBS_MAX:
             self._run(round_, stages[0].popleft())

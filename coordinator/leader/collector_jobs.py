@@ -64,6 +64,8 @@ class Garbage(msgspec.Struct, frozen=True):
 
     sizes: Mapping[str, int]
     repacks: tuple[Repack, ...]
+    reminders: tuple[str, ...] = ()
+    """Keys to delete after all else has succeeded (`coordinator.runtime.collector.erasures`)."""
 
 
 class Delete(msgspec.Struct, frozen=True):

@@ -30,6 +30,7 @@ if TYPE_CHECKING:
 
 TOKEN_BYTES: Final = 16
 _IN_STEP: Final = "(in step "
+_ERASED_KEY: Final = "(erased key) "
 _TOKEN_AT: Final = -2 * TOKEN_BYTES - 1
 INTENT_BYTES: Final = 16
 PLACES_MAX: Final = 64
@@ -230,6 +231,13 @@ def effect_token(
     number = b"%d" % ordinal
     text = _before_ordinal(cluster, agent, message_id, kind, name) + len(number).to_bytes(4, "big") + number
     return blake3(text).hexdigest(length=TOKEN_BYTES)
+
+
+def erased_key(key: bytes) -> bytes:
+    """Return the hash that replaces an encoded ``key=`` in an erased entry. An empty or erased key is unchanged."""
+    if not key or _ERASED_KEY.encode() in key:
+        return key
+    return msgspec.msgpack.encode(_ERASED_KEY + _token(key))
 
 
 def in_step(name: str, token: str) -> str:

@@ -173,7 +173,7 @@ class EraseAgent(msgspec.Struct, frozen=True, kw_only=True, tag="erase-agent"):
     """Run one phase of erasing a forgotten agent's data. An equal request polls the phase that is running."""
 
     agent: str
-    phase: Literal["preview", "erase", "purge"]
+    phase: Literal["preview", "erase", "purge", "folders"]
     run: str
     """A random id, so that a new erasure never gets the findings of an abandoned one."""
     epoch: int = 0

@@ -14,8 +14,11 @@ from collections import Counter, defaultdict
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final, Protocol, assert_never, cast
 
+from msgspec.structs import replace
+
 from coordinator.leader.collector_jobs import Delete, Done, Failed, Garbage, Listed, ListStore, Mark, Repack
 from coordinator.retention import possibly_retained, wanted
+from coordinator.runtime.collector.erasures import REMINDER_KEY, REMINDERS_PREFIX, due_reminders
 from protocol.epochs.digests import (
     EPOCHS_PREFIX,
     FENCES_PREFIX,
@@ -52,7 +55,7 @@ if TYPE_CHECKING:
     from protocol.epochs.walk import ObjectRef
     from protocol.ports import ObjectStore
 
-_PREFIXES: Final = (EPOCHS_PREFIX, SNAPSHOTS_PREFIX, PACKS_PREFIX, FENCES_PREFIX, PROBES_PREFIX)
+_PREFIXES: Final = (EPOCHS_PREFIX, SNAPSHOTS_PREFIX, PACKS_PREFIX, FENCES_PREFIX, PROBES_PREFIX, REMINDERS_PREFIX)
 _OURS: Final = re.compile(
     r"(epochs|fences)/\d{20}\.json|(snapshots|packs/[0-9a-f]{2})/[0-9a-f]{64}|probes/(.+-)?[0-9a-f]{8,}"
 )
@@ -104,7 +107,7 @@ class StoreWork:
         sizes: dict[str, int] = {}
         for prefix in _PREFIXES:
             for number, (key, size) in enumerate(list_sizes(self._store, prefix)):
-                if _OURS.fullmatch(key):
+                if _OURS.fullmatch(key) or REMINDER_KEY.fullmatch(key):
                     sizes[key] = size
                 if number % _LISTED_AT_ONCE == 0:
                     yield
@@ -122,9 +125,14 @@ class StoreWork:
                 f"{job.through}. If they have "
                 "lost their data, stop them and run `cleancut recover`"
             )
-        if job.thorough and not getattr(self._store, "atomic_replace", True):
+        can_repack = getattr(self._store, "atomic_replace", True)
+        if job.thorough and not can_repack:
             return Failed(f"{self._store.url} cannot replace an object in one step, so no pack is repacked there")
+        reminders = due_reminders(job.listed, job.kept) if can_repack else ()
+        if reminders:
+            job = replace(job, thorough=True)
         marks = _Marks(self._store, exact=job.thorough)
+        marks.keys.update(filter(REMINDER_KEY.fullmatch, job.listed))
         damaged: dict[int, SnapshotError] = {}
         for epoch, manifest in job.kept.items():
             try:
@@ -149,7 +157,8 @@ class StoreWork:
         if job.unfinished:
             marks.keys.update(key for key in job.listed if key.startswith(SNAPSHOTS_PREFIX))
         repacks = yield from self._mostly_dead(job, marks)
-        return Garbage({key: size for key, size in sorted(job.listed.items()) if key not in marks.keys}, repacks)
+        unmarked = {key: size for key, size in sorted(job.listed.items()) if key not in marks.keys}
+        return Garbage(unmarked, repacks, reminders)
 
     def _mark_forgotten(
         self, job: Mark, epochs: list[int], marks: _Marks

@@ -28,6 +28,8 @@ if TYPE_CHECKING:
 
 DONE_BUT: Final = "it was done, and "
 """Prefix of the stored failure reason of a step that took effect, but whose result could not be saved."""
+RESULT_ERASED: Final = f"{DONE_BUT}its result was erased"
+"""The reason of an erased step. It is stored as failed, but the checks against repeating it count it as done."""
 _DEPTH_MAX: Final = 16
 
 

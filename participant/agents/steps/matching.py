@@ -27,7 +27,7 @@ from msgspec.structs import replace
 
 from participant.agents.steps.arguments import without_empty_parts
 from participant.agents.steps.owners import is_another, with_class
-from participant.effects.entries import intent_digest
+from participant.effects.entries import erased_key, intent_digest
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
@@ -204,7 +204,10 @@ class Matcher:
         qualified = with_class(call.name, call.owner)
         if qualified and ((str(call.kind), qualified, 0, call.key) in self.earlier or is_another(first, call.owner)):
             call.name = qualified
-        if self.unmatched.pop(call.position, None) is None and call.position not in self.earlier:
+        if self.unmatched and (erased := (*call.position[:3], erased_key(call.key))) in self.unmatched:
+            del self.unmatched[erased]
+            self.unmatched.pop(call.position, None)  # a restored epoch may have the same call with its plain key
+        elif self.unmatched.pop(call.position, None) is None and call.position not in self.earlier:
             self._keyed_otherwise(call)
 
     def _keyed_otherwise(self, call: Call) -> None:

@@ -42,7 +42,7 @@ from typing import Final, TypeAlias
 
 import msgspec
 
-from participant.agents.failures.failed_steps import blocks_startup, round_of
+from participant.agents.failures.failed_steps import RESULT_ERASED, blocks_startup, round_of
 from participant.agents.replay.history import owner_in
 from participant.agents.steps.owners import is_another, with_class
 from participant.agents.steps.rules import (
@@ -347,7 +347,7 @@ def _unmatched(call: Call, facts: Facts) -> Verdict | None:
     mark = LEFT_OVER + intent_digest(msgspec.msgpack.encode((call.name, call.key, call.intent)))
     for unmatched in facts.left_over:
         if unmatched.accepted == mark:
-            return Copy(facts.token, unmatched.result)
+            return Copy(facts.token, unmatched.result, RESULT_ERASED if unmatched.reason == RESULT_ERASED else "")
     undecided = [left for left in facts.left_over if not left.accepted.startswith(LEFT_OVER)]
     if not undecided:
         return None
@@ -452,7 +452,7 @@ def before_commit(agent: str, commit: StepCall, left_over: list[Entry]) -> Parki
     if unmatched is None:
         return None
     parking = _unmatched_error(agent, unmatched, commit, LEFT_OVER + commit.intent)
-    if unmatched.state is State.DONE:
+    if unmatched.state is State.DONE or unmatched.reason == RESULT_ERASED:
         parking.saying(
             f"step {unmatched.name}{unmatched.shown} was done and is left over: "
             "the restarted handler calls ctx.commit() "

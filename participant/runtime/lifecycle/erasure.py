@@ -17,6 +17,7 @@ from participant.agents.steps.erasure import erased
 from participant.effects.entries import Kind, State
 from participant.logs.erasure import InputEraser
 from participant.logs.inputs import TokensRecord, encode_record, numbered
+from participant.runtime.workspaces.erasure import erase_folders
 from participant.runtime.workspaces.pages import pages_to_erase
 from protocol.errors import Refused, SnapshotError
 from protocol.system.folder import WORKSPACES_NAME
@@ -36,7 +37,7 @@ if TYPE_CHECKING:
     from participant.runtime.persistence.postgres.folder import DatabaseFolder
     from participant.runtime.shared.core import Core
     from participant.runtime.shared.resources import Resources
-    from participant.runtime.workspaces.pages import Pages
+    from participant.runtime.workspaces.service import WorkspaceService
     from protocol.control.operator_requests import EraseAgent
 
 _POLL_SECONDS: Final = 4.0
@@ -50,6 +51,8 @@ class _Findings:
     problems: list[str] = field(default_factory=list)
     logs: list[str] = field(default_factory=list)
     """Departed participants whose logs were searched."""
+    folders: dict[str, str] = field(default_factory=dict)
+    """See `erase_folders`."""
 
 
 @dataclass(kw_only=True)
@@ -65,8 +68,8 @@ class Erasure:
     replies: Replies
     sleepers: Sleepers
     retention: Retention
-    pages: Callable[[], Pages | None]
-    """Returns the saved files of workspaces, or None if the running code has no workspaces."""
+    workspaces: Callable[[], WorkspaceService | None]
+    """Returns None if the running code has no workspaces."""
     _jobs: dict[EraseAgent, asyncio.Task[dict[str, Any]]] = field(default_factory=dict)
     _lock: asyncio.Lock = field(default_factory=asyncio.Lock)
 
@@ -89,13 +92,15 @@ class Erasure:
                     await self._wait_committed(request)
                 if request.phase == "purge":
                     await self._purge_log(request)
+                elif request.phase == "folders":
+                    await self._visit_folders(request, findings)
                 elif self._exists(request.agent):
                     return {"exists": True}
                 else:
                     await self._visit_all(request, findings)
         except (SnapshotError, OSError) as error:
             findings.problems.append(str(error))
-        return {"counts": findings.counts, "problems": findings.problems, "logs": findings.logs}
+        return vars(findings)
 
     def _exists(self, agent: str) -> bool:
         roster = self.core.roster
@@ -113,6 +118,7 @@ class Erasure:
 
     async def _visit_all(self, request: EraseAgent, findings: _Findings) -> None:
         """Count the agent's data, and erase it unless this is a preview."""
+        await self._visit_folders(request, findings)
         await self._visit_files(request, findings)
         await self._visit_inputs(request, findings)
         await self._visit_steps(request, findings)
@@ -121,6 +127,10 @@ class Erasure:
             self.replies.evict(request.agent)
             await self.key_upkeep.purge()
             await self.sleepers.purge_deleted()
+
+    async def _visit_folders(self, request: EraseAgent, findings: _Findings) -> None:
+        if (workspaces := self.workspaces()) is not None:
+            findings.folders = await erase_folders(workspaces, request.agent, delete=request.phase == "folders")
 
     async def _visit_files(self, request: EraseAgent, findings: _Findings) -> None:
         folder = self.resources.folder
@@ -131,9 +141,9 @@ class Erasure:
         findings.counts["file_saves"] += len(selected.owned)
         if request.phase == "preview":
             return
-        if (pages := self.pages()) is not None:
+        if (workspaces := self.workspaces()) is not None:
             # It finds unlinked content itself, under a lock: another agent may be about to link some.
-            await asyncio.to_thread(pages.remove, selected.owned)
+            await asyncio.to_thread(workspaces.pages.remove, selected.owned)
         else:
             await asyncio.to_thread(files.remove, selected.names())
 

@@ -300,7 +300,7 @@ class Wiring(ABC):
                 replies=self.replies,
                 sleepers=self.sleepers,
                 retention=self.retention,
-                pages=lambda: None if self._workspaces is None else self._workspaces.pages,
+                workspaces=lambda: self._workspaces,
             )
         return self._erasure
 

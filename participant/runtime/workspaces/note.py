@@ -27,6 +27,8 @@ if TYPE_CHECKING:
 # All extended attributes of a folder share 4 kB.
 STEPS_MAX: Final = 50
 UNSAVED_MAX: Final = 200
+FORGOTTEN: Final = "forgotten:"
+"""Precedes `FolderNote.cluster` once the agent is deleted. Older releases ignore the note, as another cluster's."""
 _ATTRIBUTE: Final = "user.cleancut"
 _HEARTBEAT_ATTRIBUTE: Final = "user.cleancut.alive"
 _HEARTBEAT_SECONDS: Final = 0.25
@@ -94,7 +96,13 @@ class FolderNote(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 def read_note(folder: Path) -> FolderNote | None:
-    """The note of a folder, if it has one that can be read."""
+    """The note of a folder, if it has one that can be read, and its agent is not forgotten."""
+    note = read_any_note(folder)
+    return None if note is None or note.cluster.startswith(FORGOTTEN) else note
+
+
+def read_any_note(folder: Path) -> FolderNote | None:
+    """The note of a folder, including one that `mark_forgotten` has left."""
     with suppress(AttributeError, OSError, ValueError, msgspec.MsgspecError):
         return msgspec.msgpack.decode(os.getxattr(folder, _ATTRIBUTE), type=FolderNote)
     with suppress(OSError, ValueError, msgspec.MsgspecError):
@@ -116,6 +124,12 @@ def write_note(folder: Path, note: FolderNote, *, durably: bool) -> None:
     else:
         if durably:
             sync(folder)
+
+
+def mark_forgotten(folder: Path, note: FolderNote) -> None:
+    """Free a folder for other agents, and keep only what an erasure needs to recognize it. Raises `OSError`."""
+    remove_note(folder)
+    write_note(folder, FolderNote(FORGOTTEN + note.cluster, note.agent, note.first, ""), durably=False)
 
 
 def remove_note(folder: Path) -> None:

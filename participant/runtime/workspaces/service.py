@@ -25,7 +25,7 @@ from participant.runtime.workspaces.claims import check_pattern
 from participant.runtime.workspaces.epoch_files import EpochFiles
 from participant.runtime.workspaces.ignore import Rules
 from participant.runtime.workspaces.manager import WorkspaceManager
-from participant.runtime.workspaces.note import read_note, remove_note
+from participant.runtime.workspaces.note import mark_forgotten, read_note
 from participant.runtime.workspaces.outside_edits import edited_agents
 from participant.runtime.workspaces.pages import Pages
 from participant.runtime.workspaces.scan import OVER_LIMIT
@@ -186,13 +186,18 @@ class WorkspaceService(WorkspaceEnvironment, Part):
                 self._update_alert(manager)
                 self._managers.pop(agent).release()
 
-    def _is_here(self, agent: str) -> bool:
+    def fields_of(self, agent: str) -> list[WorkspaceField]:
+        """The workspaces that an agent's kind declares."""
+        return self._fields.get(agent.partition("/")[0], [])
+
+    def is_here(self, agent: str) -> bool:
+        """Whether this participant hosts the agent, awake or asleep."""
         return self._core.roster.get(agent) is not None or agent in self._sleepers.asleep
 
     def alerts(self) -> Iterator[Alert]:
         for manager in self._managers.values():
             self._update_alert(manager)
-        self._alerts = {agent: alert for agent, alert in self._alerts.items() if self._is_here(agent)}
+        self._alerts = {agent: alert for agent, alert in self._alerts.items() if self.is_here(agent)}
         yield from self._alerts.values()
 
     def _update_alert(self, manager: WorkspaceManager) -> None:
@@ -236,7 +241,7 @@ class WorkspaceService(WorkspaceEnvironment, Part):
 
     def forgotten(self, agent: str) -> None:
         """Clean up after a deleted agent. Its folders stay on disk, without an owner."""
-        fields = self._fields.get(agent.partition("/")[0], [])
+        fields = self.fields_of(agent)
         if (manager := self._managers.pop(agent, None)) is not None:
             manager.release()
         if fields or manager is not None:
@@ -246,7 +251,7 @@ class WorkspaceService(WorkspaceEnvironment, Part):
                 self._forgotten.append((self.epoch(), pages))
                 for path in (self.folder(agent, field) for field in fields if not field.shared):
                     if (note := read_note(path)) is not None and note.agent == agent:
-                        remove_note(path)
+                        mark_forgotten(path, note)
                         log.warning("agent %s is forgotten. Its folder %s stays until you delete it", agent, path)
 
     def entered(self, effect: EnterTopology) -> None:
@@ -332,7 +337,7 @@ class WorkspaceService(WorkspaceEnvironment, Part):
         recent = await in_thread(self._agents_with_newest_pages) if self._recent is None else self._recent
         self._recent = [*(agent for agent in recent if agent not in writing), *writing][-SHARING_AGENTS_MAX:]
         shelves: dict[Shelf, None] = {}
-        for agent in filter(self._is_here, recent):
+        for agent in filter(self.is_here, recent):
             host = self._core.roster.get(agent)
             stored = self._sleepers.record(agent).files if host is None else host.files and host.files.stored
             shelves.update(dict.fromkeys(stored.shelves if stored else ()))

@@ -14,8 +14,9 @@ from pathlib import Path
 
 import pytest
 
-from cleancut import Agent, Context, Participant, Say, StepFailed, handler, value
+from cleancut import Agent, Context, Participant, Say, StepFailed, handler, value, workspace
 from coordinator.cli.root import run
+from coordinator.runtime.collector.work import StoreWork
 from participant.runtime.lifecycle.erasure import Erasure
 from participant.runtime.persistence.disk.log_files import LogFiles
 from participant.runtime.persistence.epochs import writer
@@ -23,7 +24,7 @@ from participant.runtime.persistence.ledgers import archiver
 from participant.runtime.persistence.ledgers.archive import Archive
 from participant.snapshots import filed, table
 from protocol.errors import StoreError
-from tests.erasure_program import Customer, charge, charges, gates
+from tests.erasure_program import Customer, charge, charges, gates, save
 from tests.operator_world import shop
 from tests.waiting import until
 from tests.workers import Worker
@@ -37,6 +38,7 @@ ANN = "customer/ann"
 BOB = "customer/bob"
 PRIVATE = "private-words-of-ann"
 PUBLIC = "public-words-of-bob"
+ANN_KEY = f"{PRIVATE}@example.com"
 SHORT_RETENTION = "policy set --keep-last 2 --keep-hourly 0 --keep-daily 0"
 
 
@@ -130,7 +132,7 @@ async def serve_customers(site):
     await site.command("policy set --kind manual --pause 0s --keep-last 100 --keep-history 1d")
     await team.call(BOB, Say(PUBLIC), token="bob-1")
     await site.command("epoch trigger")
-    await team.call(ANN, Say(PRIVATE), token="ann-1")
+    await team.call(ANN, Say(PRIVATE), token=ANN_KEY)
     await team.call(ANN, Say(PRIVATE))
     return team
 
@@ -167,7 +169,7 @@ async def test_nothing_of_an_erased_agent_remains(site):
     team = await site.restart("p3")
     assert await team.call(BOB, Say(PUBLIC), token="bob-1") == PUBLIC
     assert await team.call(BOB, Say(PUBLIC)) == " ".join([PUBLIC] * 3)
-    assert (await team.ingest(ANN, Say(PRIVATE), token="ann-1")).duplicate
+    assert (await team.ingest(ANN, Say(PRIVATE), token=ANN_KEY)).duplicate
     assert "its result was erased" in await team.call(ANN, Say(PRIVATE))
     assert charges == {PRIVATE: 1, PUBLIC: 1}
 
@@ -198,7 +200,7 @@ async def test_erasure_with_durability_epoch(site):
     team = await site.start()
     await site.command("policy set --pause 0s")
     await team.call(BOB, Say(PUBLIC), token="bob-1")
-    await team.call(ANN, Say(PRIVATE), token="ann-1")
+    await team.call(ANN, Say(PRIVATE), token=ANN_KEY)
     await site.command(f"agent forget {ANN}")
     assert site.outside_epochs(PRIVATE)
     report = await site.command(f"agent erase {ANN} --json")
@@ -207,7 +209,7 @@ async def test_erasure_with_durability_epoch(site):
 
     team = await site.restart("p2")
     assert await team.call(BOB, Say(PUBLIC), token="bob-1") == PUBLIC
-    assert (await team.ingest(ANN, Say(PRIVATE), token="ann-1")).duplicate
+    assert (await team.ingest(ANN, Say(PRIVATE), token=ANN_KEY)).duplicate
     assert "its result was erased" in await team.call(ANN, Say(PRIVATE))
     assert charges == {PRIVATE: 1, PUBLIC: 1}
 
@@ -217,15 +219,13 @@ async def test_a_customer_who_returns_keeps_the_new_data_and_loses_the_old(site)
     team = await serve_customers(site)
     first, *_ = [(await site.command("epoch trigger --json"))["epoch"] for _ in range(3)]
     await site.command(f"agent forget {ANN}")
-    text = await site.command(f"agent erase {ANN}")
+    text = await site.command(f"agent erase {ANN} --delete-folders")
     assert re.search(rf"EXPIRE {first}-\d+ after 9\d more epochs", text)
-    assert "workspace folders are not erased" in text
-    shutil.rmtree("projects/ann")
     reply = await team.call(ANN, Say(""), token="ann-2")
     await site.command(SHORT_RETENTION)
     await site.command("epoch trigger")
-    assert "store gc --thorough" in await site.command(f"agent erase {ANN}", code=6)
-    await site.command("store gc --thorough")
+    assert "a new agent" in await site.command(f"agent erase {ANN}", code=6)
+    await site.command("store gc")
     assert site.holding(PRIVATE) == set()
     assert await team.call(ANN, Say(""), token="ann-2") == reply
 
@@ -272,7 +272,7 @@ async def test_the_host_is_killed_during_an_erasure(site, durability, point, tmp
     site.stack.callback(worker.kill)
     worker.wait_member()
     await site.command("policy set --pause 0s")
-    worker.call(ANN, Say(PRIVATE), "ann-1")
+    worker.call(ANN, Say(PRIVATE), ANN_KEY)
     worker.call(BOB, Say(PUBLIC), "bob-1")
     await site.command(f"agent forget {ANN}")
     assert await asyncio.to_thread(run, ["agent", "erase", ANN, *site.flags]) != 0
@@ -288,9 +288,129 @@ async def test_the_host_is_killed_during_an_erasure(site, durability, point, tmp
     assert "no epoch holds its data" in await site.command(f"agent erase {ANN}")
     assert site.holding(PRIVATE) == set()
     assert await team.call(BOB, Say(PUBLIC), token="bob-1") == PUBLIC
-    assert (await team.ingest(ANN, Say(PRIVATE), token="ann-1")).duplicate
+    assert (await team.ingest(ANN, Say(PRIVATE), token=ANN_KEY)).duplicate
     assert "its result was erased" in await team.call(ANN, Say(PRIVATE))
     assert not charges, "the killed process has made both charges"
+
+
+@pytest.mark.thorough(but=["folder"])
+@pytest.mark.parametrize("site", ["folder", "database"], indirect=True)
+async def test_the_collector_finishes_an_erasure_when_its_epochs_expire(site, monkeypatch):
+    def fail(*_):
+        raise StoreError("put", "a pack", "the disk has failed")
+
+    team = await serve_customers(site)
+    await team.call("customer/cy", Say("shares a pack with ann"))
+    await site.command("epoch trigger")
+    await site.command(f"agent forget {ANN}")
+    await site.command(f"agent erase {ANN}")
+    team = await site.restart("p2")
+    await team.call(BOB, Say(PUBLIC))
+    await site.command("epoch trigger")
+    with monkeypatch.context() as patch:
+        patch.setattr(StoreWork, "_repack", fail)
+        await site.command(SHORT_RETENTION)
+        assert await asyncio.to_thread(run, ["store", "gc", *site.flags]) != 0
+        assert site.holding(PRIVATE)
+    await site.command("store gc")  # the same round as the automatic one
+    assert site.holding(PRIVATE) == set()
+    assert not [location for location, _ in site.stored() if "erasures/" in location]
+
+
+class Author(Agent, kind="customer"):
+    own = workspace("projects/own/{name}")
+    adopted = workspace("projects/adopted/{name}")
+    common = workspace("projects/common", shared=True)
+
+    @handler
+    async def on_say(self, ctx: Context, say: Say) -> None:
+        for folder in (self.own, self.adopted, self.common):
+            await ctx.step(save, folder / "note", say.text)
+
+
+def folders_holding(marker):
+    files = filter(Path.is_file, Path("projects").rglob("*"))
+    return {str(path.parent.relative_to("projects")) for path in files if contains(path.read_bytes(), marker)}
+
+
+async def test_folders_are_named_and_only_the_agents_own_is_deleted_on_request(site, tmp_path):
+    projects = tmp_path / "projects"
+    for name in ("adopted/ann", "own/no-agent"):
+        (projects / name).mkdir(parents=True)
+        (projects / name / "thesis").write_text(PUBLIC)
+    team = await site.start(hosts=[Author])
+    await site.command("policy set --pause 0s")
+    await team.call(ANN, Say(PRIVATE))
+    (projects / "own/ann/link").symlink_to(projects / "adopted/ann")
+    await site.command(f"agent forget {ANN}")
+
+    for options, outcome in (
+        ("--delete-folders --dry-run", "would be deleted"),
+        ("", "stays"),
+        ("--delete-folders", "deleted"),
+    ):
+        assert "own/ann" in folders_holding(PRIVATE)
+        text = await site.command(f"agent erase {ANN} {options}")
+        assert f"own/ann of main: {outcome}" in text
+        assert "adopted/ann of main: stays, because it had files before" in text
+        assert "common of main: stays, because it is shared" in text
+    assert "not marked as this agent's" in await site.command("agent erase customer/no-agent --delete-folders")
+    assert folders_holding(PRIVATE) == {"adopted/ann", "common"}
+    assert folders_holding(PUBLIC) == {"adopted/ann", "own/no-agent"}
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("site", ["raft"], indirect=True)
+async def test_an_interrupted_deletion_is_completed_by_hosts_that_share_a_disk(site, monkeypatch):
+    def fail(*_):
+        raise OSError("the disk has failed")
+
+    await site.start("p2")
+    await serve_customers(site)
+    await site.command(f"agent forget {ANN}")
+    with monkeypatch.context() as patch:
+        patch.setattr(shutil, "rmtree", fail)
+        assert "stays, because the erasure" in await site.command(f"agent erase {ANN} --delete-folders", code=1)
+    report = await site.command(f"agent erase {ANN} --delete-folders --json")
+    assert [folder["deleted"] for folder in report["folders"]] == [True, True]
+    assert folders_holding(PRIVATE) == set()
+    assert folders_holding(PUBLIC) == {"bob"}
+
+
+@pytest.mark.thorough(but=["charge-folder", "renamed-folder"])
+@pytest.mark.parametrize("site", ["folder", "database"], indirect=True)
+@pytest.mark.parametrize("later_name", ["charge", "renamed"])
+async def test_a_restored_turn_recognizes_a_step_whose_key_was_erased(site, later_name, caplog):
+    name = "charge"
+
+    class Subscriber(Agent, kind="customer"):
+        @handler
+        async def on_say(self, ctx: Context, say: Say) -> None:
+            try:
+                await ctx.step(charge, say.text, key=say.text, name=name)
+            except StepFailed:
+                await ctx.step(charge, "fallback", name="fallback")
+
+    team = await site.start(hosts=[Subscriber])
+    await site.command("policy set --kind manual --pause 0s")
+    gates[PRIVATE] = asyncio.Event()
+    await team.ingest(ANN, Say(PRIVATE), token=ANN_KEY)
+    await until(lambda: charges[PRIVATE])
+    epoch = (await site.command("epoch trigger --json"))["epoch"]
+    gates[PRIVATE].set()
+    await team.call(ANN, Say(PRIVATE))
+    await site.command(f"agent forget {ANN}")
+    await site.command(f"agent erase {ANN}")
+    assert site.outside_epochs(PRIVATE) == set()
+
+    name = later_name
+    await site.command(f"epoch restore {epoch} --yes")
+    if later_name == "renamed":
+        await until(lambda: "is parked" in caplog.text or charges[PRIVATE] > 1)
+        assert charges[PRIVATE] == 1
+        await site.command(re.search(r"steps settle \w+ --take-recorded", caplog.text)[0])
+    await until(lambda: charges["fallback"])
+    assert charges[PRIVATE] == 1
 
 
 class Buyer(Agent, kind="customer"):

@@ -25,22 +25,30 @@ _WAIT_SECONDS: Final = 3_610.0
 @click.command()
 @click.argument("name", type=AGENT, metavar="AGENT")
 @click.option("--dry-run", is_flag=True, help="Show what would be erased, and change nothing.")
+@click.option(
+    "--delete-folders",
+    is_flag=True,
+    help="Also delete its workspace folders, with any files that others have added. Shared and adopted folders stay.",
+)
 @pass_session
-def erase(session: Session, *, name: AgentId, dry_run: bool) -> None:
+def erase(session: Session, *, name: AgentId, dry_run: bool, delete_folders: bool) -> None:
     """Permanently erase the data of a forgotten agent.
 
-    Removes its messages, step results, replies, history and saved files, and lists the epochs that still hold its
-    data. The cluster must be running. If the command is interrupted, run it again.
+    Removes its messages, step results, replies, history and saved files, and lists the epochs and workspace folders
+    that still hold its data. The cluster must be running. If the command is interrupted, run it again.
     """
     timeout = session.given.timeout or _WAIT_SECONDS
-    body = {"dry_run": dry_run}
+    body = {"dry_run": dry_run, "delete_folders": delete_folders}
     report = session.client.call("POST", "agents", *name.split("/", 1), "erase", body=body, timeout=timeout)
     if session.as_json:
         print_json(report)
     else:
         _print(report)
-    if report["file_saves"]:
-        note("its workspace folders are not erased: delete them, or a new agent of that name saves their files again")
+        for folder in report["folders"]:
+            outcome = _folder_outcome(folder, dry_run=dry_run, delete_folders=delete_folders)
+            say(f"folder {folder['path']} of {folder['participant']}: {outcome}")
+    if report["file_saves"] and not report["folders"]:
+        note("no running participant has found its workspace folder: if that still exists, delete it yourself")
     if report["absent"]:
         note(f"not running, so any logs on their own disks were not searched: {listed(report['absent'])}")
     if not dry_run:
@@ -67,8 +75,18 @@ def _print(report: dict[str, Any]) -> None:
     if report["dry_run"]:
         say("these epochs would still hold its data:")
     else:
-        say("these epochs still hold its data; run this command again when they have expired:")
+        say("these epochs still hold its data, which is removed when they have all expired:")
     print_table(("EPOCHS", "EXPIRE"), _epoch_ranges(report["epochs"]))
+
+
+def _folder_outcome(folder: dict[str, Any], *, dry_run: bool, delete_folders: bool) -> str:
+    if folder["deleted"]:
+        return "deleted"
+    if folder["protected"]:
+        return f"stays, because {folder['protected']}; remove the agent's files from it yourself"
+    if not delete_folders:
+        return "stays; --delete-folders deletes it with everything in it"
+    return "would be deleted with everything in it" if dry_run else "stays, because the erasure is incomplete"
 
 
 def _epoch_ranges(rows: list[dict[str, Any]]) -> Iterator[tuple[str, str]]:

@@ -113,6 +113,8 @@ def usage(
             print_table((kind.upper(), "SIZE", "OWN", "SHARED"), rows, numbers=("SIZE", "OWN", "SHARED"))
             if len(rows) < len(shares):
                 say(f"and {len(shares) - len(rows)} more; --limit 0 shows all")
+            if kind == "agent" and report.key_bytes:
+                say("keys and replies are counted by participant, and not by agent")
     if report.damaged:
         problem = f"damaged epochs are counted as orphans: {listed([*report.damaged])}"
         raise Failure(Exit.INCONSISTENT, problem, "`cleancut store check` says what is wrong", shown=True)

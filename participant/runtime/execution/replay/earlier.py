@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from participant.agents.failures.failed_steps import round_of
+from participant.agents.failures.failed_steps import RESULT_ERASED, round_of
 from participant.agents.replay.history import Page, RecordedCall, ReplayHistory, decode_page, decode_traits
 from participant.agents.steps.matching import Matcher
 from participant.agents.steps.nested import EarlierNestedCalls
@@ -74,7 +74,7 @@ def read_earlier(
         position = entry.kind.value, entry.name, entry.ordinal, entry.key
         earlier.tokens[position] = entry.token
         earlier.began[position] = entry.claimed_at
-        if entry.state is not State.DONE:
+        if entry.state is not State.DONE and entry.reason != RESULT_ERASED:
             earlier.failed.add(position)
         # A failure is a final outcome too, unless a retry of the step has been requested since.
         is_final = entry.ended and entry.reason != WITHDRAWN and not round_of(journal, position)

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final, assert_never, cast
 import msgspec
 
 from participant.agents.context import Context
-from participant.agents.failures.failed_steps import next_round, round_of
+from participant.agents.failures.failed_steps import RESULT_ERASED, next_round, round_of
 from participant.agents.hosting.host import AgentHost
 from participant.agents.steps.arguments import with_legacy_message_id, without_empty_parts
 from participant.agents.steps.binding import binding_error
@@ -318,7 +318,7 @@ class Dispatcher:
                     msgspec.structs.replace(template, places=(), traits=traits, **fields), outcome.result
                 )
             run.cancel_if_over()
-            if entry is not None and entry.state in {State.DONE, State.CLAIMED}:
+            if entry is not None and (entry.state in {State.DONE, State.CLAIMED} or entry.reason == RESULT_ERASED):
                 run.calls.tokens[entry.token] = None
                 entries.append(entry)
         return entries
@@ -538,7 +538,8 @@ class Dispatcher:
         response = await ledger.ask(lambda: ledger.backend.claim(entry, ledger.fence()))
         if isinstance(response, Claimed):
             end = partial(ledger.backend.end, result=result, reason=entry.reason)
-            response = await ledger.ask(lambda: end(entry.token, ledger.fence(), entry.claim_id, State.DONE))
+            state = State.FAILED if entry.reason == RESULT_ERASED else State.DONE
+            response = await ledger.ask(lambda: end(entry.token, ledger.fence(), entry.claim_id, state))
         return response.entry
 
     def _move(self, state: _CallState, move: Move) -> None:
