@@ -1,4 +1,4 @@
-"""Starts epochs, assembles cuts, writes manifests.
+"""The coordinator: tracks membership, drives snapshots (epochs) and rollbacks, and serves the API and the CLI.
 
 Public names are imported when first used. `protocol.lazy` says how to add one.
 """

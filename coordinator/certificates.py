@@ -57,7 +57,7 @@ def make_certificates(
     for name in names:
         check_name("coordinator", name)
     if "ca" in names:
-        raise ConfigError("coordinators", "a coordinator cannot be called ca: that is the authority's file")
+        raise ConfigError("coordinators", "a coordinator cannot be called ca: that name is reserved for the CA's files")
     moment = datetime.datetime.now(datetime.UTC) if now is None else now  # noqa: TID251 - validity begins at a real time
     try:
         folder.mkdir(parents=True, exist_ok=True, mode=0o700)
@@ -120,7 +120,7 @@ def add_certificate(
         ConfigError: As `renew_certificates`; or it has them, and they are not to be replaced.
     """
     if check_name("coordinator", name) == "ca":
-        raise ConfigError("keys", "a coordinator cannot be called ca: that is the authority's file")
+        raise ConfigError("keys", "a coordinator cannot be called ca: that name is reserved for the CA's files")
     files = [folder / f"{name}.key", folder / f"{name}.pem"]
     with _signing(folder) as (authority, authority_key, now):
         if not replace and any(path.exists() for path in files):
@@ -264,7 +264,7 @@ def _pair_exists(folder: Path, name: str) -> bool:
     present = [(folder / f"{name}.{kind}").exists() for kind in ("pem", "key")]
     if present[0] != present[1]:
         raise ConfigError(
-            "keys", f"{folder} has only one of {name}.pem and {name}.key; put the other back or delete it"
+            "keys", f"{folder} has only one of {name}.pem and {name}.key; restore the other or delete this one"
         )
     return present[0]
 

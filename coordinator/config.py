@@ -354,7 +354,7 @@ def _toml_hint(text: str, error: str) -> str:
     number = re.search(r"at line (\d+)", error)
     line = text.split("\n")[int(number[1]) - 1 if number else -1]
     if odd := re.search("[\u2018-\u201e\u00a0\u200b\u3000\ufeff]", line):
-        return f"; the line holds {odd[0]!a}: write plain quotes and blanks"
+        return f"; the line holds {odd[0]!a}: use ASCII quotes and spaces"
     if "\\" in line:
         return "; write paths with /, not with a backslash"
     if re.search(r"=\s*[^\s\"'\[{]", line) and "overwrite" not in error:

@@ -36,7 +36,7 @@ _HURRY_NS: Final = LEAD_BEAT_NS // 5
 
 
 class Head(NamedTuple):
-    """What changes in the cluster's row."""
+    """The mutable columns of the cluster's row in the database."""
 
     term: int = 0
     holder: str = ""

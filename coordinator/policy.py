@@ -141,7 +141,7 @@ class PolicySettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
             raise ConfigError("policy", str(error).replace("_ns", "_ms")) from None
 
     def document(self) -> dict[str, str | int | float]:
-        """As the API shows it: milliseconds."""
+        """Return the policy as the API shows it, with durations in milliseconds."""
         return {
             "kind": self.kind,
             "interval_ms": self.interval_ns // MILLISECOND_NS,
@@ -172,7 +172,7 @@ FIRST_POLICY: Final = PolicySettings(keep_history_ns=HISTORY_NS)
 
 
 def exceeds_tolerable_failures(policy: PolicySettings, failures: int) -> bool:
-    """More epochs failed in a row than the policy tolerates."""
+    """Whether more epochs failed in a row than the policy tolerates."""
     return 0 < policy.tolerable_failures < failures
 
 

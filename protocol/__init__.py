@@ -1,4 +1,4 @@
-"""What all sides agree on: pure state machines, wire and storage formats.
+"""The code that participants and coordinators share: pure state machines, and wire and storage formats.
 
 Public names are imported when first used. `protocol.lazy` says how to add one.
 """

@@ -1,4 +1,4 @@
-"""Names, numbers and identities that every part agrees on, and what a legal one is.
+"""The identifier types that all packages share, and their validation.
 
 Rules:
     * A *name* (cluster, participant, agent kind) is ``[a-z0-9][a-z0-9._-]{0,62}``. It is safe as a file name

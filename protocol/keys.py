@@ -226,7 +226,7 @@ def _advice(secret: bytes) -> str:
     elif text and secret.startswith((b'"', b"'")):
         problem = "has quotes around the secret"
     elif text and secret != secret.strip():
-        problem = "has a line end or blanks around its pass phrase"
+        problem = "has a newline or spaces around its passphrase"
     else:
         return SAME_FILE
     return f"the secret file here {problem}, which changes the secret: {SAME_FILE}"
@@ -351,7 +351,7 @@ def _explain_read_error(error: OSError | ValueError) -> str:
 
 
 def _constant_time_equal(expected: str, given: str) -> bool:
-    # Over bytes: compare_digest of text refuses non-ASCII with a TypeError, and a stranger chooses `given`.
+    # Over bytes: compare_digest of text refuses non-ASCII with a TypeError, and `given` is untrusted input.
     return hmac.compare_digest(expected.encode(), given.encode("utf-8", "surrogatepass"))
 
 

@@ -55,7 +55,7 @@ CONTROL_WAITING_MAX: Final = 4_096
 room for heartbeats and reports."""
 EVENTS_WAITING_MAX: Final = 1_000
 """Events buffered for one slow consumer of a participant's events. The oldest are dropped first."""
-STRANGERS_REMEMBERED_MAX: Final = 1_000
+LOGGED_SOURCES_MAX: Final = 1_000
 """Names under which refused frames are logged once each; beyond it they are only counted."""
 UPLOAD_RETRY_NS: Final = 5_000_000_000
 """How long a failing store is tried again for one object, at most half of what is left of the epoch's deadline: the
@@ -152,7 +152,7 @@ RULE_SPANS_MAX: Final = 50
 RULE_AGAIN_NS: Final = 10_000_000_000
 """Delay before re-evaluating a rule whose verdict on the newest epoch is unknown."""
 SAVEPOINTS_MAX: Final = 256
-"""Savepoints of a cluster. Each one keeps its epoch's record in every snapshot of the ledger, for ever. An archive is
+"""Savepoints of a cluster. Each one keeps its epoch's record in every snapshot of the ledger, forever. An archive is
 better made of forks, which need no running cluster."""
 ABORTED_EPOCHS_REMEMBERED_MAX: Final = 1_024
 """Above the low-water mark; older numbers count as ended by the mark alone."""
@@ -242,7 +242,7 @@ SEAT_NS: Final = 5_000_000_000
 """Interval at which a worker publishes its API address in the database. An entry expires after three intervals."""
 LEADERS_SEATS_MAX: Final = 32
 """Other workers known to the leader. Any may lead next, so each must hear from its watchdog if it is merely busy."""
-SEATS_TOLD_MAX: Final = 4
+SEATS_LISTED_MAX: Final = 4
 """Worker addresses handed out in addition to the leader's. One that responds is enough."""
 
 ROLL_CALL_NS: Final = 20_000_000_000

@@ -1,4 +1,4 @@
-"""The base of machines' events and effects.
+"""The immutable base class of state machines' events (inputs) and effects (outputs).
 
 They are structs, not dataclasses. A module of 35 dataclasses with slots takes 25 ms of CPU at every start of a process,
 and one of structs takes 2. When a participant has died, everybody waits for this start. An instance is made in a third

@@ -1,4 +1,4 @@
-"""Per-participant keys, so that no participant can impersonate another (P13).
+"""Per-participant keys, so that no participant can impersonate another (promise P13).
 
 `cleancut keys separate` gives the cluster a new secret, which only coordinators and operators get. A participant gets a
 token with its name, and the authority's public key. Both kinds of file are JSON, and stand wherever a secret does:

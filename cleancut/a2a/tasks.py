@@ -192,14 +192,12 @@ def ending(task: str, error: Exception) -> Move:
     """Return the final state of a task whose call raised. Error text may contain secrets, so it is withheld."""
     if type(error) is Rejected and {"tool", "error"} & vars(error).keys():  # an adapter quotes an error
         logging.getLogger("cleancut.a2a").warning("task %s is rejected: %s", task, error)
-        return Move(
-            task, "rejected", "A tool or the model has failed. The agent's operator finds the cause in the log."
-        )
+        return Move(task, "rejected", "A tool or the model has failed. The cause is in the server's log.")
     if isinstance(error, Rejected):
         return Move(task, "rejected", str(error))
     if isinstance(error, CallCancelled):
         return Move(task, "canceled")
-    return Move(task, "failed", "The agent has failed. Its operator finds the cause in the log.")
+    return Move(task, "failed", "The agent has failed. The cause is in the server's log.")
 
 
 class Runner(Agent, kind="a2a-runner"):
@@ -220,7 +218,7 @@ class Runner(Agent, kind="a2a-runner"):
             except (Rejected, CallFailed) as error:
                 end = ending(run.task, error)
             except TypeError as error:
-                end = Move(run.task, "failed", f"The agent's reply has no form in JSON: {error}")
+                end = Move(run.task, "failed", f"The agent's reply cannot be encoded as JSON: {error}")
             await ctx.call(run.keeper, end, timeout=None)
         except Exception as error:
             # For example, the kind's host may still be starting. The first failure is logged.

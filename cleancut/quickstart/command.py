@@ -29,7 +29,7 @@ _SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
     type=click.Choice([*PACKAGES, "mixed", "plain"]),
     help="The agents' framework; mixed uses a different one for each. Default: the first one installed, or plain.",
 )
-@click.option("--json", "as_json", is_flag=True, help="One JSON document on standard output, nothing else.")
+@click.option("--json", "as_json", is_flag=True, help="Print a single JSON document.")
 def quickstart(framework: str | None, *, as_json: bool) -> None:
     """Kill one agent of a small team during a call, without and with Cleancut, and compare the results.
 

@@ -1,4 +1,4 @@
-"""The root of ``cleancut``: the list of commands, and how they start and end.
+"""The entry point of the ``cleancut`` CLI: loads subcommands lazily, and turns their errors into exit codes.
 
 Start-up must be quick: ``cleancut --help`` loads click and little else. So the table below has one line for each
 command, and a command's module is imported when the command is named. Modules in this folder import heavy libraries
@@ -36,7 +36,7 @@ COMMANDS: Final[dict[str, tuple[str, str]]] = {
         "Inspect, move or resume individual agents.",
     ),
     "audit": ("coordinator.cli.commands.security.audit:audit", "Show commands and refused requests."),
-    "backup": ("coordinator.cli.commands.recovery.backup:backup", "Copy a folder or cluster, also while it runs."),
+    "backup": ("coordinator.cli.commands.recovery.backup:backup", "Back up a folder or cluster, even while it runs."),
     "check": ("coordinator.cli.commands.development.check:check", "Test new code against stored data."),
     "completion": (
         "coordinator.cli.commands.development.completion:completion",
@@ -90,7 +90,7 @@ COMMANDS: Final[dict[str, tuple[str, str]]] = {
         "Check, measure, clean up or copy the epoch store.",
     ),
     "task": ("coordinator.cli.commands.agents.task:task", "Trace the work caused by one input."),
-    "timers": ("coordinator.cli.commands.agents.timers:timers", "The timers and schedules that come next."),
+    "timers": ("coordinator.cli.commands.agents.timers:timers", "List upcoming timers and schedules."),
     "topology": ("coordinator.cli.commands.operations.cluster:topology", "Members and channels."),
     "ui": ("coordinator.cli.commands.operations.ui:ui", "Open the web UI."),
     "verify": ("coordinator.cli.commands.epochs.verify:verify", "Verify exported epochs with the public key."),

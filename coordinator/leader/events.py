@@ -206,7 +206,7 @@ class SnapshotsUnreadable(Plain, frozen=True, kw_only=True):
     epoch: int
     participant: str
     cause: str
-    """With errno and key."""
+    """The error message, including the errno and the object's key."""
     gone: bool = False
     """The store answers, and there is no such object."""
 

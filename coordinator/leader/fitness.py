@@ -22,7 +22,7 @@ from coordinator.leader.events import Probe
 from coordinator.leader.leases import Lease
 from coordinator.leader.probing import has_port
 from protocol.channels.addresses import without_key
-from protocol.control.alerts import DATABASE_AWAY, UNREACHABLE_PEER
+from protocol.control.alerts import DATABASE_UNAVAILABLE, UNREACHABLE_PEER
 from protocol.limits import HEARTBEAT_NS, NEIGHBOURS, SEAT_NS, SUSPECT_NS
 
 if TYPE_CHECKING:
@@ -133,7 +133,7 @@ class Fitness:
         if worker is None:
             return
         worker.silent_peers = frozenset(alert.peer for alert in alerts.listed if alert.kind == UNREACHABLE_PEER)
-        if DATABASE_AWAY not in alerts.totals:
+        if DATABASE_UNAVAILABLE not in alerts.totals:
             worker.cannot_commit_since = None
         elif worker.cannot_commit_since is None:
             worker.cannot_commit_since = now

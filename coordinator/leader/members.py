@@ -354,7 +354,7 @@ class Members:
         # A process that cannot replay a shared log has not read its end, where a recovery worker may have written.
         has_read_all = command.resumes or (unfit and not message.shared_log)
         if has_read_all and message.written.lacks(self._known_written(message.participant)):
-            command = msgspec.structs.replace(command, resumes=None)  # its log of turns is an older copy
+            command = msgspec.structs.replace(command, resumes=None)  # its turn log is an older copy
         elif unfit is not None:
             command = msgspec.structs.replace(command, unfit=unfit)
         if context.in_database and agents:

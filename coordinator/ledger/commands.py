@@ -1,4 +1,4 @@
-"""The commands of the ledger: what may be put into the replicated log.
+"""The commands that the leader appends to the replicated log. Each coordinator applies them to its ledger.
 
 A command is ASCII JSON of at most `COMMAND_BYTES_MAX` bytes::
 
@@ -110,7 +110,7 @@ class CommandBase(msgspec.Struct, frozen=True, kw_only=True, tag_field="kind", f
 
     @property
     def headless(self) -> bool:
-        """Its id or its term is missing."""
+        """Whether the command lacks an id or a term."""
         return not self.id[1] or self.term < 0
 
 

@@ -295,7 +295,7 @@ class EpochRecord(msgspec.Struct, kw_only=True):
 
     @property
     def kept(self) -> bool:
-        """It can be restored."""
+        """Whether the epoch can still be restored."""
         return self.state == COMMITTED and not self.retired
 
     @property
@@ -324,7 +324,7 @@ class RestoreRecord(msgspec.Struct, kw_only=True):
 
     @property
     def restored(self) -> bool:
-        """It has restored its part of the epoch."""
+        """Whether the participant has restored its part of the epoch."""
         return bool(self.state)
 
 
@@ -427,7 +427,7 @@ class RuleRecord(msgspec.Struct, kw_only=True):
 
 
 class ClientRecord(msgspec.Struct, kw_only=True):
-    """What is remembered of a client's commands."""
+    """The record by which a client's repeated commands are deduplicated."""
 
     floor: int = 0
     """Numbers up to here are answered or forgotten."""

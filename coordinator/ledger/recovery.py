@@ -196,7 +196,7 @@ def _require_rollback(state: LedgerState, epoch: int, rows: Collection[ManifestM
             record.cause = _CAUSE
             record.ended_at = at
             record.lost_as_member = True
-        record.damaged = True  # its log of turns continues an incarnation that is over
+        record.damaged = True  # its turn log continues an incarnation that is over
     state.adoptions = {}
     state.announced = {}
     state.stopped = ""

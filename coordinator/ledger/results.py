@@ -1,4 +1,4 @@
-"""Results of commands: JSON objects that say what was done, or why nothing was."""
+"""The JSON results of applying a command to the coordinators' ledger: what changed, or why it was refused."""
 
 from __future__ import annotations
 

@@ -167,7 +167,7 @@ class Rollbacks:
         # Filter now: once the epoch is on the lineage, nothing shows that it lacks these suspended agents.
         state.suspended = tuple(part for part in state.suspended if part.epoch > command.epoch or part in surviving)
         for record in state.participants.values():
-            record.damaged = True  # its log of turns continues an incarnation that is over
+            record.damaged = True  # its turn log continues an incarnation that is over
         return ()
 
     def _left_out_after(self, command: RollbackCommand) -> tuple[LeftOut, ...] | None:

@@ -1,4 +1,4 @@
-"""Stores which tasks are paused or cancelled.
+"""Records in the coordinators' ledger which tasks (all work caused by one input) are paused or cancelled.
 
 A cancellation is final. Its entry outlives the task, because a restore of an older epoch brings the messages back. An
 entry that controls no work at present expires after `TASK_CONTROL_KEPT_NS`, or earlier if the table is full.

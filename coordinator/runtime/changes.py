@@ -1,4 +1,4 @@
-"""Waiting until the ledger fulfils a condition."""
+"""Lets a coordinator's tasks wait until its ledger (the replicated metadata) satisfies a condition."""
 
 from __future__ import annotations
 

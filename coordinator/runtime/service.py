@@ -384,7 +384,7 @@ class Service:
 
     @property
     def live(self) -> LiveView | None:
-        """What only a leader knows; None elsewhere."""
+        """The leader's unreplicated state, or None on a follower."""
         return self.driver.leader.live(self.clock.now()) if self.leads else None
 
     def sealed_for(self, record: EpochRecord) -> int:
@@ -418,7 +418,7 @@ class Service:
             for address in (existing.raft, existing.http):
                 if not parse_address(other, address).is_target:
                     advice = f"name its addresses under [peers.{other}] in its settings, and restart it"
-                    raise Refused("no-address", f"a newcomer cannot connect to {other} at {address}; {advice}")
+                    raise Refused("no-address", f"a new coordinator cannot connect to {other} at {address}; {advice}")
         await self.group.change(name, seat)
 
     @property

@@ -52,7 +52,10 @@ async def wait_for_leaving_participants(service: RunningCoordinator, tls: ssl.SS
                     return
                 if not logged:
                     logged = True
-                    log.info("ending after %s, which must leave first; a second signal ends at once", ", ".join(ending))
+                    log.info(
+                        "waiting for %s to leave before shutting down; a second signal exits immediately",
+                        ", ".join(ending),
+                    )
 
 
 async def _ask_leader(service: RunningCoordinator, tls: ssl.SSLContext | None) -> list[str]:

@@ -64,7 +64,7 @@ class Discovery:
         if not settings:
             raise Refused(NOT_REACHED, f"no program has started in {folder.path} yet")
         if "grown_into" in settings:
-            raise ConfigError("folder", f"{folder.path} has grown into a cluster: name {settings['grown_into']}")
+            raise ConfigError("folder", f"{folder.path} was converted to a cluster: name {settings['grown_into']}")
         secret_file = settings.get("secret_file", folder.path / SECRET_NAME)
         token = self._token or ClusterKeys.from_secret(read_secret(secret_file)).strongest_token()
         if settings.get("embedded") and not self._urls:

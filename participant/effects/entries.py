@@ -46,7 +46,7 @@ EXACT_OBJECTS: Final = b"="
 
 
 class Kind(StrEnum):
-    """What an entry stands for."""
+    """The type of an effect ledger entry."""
 
     STEP = "step"
     """A call that an agent makes."""
@@ -306,7 +306,7 @@ def shown_arguments(values: object) -> str:
     """Format arguments for display as one bounded line, whatever their ``__repr__`` does."""
     try:
         full = repr(values)
-    except Exception:  # noqa: BLE001 - a user's __repr__ may raise anything, and the step must go on
+    except Exception:  # noqa: BLE001 - a user's __repr__ may raise anything, and the step must still run
         return "(cannot be shown)"
     # Splitting megabytes into words would block the event loop, and only the beginning is shown.
     beginning = full[: 100 * EFFECT_SHOWN_CHARS_MAX]

@@ -38,7 +38,7 @@ def cuts_in(records: Records, epochs: Collection[int]) -> dict[int, int]:
     If the log has nothing from before the epoch, all of its input is later.
     """
     cuts = dict.fromkeys(epochs, 0)
-    away = set[int]()  # epochs that the participant may have missed
+    missed = set[int]()  # epochs that the participant may have missed
     cluster = None
     number = 0
     unknown = set(epochs)
@@ -48,18 +48,18 @@ def cuts_in(records: Records, epochs: Collection[int]) -> dict[int, int]:
                 if cluster not in {None, record.cluster}:
                     cuts = dict.fromkeys(epochs, number)
                     unknown = set(epochs)
-                    away = set()
+                    missed = set()
                 cluster = record.cluster
-                cuts |= {wanted: number for wanted in away if wanted <= record.epoch}
-                away = {wanted for wanted in unknown if wanted > record.epoch}
+                cuts |= {wanted: number for wanted in missed if wanted <= record.epoch}
+                missed = {wanted for wanted in unknown if wanted > record.epoch}
             case MarkRecord(epoch, position) | TokensRecord(cut=(epoch, position)):
                 if epoch in cuts:
                     cuts[epoch] = position
                     unknown.discard(epoch)
-                away = {wanted for wanted in unknown if wanted > epoch or wanted in away}
+                missed = {wanted for wanted in unknown if wanted > epoch or wanted in missed}
             case _:
                 pass
-    return cuts | dict.fromkeys(away, number)
+    return cuts | dict.fromkeys(missed, number)
 
 
 class InputFilter:

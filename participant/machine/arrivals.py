@@ -34,37 +34,37 @@ class Arrivals:
         self._done = ""
         """Ticket of the last completed command."""
 
-    def command_received(self, order: Resume, out: list[Effect]) -> None:
+    def command_received(self, command: Resume, out: list[Effect]) -> None:
         """Start a new command, replacing the previous one, or resend the response to a duplicate."""
-        if order.ticket == self._done:
+        if command.ticket == self._done:
             return
-        if self.order is None or self.order.ticket != order.ticket:
-            self.order = order
+        if self.order is None or self.order.ticket != command.ticket:
+            self.order = command
             self._loaded = None
-            out.append(LoadSuspended(order=order))
+            out.append(LoadSuspended(order=command))
         elif self._loaded is not None:
             self.loaded(self._loaded, out)
 
     def loaded(self, event: SuspendedLoaded, out: list[Effect]) -> None:
         """Report the result of loading to the leader, unless the command has been superseded."""
-        order = self.order
-        if order is not None and order.ticket == event.ticket:
+        command = self.order
+        if command is not None and command.ticket == event.ticket:
             self._loaded = event
             answer = ResumeReady(
-                session=order.session, ticket=order.ticket, failure=event.failure[:4096], declined=event.declined
+                session=command.session, ticket=command.ticket, failure=event.failure[:4096], declined=event.declined
             )
             out.append(SendControl(message=answer))
 
-    def loaded_before(self, order: Resume, event: SuspendedLoaded) -> None:
+    def loaded_before(self, command: Resume, event: SuspendedLoaded) -> None:
         """Adopt a command that a previous process answered and whose agents this process has reloaded."""
-        self.order = order
+        self.order = command
         self._loaded = event
 
     def enter(self, ticket: str, out: list[Effect]) -> None:
         """Activate the loaded agents if the new topology has their ticket. Call before routing with that topology."""
-        order = self.order
+        command = self.order
         loaded = self._loaded
-        if order is None or order.ticket != ticket:
+        if command is None or command.ticket != ticket:
             return
         assert loaded is not None, "agents are placed only after they were loaded"
         self.order = None
@@ -73,4 +73,4 @@ class Arrivals:
         self._router.wait_first(loaded.unrouted)
         if loaded.inputs is not None:
             self._router.inputs.adopt(loaded.inputs)
-        out.append(ResumeAgents(order=order, unrouted=loaded.unrouted))
+        out.append(ResumeAgents(order=command, unrouted=loaded.unrouted))

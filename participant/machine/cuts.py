@@ -1,4 +1,4 @@
-"""A participant's part of each epoch: the cut, the channel states, the report.
+"""The part of a participant's state machine that takes its snapshot, records in-flight messages and reports both.
 
 The snapshot machine of `protocol.snapshot` decides when to cut and what belongs to the cut. This module carries that
 out on the participant's streams. `participant.machine.epochs` keeps the positions of each part.

@@ -49,18 +49,18 @@ class IncarnationGate:
         """Whether the current command is already for this incarnation."""
         return self.order is not None and self.order.incarnation == incarnation
 
-    def accept(self, order: Restore) -> None:
+    def accept(self, command: Restore) -> None:
         """Make this the current command."""
-        self.order = order
+        self.order = command
         self.answer = None
 
     def persisted(self, incarnation: int) -> RestoreLocal | None:
         """Record that the incarnation is durable. Return the next effect if the command is still current."""
         self.entered = max(self.entered, incarnation)
-        order = self.order
-        if order is None or order.incarnation != incarnation or self.answer is not None:
+        command = self.order
+        if command is None or command.incarnation != incarnation or self.answer is not None:
             return None
-        return RestoreLocal(order=order)
+        return RestoreLocal(order=command)
 
     def restored(self, event: LocalRestored, session: Session) -> Restored | None:
         """Return the response for a successful restore, or None if the result is stale."""
@@ -78,10 +78,10 @@ class IncarnationGate:
         )
         return self.answer
 
-    def refuse(self, order: Restore) -> RestoreFailed:
+    def refuse(self, command: Restore) -> RestoreFailed:
         """Build the rejection for an incarnation that a previous process has entered."""
         cause = (
-            f"session {order.session} cannot enter incarnation {order.incarnation}: "
+            f"session {command.session} cannot enter incarnation {command.incarnation}: "
             f"incarnation {self.entered} was entered by a previous process of this participant"
         )
-        return RestoreFailed(session=order.session, incarnation=order.incarnation, kind="entered", cause=cause)
+        return RestoreFailed(session=command.session, incarnation=command.incarnation, kind="entered", cause=cause)

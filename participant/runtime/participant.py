@@ -668,7 +668,7 @@ class Participant(Lifecycle, UndoMethods):
         return Stream(
             agent,
             message,
-            call=lambda on_accepted: call(headers=all_headers, told=on_accepted, feed=feed),
+            call=lambda on_accepted: call(headers=all_headers, on_accepted=on_accepted, feed=feed),
             read=partial(caller.read_stream, agent, feed),
             close=feed.close,
             item=item,

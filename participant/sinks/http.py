@@ -1,4 +1,4 @@
-"""Outputs as requests to an HTTP service that understands idempotency keys.
+"""A sink that delivers outputs as requests to an HTTP service that supports idempotency keys.
 
 Each output is one request with these headers::
 
@@ -78,7 +78,7 @@ class HttpSink:
         key_header: The header for the idempotency key.
         key_format: Its value, with ``{token}`` or ``{}``. The IETF draft wants quotes: ``'"{token}"'``.
         key_seconds: How long the service remembers a key. An output that it may have had for so long is in doubt, and
-            is not sent again. The time counts from the first request of this process. None: for ever.
+            is not sent again. The time counts from the first request of this process. None: forever.
         replayed: The header that is ``true`` in an answer that the service has stored and repeats.
         outcomes: Status -> ``delivered``, ``duplicate``, ``diverged``, ``refused``, ``in-doubt`` or ``retry``.
     """

@@ -1,4 +1,4 @@
-"""Outputs as rows of a table, through DB-API 2.0. One transaction compares the fence and writes row and token.
+"""A sink that inserts outputs into a table (DB-API 2.0). One transaction checks the fence, and writes row and token.
 
 ::
 

@@ -6,9 +6,9 @@ order. They are in the mailbox before anything newer can arrive. So messages kee
 receiver are now.
 
 A local snapshot may also hold messages to agents that its participant did not host. The sender's new host forwards
-these, so that they stay ahead of the sender's newer messages. If the sender is unknown, the old participant's *heir*
-forwards them: the member with the same name, or else the new host of its first agent, or else the first member. All
-participants compute the same heir.
+these, so that they stay ahead of the sender's newer messages. If the sender is unknown, the old participant's
+*successor* forwards them: the member with the same name, or else the new host of its first agent, or else the first
+member. All participants compute the same successor.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ class Plan(NamedTuple):
     fresh: tuple[str, ...]
     """Agents that are placed here and are not in the epoch."""
     inherits: tuple[str, ...]
-    """Participants of the epoch whose heir this participant is."""
+    """Participants of the epoch whose successor this participant is."""
     shards: Mapping[str, Shards] = MappingProxyType({})
     """Participant of the epoch -> its shards that are placed here."""
     fresh_shards: Shards = NO_SHARDS
@@ -111,7 +111,7 @@ def plan(
     in_epoch: set[str] = set()
     for old in manifest.members:
         if not old.agents and old.participant != me and old.participant in names:
-            continue  # it is its own heir
+            continue  # it is its own successor
         in_epoch.update(renames.get(agent, agent) for agent in old.agents)
         here = tuple(agent for agent in sorted(old.agents) if placed.get(renames.get(agent, agent)) == me)
         if here:
@@ -134,19 +134,21 @@ def successor_of(participant: str, agents: Iterable[str], members: Collection[st
     return next((placed[agent] for agent in agents if agent in placed), min(members))
 
 
-def messages_to_forward(held: Iterable[Delivery], me: str, senders: Mapping[str, str], *, heir: bool) -> list[Delivery]:
+def messages_to_forward(
+    held: Iterable[Delivery], me: str, senders: Mapping[str, str], *, is_successor: bool
+) -> list[Delivery]:
     """Select which of an old participant's undelivered messages this participant must forward.
 
     Args:
         held: These messages, in order.
         me: This participant.
         senders: That participant's agents, by their names in the epoch -> their host now; "": there is none.
-        heir: Whether this participant is the heir, and sends on messages whose sender is not known.
+        is_successor: Whether this participant is the successor, and sends on messages whose sender is not known.
     """
     forwarded = []
     for delivery in held:
         host = senders.get(delivery[0].source, "")
-        if host == me or (heir and not host):
+        if host == me or (is_successor and not host):
             forwarded.append(delivery)
     return forwarded
 

@@ -1,4 +1,4 @@
-"""The clock of a cluster in memory. It stands still until the test moves it."""
+"""The manual clock of the in-memory test cluster. It advances only when the test advances it."""
 
 from __future__ import annotations
 

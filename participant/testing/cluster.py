@@ -559,7 +559,7 @@ class Cluster(UndoMethods):
             if not (work := work_in(self.store, read_outline(self.store, number), timers=timers).left):
                 return number
             if passed >= timeout:
-                raise TimeoutError(f"the team is not quiet after {timeout} s: {'; '.join(work)}")
+                raise TimeoutError(f"the agents still have pending work after {timeout} s: {'; '.join(work)}")
             step = min(max(passed, 0.1), timeout - passed)
             await self.advance(step)
             passed += step
@@ -773,6 +773,6 @@ class Cluster(UndoMethods):
                     for agent in _driver(member).scheduler.working_agents()
                 ]
                 log.warning(
-                    "the cluster still waits for %s; its clock stands still meanwhile",
-                    ", ".join(sorted(agents)[:10]) or "messages or outputs that do not end",
+                    "the cluster still waits for %s; its clock does not advance meanwhile",
+                    ", ".join(sorted(agents)[:10]) or "an endless stream of messages or outputs",
                 )

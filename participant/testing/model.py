@@ -162,7 +162,7 @@ class _Handler(BaseHTTPRequestHandler):
 
     def _answer(self, call: ModelCall, api: str) -> None:
         model = self.server.model
-        why = "its script says so"
+        why = "the script requested this error"
         try:
             reply = model.script(call)
         except ConnectionError:

@@ -1,4 +1,4 @@
-"""Frames to bytes and back: header, limits, version, MAC.
+"""Encodes and decodes frames: the authenticated batches of channel items that participants exchange.
 
 A frame carries items of one stream (channel, incarnation, source session, target session), or only an acknowledgement::
 

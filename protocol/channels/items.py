@@ -1,4 +1,4 @@
-"""Items: what a channel carries, as bytes.
+"""Encodes the items of a channel between two participants: messages, snapshot markers and the end of the stream.
 
 An item is ``u8 kind | u32 length | payload``, big endian. The same bytes lie back to back in a frame's body and in a
 recorded channel state, and a stream's running digest is over them. So it does not matter how items were batched.

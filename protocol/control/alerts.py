@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 DISK_FULL: Final = "disk-full"
 """A write to the participant's local folder is waiting for disk space."""
-DATABASE_AWAY: Final = "database-away"
+DATABASE_UNAVAILABLE: Final = "database-away"
 """The database that holds the participant's log is not accepting commits."""
 BLOCKED_LOOP: Final = "blocked-loop"
 """Code is blocking the participant's event loop."""
@@ -70,7 +70,7 @@ RULE_UNKNOWN: Final = "rule-unknown"
 
 KINDS: Final = (
     DISK_FULL,
-    DATABASE_AWAY,
+    DATABASE_UNAVAILABLE,
     BLOCKED_LOOP,
     UNREACHABLE_PEER,
     NOT_JOINED,

@@ -11,7 +11,7 @@ class Catalog(msgspec.Struct, frozen=True):
     """The catalog of one version of an application."""
 
     kinds: tuple[str, ...]
-    """The agent kinds that its workers registered. Entries for any other kind are ignored (P13)."""
+    """The agent kinds that its workers registered. Entries for any other kind are ignored (promise P13)."""
     data: str
     """The encoded shapes of the messages that these kinds handle."""
 

@@ -1,4 +1,4 @@
-"""Gaps: periods in which steps may have run without any surviving effect ledger recording them (P7, P14).
+"""Gaps: periods in which steps may have run without any surviving effect ledger recording them (promises P7 and P14).
 
 The component that loses the records reports the gap. `cleancut recover` and restoring an epoch from a backup open one
 in the coordinators' ledger. A database, Redis and a participant's folder each report their own. A gap raises an alert
@@ -27,7 +27,7 @@ class Gap(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Gaps(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """What the coordinators know of gaps."""
+    """The gaps that the coordinators have recorded."""
 
     open: Gap | None = None
     closed: tuple[str, ...] = ()

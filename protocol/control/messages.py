@@ -81,7 +81,7 @@ class Register(Control, frozen=True, kw_only=True, tag="register"):
     durability: str = "epoch"
     """The participant's durability mode. It must match the cluster's policy."""
     resumes: Resumption | None = None
-    """It wants to continue from its log of turns; None: it has no log, or cannot read it."""
+    """It wants to continue from its turn log; None: it has no log, or cannot read it."""
     unfit: UnfitLog | None = None
     """A log that this code cannot replay. Registration is refused if that log is still current."""
     hosts: tuple[str, ...] = ()
@@ -138,7 +138,7 @@ class RenewLease(Control, frozen=True, kw_only=True, tag="renew-lease"):
 
     session: int
     asked_at: int
-    """By the participant's clock."""
+    """A timestamp on the participant's clock."""
 
 
 class PermitReport(Control, frozen=True, kw_only=True, tag="permit-report"):
@@ -146,7 +146,7 @@ class PermitReport(Control, frozen=True, kw_only=True, tag="permit-report"):
 
     session: int
     sent_at: int
-    """By the participant's clock."""
+    """A timestamp on the participant's clock."""
     complete: bool = False
     """It lists all permits, including finished ones that may still count towards a rate."""
     definitions: tuple[LimitDefinition, ...] = ()
@@ -266,7 +266,7 @@ class Ingested(Control, frozen=True, kw_only=True, tag="ingested"):
     message: str = ""
     """Id of the message that it made, hex."""
     position: int = 0
-    """In the participant's input log."""
+    """The input's position in the participant's input log."""
     duplicate: bool = False
     """The idempotency key was already known, so the input was not processed again."""
     dead_letter: str = ""
@@ -290,7 +290,7 @@ class AskRevoked(Control, frozen=True, kw_only=True, tag="ask-revoked"):
 
     session: int
     asked_at: int
-    """By the participant's clock."""
+    """A timestamp on the participant's clock."""
     stamp: int = 0
     """Version of the revocation list that the host already has."""
     refusals: Annotated[tuple[AuditEntry, ...], msgspec.Meta(max_length=2 * ROWS_MAX)] = ()
@@ -565,7 +565,7 @@ class RegisterRefused(Control, frozen=True, kw_only=True, tag="register-refused"
     """Answer to `Register`; the connection is closed.
 
     Codes: ``id-taken``, ``wrong-cluster``, ``wrong-version``, ``bad-name``, ``agent-taken``, ``fenced``,
-    ``not-leader``, ``full`` (for now), ``too-many`` (for ever), ``dry-run``, ``durability``, ``left``.
+    ``not-leader``, ``full`` (for now), ``too-many`` (forever), ``dry-run``, ``durability``, ``left``.
     """
 
     code: str
@@ -661,7 +661,7 @@ class Resume(Control, frozen=True, kw_only=True, tag="resume"):
     """From the start of the part's epoch to this command."""
     ancestry: Ancestry
     last_resort: bool = False
-    """No other host is left to try, so agents on demand that the member cannot run are to be carried as bytes."""
+    """No other host is left to try, so on-demand agents that the member cannot run are to be carried as bytes."""
 
 
 class NewMember(msgspec.Struct, frozen=True, kw_only=True):
@@ -731,7 +731,7 @@ class Inspect(Control, frozen=True, kw_only=True, tag="inspect"):
     agents: tuple[str, ...] = ()
     """The agents whose state this participant should decode, because it hosts them or would receive them."""
     shards: Shards = NO_SHARDS
-    """The same for agents on demand."""
+    """The same for on-demand agents."""
     samples: bool = False
     """Of the agents in sleeper files, only samples are decoded."""
     left_out: tuple[LeftOut, ...] | None = None

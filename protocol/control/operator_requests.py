@@ -164,7 +164,7 @@ class ResumeAgent(msgspec.Struct, frozen=True, kw_only=True, tag="resume-agent")
 
 
 class ForgetAgent(msgspec.Struct, frozen=True, kw_only=True, tag="forget-agent"):
-    """Delete an agent on demand. Only for participants with shards."""
+    """Delete an on-demand agent. Only for participants with shards."""
 
     agent: str
 
@@ -192,7 +192,7 @@ AGENTS_LISTED: Final = 100
 
 
 class ListAgents(msgspec.Struct, frozen=True, kw_only=True, tag="list-agents"):
-    """Agents on demand, in the order of their ids."""
+    """On-demand agents, in the order of their ids."""
 
     kind: str = ""
     asleep: bool | None = None

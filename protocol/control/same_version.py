@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import Final
 
 PROTOCOL_VERSION: Final = 3
-REMEDY: Final = "end all processes of the cluster, install the same version of Cleancut for each, and start them again"
+REMEDY: Final = "stop all processes of the cluster, install the same version of Cleancut for each, and start them again"
 
 
 def other_version(who: str, version: int, me: str) -> str:

@@ -8,7 +8,7 @@ from protocol.control.tasks import TaskCounts, TaskFailure, TaskQuestion, Unsett
 
 
 class LocalWork(msgspec.Struct, kw_only=True, omit_defaults=True):
-    """What one participant has of one task."""
+    """One task's pending work at one participant."""
 
     counts: TaskCounts = msgspec.field(default_factory=TaskCounts)
     has_input: bool = False

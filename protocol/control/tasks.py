@@ -1,4 +1,4 @@
-"""What clients, participants and the leader exchange about tasks.
+"""Requests and status types for tasks (all work caused by one input), shared by clients, participants and the leader.
 
 A *task* is everything that one input causes: all messages with the same `Envelope.origin`, which is the task's token.
 """

@@ -1,4 +1,4 @@
-"""What a participant watches for under the policies ``event`` and ``adaptive``."""
+"""The thresholds at which a participant requests an epoch, under the ``event`` and ``adaptive`` policies."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A dead letter, as its agent keeps it in memory, in epochs and in the log of turns."""
+"""The record of a dead letter (a message whose handler failed), in memory, in epochs and in the turn log."""
 
 from __future__ import annotations
 

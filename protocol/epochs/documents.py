@@ -6,7 +6,7 @@ Rules:
       later build may have written fields that this one does not know, and they count.
     * Unknown fields are ignored; an unknown `format` is `UnsupportedVersion`. Everything else that does not fit is
       `ObjectCorrupt`, which names the object and the place in it. Nothing else is raised, whatever the bytes.
-    * Only the form is checked here: types, ranges, names, order. `protocol.snapshot.cut` (P1) and
+    * Only the form is checked here: types, ranges, names, order. `protocol.snapshot.cut` (promise P1) and
       `protocol.offline.verify` check whether the numbers fit together.
 
 Threats: T4, T6, T7, T9.

@@ -1,4 +1,4 @@
-"""What a cut keeps of a running turn: its finished steps, and its questions without an answer.
+"""The journal that a snapshot stores for a running turn: its finished steps and its unanswered questions.
 
 After a restore, the turn is replayed from its start. A finished step gets its result from here or from the effect
 ledger. A question resumes waiting with its remaining time.

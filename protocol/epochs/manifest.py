@@ -148,7 +148,7 @@ class EditedPath(msgspec.Struct, frozen=True, gc=False, array_like=True):
     field: Text
     path: bytes
     number: Count
-    """Of its `FileChange`."""
+    """The number of its `FileChange`."""
 
 
 class Files(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_defaults=True):
@@ -363,7 +363,7 @@ class ManifestMember(msgspec.Struct, frozen=True, kw_only=True):
     """Set for suspended agents. The snapshot is of that earlier epoch. It counts only for `agents` and `shards`, and
     its channels are gone."""
     shards: Shards | msgspec.UnsetType = msgspec.UNSET
-    """Placement of agents on demand. Only the local snapshot names them."""
+    """Placement of on-demand agents. Only the local snapshot names them."""
 
     def holds(self, agent: str) -> bool:
         """Whether an agent is placed here, by its name or by its shard."""
@@ -371,7 +371,7 @@ class ManifestMember(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ManifestChannel(msgspec.Struct, frozen=True, kw_only=True):
-    """One row of the channel table: P1 can be checked from it and the objects."""
+    """One row of the channel table: the cut's consistency can be checked from it and the objects."""
 
     source: Name
     target: Name

@@ -62,7 +62,7 @@ NEVER: Final = 2**63 - 1
 _COMPRESSION: Final[dict[int, int]] = {
     zstd.CompressionParameter.compression_level: 1,
     zstd.CompressionParameter.min_match: 7,  # as for layers
-    zstd.CompressionParameter.checksum_flag: 1,  # a host reads from a copy, for which no digest vouches
+    zstd.CompressionParameter.checksum_flag: 1,  # a host reads from a copy, which no digest protects
 }
 
 

@@ -174,7 +174,7 @@ class HistoryReader:
         # Those above `numbers` are opened, too: they know which rollbacks came later.
         listed.sort(key=lambda segment: nearest(segment.first, segment.last))
         blocks: list[tuple[int, Segment, int]] = []
-        # A record may be there twice: after a crash, the log of turns gives it again.
+        # A record may be there twice: after a crash, the turn log gives it again.
         matches: dict[tuple[int, str], Turn] = {}
         turns = self._unstored
         while True:

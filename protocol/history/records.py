@@ -55,7 +55,7 @@ class Step(msgspec.Struct, array_like=True, gc=False):
     request: bytes = b""
     """The id of a call's message."""
     attempt: int = 1
-    """Only of records without a `course`."""
+    """Used only in records without a `course`."""
     failed_with: str = ""
     """The error of the attempt before."""
     course: Course | None = None

@@ -1,4 +1,4 @@
-"""The workspaces of an agent in stored epochs."""
+"""Reads an agent's workspaces (folders that are part of its state) from stored epochs."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a verification finds, and the collector that turns failures into findings."""
+"""The report types of epoch verification, and the collector that turns errors into findings."""
 
 from __future__ import annotations
 

@@ -38,7 +38,7 @@ _FileIndex: TypeAlias = dict[str, list[tuple[str, int]]]
 
 
 class Remaining(msgspec.Struct):
-    """What an epoch has of one task."""
+    """One task's pending work in an epoch."""
 
     messages: int = 0
     timers: dict[str, int] = {}

@@ -1,4 +1,4 @@
-"""Epochs by time: ``14:01``, ``yesterday 23:30``, ``2h ago``, ``2026-03-01 14:01Z``."""
+"""Parses times such as ``14:01``, ``2h ago`` or ``2026-03-01 14:01Z``, and finds the newest epoch before one."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Verifies epochs using only the store: that the cut is consistent (P1), and that a restore has all it needs.
+"""Verifies epochs using only the store: that the cut is consistent (promise P1), and that a restore has all it needs.
 
 What is checked, in this order:
     1. The manifest: its form, canonical bytes, number, cluster, signature (where keys are given), Merkle root.

@@ -17,7 +17,7 @@ from protocol.data_format import DATA_FORMAT, too_new
 from protocol.errors import ConfigError, StoreError
 from protocol.ids import ClusterName, cluster_name
 from protocol.keys import ClusterKeys
-from protocol.limits import LEAD_NS, LEADERS_SEATS_MAX, SEAT_NS, SEATS_TOLD_MAX, SECRET_BYTES_MIN
+from protocol.limits import LEAD_NS, LEADERS_SEATS_MAX, SEAT_NS, SEATS_LISTED_MAX, SECRET_BYTES_MIN
 from protocol.postgres import own_schema
 from protocol.postgres.statements import create_tables_sql
 from protocol.postgres.witness import TABLE, Witness, first_mark
@@ -52,7 +52,7 @@ dump text NOT NULL
 SEAT_IS_FRESH: Final = f"seen > now() - interval '{3 * SEAT_NS / 1e9} s'"
 _SEATS: Final = f"SELECT url FROM cleancut_seats WHERE {SEAT_IS_FRESH} ORDER BY seen DESC"
 LEADERS_SEATS: Final = f"ARRAY({_SEATS} LIMIT {LEADERS_SEATS_MAX})"
-SEATS: Final = f"ARRAY({_SEATS} LIMIT {SEATS_TOLD_MAX})"
+SEATS: Final = f"ARRAY({_SEATS} LIMIT {SEATS_LISTED_MAX})"
 _HAS_TABLE: Final = "SELECT FROM pg_tables WHERE schemaname = current_schema() AND tablename = %(table)s"
 _READ: Final = f"""
 SELECT format, name, secret, store, CASE WHEN renewed > now() - interval '{LEAD_NS / 1e9} s' THEN url ELSE '' \

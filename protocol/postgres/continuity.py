@@ -1,4 +1,4 @@
-"""Decides whether a database is the one its cluster last ran in, with no commits lost (P12, P14). No I/O.
+"""Decides whether a database is the one its cluster last ran in, with no commits lost (promises P12 and P14). No I/O.
 
 A dump or a standby looks like the cluster after a crash, so the cluster's own rows cannot reveal a loss. Two things
 can. The *mark* is a row that records the server and table it was written in. A *witness* is a process that outlived the
@@ -58,7 +58,7 @@ class Mark(msgspec.Struct, frozen=True):
     older: bool = False
     """Commits may be lost, and the cluster has not been recovered yet."""
     dry_run: bool = False
-    """It is a copy beside its original."""
+    """Whether the database is a copy whose original is still in use."""
     awaited: tuple[str, ...] = ()
     """The members that have not answered the roll call. Empty if none is open."""
     deadline: int = 0
@@ -66,7 +66,7 @@ class Mark(msgspec.Struct, frozen=True):
 
 
 class Seen(NamedTuple):
-    """What a witness remembers."""
+    """What a process has observed of its database, for comparison with later readings."""
 
     recovered: int
     started: int

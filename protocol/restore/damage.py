@@ -38,7 +38,7 @@ _FALLBACK_PATTERN: Final = re.compile(r"epoch (\d{1,19}) is the newest without i
 
 
 class Damage(NamedTuple):
-    """What a check has found."""
+    """The damage found in an epoch's stored data."""
 
     agents: dict[str, str]
     """Agent -> a pack in which a chunk of it cannot be read."""
@@ -53,8 +53,10 @@ class Damage(NamedTuple):
     def error(self, older: int) -> ObjectCorrupt:
         """Return the error that rejects the epoch. `fallback_epoch` parses its text, so keep the two in sync."""
         agent = min(self.agents)
-        way = f"epoch {older} is the newest without it; " if older else ""
-        return ObjectCorrupt("get", pack_key(self.agents[agent]), f"damaged or missing; {way}it has state of {agent}")
+        advice = f"epoch {older} is the newest without it; " if older else ""
+        return ObjectCorrupt(
+            "get", pack_key(self.agents[agent]), f"damaged or missing; {advice}it has state of {agent}"
+        )
 
 
 def fallback_epoch(failure: str) -> int | None:

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 UNKNOWN_HINT: Final = "`cleancut task list` has the tokens; an input that the epoch has already needs an earlier epoch"
 _OVERTAKEN: Final = (
-    "Input at another one may overtake it. If that matters, leave it out, and send it again with new tokens"
+    "Input at another participant may overtake it. If that matters, leave it out, and send it again with new tokens"
 )
 
 

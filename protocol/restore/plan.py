@@ -160,7 +160,7 @@ class RestorePlan(msgspec.Struct, frozen=True, kw_only=True):
         if damage.agents:
             notes.append(f"{damage}. Such an agent cannot wake; the others would continue")
         if damage.unread:
-            notes.append(f"there was no time to read {damage.unread} older packs: `cleancut store check` reads all")
+            notes.append(f"timed out before reading {damage.unread} older packs: `cleancut store check` reads all")
         return msgspec.structs.replace(self, notes=tuple(notes), damaged=tuple(sorted(damage.agents)[:LISTED_MAX]))
 
     def of(self, fate: Fate) -> tuple[AgentFate, ...]:
@@ -180,7 +180,7 @@ class RestorePlan(msgspec.Struct, frozen=True, kw_only=True):
         """Check that the restore would succeed.
 
         Raises:
-            RecoveryError: Names the agents that stand in the way.
+            RecoveryError: Names the agents that block the restore.
         """
         problems = self.problems(allow_unclaimed=allow_unclaimed)
         if problems:

@@ -39,7 +39,7 @@ def rename_problem(
         if old == new:
             return f"{old} cannot be mapped to itself"
         if old in on_demand or new in on_demand:
-            return f"{old} cannot become {new}: agents on demand keep their names, which determine their shards"
+            return f"{old} cannot become {new}: on-demand agents keep their names, which determine their shards"
         if old not in agents:
             return f"the epoch holds no agent {old} that could become {new}"
         if new in targets:

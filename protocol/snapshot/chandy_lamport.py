@@ -27,8 +27,8 @@ delivered: recording keeps a second reference to the same immutable bytes.
 
 Overlap. Epochs are independent: an item that arrives while two of them have its channel open is in both. When the bound
 on open epochs is reached, a newer epoch takes the place of the oldest open one. This is safe: a coordinator starts no
-epoch beyond its own bound, so one of the older ones has ended and the news of it is late. An epoch older than all open
-ones is refused.
+epoch beyond its own bound, so one of the older ones has ended and its notification is late. An epoch older than all
+open ones is refused.
 
 Memory. Ended epochs are remembered by a low-water mark and a bounded table above it. Recorded bytes are bounded per
 epoch; past the bound the epoch is given up here and the memory is free at once.

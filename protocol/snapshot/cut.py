@@ -232,7 +232,7 @@ def check_quiet(channel: ChannelId, outgoing: OutgoingCut, incoming: IncomingCut
 
 
 def check_cut(topology: Topology, snapshots: Mapping[ParticipantId, LocalSnapshot]) -> Violation | None:
-    """Check a whole cut: P1 for every channel of the topology, and that the reports are exactly the members'.
+    """Check a whole cut: consistency of every channel of the topology, and that the reports are exactly the members'.
 
     Args:
         topology: The members and channels that the ledger froze when the epoch started.

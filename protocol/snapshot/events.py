@@ -38,7 +38,7 @@ class EpochStarted(Plain, frozen=True, kw_only=True):
 
 
 class MarkerReceived(Plain, frozen=True, kw_only=True):
-    """A marker is the next item of a channel. The machine is told also when it records nothing."""
+    """A marker is the next item of a channel. The machine gets this event even if it is not recording."""
 
     channel: ChannelId
     epoch: Epoch

@@ -205,5 +205,5 @@ class Topology:
         return source != target and (targets is None or target in targets)
 
     def _is_full(self) -> bool:
-        """Whether every member sends to every other. It is known without a look at each channel."""
+        """Whether every member sends to every other. It is known without checking each channel."""
         return countOf(self._targets.values(), None) == len(self._targets)

@@ -1,4 +1,4 @@
-"""Object stores.
+"""The object stores that hold epochs (folder, bucket, table or memory), and the functions that open them.
 
 A store holds the objects of one cluster (layout in `protocol.epochs.manifest`). Coordinators and participants open it
 with `open_store`: a folder, a bucket, a table, a store of another package, or ``memory:name`` within one process.

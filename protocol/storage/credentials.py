@@ -1,6 +1,6 @@
 """Finds a bucket's credentials in the environment and in files.
 
-A cloud client without credentials asks the machine's metadata service, and outside of a cloud it waits in vain. So
+A cloud client without credentials asks the machine's metadata service, and outside of a cloud it gets no reply. So
 missing credentials are an error here, unless the operator asks for the machine's own.
 """
 

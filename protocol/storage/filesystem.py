@@ -298,7 +298,7 @@ class FilesystemStore:
         except OSError as error:
             with self._lock:
                 self._doubtful.add(key)
-            reason = f"{error.strerror}: {self.path(key)} is visible, but may not outlive a power cut"
+            reason = f"{error.strerror}: {self.path(key)} is visible, but may not survive a power failure"
             raise StoreError("put", key, reason, errno_name=_name(error), definite=False) from error
         with self._lock:
             self._doubtful.discard(key)

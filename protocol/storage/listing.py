@@ -1,4 +1,4 @@
-"""Keys together with their sizes. A bucket's listing has both, which saves a request for each object."""
+"""Lists a store's keys with their object sizes. A bucket's listing has both, which saves a request per object."""
 
 from __future__ import annotations
 

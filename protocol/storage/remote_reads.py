@@ -59,7 +59,7 @@ class RemoteReads:
         for _ in range(min(count, BUCKET_READS_MAX) - 1):
             if not waiting or not self._spare_threads.acquire(blocking=False):
                 break
-            helper = threading.Thread(target=help_out, name="store-read", daemon=True)  # a store may hang for ever
+            helper = threading.Thread(target=help_out, name="store-read", daemon=True)  # a store may hang forever
             try:
                 helper.start()
             except RuntimeError:  # the system gives no more threads

@@ -1,4 +1,4 @@
-"""Puts that replace a damaged object under the same key.
+"""Writes an object to a create-only store, replacing a damaged one under the same key.
 
 Each key has only one valid content: packs and local snapshots are named by digest, and only one manifest per epoch is
 ever sealed. Different bytes under such a key usually mean corruption, such as a torn write or a stale block. A
@@ -8,7 +8,7 @@ cluster is not replaced; that is a conflict.
 `take_manifest_key` does the opposite: it makes sure that a sealed epoch never gets its manifest.
 
 The object is replaced atomically. If it were removed first, another process could repair it just before the removal and
-commit an epoch that names it. A crash after the removal would then leave this epoch without the object (P2).
+commit an epoch that names it. A crash after the removal would then leave this epoch without the object (promise P2).
 """
 
 from __future__ import annotations

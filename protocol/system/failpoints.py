@@ -97,7 +97,7 @@ POINTS: Final[Mapping[str, str]] = {
     "manifest.after_put": "The manifest is durable; the commit is not in the ledger. In a thread.",
     "commit.before_propose": "The commit is about to be proposed.",
     "commit.applied": "The commit is in the ledger and announced to nobody.",
-    "commit.announced": "The news of the commit has been handed to one participant's socket.",
+    "commit.announced": "The commit notification has been handed to one participant's socket.",
     "abort.before_propose": "An abort is about to be proposed.",
     "abort.applied": "The abort is in the ledger and announced to nobody.",
     # Coordinator that leads, with a sealed epoch whose manifest cannot be made any more.

@@ -1,4 +1,4 @@
-"""Makes what was written durable, on every system.
+"""Flushes writes to stable storage, with the system call that each operating system requires.
 
 macOS has no `os.fdatasync`, and its `fsync` leaves the data in the drive's cache. Only ``F_FULLFSYNC`` outlasts a power
 cut there.

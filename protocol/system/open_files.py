@@ -1,4 +1,4 @@
-"""The limit of open files, for processes that listen."""
+"""Manages the open file limit of processes that accept connections."""
 
 from __future__ import annotations
 

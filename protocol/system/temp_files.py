@@ -1,4 +1,4 @@
-"""Temporary files that killed processes have left in a folder."""
+"""Cleans up the temporary files that killed processes have left in a folder."""
 
 from __future__ import annotations
 

@@ -1,1 +1,1 @@
-"""The content of a folder as a tree of blobs: its stored form, and the differences of two."""
+"""Merkle trees of workspace folders: their storage format, diffs and merges."""

@@ -30,17 +30,17 @@ def require_undo(agent: str, keeps: int) -> None:
         raise Refused("no-undo", f"{agent} keeps no undo history: give its kind undo=50, which applies to later inputs")
 
 
-def start_of(agent: str, view: View, order: Undo | Redo) -> Place:
+def start_of(agent: str, view: View, command: Undo | Redo) -> Place:
     """Return the root agent's target position. Raises `Refused`."""
     require_undo(agent, view.keeps)
-    if isinstance(order, Redo):
+    if isinstance(command, Redo):
         if not view.order:
             raise Refused("nothing-to-redo", f"{agent} has undone nothing since the last message that it has handled")
         return Place(agent, view.stamp, None)
     inputs = [turn for turn in view.handled if turn.begins]
-    if matches := [turn for turn in inputs if order.before in {"", turn.origin}]:
+    if matches := [turn for turn in inputs if command.before in {"", turn.origin}]:
         return Place(agent, view.stamp, matches[-1].number)
-    wanted = f"the input {order.before!r:.200}" if order.before else "any input"
+    wanted = f"the input {command.before!r:.200}" if command.before else "any input"
     raise Refused(
         "not-kept",
         f"{agent} cannot undo {wanted}. It keeps its last {view.keeps} inputs, unless they are undone or came "
@@ -51,10 +51,10 @@ def start_of(agent: str, view: View, order: Undo | Redo) -> Place:
 class Cascade:
     """One cascade search, starting from the root agent's undo history."""
 
-    def __init__(self, agent: str, view: View, ask: Ask, look: Look) -> None:
+    def __init__(self, agent: str, view: View, ask: Ask, query: Look) -> None:
         self._root = agent
         self._ask = ask
-        self._look = look
+        self._look = query
         self._views = {agent: view}
         self._unreachable: dict[str, str] = {}
         self._ties: dict[str, Tie] = {}
@@ -62,10 +62,10 @@ class Cascade:
         self._sent: dict[tuple[str, bytes], Sent] = {}
         self._by_id: dict[str, dict[bytes, list[Handled]]] = {}
 
-    async def plan(self, order: Undo | Redo) -> tuple[list[Place], list[Tie]]:
+    async def plan(self, command: Undo | Redo) -> tuple[list[Place], list[Tie]]:
         """Return each agent's target position, root first, and the obstacles. Raises `Refused`."""
-        start = start_of(self._root, self._views[self._root], order)
-        if order.alone:
+        start = start_of(self._root, self._views[self._root], command)
+        if command.alone:
             return [start], []
         others = await (self._plan_redo() if start.first is None else self._plan_undo(start.first))
         places = [target for target in others if target.agent != self._root and target.agent not in self._ties]
@@ -163,19 +163,19 @@ class Cascade:
                 self._tie(agent, first, f"was sent a {first.type} by {first.source}, and {since}")
 
 
-async def preview(agent: str, order: Undo | Redo, ask: Ask) -> UndoReport:
+async def preview(agent: str, command: Undo | Redo, ask: Ask) -> UndoReport:
     """Preview an undo or redo, using only read-only calls. Raises `Refused`, or whatever `ask` raises."""
-    look = Look(waiting=isinstance(order, Undo))
-    places, ties = await Cascade(agent, read_answer(await ask(agent, look), View), ask, look).plan(order)
+    query = Look(waiting=isinstance(command, Undo))
+    places, ties = await Cascade(agent, read_answer(await ask(agent, query), View), ask, query).plan(command)
     changes = []
     for place in places:
-        answer = await ask(place.agent, Look(look.waiting, place, overwrite=order.overwrite))
+        answer = await ask(place.agent, Look(query.waiting, place, overwrite=command.overwrite))
         changes.append(read_answer(answer, AgentChange))
     return UndoReport(done=False, agents=changes, ties=ties)
 
 
-async def require_possible(agent: str, order: Undo | Redo, ask: Ask) -> None:
+async def require_possible(agent: str, command: Undo | Redo, ask: Ask) -> None:
     """Raise `Refused` early, so that a mistyped command neither cancels a turn nor creates an agent."""
-    view = read_answer(await ask(agent, Look(waiting=isinstance(order, Undo))), View)
+    view = read_answer(await ask(agent, Look(waiting=isinstance(command, Undo))), View)
     if not view.busy.startswith(UNDO_PREFIX):  # else the pending command may make this one possible
-        start_of(agent, view, order)
+        start_of(agent, view, command)

@@ -1,4 +1,4 @@
-"""What an undo, a redo or a copy has done or would do."""
+"""The report that undo, redo and copy return: what changed at each agent, or would change in a preview."""
 
 from collections.abc import Iterator
 from typing import Any

@@ -1,4 +1,4 @@
-"""Times with their zones in msgpack.
+"""Encodes times in msgpack without losing their time zones.
 
 msgpack itself has only instants: nine o'clock in Berlin would come back as eight o'clock UTC. So some times are written
 as an extension with the code `CODE`, which holds wall clock and zone: those in a zone other than UTC, and those in the
@@ -147,7 +147,9 @@ def _fixed(zone: datetime.tzinfo) -> tuple[datetime.timedelta, str | None] | Non
     """
     if isinstance(zone, ZoneInfo):
         if zone.key is None:
-            raise TypeError("a ZoneInfo that was read from a file has no key to find it again; use ZoneInfo(key)")
+            raise TypeError(
+                "a ZoneInfo that was read from a file has no key, so it cannot be restored; use ZoneInfo(key)"
+            )
         return None
     offset = zone.utcoffset(None)
     if offset is None:

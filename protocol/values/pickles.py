@@ -1,4 +1,4 @@
-"""Which Python may load a pickle. cloudpickle saves bytecode, and another minor version crashes when it runs it."""
+"""Checks the Python version of a pickle. cloudpickle saves bytecode, which can crash another minor version."""
 
 from __future__ import annotations
 

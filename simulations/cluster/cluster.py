@@ -627,7 +627,7 @@ class SimulatedCluster:
         if isinstance(process, ParticipantProcess) and (
             own_disk or process.driver is None
         ):  # a start looks for a folder
-            return False  # these threads also write to the process's own disk, and a disk must not hang for ever
+            return False  # these threads also write to the process's own disk, and a disk must not hang forever
         limits = self.limits
         if process is None or limits.store_seconds > 4 or limits.store_threads < 6:
             return False

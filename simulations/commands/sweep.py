@@ -90,7 +90,7 @@ class SeedRange(click.ParamType[range]):
 )
 @click.option("--runtimes", is_flag=True, expose_value=False, help="Has no effect: the real drivers always run.")
 @click.option("--probes/--no-probes", default=False, help="Fail, with 1, if a rare state was not reached.")
-@click.option("--json", "as_json", is_flag=True, help="One JSON document, nothing else.")
+@click.option("--json", "as_json", is_flag=True, help="Print a single JSON document.")
 def sweep_command(
     seeds: range,
     jobs: int | None,

@@ -73,7 +73,11 @@ class Rig:
 
     def folder(self, name):
         made = DatabaseFolder(
-            "", None, cluster="shop", participant=name, belonging=ClusterOwnership("shop", "one", told=lambda: "one")
+            "",
+            None,
+            cluster="shop",
+            participant=name,
+            belonging=ClusterOwnership("shop", "one", reported=lambda: "one"),
         )
         made.space.may_wait = True
         return self.stack.enter_context(closing(made))

@@ -189,7 +189,7 @@ def test_a_folder_converts_to_a_cluster_with_its_epochs_steps_and_questions(star
     assert cleancut(grow.replace("big", "second"), None, code=6)["error"]["code"] == "grown"
     for n in range(count):
         start("coordinator.runtime.service", "--config", f"big/c{n}.toml", program="-m")
-    assert "has grown into a cluster" in start("shop").end()
+    assert "was converted to a cluster" in start("shop").end()
 
     program = start("big")
     block_until(lambda: program.order() == before)

@@ -45,7 +45,7 @@ def test_coordinators_wait_until_the_participants_have_left_gracefully(tmp_path,
         join(cluster, "b")
         for child in cluster.running.values():
             child.terminate()
-        block_until(lambda: all("ending after a, b" in log(cluster, name) for name in coordinators), seconds=15)
+        block_until(lambda: all("waiting for a, b to leave" in log(cluster, name) for name in coordinators), seconds=15)
         (cluster.folder / "done").touch()
         for child in cluster.running.values():
             child.wait(15)
@@ -61,7 +61,7 @@ def test_nobody_waits_for_a_process_that_stays_or_has_gone(tmp_path):
         join(cluster, "a")
         began = time.monotonic()
         assert cluster.end("c1") == 0
-        assert "ending after" not in log(cluster, "c1")
+        assert "to leave before shutting down" not in log(cluster, "c1")
         assert cluster.end("a", signal.SIGTERM) == 1
         assert time.monotonic() - began < 15
         assert "a has not left, since no coordinator answers" in log(cluster, "a")

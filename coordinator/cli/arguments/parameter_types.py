@@ -29,7 +29,7 @@ def not_in_a_store(name: str) -> Failure:
     """Build the error for an offline command that was given a savepoint name."""
     return Failure(
         Exit.NOT_FOUND,
-        f"{name} can only be the name of a savepoint, and a store does not know names: the coordinators do",
+        f"{name} looks like a savepoint name, which only the coordinators can resolve",
         "give the epoch's number; `cleancut epoch show NAME` asks the coordinators for it",
         code="no-savepoint",
     )
@@ -67,7 +67,7 @@ class EpochKind(click.ParamType[int | str]):
         try:
             return savepoint_name(text)
         except IllegalName:
-            wanted = "give a number from 1 on, 'latest', or the name of a savepoint"
+            wanted = "give a positive number, 'latest', or the name of a savepoint"
             return self.fail(f"{text[:60]!a} is not an epoch: {wanted}", param, ctx)
 
 

@@ -46,9 +46,9 @@ TOKEN_BYTES_MAX: Final = 4096
 NOT_FOR_A_DATABASE: Final = {
     "backup": "back it up with pg_dump; if its store is a bucket, copy that, too",
     "coordinators add": "each worker is a coordinator: start one more",
-    "coordinators remove": "each worker is a coordinator: end one",
-    "keys participant": "whoever can read the database has the secret; keys of their own need coordinators with Raft",
-    "keys separate": "whoever can read the database has the secret; keys of their own need coordinators with Raft",
+    "coordinators remove": "each worker is a coordinator: stop one",
+    "keys participant": "whoever can read the database has the secret; separate keys need standalone coordinators",
+    "keys separate": "whoever can read the database has the secret; separate keys need standalone coordinators",
     "log move": "its logs are there already; name the folder of another cluster with --dir",
 }
 """Commands that are unavailable in database mode, each with its hint."""

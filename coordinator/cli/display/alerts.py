@@ -1,4 +1,4 @@
-"""Prints the alerts of a status."""
+"""Prints the alerts in a cluster's status document: conditions that block work and may need an operator."""
 
 from __future__ import annotations
 

@@ -415,7 +415,7 @@ def _parsed(place: ApiAddress, answer: bytes) -> Any:  # noqa: ANN401 - JSON
         return json.loads(answer)
     except (ValueError, RecursionError):
         raise Failure(
-            Exit.FAILED, f"{place} answers, but not as a coordinator does", "is this address a coordinator's API?"
+            Exit.FAILED, f"{place} responded, but is not a Cleancut coordinator", "is this address a coordinator's API?"
         ) from None
 
 
@@ -427,11 +427,7 @@ def _error_of(place: ApiAddress, status: int, answer: bytes) -> Failure:
         message = str(error["message"])
         hint = str(error.get("hint") or "")
     except (ValueError, RecursionError, KeyError, TypeError, AttributeError):
-        hint = (
-            "a proxy on the way limits the size of a request"
-            if status == 413
-            else "is this address a coordinator's API?"
-        )
+        hint = "a proxy limits the size of a request" if status == 413 else "is this address a coordinator's API?"
         return from_http(status, f"http-{status}", f"{place} answers with HTTP status {status}", hint)
     if status == 401 and not hint:
         hint = "name the cluster's secret with --secret-file, a token with --token, or a program's folder with --dir"
@@ -463,7 +459,7 @@ def folder_nearby() -> str:
         return ""
     beside = sorted(os.listdir()) if os.access(".", os.R_OK) else []
     folders = [name for name in (".", *beside) if os.path.isfile(f"{name}/{DESCRIPTION_NAME}")]
-    return f"say which program: {' or '.join(f'`{command_with(dir=name)}`' for name in folders[:3])}" if folders else ""
+    return f"select a program: {' or '.join(f'`{command_with(dir=name)}`' for name in folders[:3])}" if folders else ""
 
 
 def _unknown_outcome(error: NoAnswer) -> Failure:

@@ -71,7 +71,7 @@ class DatabaseSource:
                 Exit.UNREACHABLE if unavailable else Exit.REFUSED, f"{self}: {error.reason}", hint, code="database"
             ) from None
         if cluster is None:
-            hint = "the first worker makes one; do the workers have this database, and this schema?"
+            hint = "the first worker creates it; check that the workers use this database and schema"
             raise Failure(Exit.NOT_FOUND, f"{self} has no cluster", hint, code="no-cluster")
         return cluster
 

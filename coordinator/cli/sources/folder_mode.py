@@ -40,7 +40,7 @@ class FolderSource:
         self._grown = "grown_into" in description
         self._cleaning = False
         if self._grown:
-            note(f"cleancut: {path} has grown into the cluster in {description['grown_into']}; this is how it was then")
+            note(f"cleancut: {path} was converted to the cluster in {description['grown_into']}; showing old data")
 
     @functools.cached_property
     def runs(self) -> bool:

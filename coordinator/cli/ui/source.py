@@ -124,7 +124,9 @@ class Source:
     def fork(self, epoch: int, name: str, *, do_repeatable: bool) -> dict[str, Any]:
         """Fork an epoch into a cluster with one coordinator, in a folder next to the original's."""
         if self._session.folder is None:
-            raise Failure(Exit.USAGE, "a fork is made beside the original's folder", "start `cleancut ui` with --dir")
+            raise Failure(
+                Exit.USAGE, "forking requires the original cluster's folder", "start `cleancut ui` with --dir"
+            )
         folder = self._session.folder.resolve().parent / cluster_name(name)
         given = self._session.given
         if folder.exists():

@@ -57,7 +57,7 @@ class Pool:
 
     @property
     def window_ns(self) -> int:
-        """For how long a start counts."""
+        """How long a started step counts against the rates."""
         return max(self.requests.window_ns, self.tokens.window_ns)
 
     def is_idle(self, now: int) -> bool:

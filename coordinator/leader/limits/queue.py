@@ -1,4 +1,4 @@
-"""Decides which waiting step gets the next permit. No I/O.
+"""The leader's fair queue for one limit (a cluster-wide quota): decides which step gets the next permit. No I/O.
 
 1. The highest priority goes first, except that a priority which was passed over `PASSES_MAX` times gets one permit.
 2. The last free slot goes to the tenant with the fewest running steps, so slow steps cannot take over the concurrency.

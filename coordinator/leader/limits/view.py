@@ -25,11 +25,11 @@ class LimitFigures(msgspec.Struct):
     """The figures of a limit. Null: that one is not limited."""
 
     concurrency: int | None
-    """The most steps that run at once."""
+    """Maximum number of concurrent steps."""
     rate: str | None
-    """The most steps that start in a period, such as ``600/m``."""
+    """Maximum steps started per period, such as ``600/m``."""
     tokens: str | None
-    """The most model tokens in a period."""
+    """Maximum model tokens per period."""
 
 
 class TenantUse(msgspec.Struct):

@@ -244,7 +244,7 @@ class AgentRequests:
         return json_answer(document_of(record, await self._asking.ask(record, query)))
 
     async def forget(self, request: web.Request) -> web.Response:
-        """Delete an agent on demand, with its state, timers, mailbox and dead letters.
+        """Delete an on-demand agent, with its state, timers, mailbox and dead letters.
 
         Returns:
             200, or 202 if it is not durable yet: ``agent``, ``forgotten``: false if there was no such agent, and

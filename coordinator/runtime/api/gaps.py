@@ -1,4 +1,4 @@
-"""The route that closes a gap (`protocol.control.gaps`).
+"""The route that closes a gap: a period whose step records may be missing (`protocol.control.gaps`).
 
 A gap is a period in which steps may have run that no effect ledger records, for example after a restore from a backup.
 Until an operator closes it, a missing record does not prove that a step has not run.

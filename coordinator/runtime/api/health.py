@@ -93,7 +93,12 @@ def group_checks(status: dict[str, Any]) -> list[dict[str, Any]]:
     elif count == 1 and "raft" not in status["coordinators"][0]:
         leadership = f"{leader} leads in term {status['term']}" if leader else "no worker has the lease in the database"
         return [
-            check("leader", leader is not None, leadership, "a worker must run, and be able to write to the database")
+            check(
+                "leader",
+                leader is not None,
+                leadership,
+                "a worker must be running, and be able to write to the database",
+            )
         ]
     elif not quorum:
         voters = len(_voters(status))
@@ -140,7 +145,7 @@ def _replaced(rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
         f"{', may still run' * row['may_run']})"
         for row in rows[:NAMED_MAX]
     ]
-    hint = f"fix its network or restart it; if it is gone for good: `cleancut participants forget {rows[0]['id']}`"
+    hint = f"fix its network or restart it; if it is gone permanently: `cleancut participants forget {rows[0]['id']}`"
     return [
         check("replaced", not rows[0]["may_run"], f"the cluster continues without {_names(named, len(rows))}", hint)
     ]
@@ -164,7 +169,7 @@ def _participants(status: dict[str, Any]) -> dict[str, Any]:
         detail += f"; {not_joined} more running, but not joined"
     hint = "start them again; `cleancut participants` and their logs say why they are gone"
     if up is None and not down:
-        hint = "only a leader knows it"
+        hint = "unknown without a leader"
     return check("participants", up == expected and bool(up or not lost), detail, hint)
 
 
@@ -181,14 +186,14 @@ def _recovery(recovery: dict[str, Any], *, alone: bool) -> dict[str, Any]:
     if until:
         detail += f", until {_format_time(until)}"
     elif "until_ms" in recovery and state in {"waiting", "stopped", "failed"}:
-        detail += ", with no end set" if state == "waiting" else ", until an operator restores"
+        detail += ", with no deadline" if state == "waiting" else ", until an operator restores"
     if recovery["why"]:
         detail += f": {recovery['why']}"
     hint = {
-        "waiting": "start what is lost; `cleancut epoch restore latest --check` says what a restore would do now",
+        "waiting": "restart the lost participants; `cleancut epoch restore latest --check` previews a restore",
         "restoring": "wait until the agents have their state"
         if alone
-        else "`cleancut status --incarnations` says how far it is",
+        else "`cleancut status --incarnations` shows the progress",
     }.get(state, "look into the cause, then `cleancut epoch restore latest`")
     brief = state == "restoring" and (not since or time.time() * 1000 - since < RESTORING_MS_MAX)
     return check("recovery", state == "running" or brief, detail, hint)
@@ -267,10 +272,10 @@ def add_health_metrics(out: Exposition, status: dict[str, Any]) -> None:
     if counts["up"] is not None:
         out.gauge("participants_up", "Participants that are connected to the leader.", counts["up"])
         states = {state: int(state == recovery["state"]) for state in _RECOVERY_STATES}
-        out.gauges("recovery_state", "1 for what recovery is doing.", "state", states)
+        out.gauges("recovery_state", "1 for the current recovery state.", "state", states)
     for name, text in (
         ("since", "When recovery began to wait, restore or stop."),
-        ("until", "When the wait of recovery ends."),
+        ("until", "When recovery stops waiting."),
     ):
         if at := recovery.get(f"{name}_ms"):
             out.gauge(f"recovery_{name}_timestamp_seconds", text, at / 1000)

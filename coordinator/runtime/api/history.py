@@ -43,7 +43,7 @@ class HistoryRoutes:
         self._asking = asking
 
     async def history(self, request: web.Request) -> web.Response:
-        """Turns of one agent, oldest first. Without a [history](docs/history.md) they come from its log of turns.
+        """Turns of one agent, oldest first. Without a [history](docs/history.md) they come from its turn log.
 
         Query:
             limit: Page size, up to 1,000. Default: 50.

@@ -57,10 +57,10 @@ class LimitRequests:
         """Override figures of a limit. The change applies at once, and outlasts restarts and deploys.
 
         Body:
-            concurrency: The most steps that run at once. Required without ``rate``, ``tokens`` or ``reset``.
-            rate: The most steps that start in a period, such as ``600/m``.
-            tokens: The most model tokens in a period, such as ``200000/m``.
-            reset: true: first drop all earlier overrides, and return to the figures of the code.
+            concurrency: Maximum number of concurrent steps. Required without ``rate``, ``tokens`` or ``reset``.
+            rate: Maximum steps started per period, such as ``600/m``.
+            tokens: Maximum model tokens per period, such as ``200000/m``.
+            reset: true: first drop all earlier overrides, and use the values declared in the code.
 
         Returns:
             `coordinator.leader.limits.view.LimitStatus`.

@@ -1,4 +1,4 @@
-"""Prometheus' text format, written by hand: a dozen numbers do not need a library.
+"""Formats metrics in Prometheus' text format, which is too simple to need a library.
 
 Labels are states and causes, never ids of participants, so that the number of series does not grow with the cluster.
 """
@@ -28,7 +28,7 @@ RAFT_HELP = {
     "rejoining": "1 while this coordinator recovers its lost data from its peers.",
     "snapshot_at": "Newest entry in this coordinator's snapshot of the replicated log.",
     "submitted": "Entries that were proposed here and have no outcome yet.",
-    "tick_age_ms": "Time since Raft's thread ran last. Hundreds mean that it is starved.",
+    "tick_age_ms": "Time since Raft's thread ran last. Hundreds of milliseconds mean that it is starved.",
 }
 
 

@@ -372,7 +372,11 @@ class OperatorRequests:
         """
         if self._waiting >= WAITING_MAX:
             raise ApiError(
-                429, "overloaded", "too many participants are being asked", "try again", headers={"Retry-After": "1"}
+                429,
+                "overloaded",
+                "too many participant queries are in progress",
+                "try again",
+                headers={"Retry-After": "1"},
             )
         if not self._may_ask(record.session):
             message = f"rate limit exceeded: more than {PER_SECOND} requests per second to {record.id}"
@@ -508,12 +512,12 @@ def _token(request: web.Request) -> str:
 
 def add_consult_routes(app: web.Application, service: RunningCoordinator) -> OperatorRequests:
     """Register the step and question routes. Other routes use the returned object, and so share its rate limits."""
-    consults = OperatorRequests(service)
+    requests = OperatorRequests(service)
     service.driver.hub.waiting.tell = lambda kind, details: service.events.record(
         kind, time.time_ns() // 1_000_000, **details
     )
-    app.router.add_get("/v1/effects", consults.effects)
-    app.router.add_post("/v1/effects/{token}/settle", consults.settle)
-    app.router.add_get("/v1/questions", consults.questions)
-    app.router.add_post("/v1/questions/{token}/answer", consults.answer)
-    return consults
+    app.router.add_get("/v1/effects", requests.effects)
+    app.router.add_post("/v1/effects/{token}/settle", requests.settle)
+    app.router.add_get("/v1/questions", requests.questions)
+    app.router.add_post("/v1/questions/{token}/answer", requests.answer)
+    return requests

@@ -1,4 +1,4 @@
-"""The page at `/`: static files that read the API with the token that the user gives them.
+"""Serves the web UI at `/`: static files that call the API with the user's access token.
 
 The files contain no cluster data, so they need no token. To prevent XSS, cluster data is only inserted as text, and the
 content security policy allows only the page's own scripts and forbids assigning strings as markup.

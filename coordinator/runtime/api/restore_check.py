@@ -130,7 +130,7 @@ class RestoreChecks:
         if record.epoch < (horizon := service.ledger.state.horizon):
             gathered.notes.append(
                 f"steps and outputs between epochs {record.epoch} and {horizon} are forgotten by retention: "
-                "outputs may leave again, and unknown steps are resolved or in doubt until the gap is closed"
+                "outputs may be delivered again, and unknown steps are resolved or in doubt until the gap is closed"
             )
         manifest, saved = renamed_epoch(manifest, saved, renames)
         plan = restore_plan(
@@ -183,7 +183,7 @@ class RestoreChecks:
             return error.message
         return answer if isinstance(answer, Inspected) else "it sent an unexpected response"
 
-    async def _read(self, epoch: int, digest: str, resting: Shards, *, messages: bool, samples: bool) -> _Read:
+    async def _read(self, epoch: int, digest: str, shards: Shards, *, messages: bool, samples: bool) -> _Read:
         store = self._service.store
         end = monotonic() + (SAMPLES_PACKS_SECONDS if samples else READ_SECONDS_MAX / 3)
 
@@ -193,7 +193,7 @@ class RestoreChecks:
             reader = EpochReader(store, manifest, samples=samples)
             damage = check_epoch(store, reader, lambda: monotonic() < end)
             saved = saved_agents(reader, messages=messages and not damage.agents)
-            return reader.manifest, saved, damage, reader.unread(resting)
+            return reader.manifest, saved, damage, reader.unread(shards)
 
         return await self._service.driver.in_thread(read, READ_SECONDS_MAX)
 
@@ -209,7 +209,7 @@ def _without_suspended(plan: RestorePlan, stay: set[str], *, samples: bool) -> R
     if not stay:
         return plan
     more = f" and {'at least ' * samples}{len(stay) - 1} more" if len(stay) > 1 else ""
-    note = f"suspended agents stay so, and are not checked: {min(stay)}{more}"
+    note = f"suspended agents stay suspended, and are not checked: {min(stay)}{more}"
     agents = tuple(line for line in plan.agents if line.agent not in stay)
     return msgspec.structs.replace(plan, agents=agents, notes=(*plan.notes, note))
 
@@ -258,7 +258,9 @@ class _Gathered:
             self.unfit.update(answer.unfit or ())
             self.undecodable.update(answer.undecodable)
             if answer.unfit is None:
-                self.notes.append(f"{record.id}: it does not decode the epoch's states; they may not fit its code")
+                self.notes.append(
+                    f"{record.id}: it does not decode the epoch's states; they may be incompatible with its code"
+                )
             if answer.outputs_count is not None:
                 self.outputs = self._added(self.outputs, answer.outputs)
                 self._more(record.id, "outputs", answer.outputs_count, len(answer.outputs))

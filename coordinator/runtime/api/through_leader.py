@@ -114,19 +114,19 @@ class LeaderRouter:
         ledger = self._service.ledger
         version = -1
         member: Member | None = None
-        away = False
+        is_moving = False
 
         def settled() -> bool:
-            nonlocal version, member, away
+            nonlocal version, member, is_moving
             state = ledger.state
             if version != state.topology.version:
                 version = state.topology.version
                 member = next((candidate for candidate in state.topology.members if candidate.holds(agent)), None)
                 if member is None:
-                    away = any(part.holds(agent) for part in state.suspended)
+                    is_moving = any(part.holds(agent) for part in state.suspended)
                 else:
-                    away = member.leaving or member.session == but or agent in member.releasing
-            return not away
+                    is_moving = member.leaving or member.session == but or agent in member.releasing
+            return not is_moving
 
         if not settled() and self._deploy_waiting < DEPLOY_WAITING_MAX:
             self._deploy_waiting += 1
@@ -134,7 +134,7 @@ class LeaderRouter:
                 await self._service.changes.wait_until(settled, end - asyncio.get_running_loop().time())
             finally:
                 self._deploy_waiting -= 1
-        if away:
+        if is_moving:
             text = f"the participant of {agent} is leaving or has left, and no other has the agent yet"
             raise ApiError(503, "leaving", text, TRY_AGAIN, headers={"Retry-After": "1"})
         return member

@@ -37,7 +37,7 @@ A thousand members have a million, and to list them would stall the coordinator 
 
 
 class LiveView(Protocol):
-    """What only the leader knows."""
+    """The leader's in-memory state, which is not replicated."""
 
     def schedule(self) -> dict[str, object] | None:
         """The current epoch schedule; None if epochs are manual."""

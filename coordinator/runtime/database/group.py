@@ -20,7 +20,7 @@ from coordinator.policy import FIRST_POLICY
 from coordinator.runtime.participants.probes import probe
 from protocol.control.embedded import CoordinatorStatus
 from protocol.errors import Refused, StoreError, Unreachable
-from protocol.limits import LEAD_BEAT_NS, LEDGER_ROWS_AT_ONCE_MAX, SEAT_NS, SEATS_TOLD_MAX
+from protocol.limits import LEAD_BEAT_NS, LEDGER_ROWS_AT_ONCE_MAX, SEAT_NS, SEATS_LISTED_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Coroutine, Sequence
@@ -288,7 +288,7 @@ class RowGroup:
             self.election.port_closed(head)
 
     async def _probe_others(self) -> None:
-        urls = [url for url in self.rows.seats if url != self.election.url][:SEATS_TOLD_MAX]
+        urls = [url for url in self.rows.seats if url != self.election.url][:SEATS_LISTED_MAX]
         self._reached = {url for url in urls if await self._probe(url) == "listens"}
 
     async def _write(self, write: Write) -> bool:

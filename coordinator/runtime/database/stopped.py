@@ -21,7 +21,7 @@ class StoppedService(DatabaseService):
         super().__init__(url, cluster, candidate=leading, command=True)
         self.stored_logs = stored_logs
         self._leading = leading
-        self.forward = NoLeader("no worker of this database runs, and only a worker can do this", "start one")
+        self.forward = NoLeader("this operation needs a running worker, and this database has none", "start one")
 
     async def begin(self, seconds: float) -> None:
         """Read the ledger and, if `leading`, acquire the lease. Raises `SnapshotError`."""

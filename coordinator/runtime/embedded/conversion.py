@@ -74,7 +74,7 @@ class ClusterConversion:
         if self._target.is_relative_to(source.resolve()):
             raise ConfigError("--from", f"the cluster needs a new folder outside of {source}")
         if not self._lock.acquire():
-            raise Refused("in-use", f"{source} is in use by {self._lock.holder}: end the program first")
+            raise Refused("in-use", f"{source} is in use by {self._lock.holder}: stop the program first")
         try:
             self._read()
         except BaseException:
@@ -89,7 +89,7 @@ class ClusterConversion:
         described = read_description("--from", self._source)
         # The same target is allowed again, because the command may have been killed between its last two steps.
         if described.get("grown_into", str(self._target)) != str(self._target):
-            raise Refused("grown", f"{self._source} has grown into the cluster in {described['grown_into']} already")
+            raise Refused("grown", f"{self._source} was converted to the cluster in {described['grown_into']} already")
         self.cluster: str = described["cluster"]
         self._ledger = LedgerJournal(self._source, self.cluster, writable=False).ledger
         if not self._ledger.state.session:

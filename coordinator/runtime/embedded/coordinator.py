@@ -162,8 +162,8 @@ class EmbeddedCoordinator(Driver):
         waiting = (self._unwritten, *self._proposed.copy())
         return any(proposal is not None and proposal.command.kind in {"retain", "retire"} for proposal in waiting)
 
-    def _submit(self, order: Propose) -> None:
-        self._proposed.append(order)
+    def _submit(self, proposal: Propose) -> None:
+        self._proposed.append(proposal)
 
     def _apply(self, proposal: Propose) -> None:
         try:

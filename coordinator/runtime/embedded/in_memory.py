@@ -318,18 +318,18 @@ class InMemoryCoordinator(EmbeddedCoordinator):
 
     # --- internals ---
 
-    def _submit(self, order: Propose) -> None:
-        if self._held is not None and isinstance(order.command, TopologyCommand):
-            self._held.append(order)
+    def _submit(self, proposal: Propose) -> None:
+        if self._held is not None and isinstance(proposal.command, TopologyCommand):
+            self._held.append(proposal)
         else:
-            super()._submit(order)
+            super()._submit(proposal)
 
-    def _entry(self, order: Propose) -> str:
-        if self._placed and isinstance(order.command, RollbackCommand):
+    def _entry(self, proposal: Propose) -> str:
+        if self._placed and isinstance(proposal.command, RollbackCommand):
             self._declare(self._placed)
-            command = msgspec.structs.replace(order.command, membership=self.ledger.state.membership)
-            order = msgspec.structs.replace(order, command=command)
-        return super()._entry(order)
+            command = msgspec.structs.replace(proposal.command, membership=self.ledger.state.membership)
+            proposal = msgspec.structs.replace(proposal, command=command)
+        return super()._entry(proposal)
 
     async def _write_ages(self) -> None:
         self._ages = None  # no later process reads them

@@ -1,4 +1,4 @@
-"""An event loop on a thread of its own."""
+"""Runs an event loop on a dedicated thread, for a coordinator that is embedded in a participant's process."""
 
 from __future__ import annotations
 

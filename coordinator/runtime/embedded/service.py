@@ -194,7 +194,7 @@ class FolderService:
 
     @property
     def live(self) -> LiveView | None:
-        """What only a leader knows."""
+        """The leader's unreplicated state."""
         return self.driver.leader.live(self.clock.now()) if self.leads else None
 
     @property

@@ -1,4 +1,4 @@
-"""Who may do what: bearer tokens with roles, and the checks of Host and Origin.
+"""Authenticates and authorizes API requests: bearer tokens with roles, and checks of the Host and Origin headers.
 
 Each role has rights of its own. A participant's token opens the control connection and sends messages to agents, and
 does nothing else. A viewer reads. An operator reads and writes. A participant's token may be bound to one id; the

@@ -138,7 +138,7 @@ class Audit:
         await self._wait(next(reversed(self._unwritten), ""))
         self._writes = False
         if self._unwritten:
-            log.error("%d objects of the audit are lost: they could not be written to the store", len(self._unwritten))
+            log.error("%d audit log objects are lost: they could not be written to the store", len(self._unwritten))
         if self._writer is not None:
             self._writer.cancel()
         self._thread.shutdown(wait=False)

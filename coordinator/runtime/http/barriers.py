@@ -1,4 +1,4 @@
-"""One barrier for all fresh reads that wait at the same time.
+"""Lets concurrent API reads share one read barrier, which confirms that this coordinator's ledger is current.
 
 A barrier is an entry of the log. It costs an fsync on each coordinator, and the journal grows by it. So the number of
 barriers must not grow with the number of readers.

@@ -148,7 +148,7 @@ def errors_middleware(log: Logger) -> Any:  # noqa: ANN401 (aiohttp's middleware
             raise
         except Exception as error:
             if isinstance(error, ConnectionError) and (request.transport is None or request.transport.is_closing()):
-                # The client has gone. This is no bug: otherwise strangers could fill the log with tracebacks.
+                # The client has gone. Do not log it as a bug, or anyone could fill the log with tracebacks.
                 return error_answer(ApiError(503, "client-gone", "the client hung up"))
             api_error = as_api_error(error)
             if api_error is None:

@@ -125,7 +125,7 @@ def events_response() -> web.StreamResponse:
 
 
 async def write_events(response: web.StreamResponse, data: bytes) -> None:
-    """Write within a time limit, so that a client that never reads does not keep its stream for ever."""
+    """Write within a time limit, so that a client that never reads does not keep its stream forever."""
     async with asyncio.timeout(WRITE_SECONDS_MAX):
         await response.write(data)
 

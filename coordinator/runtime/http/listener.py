@@ -39,20 +39,22 @@ def https_context(files: HttpTlsConfig) -> ssl.SSLContext:
     """TLS settings with which the API speaks HTTPS.
 
     Raises:
-        ConfigError: A file is missing, the key is open to others, or they do not fit together.
+        ConfigError: A file is missing, the key is open to others, or they are not a matching certificate and key.
     """
     import ssl
 
     for name, path in (("http_tls.cert", files.cert), ("http_tls.key", files.key)):
         if not path.is_file():
-            raise ConfigError(name, f"{path} is not there; `cleancut keys init` makes certificates")
+            raise ConfigError(name, f"{path} does not exist; `cleancut keys init` creates certificates")
     require_private("http_tls.key", files.key, files.key.stat().st_mode)
     context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     try:
         context.load_cert_chain(files.cert, files.key)
     except (ssl.SSLError, OSError) as error:
-        raise ConfigError("http_tls", f"{files.cert} and {files.key} do not fit together: {error}") from None
+        raise ConfigError(
+            "http_tls", f"{files.cert} and {files.key} are not a matching certificate and key: {error}"
+        ) from None
     return context
 
 

@@ -12,7 +12,7 @@ from protocol.control.alerts import (
     ASYNC_STANDBY,
     BLOCKED_LOOP,
     CANNOT_WAKE,
-    DATABASE_AWAY,
+    DATABASE_UNAVAILABLE,
     DEAD_LETTERS,
     DEADLOCK,
     DISK_FULL,
@@ -61,7 +61,7 @@ class AlertText(NamedTuple):
 
 _TEXTS: Final = {
     DISK_FULL: AlertText("full or failing disk", "full or failing disks", REMEDY),
-    DATABASE_AWAY: AlertText(
+    DATABASE_UNAVAILABLE: AlertText(
         "participant waits for its database",
         "participants wait for their database",
         "restart PostgreSQL, promote its standby, or fix the network; {participant} then resumes automatically",
@@ -86,7 +86,7 @@ _TEXTS: Final = {
     RULE_BROKEN: AlertText(
         "broken rule",
         "broken rules",
-        "`cleancut rules list` leads to the tasks that have broken it",
+        "`cleancut rules list` shows how to find the tasks that broke it",
     ),
     RULE_UNKNOWN: AlertText(
         "rule is not known to hold",
@@ -129,8 +129,8 @@ _TEXTS: Final = {
         "the logs of {participant} and of the leader have all tokens",
     ),
     GAP: AlertText(
-        "gap in what a participant knows of steps",
-        "gaps in what participants know of steps",
+        "gap in a participant's step records",
+        "gaps in participants' step records",
         "check in the external systems what ran during that time, then `cleancut steps close-gap {gap}`; "
         "add --release to run the steps that only the gap has blocked",
     ),
@@ -181,13 +181,13 @@ _TEXTS: Final = {
     INCOMPLETE_HISTORY: AlertText(
         "participant's history is incomplete",
         "participants' histories are incomplete",
-        "no agent's state is harmed; let the store take objects under history/ before you restart {participant}. "
+        "no agent's state is harmed; make history/ in the store writable before you restart {participant}. "
         "After a loss this alert ends in a day, or with that restart",
     ),
     RETRYING: AlertText(
         "message waits for a retry",
         "messages wait for a retry",
-        "it is tried again by itself; the program's log (process {participant}) has the traceback",
+        "it is retried automatically; the program's log (process {participant}) has the traceback",
     ),
 }
 

@@ -126,7 +126,7 @@ class Connection:
         self.bound_to = bound_to
         """The participant, or the pattern of those, that may register here by its token; "": any."""
         self.participant = ""
-        """As it registered; "" before."""
+        """The participant's id, or "" until it has registered."""
         self.session = 0
         """Bound by `Registered`; 0 before."""
         self.alerts: Alerts | str = "no heartbeat yet"
@@ -372,7 +372,7 @@ class ParticipantHub:
         return {session: link.participant for session, link in self._by_session.items() if link.workspaces}
 
     def restart_of(self, session: int) -> Restart | None:
-        """What a session has said about its restart."""
+        """Return the restart estimate that a session has reported."""
         connection = self._by_session.get(session)
         return None if connection is None else connection.restart
 

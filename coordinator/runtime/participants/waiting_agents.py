@@ -21,7 +21,7 @@ LISTED_MAX: Final = 100
 
 
 class Waits(NamedTuple):
-    """Who waits at one participant."""
+    """The agents that wait for an operator at one participant."""
 
     agents: tuple[WaitingAgent, ...]
     """The waiting agents, truncated to `WAITING_LISTED_MAX`."""
@@ -71,7 +71,7 @@ class WaitingAgents:
                     self.tell("agent-goes-on", {"participant": participant, **_shown(waiter)})
 
     def of(self, session: int) -> Waits:
-        """Who waits at a session's participant."""
+        """The agents that wait for an operator at a session's participant."""
         return self._by_session.get(session, NOBODY)
 
     def participant(self, session: int) -> dict[str, Any]:
@@ -85,7 +85,7 @@ class WaitingAgents:
         }
 
     def document(self, live: Iterable[ParticipantRecord]) -> dict[str, Any]:
-        """Who waits in the whole cluster, for its status."""
+        """The waiting agents of the whole cluster, for its status."""
         agents: list[dict[str, Any]] = []
         count = questions = 0
         for record in live:

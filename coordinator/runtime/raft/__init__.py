@@ -1,4 +1,4 @@
-"""Replicated log of the coordinators: pysyncobj 0.3.17, and what it lacks.
+"""The coordinators' Raft log: pysyncobj 0.3.17, with our own durable storage, TLS transport and safety fixes.
 
 The library does elections, commits and replication. This package adds the transport (`transport.py`, `connection.py`,
 `messages.py`), guards against losing acknowledged entries (`guards.py`), pre-vote (`pre_vote.py`), durable storage

@@ -1,4 +1,4 @@
-"""Checks entries of the log, and reads them without ever looking up a class.
+"""Validates and decodes Raft log entries. pysyncobj pickles them, so decoding must never import a class.
 
 The library pickles each call of the replicated method, and every coordinator unpickles it. Pickle can run code. So the
 unpickler here resolves no names at all, and an entry must have one of two shapes before it may enter a log. A broken or

@@ -51,7 +51,9 @@ class RaftTiming:
                 "or a single late heartbeat deposes the leader",
             )
         if self.election_max <= self.election_min:
-            raise ConfigError("raft timing", "election_max must be above election_min, or votes split for ever")
+            raise ConfigError(
+                "raft timing", "election_max must be above election_min, or elections may never produce a leader"
+            )
         if self.leader_fallback <= 3 * self.heartbeat:
             raise ConfigError("raft timing", "leader_fallback must be above 3 x heartbeat")
         if self.connection < self.election_max:

@@ -445,7 +445,7 @@ class _Core:
         self._tick()
 
     async def run(self) -> None:
-        """Until `stop` or a failure."""
+        """Run until `stop` or a failure."""
         try:
             await self._ended
         finally:

@@ -1,4 +1,4 @@
-"""The log on disk: one append-only file of checksummed batches.
+"""A coordinator's Raft log on disk: one append-only file of checksummed batches.
 
 Theory of operation:
     Appends, truncations, term and vote must be durable before the process acknowledges them. They go into the next
@@ -97,7 +97,7 @@ class _Batch(NamedTuple):
 
 
 class _HardState(NamedTuple):
-    """What every batch repeats."""
+    """Raft's persistent state, which every batch repeats."""
 
     commit: int
     term: int

@@ -1,4 +1,4 @@
-"""The snapshot: one checksummed file in place of the beginning of the log.
+"""The Raft snapshot: one checksummed file that replaces the compacted prefix of the log.
 
 Layout: magic, CRC, length, then canonical JSON with the group's identity, the last two entries that it covers (the
 library compares them with the journal), the state machine's own text, and the members if they have ever changed.

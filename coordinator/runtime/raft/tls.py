@@ -28,7 +28,7 @@ def client_context(files: TlsFiles) -> ssl.SSLContext:
 def _context(protocol: int, files: TlsFiles) -> ssl.SSLContext:
     for setting, path in (("tls.ca", files.ca), ("tls.cert", files.certificate), ("tls.key", files.key)):
         if not path.is_file():
-            raise ConfigError(setting, f"{path} is not there; make it with `cleancut keys init`")
+            raise ConfigError(setting, f"{path} does not exist; create it with `cleancut keys init`")
     require_private("tls.key", files.key, files.key.stat().st_mode)
     context = ssl.SSLContext(protocol)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
@@ -78,7 +78,7 @@ def explained(error: BaseException) -> str:
     if "expired" in why:
         return f"{who}: it or the authority has expired; see `cleancut keys renew`"
     if any(word in why for word in ("issuer", "self-signed", "self signed", "signature", "unknown ca", "decrypt")):
-        return f"{who}: it is of another authority ({why}); all coordinators need the same tls.ca"
+        return f"{who}: it was issued by another CA ({why}); all coordinators need the same tls.ca"
     return f"{who}: {why}"
 
 

@@ -1,4 +1,4 @@
-"""The library's transport, on asyncio and mutual TLS. Nothing is promised before the journal is durable.
+"""Implements pysyncobj's transport on asyncio and mutual TLS.
 
 Each pair of coordinators has one connection, which the greater id dials. After a membership change it may not know
 its peer, so the lesser id also dials after a delay. Messages are queued until `flush` has synced the journal
@@ -154,7 +154,7 @@ class TlsTransport(Transport):  # type: ignore[misc] # the library is untyped
             self._listener.close()
 
     async def wait_closed(self) -> None:
-        """After `destroy`: until the tasks have ended."""
+        """Wait for the transport's tasks to end. Call `destroy` first."""
         await asyncio.gather(*self._tasks, return_exceptions=True)
         await asyncio.sleep(0)
 

@@ -1,4 +1,4 @@
-"""Reads what the history has of a task: its finished turns, and their totals."""
+"""Reads a task's finished turns and their totals from the stored turn history, for the leader's task status."""
 
 from __future__ import annotations
 

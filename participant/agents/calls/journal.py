@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 
 class Request(NamedTuple):
-    """What makes two calls the same."""
+    """The identity of a call, by which a replay matches it to its record."""
 
     target: str
     name: str

@@ -38,7 +38,7 @@ class RetryPoint(msgspec.Struct, frozen=True):
     """What is needed to run a rejected turn again."""
 
     message: Envelope
-    """As it is to be delivered again."""
+    """The message to redeliver."""
     steps: tuple[FinishedStep, ...]
     revert: Changes
     """Leads from the committed state to the state on which the turn began."""

@@ -77,12 +77,12 @@ def after_death(left: Iterable[Mark], cause: Cause) -> list[Mark]:
     """The marks with which a process starts, given those that the dead process left."""
     unique = {mark.message: mark for mark in sorted(left, key=lambda mark: (mark.deaths, mark.state))}
     counted = [_counted(mark) for mark in unique.values()]
-    guilty = _find_poison([mark for mark in counted if mark.state in RUNNING], cause)
+    poison = _find_poison([mark for mark in counted if mark.state in RUNNING], cause)
     marks = []
     for mark in counted:
-        if mark is guilty or mark.state == State.GUILTY:
+        if mark is poison or mark.state == State.GUILTY:
             marks.append(mark._replace(state=State.GUILTY))
-        elif guilty is not None:
+        elif poison is not None:
             # The deaths are explained, so they no longer count against the others.
             marks.append(mark._replace(state=State.NOT_BEGUN, deaths=min(mark.deaths, 1)))
         elif mark.state == State.RUNS_NEWEST:

@@ -1,4 +1,4 @@
-"""State that the code in this process cannot read is carried as bytes. No I/O.
+"""Keeps ("carries") an agent's state as undecoded bytes if this process lacks a compatible class. No I/O.
 
 An agent is carried if its saved state has a higher version than its class. A kind without a class here counts as
 version 0 (`MissingKind`), so the same rule covers it. An agent on demand is also carried if its class has the right

@@ -26,7 +26,7 @@ class Limit:
 
     Args:
         name: Identifies the limit in the cluster, and in ``cleancut limits``.
-        concurrency: The most steps that run at once.
+        concurrency: Maximum number of concurrent steps.
         rate: The most steps that start in any one period, such as ``"600/m"`` or ``"100/10s"``. The units are s, m, h
             and d. Starts are spread evenly over the period.
         tokens: The most model tokens, input and output together, in any one period, such as ``"200000/m"``.

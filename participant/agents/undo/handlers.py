@@ -88,8 +88,8 @@ class _CommandTurn:
         self._manager = cast("UndoManager", host.undo)
         self._stack = self._manager.past()
 
-    def _ask(self, agent: str, look: Look, seconds: float = UNDO_QUERY_SECONDS) -> Awaitable[Any]:
-        return self._ctx.call(agent, look, answer=Any, timeout=seconds, diverged="anew")
+    def _ask(self, agent: str, query: Look, seconds: float = UNDO_QUERY_SECONDS) -> Awaitable[Any]:
+        return self._ctx.call(agent, query, answer=Any, timeout=seconds, diverged="anew")
 
     async def lead(self, command: Undo | Redo) -> list[AgentChange]:
         """Plan an undo or redo across agents and start the chain, retrying while the obstacles are temporary."""
@@ -181,8 +181,8 @@ class _CommandTurn:
         if not self._stack.head.fresh or command.source == host.id:
             raise Refused("agent-exists", f"{host.id} is in use: give the copy a new name")
         with self._or_refused():
-            look = Look(waiting=bool(command.before), copy=command)
-            source: Whole = read_answer(await self._ask(command.source, look, _COPY_SECONDS), Whole)
+            query = Look(waiting=bool(command.before), copy=command)
+            source: Whole = read_answer(await self._ask(command.source, query, _COPY_SECONDS), Whole)
             if source.version != host.agent.state_version:
                 raise Refused("does-not-fit", f"{command.source} has another state_version: try again after the deploy")
             state = StateOverlay(host.state)

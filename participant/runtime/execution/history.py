@@ -86,7 +86,7 @@ PUT_SECONDS = 10.0
 """The initial upload timeout. It doubles on each expiry, since every hung upload may hold a thread forever."""
 _CLOSE_SECONDS: Final = 5.0
 _LIST_SECONDS: Final = 3.0
-_NOT_UPLOADED: Final = "its newest turns are not in the store yet, and are too many to be sent"
+_NOT_UPLOADED: Final = "its newest turns are not in the store yet, and exceed the response size limit"
 _ALERT_NS: Final = 86_400 * 10**9
 _TOMBSTONES_RETURNED_MAX: Final = 1_000
 _QUEUED_PER_TASK: Final = 10

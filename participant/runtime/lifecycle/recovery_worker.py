@@ -103,19 +103,19 @@ class RecoveryWorkers:
             )
             await self.run(command, use_classes=False)
 
-    async def run(self, order: StandIn, *, use_classes: bool = True) -> None:
+    async def run(self, command: StandIn, *, use_classes: bool = True) -> None:
         """Open the lost participant's resources and recover it. The simulator substitutes its own resources."""
         host = self._host
-        if host.config.allow_cloudpickle and not self._resources.keys.covers(order.participant):
+        if host.config.allow_cloudpickle and not self._resources.keys.covers(command.participant):
             raise ConfigError("allow_cloudpickle", "its log may have pickles, and it has another key")
         effects = host.config.effects
         borrowed: Any = effects if isinstance(effects, str) else _BorrowedLedger(effects)
-        config = replace(host.config, id=order.participant, targets=order.targets, effects=borrowed)
-        program = host.program.for_recovery_worker(host.id, order.agents, order.hosts, use_classes=use_classes)
+        config = replace(host.config, id=command.participant, targets=command.targets, effects=borrowed)
+        program = host.program.for_recovery_worker(host.id, command.agents, command.hosts, use_classes=use_classes)
         # A log migrated from a disk has no saved initial state. As in a restart, the program's own is the default.
         _load_initial_state(host.restorer.beginning, config, program, self._resources)
         await run_recovery_worker(
-            order,
+            command,
             config,
             program,
             await open_resources(config, (), identity=host.core.cluster_identity, beside=self._resources),

@@ -329,7 +329,7 @@ def logged_sinks(participant: Path) -> set[str]:
 
 
 def has_turn_log(participant: Path) -> bool:
-    """Whether a participant's folder has a log of turns."""
+    """Whether a participant's folder has a turn log."""
     return read_redirect(participant) is None and _has(participant, TURNS)
 
 

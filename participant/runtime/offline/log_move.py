@@ -83,7 +83,9 @@ def move_folder(path: Path, url: str, cluster: str) -> dict[str, Any]:
             new.take_over(writer_id)
             counts = _copy(old, new, identity)
             if read_redirect(path) != redirect:
-                raise Refused("in-use", f"a participant has started in {path} meanwhile: end it, and move again")
+                raise Refused(
+                    "in-use", f"a participant has started in {path} meanwhile: stop it, and run the move again"
+                )
             new.replace(MOVED_NAME, redirect.move.encode())
             new.remove([MOVING_NAME])
         old.replace(OWNER_NAME, msgspec.json.encode(LogRedirect.of(where, move=redirect.move, writer_id=redirect.life)))
@@ -92,7 +94,7 @@ def move_folder(path: Path, url: str, cluster: str) -> dict[str, Any]:
 
 def _one_of(owners: Collection[str], cluster: str) -> ClusterOwnership | None:
     """Adopt the cluster identity that the source records, if it has one."""
-    return next((ClusterOwnership(cluster, owner, told=partial(str, owner)) for owner in owners), None)
+    return next((ClusterOwnership(cluster, owner, reported=partial(str, owner)) for owner in owners), None)
 
 
 def _copy(old: LocalFolder, new: DatabaseFolder, identity: LogIdentity) -> dict[str, int]:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 
 from participant.agents.messaging.message_types import RESERVED_PREFIX
 from protocol.control.alerts import (
-    DATABASE_AWAY,
+    DATABASE_UNAVAILABLE,
     DISK_FULL,
     FAILED_START,
     MISSING_AGENT,
@@ -109,7 +109,7 @@ class MissingAgents:
 def disk_alerts(space: DiskSpace) -> Iterator[Alert]:
     """Yield an alert while writes are blocked by a full disk or an unavailable database."""
     if reason := space.wait_reason:
-        yield Alert(kind=DATABASE_AWAY if reason.startswith("postgresql://") else DISK_FULL, detail=reason)
+        yield Alert(kind=DATABASE_UNAVAILABLE if reason.startswith("postgresql://") else DISK_FULL, detail=reason)
 
 
 def carried_alerts(hosts: Sequence[AgentHost]) -> Iterator[Alert]:

@@ -130,7 +130,7 @@ async def open_resources(
     read_copy_identity = partial(_identity_in_copy, store)
     origin = "" if fork is None else fork.origin_cluster
     belonging = ClusterOwnership(
-        config.cluster, store_identity, told=identity, of_copy=read_copy_identity, origin=origin
+        config.cluster, store_identity, reported=identity, of_copy=read_copy_identity, origin=origin
     )
     # Check that the folder belongs to this cluster, unless the coordinator's state is not persistent.
     persistent = getattr(control, "lasts", True)

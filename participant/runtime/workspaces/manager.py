@@ -158,7 +158,7 @@ class WorkspaceManager:
         kind = type(host.agent)
         envelope = host.mailbox[0][0]
         self.steps.new_turn(enabled=False)
-        # The first message of an agent on demand follows at once, and its sender should learn if the folder is refused.
+        # The first message of an on-demand agent follows at once, and its sender should learn if the folder is refused.
         starts = envelope.type == START_TYPE and host.on_demand and kind.on_start is Agent.on_start
         if host.migrating or (starts and self._turn_follows()):
             return handler

@@ -201,7 +201,7 @@ class Rehearsal:
             why = (
                 f"did not reach that point within {seconds:g} s"
                 if seconds
-                else "waits for another agent, a person or a time"
+                else "waits for another agent, a person or a timer"
             )
         self._report.add("untried", host.id, f"{unseen}: {host.turn.handler_name if host.turn else 'it'} {why}")
 

@@ -242,7 +242,7 @@ class _SceneBuilder:
                 put=started,
                 arrived=at,
                 role="order",
-                title=f"order to start epoch {number}, at {who} {_ms(at)}",
+                title=f"command to start epoch {number}, at {who} {_ms(at)}",
             )
             for (number, who), at in self.recorder.orders.items()
             if number == self.epoch.number and started is not None and self._visible(started, at)
@@ -265,7 +265,7 @@ class _SceneBuilder:
                     for marker in self.recorder.markers.values()
                     if (marker.epoch, marker.target, marker.arrived) == (number, who, cut.at)
                 )
-                cause = f"on the marker of {marker_sources[0]}" if marker_sources else "on the coordinator's order"
+                cause = f"on the marker of {marker_sources[0]}" if marker_sources else "on the coordinator's command"
                 mailboxes = sum(len(mailbox) for mailbox in cut.mailboxes.values())
                 title = (
                     f"{who} records itself for epoch {number}, {cause}\n{_ms(cut.at)}, session {cut.session}, "

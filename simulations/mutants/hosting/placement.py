@@ -36,10 +36,10 @@ def left_on_the_way(patcher: Patcher) -> None:
     from participant.runtime.persistence.epochs.loader import EpochLoader
 
     def make(load: Any) -> Any:  # noqa: ANN401 - the patched method
-        def forgetful(self: Any, host: Any, source: str, snapshot: Any, saved: Any, sources: Any, order: Any) -> None:  # noqa: ANN401 - mirrors the patched method
+        def forgetful(self: Any, host: Any, source: str, snapshot: Any, saved: Any, sources: Any, command: Any) -> None:  # noqa: ANN401 - mirrors the patched method
             if source != self._participant:
                 sources = sources._replace(in_flight={})
-            load(self, host, source, snapshot, saved, sources, order)
+            load(self, host, source, snapshot, saved, sources, command)
 
         return forgetful
 
@@ -104,7 +104,9 @@ def behind_its_sender(patcher: Patcher) -> None:
     from participant.runtime.persistence.epochs import sources
 
     patcher.method(
-        sources, "messages_to_forward", lambda _: lambda held, _me, _senders, *, heir: list(held) if heir else []
+        sources,
+        "messages_to_forward",
+        lambda _: lambda held, _me, _senders, *, is_successor: list(held) if is_successor else [],
     )
 
 

@@ -66,7 +66,7 @@ def rows_kept(patcher: Patcher) -> None:
 
 def stays_with_leader(patcher: Patcher) -> None:
     """A worker never switches to a new leader."""
-    patcher.method(LeaderUpdates, "tell", lambda tell: lambda self, news: self.last.leader or tell(self, news))
+    patcher.method(LeaderUpdates, "tell", lambda tell: lambda self, status: self.last.leader or tell(self, status))
 
 
 def never_stands_back(patcher: Patcher) -> None:

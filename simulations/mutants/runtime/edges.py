@@ -1,4 +1,4 @@
-"""Mutants of the log's reader and in the transports."""
+"""Mutants of the offline log reader and of the transports."""
 
 from __future__ import annotations
 

@@ -22,7 +22,7 @@ class StallMeter:
         self._outside: list[float] = []
 
     async def run(self) -> None:
-        """Tick for ever."""
+        """Tick forever."""
         loop = asyncio.get_running_loop()
         while True:
             before = loop.time()

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 from coordinator.election import Head
 from coordinator.runtime.database import rows
 from protocol.data_format import DATA_FORMAT
-from protocol.limits import LEADERS_SEATS_MAX, SEAT_NS, SEATS_TOLD_MAX
+from protocol.limits import LEADERS_SEATS_MAX, SEAT_NS, SEATS_LISTED_MAX
 from simulations.world.storage.tables import UnknownStatement
 
 if TYPE_CHECKING:
@@ -38,7 +38,7 @@ class LedgerTables:
     def execute(self, statement: str, values: Values, now: int) -> Rows:
         """Execute a statement at server time `now` and return its rows. Raises `UnknownStatement`."""
         fresh = {name: seat for name, seat in self.seats.items() if seat[0] > now - 3 * SEAT_NS}
-        limit = LEADERS_SEATS_MAX if statement is rows.WRITE else SEATS_TOLD_MAX
+        limit = LEADERS_SEATS_MAX if statement is rows.WRITE else SEATS_LISTED_MAX
         urls = [url for _, url in sorted(fresh.values(), reverse=True)[:limit]]
         match statement:
             case rows.READ_LOG:

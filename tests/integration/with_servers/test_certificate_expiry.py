@@ -34,7 +34,7 @@ def cleancut(*words):
 
 
 @pytest.mark.parametrize("whose", ["c1", "c2"])
-@pytest.mark.parametrize("why", ["has expired", "another authority"])
+@pytest.mark.parametrize("why", ["has expired", "another CA"])
 async def test_both_sides_report_why_a_certificate_is_rejected(tmp_path, caplog, whose, why):
     configs = group_configs(tmp_path)
     if why == "has expired":

@@ -36,7 +36,9 @@ def process(log_url):
     """Opens the log of a process whose store has an identity, and which its coordinators have `admitted`."""
 
     def opened(identity, name="a", *, at=log_url, admitted=True, cluster="shop", origin=""):
-        belonging = ClusterOwnership(cluster, identity, told=lambda: identity if admitted else cluster, origin=origin)
+        belonging = ClusterOwnership(
+            cluster, identity, reported=lambda: identity if admitted else cluster, origin=origin
+        )
         folder = DatabaseFolder(at, None, cluster=cluster, participant=name, belonging=belonging)
         return stack.enter_context(closing(folder))
 

@@ -80,7 +80,7 @@ def test_commands_work_while_workers_run_die_are_replaced_and_leave(workers, sai
         assert "Sell the piano?" in said("task show piano")
         assert "receipt for tea" in said("agent history desk/poison")
         assert "desk/slow" in said("effects list --in-doubt")
-        assert "only a worker can do this" in said("epoch trigger", 6)
+        assert "needs a running worker" in said("epoch trigger", 6)
         assert page.api("status")["stopped"] == "database"
         assert [each["agent"] for each in page.api("questions")["questions"]] == ["desk/piano"]
         assert "hunter2" not in str([page.api("whoami"), page.api("status")])

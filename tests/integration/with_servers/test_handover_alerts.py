@@ -34,7 +34,7 @@ async def test_operators_see_suspended_agents_and_posted_input_waits_for_them(tm
             assert await alerts() == ["a has left it in epoch 1"]
             _, plan, _ = await made.call("POST", "/v1/epochs/latest/check", {})
             assert plan["ok"]
-            assert "suspended agents stay so, and are not checked: book/a" in plan["notes"]
+            assert "suspended agents stay suspended, and are not checked: book/a" in plan["notes"]
             async with host("a", WithoutMigration("a")) as wrong:
                 await until(says_why, "the status names the cause")
                 await wrong.leave()

@@ -172,7 +172,7 @@ async def test_what_waits_for_a_participant_that_is_down_blocks_input_only_for_i
         await world.crash("back")
         await until(lambda: front.statistics()["peers_connected"] == 0, "the connection is lost")
         await front.ingest("archive/far", Note("x" * 12_000))
-        with pytest.raises(Overloaded, match="wait for back, a participant that is out of reach"):
+        with pytest.raises(Overloaded, match="wait for back, an unreachable participant"):
             await front.ingest("archive/far", Note(""))
         await front.ingest("archive/near", Note("passes"))
         await until(lambda: archive.texts == ["passes"], "other input goes on")

@@ -105,7 +105,7 @@ def test_a_name_that_another_process_lost_in_a_failed_fsync_is_durable_once_it_i
         return errno.EIO if call == "sync_folder" and calls == 1 else 0
 
     disk.trouble = second_sync_fails
-    with pytest.raises(StoreError, match="may not outlive"):
+    with pytest.raises(StoreError, match="may not survive"):
         store.put("epochs/2", b"manifest")
     disk.trouble = lambda _: 0
     with pytest.raises(ObjectMissing):

@@ -176,7 +176,7 @@ def _confirm(row: Any, result: str | None, *, did_not_happen: bool) -> None:  # 
         note(
             f"{agent} will not call {field(row, 'name') or call} again. It continues as if that had returned {result}."
         )
-    if not click.confirm("Go on?", default=False, err=True):
+    if not click.confirm("Continue?", default=False, err=True):
         raise Failure(Exit.REFUSED, "nothing was done", code="not-confirmed")
 
 
@@ -188,7 +188,7 @@ def state_of(row: Any) -> str:  # noqa: ANN401 - JSON
     standing = field(row, "standing")
     state = field(row, "state")
     if standing == "claimed":
-        return "claimed (its claimer does not answer)"
+        return "claimed (the participant that claimed it does not respond)"
     shown = str(standing or state or "")
     return f"{shown} (settled)" if field(row, "settled") else shown
 
@@ -223,9 +223,7 @@ def parse_json(label: str, text: str) -> Any:  # noqa: ANN401 - JSON
     try:
         return exact_json.loads(text)
     except (ValueError, RecursionError) as error:
-        hint = (
-            f"write true, false or a number as it is, and a text with its quotes: {shlex.quote(json.dumps(text[:60]))}"
-        )
+        hint = f"strings need JSON quotes, unlike numbers, true and false: {shlex.quote(json.dumps(text[:60]))}"
         raise Failure(Exit.USAGE, f"{label} is not JSON: {error}", hint) from None
 
 

@@ -41,7 +41,7 @@ def undo(session: Session, *, name: str, **body: object) -> None:
 
     Agents that have worked for it since are reverted too. Steps and outputs are not undone. Its kind needs undo=.
     """
-    _send_command(session, name, "undo", body, "undone; `cleancut agent redo` takes that back until the next message")
+    _send_command(session, name, "undo", body, "undone; `cleancut agent redo` reverses this until the next message")
 
 
 @click.command(short_help="Reverse an agent's last undo.")

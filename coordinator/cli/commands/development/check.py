@@ -52,7 +52,9 @@ _LEVELS: Final = {"problem": "problem", "untried": "not tried", "warning": "warn
     "--effects", metavar="URL", help="The participants' log= or effects=, to read the records of steps there."
 )
 @click.option("--tools", is_flag=True, help="Only list what a crash does to each tool and node. It needs no data.")
-@click.option("--allow-unclaimed", is_flag=True, help="Agents that --app lacks belong to another program.")
+@click.option(
+    "--allow-unclaimed", is_flag=True, help="Assume that agents missing from --app belong to another program."
+)
 @click.option("--allow-untried", is_flag=True, help="Exit with 0 even if something could not be checked.")
 @click.option("--allow-cloudpickle", is_flag=True, help="Load pickled state. That runs code from the source.")
 @reads_a_store
@@ -100,7 +102,7 @@ def check(
         if session.as_json:
             print_json({"interruptions": interruptions})
         elif not interruptions:
-            say("--app names no adapter's kind that has tools or nodes")
+            say("--app contains no framework agent with tools or nodes")
         return
     with redirect_stdout(sys.stderr):
         if number is None and folder and session.one_folder and (copy := copy_of(session.one_folder)):

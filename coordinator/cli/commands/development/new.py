@@ -42,7 +42,7 @@ RAFT_FILES: Final = ("Dockerfile", "compose.yaml", "kubernetes.yaml", "kustomiza
     "--fleet",
     type=click.Choice(["database", "raft"]),
     default="database",
-    help="What the workers in containers need: only a PostgreSQL, or also three coordinators and a store [database].",
+    help="Container deployment: only PostgreSQL, or also three coordinators and a store [database].",
 )
 @click.option("--json", "as_json", is_flag=True, help="Print a single JSON document.")
 def new(folder: Path, *, fleet: str, as_json: bool) -> None:

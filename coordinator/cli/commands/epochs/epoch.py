@@ -625,7 +625,7 @@ def _print_report(report: Any, *, as_json: bool) -> None:  # noqa: ANN401 - JSON
             raise Failure(
                 Exit.INCONSISTENT,
                 f"no damage was found in epoch {number}, but its signature was made with another secret{doubt}",
-                f"check it with the secret of its time: `cleancut epoch verify {number} --offline --secret-file OLD`",
+                f"check it with the earlier secret: `cleancut epoch verify {number} --offline --secret-file OLD`",
                 shown=as_json,
             )
         first = _finding(findings[0]) if findings else "the report gives no details"

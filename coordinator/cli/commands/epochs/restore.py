@@ -74,7 +74,7 @@ def restore(session: Session, wanted: RestoreOptions) -> None:
         )
     _preview(session, wanted, number, stopped=stopped)
     if asks and not click.confirm(
-        "Take all agents back?" if session.one_folder else "Take the whole cluster back?", default=False, err=True
+        "Roll back all agents?" if session.one_folder else "Roll back the whole cluster?", default=False, err=True
     ):
         raise Failure(Exit.REFUSED, "nothing was done", code="not-confirmed")
     rollback = session.client.call(

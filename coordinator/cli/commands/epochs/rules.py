@@ -60,9 +60,9 @@ def _print_hints(rule: Any) -> None:  # noqa: ANN401 - JSON
             (end, datetime.fromtimestamp(ms / 1000, UTC)) for end in ("since", "until") if (ms := breach[f"{end}_ms"])
         )
         options = " ".join(f"--{end} {at.isoformat(timespec='milliseconds')}" for end, at in times)
-        note(f"{name} broke in epoch {breach['epoch']}. The tasks at work then: `cleancut task list {options}`")
+        note(f"{name} broke in epoch {breach['epoch']}. Tasks that were running then: `cleancut task list {options}`")
     if rule["otherwise"] == "hold" and rule["state"] != "held":
-        note(f"{name} holds outputs back; `cleancut rules release {name}` lets them go")
+        note(f"{name} holds outputs back; `cleancut rules release {name}` releases them")
 
 
 @rules.command()
@@ -166,7 +166,7 @@ def _print(row: dict[str, Any]) -> None:
         if not row["before"]:
             say("no earlier epoch was checked")
             return
-        say(f"what it reads has changed since epoch {row['before']}{', over a rollback' * row['rollback']}:")
+        say(f"what it reads has changed since epoch {row['before']}{', across a rollback' * row['rollback']}:")
         print_changes(row["changes"])
         if len(row["changes"]) == _CHANGES:
             note(f"cleancut: these are the first {_CHANGES}; `cleancut epoch diff {row['before']} {epoch}` has all")

@@ -201,7 +201,7 @@ def topology(session: Session, *, fresh: bool) -> None:
     say(
         f"topology {field(document, 'version')}: {plural(len(members), 'member')}, {plural(all_channels, 'channel')}"
         + (f", of which {len(channels)} are shown" if all_channels > len(channels) else "")
-        + (" (participants that have joined or left since enter the next one)" if field(document, "stale") else "")
+        + (" (later joins and departures take effect in the next topology)" if field(document, "stale") else "")
     )
     if not members:
         return

@@ -167,9 +167,7 @@ def _settings(session: Session) -> Iterator[Check]:
         if keys.separate:
             yield Check(name="keys", ok=True, detail="separate: each participant has a key of its own")
         elif not session.description.get("embedded"):
-            detail = (
-                "shared: each participant has the secret, and can speak for all; `cleancut keys separate` ends that"
-            )
+            detail = "shared: each participant has the secret, and can impersonate others; see `cleancut keys separate`"
             yield Check(name="keys", ok=True, detail=detail)
 
 

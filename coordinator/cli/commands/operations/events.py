@@ -63,7 +63,7 @@ def _followed(session: Session, since: int | None) -> Iterator[dict[str, Any]]:
         ended = f"the stream of {place} has ended"
         if session.database is None:
             raise Failure(Exit.UNREACHABLE, ended, "start again to follow another coordinator")
-        note(f"{ended}; events may be missed until the next worker answers, which has numbers of its own")
+        note(f"{ended}; events may be missed until the next worker answers, which numbers its events separately")
         since = None
         time.sleep(ROUND_PAUSE_SECONDS)
         session.client.get("whoami")  # finds that worker

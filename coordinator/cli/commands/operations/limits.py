@@ -79,10 +79,10 @@ def _figures(quota: dict[str, Any]) -> str:
 
 @limits.command("set")
 @click.argument("name")
-@click.option("--concurrency", type=int, metavar="N", help="The most steps that run at once.")
-@click.option("--rate", metavar="N/PERIOD", help="The most steps that start in a period, such as 600/m.")
-@click.option("--tokens", metavar="N/PERIOD", help="The most model tokens in a period, such as 200000/m.")
-@click.option("--reset", is_flag=True, help="Drop earlier changes, and return to the figures of the code.")
+@click.option("--concurrency", type=int, metavar="N", help="Maximum number of concurrent steps.")
+@click.option("--rate", metavar="N/PERIOD", help="Maximum steps started per period, such as 600/m.")
+@click.option("--tokens", metavar="N/PERIOD", help="Maximum model tokens per period, such as 200000/m.")
+@click.option("--reset", is_flag=True, help="Drop earlier changes, and use the values declared in the code.")
 @pass_session
 def set_limit(
     session: Session, *, name: str, concurrency: int | None, rate: str | None, tokens: str | None, reset: bool

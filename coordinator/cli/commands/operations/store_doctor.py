@@ -25,7 +25,7 @@ def probed(url: str, cluster: str | None) -> tuple[bool, str, str]:
             try:
                 find_credentials(scheme_of(url), os.environ)
             except ConfigError as error:
-                return True, f"not tried from here: {error.problem}", ""
+                return True, f"not checked from this machine: {error.problem}", ""
         probe(connect(url, cluster_name(cluster or "doctor"), writable=True))
     except SnapshotError as error:
         return False, str(error), "docs/reference/storage.md says what a store needs"
@@ -37,7 +37,7 @@ def _folder(path: str) -> tuple[bool, str, str]:
     mount = mount_of(path)
     if lacks:
         shared = mount is not None and mount.is_network
-        return not shared, f"{path} {lacks}: it is safe for one host only", "for several hosts take a bucket or NFS"
+        return not shared, f"{path} {lacks}: it is safe for one host only", "for several hosts, use a bucket or NFS"
     fresh = {"lookupcache=pos", "lookupcache=positive", "lookupcache=none", "noac"}
     if mount is not None and mount.kind.startswith("nfs") and fresh.isdisjoint(mount.options):
         return (

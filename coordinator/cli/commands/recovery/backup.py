@@ -126,7 +126,7 @@ def backup(session: Session, *, dest: str) -> None:
     elif last is None:
         note(f"it holds the cluster's keys: keep it as private as {folder}")
     if last is None:
-        note(f"to bring it back: cleancut recover --from {shlex.quote(str(path))} --dir {shlex.quote(str(folder))}")
+        note(f"to restore it: cleancut recover --from {shlex.quote(str(path))} --dir {shlex.quote(str(folder))}")
     if copied.damaged:
         problem = f"{plural(len(copied.damaged), 'damaged epoch')} could not be copied"
         raise Failure(Exit.INCONSISTENT, problem, "`cleancut store check` says what is wrong", shown=True)

@@ -106,7 +106,7 @@ def _lock_source(named: str | None, config: str | None, roots: Sequence[Path]) -
             raise ConfigError("--dir", f"its {DESCRIPTION_NAME} must name the cluster, the store and the secret")
         if "grown_into" in described and "moved_to" not in described:
             raise Failure(
-                Exit.REFUSED, f"{folder} has grown into the cluster in {described['grown_into']}", "move that"
+                Exit.REFUSED, f"{folder} was converted to the cluster in {described['grown_into']}", "move that"
             )
         if not (lock := FolderLock(folder)).acquire():
             raise Failure(Exit.REFUSED, f"{folder} is in use by {lock.holder}", "stop the program first", code="in-use")

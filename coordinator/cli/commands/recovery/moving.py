@@ -187,7 +187,7 @@ class Move:
     def _close_source(self, name: str) -> None:
         where = shown(self._url)
         folder = self._old.folder
-        closed = "" if self._keeps_store else f"has moved to {where}: go on with database="
+        closed = "" if self._keeps_store else f"has moved to {where}: use database= from now on"
         moving.mark(self._source, move=name, ledger_in=where, store_in=self._store, closed=closed)
         if folder is not None:
             # Earlier versions know only the second key.
@@ -222,7 +222,7 @@ class Move:
                 f"{keyring_path(old.secret_file)}, named by {VARIABLE}"
             )
         if self._keys.separate:
-            yield "the participants' own keys are no longer used: whoever can read the database can speak for all"
+            yield "participants' own keys are no longer used: anyone who can read the database can act as any of them"
         if fences := sorted({name for config in old.coordinators for name in config.fences}):
             yield f"no coordinator raises the fences {listed(fences)} any more; the workers' sinks raise their own"
         if not old.alone and ledger.state.just_recovered:

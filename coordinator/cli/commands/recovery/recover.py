@@ -64,7 +64,7 @@ if TYPE_CHECKING:
 @click.option(
     "--roll-back",
     is_flag=True,
-    help="With --database: go back to the newest epoch, as sinks demand if a rollback was lost.",
+    help="With --database: go back to the newest epoch, which sinks require if a rollback was lost.",
 )
 @click.option(
     "--lossless",
@@ -192,7 +192,7 @@ def _recover_database(
             "and outputs since then may be delivered again. Start the workers"
         )
         if recovered.ledger.state.leap is not None:
-            note("if a sink refuses their incarnation, the lost time had a rollback: run this again with --roll-back")
+            note("if a sink refuses their incarnation, a rollback was lost too: run this again with --roll-back")
 
 
 def _recover_files(session: Session, backup: Path | None, config: Path | None) -> None:
@@ -242,7 +242,7 @@ def _recover_files(session: Session, backup: Path | None, config: Path | None) -
                 put_back=put_back,
             )
         except ObjectMissing as error:
-            hint = "mount the store, or bring it back from a backup with --from"
+            hint = "mount the store, or restore it from a backup with --from"
             raise Failure(Exit.NOT_FOUND, f"nothing to recover from: {error.key}: {error.reason}", hint) from None
     evidence = _evidence(recovered, local_root(folder / LOCAL_NAME, cluster), index, brought)
     mark_gap(recovered.ledger.state, evidence, at=time.time_ns())
@@ -271,7 +271,7 @@ def _claim_folder(folder: Path, files: Path) -> dict[str, Any]:
     described = read_description("--dir", folder if is_there else files)
     if "grown_into" in described:
         raise Failure(
-            Exit.REFUSED, f"{folder} has grown into the cluster in {described['grown_into']}", "use that instead"
+            Exit.REFUSED, f"{folder} was converted to the cluster in {described['grown_into']}", "use that instead"
         )
     if len({path.read_bytes().strip() for path in (folder / SECRET_NAME, files / SECRET_NAME) if path.exists()}) > 1:
         problem = f"{folder} has a different secret from the backup, so it belongs to another cluster"

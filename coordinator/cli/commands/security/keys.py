@@ -146,7 +146,7 @@ def init(
     _check_store(store, store_mode)
     if len(peers) % 2 == 0:
         raise click.UsageError(
-            f"{len(peers)} coordinators survive no more failures than {len(peers) - 1}: take 1, 3 or 5"
+            f"{len(peers)} coordinators survive no more failures than {len(peers) - 1}: use 1, 3 or 5"
         )
     _refuse_taken(folder)
     remote = sorted(peer_id for peer_id, peer in peers.items() if not is_loopback(peer.http.host))

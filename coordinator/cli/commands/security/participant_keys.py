@@ -71,7 +71,7 @@ def participant(session: Session, name: str, *, into: Path, days: int) -> None:
     description = _description(session, name, into)
     if not keys.separate:
         if _has_run(session):
-            hint = "end its processes, and move it with `cleancut keys separate`"
+            hint = "stop its processes, and migrate it with `cleancut keys separate`"
             raise Failure(Exit.REFUSED, "the processes of this cluster share one secret", hint, code="shared-secret")
         _separate(session, keys, path)
         del session.keys

@@ -1,4 +1,4 @@
-"""``cleancut store``: commands about all that a store holds. Each has a module of its own."""
+"""The ``cleancut store`` command group, for the object store that holds epochs. Each subcommand has its own module."""
 
 from __future__ import annotations
 

@@ -28,7 +28,9 @@ def conformance(*, url: str, as_json: bool) -> None:
     url = read_location("URL", url)
     store = connect(url, cluster_name(f"conformance-{secrets.token_hex(6)}"), writable=True)
     if any(store.list("")):
-        raise Failure(Exit.FAILED, f"{store.url} shows objects in a new cluster", "a store must keep clusters apart")
+        raise Failure(
+            Exit.FAILED, f"{store.url} shows objects in a new cluster", "a store must isolate clusters from each other"
+        )
     problems: dict[str, str] = {}
 
     def record(promise: str, problem: str) -> None:

@@ -23,7 +23,9 @@ _WAIT_SECONDS: Final = 3_610.0
 @click.option(
     "--give-up", type=click.IntRange(min=1), multiple=True, metavar="EPOCH", help="Also remove this epoch; repeatable."
 )
-@click.option("--thorough", is_flag=True, help="Leave no dead chunk in any pack. This may rewrite most of the store.")
+@click.option(
+    "--thorough", is_flag=True, help="Remove all unreferenced data from packs. This may rewrite most of the store."
+)
 @keep_options
 @pass_session
 def gc(session: Session, *, dry_run: bool, thorough: bool, give_up: tuple[int, ...], **keep: int | None) -> None:

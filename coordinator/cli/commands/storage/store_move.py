@@ -53,7 +53,7 @@ def move(*, target: str, url: str, as_json: bool) -> None:
     wanted = store_beside(url := bare(url), read_location("TARGET", target))
     with closing(Pool(url, setting="--database", tables=TABLES)) as pool:
         if (cluster := read_cluster(pool)) is None:
-            raise Failure(Exit.NOT_FOUND, f"{pool.where} has no cluster", "others move with `cleancut store copy`")
+            raise Failure(Exit.NOT_FOUND, f"{pool.where} has no cluster", "for other stores, use `cleancut store copy`")
         new = connect(wanted or url, cluster.name, writable=True)
         if not is_same_store(wanted or url, cluster.store or url):
             _switch(pool, connect(cluster.store or url, cluster.name, writable=True), new, wanted)

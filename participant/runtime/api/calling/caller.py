@@ -122,10 +122,10 @@ class ExternalCaller(Part):
         wanted: object,
         when_busy: WhenBusy,
         headers: Headers = (),
-        told: Callable[[bytes], None] | None = None,
+        on_accepted: Callable[[bytes], None] | None = None,
         feed: Feed | None = None,
     ) -> Any:  # noqa: ANN401 - any type
-        """See `Participant.call`. `told` receives the accepted message's id. `feed` supplies a remote agent's reply."""
+        """See `Participant.call`. `on_accepted` gets the message's id. `feed` supplies a remote agent's reply."""
         core = self._core
         turn = TURN_CONTEXT.get(None)
         if turn is not None and not turn.closed and getattr(turn, "host", None) in core.roster.hosts:
@@ -165,8 +165,8 @@ class ExternalCaller(Part):
                         continue
                     if taken is None:
                         taken = await self.take(agent, message, token, when_busy, call=True, headers=headers)
-                        if told is not None:
-                            told(taken.id)
+                        if on_accepted is not None:
+                            on_accepted(taken.id)
                     wait = _ASK_AGAIN_SECONDS if may_be_read else WAIT_SECONDS
                     outcome = await self._replies.wait(agent, taken.id, wait, new=not taken.duplicate, token=token)
                     if outcome.state == ELSEWHERE:
@@ -242,13 +242,13 @@ class ExternalCaller(Part):
         return Feed(Remote(self._link, agent), token)
 
     async def read_stream(
-        self, agent: str, feed: Feed, request: bytes, after: str, seconds: float, news: Notifier
+        self, agent: str, feed: Feed, request: bytes, after: str, seconds: float, wakeup: Notifier
     ) -> list[Event] | None:
         """The next events of a call's stream, wherever it is. None: the agent's host was not reached."""
         if self._is_here(agent) or not isinstance(self._control, ControlClient) or self._core.lifetime.ended.is_set():
             feed.close()
-            return await self._streams.read(agent, request, after, seconds, news)
-        return await feed.read(request, after, seconds, news)
+            return await self._streams.read(agent, request, after, seconds, wakeup)
+        return await feed.read(request, after, seconds, wakeup)
 
     async def _is_elsewhere(self, agent: str) -> bool:
         agent_id(agent)

@@ -51,7 +51,7 @@ async def until_quiet(check: Callable[[], Awaitable[Work]], seconds: float | Non
                 await asyncio.sleep(pause if work.left else _PAUSE_SECONDS)
                 pause = min(2 * pause, _PAUSE_SECONDS_MAX)
     except TimeoutError:
-        raise TimeoutError(f"the team is not quiet after {seconds} s: {'; '.join(left)}") from None
+        raise TimeoutError(f"the agents still have pending work after {seconds} s: {'; '.join(left)}") from None
 
 
 async def check_for_work(core: Core, events: EventStream, store: ObjectStore, *, timers: bool) -> Work:

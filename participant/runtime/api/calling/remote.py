@@ -174,7 +174,7 @@ class Feed:
         self._after = ""
         self._wakeup = Notifier()
 
-    async def read(self, request: bytes, after: str, seconds: float, news: Notifier) -> list[Event] | None:
+    async def read(self, request: bytes, after: str, seconds: float, wakeup: Notifier) -> list[Event] | None:
         """See `Stream`. The wait may be cancelled, and nothing is lost."""
         if self._following is None or after != self._after:
             self.close()  # some items may have been read in another way
@@ -186,8 +186,8 @@ class Feed:
         if self._batches.empty():
             if not seconds and self._following.done():
                 return []
-            self._wakeup = news
-            await news.wait(seconds or _LAST_READ_SECONDS)
+            self._wakeup = wakeup
+            await wakeup.wait(seconds or _LAST_READ_SECONDS)
         if self._batches.empty():
             return None
         events = self._batches.get_nowait()

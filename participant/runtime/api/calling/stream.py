@@ -99,14 +99,14 @@ class Stream(Generic[Reply_co]):
         taken: asyncio.Future[bytes] = loop.create_future()
         call = asyncio.ensure_future(self._call(taken.set_result))
         call.add_done_callback(lambda _: call.cancelled() or call.exception())  # the listener may have gone
-        news = Notifier()
-        call.add_done_callback(news.notify)
+        wakeup = Notifier()
+        call.add_done_callback(wakeup.notify)
         try:
             await asyncio.wait({call, taken}, return_when=asyncio.FIRST_COMPLETED)
             failed_reads = 0
             while taken.done() and not (call.done() and isinstance(call.exception(), CallTimeout)):
                 ended = call.done()
-                events = await self._read(taken.result(), self._last_id, 0 if ended else _WAIT_SECONDS, news)
+                events = await self._read(taken.result(), self._last_id, 0 if ended else _WAIT_SECONDS, wakeup)
                 item = None
                 next_read = loop.time() + _WORDS_SECONDS
                 for event in events or ():
@@ -115,7 +115,7 @@ class Stream(Generic[Reply_co]):
                     self._next_is_buffered = events is not None and event is not events[-1]
                     yield item
                 if isinstance(item, Words) and not call.done() and (rest := next_read - loop.time()) > 0:
-                    await news.wait(rest)
+                    await wakeup.wait(rest)
                 if ended and events is None:
                     failed_reads += 1
                 if failed_reads >= _LAST_READS_MAX:

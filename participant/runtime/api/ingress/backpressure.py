@@ -88,7 +88,7 @@ class Backpressure:
         if agent in self._core.machine.router.backlogs:
             return "which nobody hosts"
         if "/" not in agent:
-            return "a participant that is out of reach"
+            return "an unreachable participant"
         return "which has stopped, or waits in a turn, for a retry or for a decision"
 
     def _count(self) -> None:

@@ -60,8 +60,8 @@ class _Followed:
 
     def __call__(self, *, saved: bool) -> None:
         self.commits += saved
-        for news in self.waiting:
-            news.notify()
+        for wakeup in self.waiting:
+            wakeup.notify()
 
 
 class Followers:
@@ -103,12 +103,12 @@ class Followers:
         seconds_left = FOLLOW_WAIT_SECONDS - (self._core.clock.now() - began) / 1e9
         if update.position != follow.after or not follow.wait or seconds_left <= 0:
             return msgspec.msgpack.encode(update)
-        news = Notifier()
-        followed.waiting[news] = None
+        wakeup = Notifier()
+        followed.waiting[wakeup] = None
         try:
-            await news.wait(seconds_left)
+            await wakeup.wait(seconds_left)
         finally:
-            del followed.waiting[news]
+            del followed.waiting[wakeup]
         await asyncio.sleep(_BATCH_SECONDS)
         return None
 

@@ -112,7 +112,7 @@ class InputGate:
         self.taking = 0
         """Inputs that were let in, and wait for the log."""
         self._ids = process_message_ids(boot_id)
-        """For inputs without a token."""
+        """Generates the message ids of inputs without an idempotency key."""
         self.renames: Mapping[str, str] = {}
         """Agents that the last rollback has renamed -> their new names."""
         self.reads: Reads

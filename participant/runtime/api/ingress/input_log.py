@@ -336,7 +336,7 @@ class InputLog(Part):
                 new member.
             position: Position in this participant's local snapshot of that epoch; None: the epoch does not have this
                 participant.
-            began: Only after a replay of the log of turns: where this membership began. An earlier process may have
+            began: Only after a replay of the turn log: where this membership began. An earlier process may have
                 died before it had written that into this log.
             ancestry: The incarnation's ancestry; None: not known.
 
@@ -776,7 +776,7 @@ class InputLog(Part):
         """Wait until the log says which inputs an epoch holds. The participant reports its part only after that.
 
         After a rollback, input that came after the cut must be replayed. A participant that is in the epoch finds the
-        position of the cut there. One that is away at the rollback finds it in its own log when it comes back, even if
+        position of the cut there. One that is down at the rollback finds it in its own log when it comes back, even if
         the epoch was deleted meanwhile.
 
         Raises:

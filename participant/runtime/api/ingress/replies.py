@@ -137,7 +137,7 @@ class Replies(Part):
 
     async def repeated(self, agent: str, request: bytes, retry: Callable[[AgentHost, bytes], bool]) -> None:
         """Handle the repetition of a call's token: call `retry` if its rejection is retryable."""
-        # A client that polls by repeating its request would otherwise retry for ever, and never see a rejection.
+        # A client that polls by repeating its request would otherwise retry forever, and never see a rejection.
         if request in self._retried:
             return
         outcome = self._current_outcome(agent, request, new=True)
@@ -165,7 +165,7 @@ class Replies(Part):
             token: Its token, for an alert.
 
         Raises:
-            SnapshotError: The log of turns does not work.
+            SnapshotError: The turn log does not work.
         """
         if self._is_logged(request) and (outcome := self._current_outcome(agent, request, new=new)).state == ANSWERED:
             self._note_answered(agent, request, token)
@@ -543,8 +543,8 @@ class Replies(Part):
 
     def _wake(self, requests: Iterable[bytes]) -> None:
         for request in requests:
-            for news in self._waiting.get(request, ()):
-                news.set()
+            for wakeup in self._waiting.get(request, ()):
+                wakeup.set()
 
 
 def _outcome(agent: str, answer: Answer) -> Outcome:

@@ -255,8 +255,8 @@ class Streams(Part):
         self._size += buffer.size - before
         while self._size > STREAMS_BYTES_MAX:
             self._empty(next(iter(self._filled)))
-        for news in self._listeners.get(call.id, ()):
-            news.notify()
+        for wakeup in self._listeners.get(call.id, ()):
+            wakeup.notify()
         if self.followed:
             self.changed(call.target)
 
@@ -304,8 +304,8 @@ class Streams(Part):
             collection.clear()
         self._size = 0
         for listeners in self._listeners.values():
-            for news in listeners:
-                news.notify()
+            for wakeup in listeners:
+                wakeup.notify()
 
     def statistics(self) -> dict[str, int]:
         return {"stream_items": self._items, "stream_bytes": self._size}
@@ -319,25 +319,25 @@ class Streams(Part):
         return without_buffer(last_id) if self._core.machine.router.is_here(agent) else []
 
     async def _wait(
-        self, calls: Sequence[bytes], news: Notifier, seconds: float, poll: Callable[[], list[Any]]
+        self, calls: Sequence[bytes], wakeup: Notifier, seconds: float, poll: Callable[[], list[Any]]
     ) -> list[Any]:
         """Return the result of `poll`. If it is empty, wait for activity on these streams and poll once more."""
         if (results := poll()) or not seconds:
             return results
         for call in calls:
-            self._listeners.setdefault(call, set()).add(news)
+            self._listeners.setdefault(call, set()).add(wakeup)
         try:
-            await news.wait(seconds)
+            await wakeup.wait(seconds)
         finally:
             for call in set(calls):
-                self._listeners[call].discard(news)
+                self._listeners[call].discard(wakeup)
                 if not self._listeners[call]:
                     del self._listeners[call]
         return poll()
 
-    async def read(self, agent: str, call: bytes, last_id: str, seconds: float, news: Notifier) -> list[Event]:
+    async def read(self, agent: str, call: bytes, last_id: str, seconds: float, wakeup: Notifier) -> list[Event]:
         """Return the next events of a local stream, waiting up to `seconds` if there are none."""
-        return await self._wait((call,), news, seconds, lambda: self._after(agent, call, last_id))
+        return await self._wait((call,), wakeup, seconds, lambda: self._after(agent, call, last_id))
 
     async def page(self, listener: Listener, seconds: float) -> bytes:
         """As `read`, in JSON."""
@@ -348,7 +348,7 @@ class Streams(Part):
         """Serve a coordinator's long poll. It lists all current listeners, so it supersedes the previous poll."""
         if self._asked is not None:
             self._asked.notify()
-        news = self._asked = Notifier()
+        wakeup = self._asked = Notifier()
 
         def poll() -> list[tuple[int, msgspec.Raw]]:
             pages = []
@@ -362,7 +362,7 @@ class Streams(Part):
                         break
             return pages
 
-        pages = await self._wait([listener.message for listener in query.listeners], news, query.wait_ms / 1000, poll)
+        pages = await self._wait([listener.message for listener in query.listeners], wakeup, query.wait_ms / 1000, poll)
         return Consulted(session=asked.session, request=asked.request, body=msgspec.json.encode(pages))
 
 

@@ -79,7 +79,7 @@ class Membership(Part):
         """The epoch from which the agents come; 0: none."""
         self._entered = core.machine.entered
         """The newest incarnation that an earlier process entered."""
-        self._order: Restore | None = None
+        self._restore_command: Restore | None = None
         """The most recent restore command."""
         self.before_replay: Callable[[], Awaitable[None]] | None = None
         """Called when the log is open, and has not been read."""
@@ -135,7 +135,7 @@ class Membership(Part):
         """Load the epoch to which the cluster is rolling back."""
         command = effect.order
         self._epoch = command.epoch
-        self._order = command
+        self._restore_command = command
         self._gate.renames = dict(command.renames)
         if self._steps is not None:
             self._steps.stay(self._staying(command))
@@ -233,7 +233,11 @@ class Membership(Part):
             self._output_delivery.restored(hosts, epoch=self._epoch)
         elif effect.restored:
             turn_log.start_over(
-                hosts, incarnation=incarnation, session=session, identity=core.minted_identity(), order=self._order
+                hosts,
+                incarnation=incarnation,
+                session=session,
+                identity=core.minted_identity(),
+                command=self._restore_command,
             )
             core.tasks.spawn(self._report_released(self._epoch), name="what was released beyond the epoch")
         else:

@@ -38,7 +38,7 @@ log = logging.getLogger("cleancut.participant")
 
 _PROBE_SECONDS: Final = 0.8
 """How long a readiness probe waits for the trial load. Kubernetes times out after one second."""
-_UNTRIED: Final = "its code has not been tried on the newest epoch yet"
+_UNTRIED: Final = "its code has not been checked against the newest epoch yet"
 
 
 class Declined(RecoveryError):
@@ -136,7 +136,7 @@ class Admission(Part):
             )
             self._again_at = self._core.clock.now() + RESUME_RETRY_NS
         except SnapshotError as error:
-            why = "its code cannot be tried, since the newest epoch cannot be read"
+            why = "its code cannot be checked, since the newest epoch cannot be read"
             cause = str(error)
         if why and why != self._why:
             log.error("%s is not ready: %s", self._core.id, cause)
@@ -193,5 +193,5 @@ def _probe_message(kind: str) -> str:
 def _operator_message(example: LoadResult) -> str:
     return (
         f"this code loads no agent of the kind {example.kind} in version {example.version}, such as {example.agent}: "
-        f"{example.why}. Start other code; `cleancut check` tries it first"
+        f"{example.why}. Deploy compatible code; `cleancut check` tests it beforehand"
     )

@@ -119,7 +119,7 @@ class Departure:
             why = f" within {seconds:g} s: {missing}; `cleancut doctor` says why"
             if self._should_give_up():
                 self._scheduler.halt()
-                why = ", since no coordinator answers: end them after the participants, or at the same moment"
+                why = ", since no coordinator answers: stop them after the participants, or at the same moment"
             raise TimeoutError(
                 f"{self._core.id} has not left{why}. If it ends now, it is recovered as after a crash"
             ) from None

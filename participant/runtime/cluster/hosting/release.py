@@ -74,7 +74,7 @@ class ShardRelease(Part):
         self._task: asyncio.Task[None] | None = None
         self._gone = asyncio.Event()
         self._hosts: tuple[int, ...] = ()
-        """Sessions of the members that host agents on demand."""
+        """Sessions of the members that host on-demand agents."""
         self._pause = 0.0
         """The backoff before the next attempt. It is reset only when the set of hosts changes."""
         self._offered: set[str] = set()
@@ -101,7 +101,7 @@ class ShardRelease(Part):
             self._start()
 
     def _runs_elsewhere(self, host: AgentHost) -> bool:
-        """Whether an agent on demand is carried here, although another member may be able to run it."""
+        """Whether an on-demand agent is carried here, although another member may be able to run it."""
         if host.carried is None or not host.on_demand:
             return False
         machine = self._core.machine

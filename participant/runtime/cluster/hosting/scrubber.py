@@ -204,7 +204,7 @@ class Scrubber(Part):
         key = pack_key(name)
         data = self._store.get(key, size_max=PACK_OBJECT_BYTES_MAX)
         if not is_pack(data, name):
-            raise ObjectCorrupt("get", key, "its bytes are not those that were written")
+            raise ObjectCorrupt("get", key, "its content does not match its checksum")
         remember_index(self._store, name, data)
         return len(data)
 

@@ -398,7 +398,7 @@ class OperatorAnswers:
             if before.state is State.EXPIRED:
                 raise Refused("expired", f"question {token} has expired; its turn continued without an answer")
             if before.result != encode_given(schema, value, "answer"):
-                raise Refused("answered-before", f"question {token} was answered before: that answer counts")
+                raise Refused("answered-before", f"question {token} was already answered; the first answer stands")
         entry = await steps.entry(token)
         assert entry is not None, "it was there just now"
         return {

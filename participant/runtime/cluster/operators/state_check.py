@@ -88,7 +88,7 @@ def check_states(
                 if snapshot.id not in wanted or cls is None:
                     continue
                 if monotonic() > deadline:
-                    note = f"{len(wanted)} agents' states were not decoded in {SECONDS_MAX:.0f} s: they may not fit"
+                    note = f"{len(wanted)} agents' states were not decoded in {SECONDS_MAX:.0f} s and are unchecked"
                     return Incompatibilities(tuple(states), tuple(messages), (note,))
                 wanted.remove(snapshot.id)
                 try:

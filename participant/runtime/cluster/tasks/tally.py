@@ -1,4 +1,4 @@
-"""Counts what agents have of some tasks, for a participant's response to a probe. No I/O."""
+"""Counts the local agents' pending work for given tasks, so that the leader can detect when they finish. No I/O."""
 
 from __future__ import annotations
 

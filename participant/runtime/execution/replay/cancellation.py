@@ -27,44 +27,44 @@ class Cancellation(Wait):
     """A cancellation, queued for delivery like the outcome of a call.
 
     Args:
-        order: Delivers it to the handler.
+        sequencer: Delivers it to the handler.
         interrupt: Raises `asyncio.CancelledError` in the handler.
         seen: The handler already received it before the commit that started this turn.
     """
 
-    __slots__ = ("_calls_at_delivery", "_interrupt", "_order", "came_late", "seen", "was_seen")
+    __slots__ = ("_calls_at_delivery", "_interrupt", "_sequencer", "came_late", "seen", "was_seen")
 
-    def __init__(self, order: Sequencer, interrupt: Callable[[], None], *, seen: bool) -> None:
+    def __init__(self, sequencer: Sequencer, interrupt: Callable[[], None], *, seen: bool) -> None:
         super().__init__(MARK)
-        self._order = order
+        self._sequencer = sequencer
         self._interrupt = interrupt
         self._calls_at_delivery = 0
         self.seen = seen
-        self.came_late = order.calls_started > 0
+        self.came_late = sequencer.calls_started > 0
         """Whether the run had already started calls, so that not all of them were blocked."""
         self.was_seen = False
         """Whether an earlier run received the cancellation, and may have started its cleanup."""
         self.deliver = self._deliver
         if not seen:
-            order.ready(self)
+            sequencer.ready(self)
 
     @property
     def is_cleaning_up(self) -> bool:
         """Whether the handler has started a step, a question or a call since it received the cancellation."""
-        return self.seen and self._order.calls_started > self._calls_at_delivery
+        return self.seen and self._sequencer.calls_started > self._calls_at_delivery
 
     def is_known_to(self, task: object) -> bool:
         """Whether this task has received the cancellation."""
-        return self.seen and not self._order.children.is_unaware(task)
+        return self.seen and not self._sequencer.children.is_unaware(task)
 
     def is_unaware(self, wait: Wait) -> bool:
         """Whether the code making this call is still running as if the turn were not cancelled."""
         return not wait.released and not self.is_known_to(wait.task)
 
     def _deliver(self) -> None:
-        order = self._order
-        if order.closed:
+        sequencer = self._sequencer
+        if sequencer.closed:
             return
-        self.seen = order.cancelled = True
-        self._calls_at_delivery = order.calls_started
+        self.seen = sequencer.cancelled = True
+        self._calls_at_delivery = sequencer.calls_started
         self._interrupt()

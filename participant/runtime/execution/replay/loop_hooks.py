@@ -61,9 +61,9 @@ def in_own_lane(make: Callable[..., asyncio.Task[Any]], variables: contextvars.C
     context = _current_turn()
     if context is None:
         return make()
-    order = run_of(context).sequencer
+    sequencer = run_of(context).sequencer
     lane = context.current_lane().task()
-    lanes = order.children.lanes
+    lanes = sequencer.children.lanes
     # A task from before a commit keeps its name, as it would if the handler had restarted.
     while context.committed and (other := lanes.get(lane.name)) is not None and not other.done():
         lane = context.current_lane().task()
@@ -75,10 +75,10 @@ def in_own_lane(make: Callable[..., asyncio.Task[Any]], variables: contextvars.C
         task = lanes[lane.name] = make(lane_task(context.message_id, lane.name))
     finally:
         LANE.reset(before)
-    if (parent := asyncio.current_task(order.loop)) is not None:
-        order.tasks[parent] = None
-        order.children.adopt(task, parent)
-    order.add_task(task)
+    if (parent := asyncio.current_task(sequencer.loop)) is not None:
+        sequencer.tasks[parent] = None
+        sequencer.children.adopt(task, parent)
+    sequencer.add_task(task)
     return task
 
 
@@ -201,16 +201,16 @@ class _TimerHook:
             callback = partial(_expire_scope, callback)
         lane = turn.current_lane()
         run = run_of(turn)
-        order = run.sequencer
-        while (position := (kind, lane.name, lane.count(kind), b"")) in order.timers:
+        sequencer = run.sequencer
+        while (position := (kind, lane.name, lane.count(kind), b"")) in sequencer.timers:
             pass  # a timer from before a commit keeps its number
-        timer = _Timer(order, Wait(position, when - self._now()), callback, arguments)
+        timer = _Timer(sequencer, Wait(position, when - self._now()), callback, arguments)
         timer.handle = self.original(when, timer.expire, context=context)
         if (task := asyncio.current_task()) is not None:
-            order.add_task(task)
-        if len(order.timers) > 1:
+            sequencer.add_task(task)
+        if len(sequencer.timers) > 1:
             run.read()  # the replay history may decide which one fires first
-        order.changed()
+        sequencer.changed()
         return timer
 
 
@@ -229,32 +229,32 @@ def _expire_scope(check: Callable[[], object]) -> None:
 class _Timer:
     """The handle of a handler's timer. Of `asyncio.TimerHandle`'s methods, asyncio and anyio use only `cancel`."""
 
-    __slots__ = ("_arguments", "_callback", "_order", "_wait", "handle")
+    __slots__ = ("_arguments", "_callback", "_sequencer", "_wait", "handle")
     _source_traceback = None
     """Read by ``call_later``."""
 
     def __init__(
-        self, order: Sequencer, wait: Wait, callback: Callable[..., object], arguments: tuple[object, ...]
+        self, sequencer: Sequencer, wait: Wait, callback: Callable[..., object], arguments: tuple[object, ...]
     ) -> None:
-        self._order = order
+        self._sequencer = sequencer
         self._wait: Wait | None = wait
         self._callback = callback
         self._arguments = arguments
         self.handle: asyncio.TimerHandle
         wait.deliver = self._fire
-        order.timers[wait.position] = wait
+        sequencer.timers[wait.position] = wait
 
     def expire(self) -> None:
         # Before the turn's first call, a timer can only race against another timer.
-        order = self._order
-        if self._wait is not None and (order.calls_started or len(order.timers) > 1) and not order.closed:
-            order.ready(self._wait)
+        sequencer = self._sequencer
+        if self._wait is not None and (sequencer.calls_started or len(sequencer.timers) > 1) and not sequencer.closed:
+            sequencer.ready(self._wait)
         else:
             self._fire()
 
     def cancel(self) -> None:
         if self._wait is not None:
-            self._order.drop(self._wait)
+            self._sequencer.drop(self._wait)
             self._wait = None
             self.handle.cancel()
 

@@ -1,4 +1,4 @@
-"""Tracks gaps in the effect ledger, and raises an alert for each.
+"""Tracks gaps (periods whose step records may be missing from the effect ledger), and raises an alert for each.
 
 A gap is a period in which steps may have run that no ledger knows of, for example after a restore from a backup
 (`protocol.control.gaps`). A shared ledger's server is polled, so that operators learn of a gap before a step hits it.

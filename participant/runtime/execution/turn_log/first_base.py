@@ -34,10 +34,10 @@ class _SavedRestore(msgspec.Struct):
     input_from: int
 
 
-async def save_restore_command(folder: LocalFolder, order: Restore, input_from: int) -> None:
+async def save_restore_command(folder: LocalFolder, command: Restore, input_from: int) -> None:
     """Save a restore command next to the log. Raises `StoreError` or `FencedError`."""
     await asyncio.to_thread(
-        folder.replace, RESTORE_FILE, msgspec.msgpack.encode(_SavedRestore(order, read_clocks(), input_from))
+        folder.replace, RESTORE_FILE, msgspec.msgpack.encode(_SavedRestore(command, read_clocks(), input_from))
     )
 
 

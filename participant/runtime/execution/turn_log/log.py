@@ -450,7 +450,7 @@ class TurnLog(Part):
         identity: str = "",
         fresh: int = 0,
         fresh_of: Iterable[tuple[str, int]] = (),
-        order: Restore | None = None,
+        command: Restore | None = None,
     ) -> None:
         """Restart the log with fresh or restored agents. Older records become obsolete."""
         hosts = list(hosts)
@@ -481,12 +481,12 @@ class TurnLog(Part):
                 fresh=fresh,
                 fresh_of=dict(fresh_of),
                 was={host.id: host.lineage for host in hosts if host.lineage != host.id},
-                order=order,
+                order=command,
                 format=TURNS_FORMAT,
                 # Without a restore command, only this tells a restart which lost ledgers the agents started with.
                 ledgers=(
                     *self._current_ledger(),
-                    *sorted({name for host in hosts if order is None for name in host.unreachable_ledgers}),
+                    *sorted({name for host in hosts if command is None for name in host.unreachable_ledgers}),
                 ),
             ),
             writer,
@@ -494,11 +494,11 @@ class TurnLog(Part):
         if self._observer is not None:
             self._observer.log_begun(position)
 
-    async def save_restore_command(self, order: Restore, input_from: int) -> None:
+    async def save_restore_command(self, command: Restore, input_from: int) -> None:
         """Persist a restore command, so that a recovery worker can write the base if this process dies first."""
         from participant.runtime.execution.turn_log.first_base import save_restore_command
 
-        await save_restore_command(self._folder, order, input_from)
+        await save_restore_command(self._folder, command, input_from)
 
     def _current_ledger(self) -> tuple[str, ...]:
         """Return the name of the effect ledger in use, or an empty tuple if there is none."""
@@ -628,14 +628,16 @@ class TurnLog(Part):
         """Record when a resume command arrived. The ages of its agents' timers are relative to that moment."""
         self._resume_received_at = read_clocks()
 
-    def resumed(self, order: Resume, hosts: Sequence[AgentHost]) -> None:
+    def resumed(self, command: Resume, hosts: Sequence[AgentHost]) -> None:
         """Log the arrival of the agents of a resume command."""
         received_at = self._resume_received_at
         assert received_at is not None, "`resume_ordered` is called first"
         versions = state_versions(hosts)
-        self._logger.writer.arrived(ArrivedRecord(order, versions, received_at.wall, received_at.uptime, self.ledger()))
-        self._agents = tuple(sorted((*self._agents, *order.agents)))
-        self._resumed = order.ticket
+        self._logger.writer.arrived(
+            ArrivedRecord(command, versions, received_at.wall, received_at.uptime, self.ledger())
+        )
+        self._agents = tuple(sorted((*self._agents, *command.agents)))
+        self._resumed = command.ticket
 
     async def arrived_durably(self) -> str:
         """Wait until all agent arrivals so far are durable. Return the latest handover ticket."""

@@ -1,4 +1,4 @@
-"""Saves a retry point when a turn ends in a retryable rejection.
+"""Saves what is needed to rerun a rejected turn (a `RetryPoint`), if its caller may retry it with the same token.
 
 The retry point holds the message and its journal of finished steps, so that the caller can retry without repeating
 them. See `participant.agents.calls.retry_point`.

@@ -212,9 +212,9 @@ class RejoiningStream:
         self._token = token or mint_token()
         self._feeds: dict[Driver, Feed] = {}
 
-    async def call(self, told: Callable[[bytes], None]) -> Any:  # noqa: ANN401 - the handler's own type
+    async def call(self, on_accepted: Callable[[bytes], None]) -> Any:  # noqa: ANN401 - the handler's own type
         """See `Stream`."""
-        pending_callback = [told]
+        pending_callback = [on_accepted]
 
         def taken(request: bytes) -> None:
             if pending_callback:
@@ -223,19 +223,19 @@ class RejoiningStream:
         def work(seconds: float | None) -> Awaitable[Any]:
             driver = self._rejoin.driver
             how = self._how | {"seconds": seconds, "token": self._token}
-            return driver.caller.call(self._agent, self._message, told=taken, feed=self._feed(driver), **how)
+            return driver.caller.call(self._agent, self._message, on_accepted=taken, feed=self._feed(driver), **how)
 
         return await self._rejoin.retry("call", work, self._how["seconds"])
 
-    async def read(self, request: bytes, after: str, seconds: float, news: Notifier) -> list[Event] | None:
+    async def read(self, request: bytes, after: str, seconds: float, wakeup: Notifier) -> list[Event] | None:
         """See `Stream`."""
 
         def work(_: object) -> Awaitable[list[Event] | None]:
             driver = self._rejoin.driver
-            return driver.caller.read_stream(self._agent, self._feed(driver), request, after, seconds, news)
+            return driver.caller.read_stream(self._agent, self._feed(driver), request, after, seconds, wakeup)
 
         if seconds and self._rejoin.is_rejoining:  # the call may reach its time limit before the worker is back
-            await news.wait(_POLL_SECONDS)
+            await wakeup.wait(_POLL_SECONDS)
             return None
         return await self._rejoin.retry("call", work, None)
 

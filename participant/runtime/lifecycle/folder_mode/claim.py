@@ -55,7 +55,7 @@ def set_up(folder: NamedFolder, config: ParticipantConfig, program: Program) -> 
     if "grown_into" in described:
         raise ConfigError(
             "folder",
-            f"{path} has grown into a cluster; use folder={described['grown_into']!r}, or steps would run twice",
+            f"{path} was converted to a cluster; use folder={described['grown_into']!r}, or steps would run twice",
         )
     for setting, key, value in (("cluster", "cluster", config.cluster), ("id", "participant", config.id)):
         if described and described.get(key) != value:

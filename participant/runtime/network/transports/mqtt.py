@@ -294,7 +294,7 @@ class MqttTransport:
                         self._started.set_exception(ConfigError("transport", f"the broker {where} refuses us: {error}"))
                         return
                     if "CERTIFICATE_VERIFY_FAILED" in self._problem:
-                        hint = "is mqtt_ca_file the authority of its certificate?"
+                        hint = "is mqtt_ca_file the CA that issued its certificate?"
                         self._started.set_exception(
                             ConfigError("transport", f"the broker {where} is not trusted: {error}; {hint}")
                         )
@@ -451,7 +451,7 @@ class MqttTransport:
         try:
             await asyncio.gather(*calls)
         except aiomqtt.MqttError:
-            for call in calls:  # on a broken connection the others would wait for ever
+            for call in calls:  # on a broken connection the others would wait forever
                 call.cancel()
             raise
 

@@ -87,7 +87,7 @@ class PacketSize:
             self._lowered_until = monotonic() + _KEEP_SECONDS
             log.log(
                 logging.INFO if self._warned else logging.WARNING,
-                "the MQTT broker %s drops messages of %d bytes, and does not name that limit; smaller pieces are sent. "
+                "the MQTT broker %s drops messages of %d bytes but advertises no limit; smaller pieces are sent. "
                 "In mosquitto, set max_packet_size in place of message_size_limit",
                 self._broker,
                 self._probe,

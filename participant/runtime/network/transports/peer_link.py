@@ -9,7 +9,7 @@ from participant.machine.events import FrameArrived, PeerConnected, PeerDisconne
 from protocol.channels.frames import KIND_LOAD, KIND_STREAMED
 from protocol.errors import WireError
 from protocol.ids import ParticipantId
-from protocol.limits import STRANGERS_REMEMBERED_MAX
+from protocol.limits import LOGGED_SOURCES_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -118,7 +118,7 @@ class PeerLink:
         except WireError:
             source = "?"
             self._counts["frames_malformed"] += 1
-        if source not in self._logged_sources and len(self._logged_sources) < STRANGERS_REMEMBERED_MAX:
+        if source not in self._logged_sources and len(self._logged_sources) < LOGGED_SOURCES_MAX:
             self._logged_sources[source] = None
             log.warning("dropped a frame claiming to be from %s; further ones are only counted: %s", source, error)
 

@@ -81,7 +81,7 @@ class PairKeys:
         self.arriving[self._names(peer)] = AESGCM(self._derive("frames", peer, self._me))
 
     def forget(self, peer: str) -> None:
-        """From now on its frames are refused."""
+        """Refuse this peer's frames from now on."""
         self._shared.pop(peer, None)
         self.leaving.pop(peer, None)
         self.arriving.pop(self._names(peer), None)

@@ -1,1 +1,1 @@
-"""The participant's own folder, and the logs in it."""
+"""A participant's storage on local disk: its folder, its write-ahead log and its crash records."""

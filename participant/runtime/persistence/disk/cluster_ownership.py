@@ -24,7 +24,7 @@ class ClusterOwnership:
     Args:
         name: The cluster's name.
         of_store: The identity in the store's ``format.json``, or "" if it has none.
-        told: Returns the identity reported by the coordinators, or the cluster's name until they report one.
+        reported: Returns the identity reported by the coordinators, or the cluster's name until they report one.
         of_copy: Returns the identity in the store's copy of the coordinators' ledger, or None without a copy. It
             differs from `of_store` if the store was lost and recreated. Blocking.
         origin: The name of the cluster that this one was forked from, or "".
@@ -35,14 +35,14 @@ class ClusterOwnership:
         name: str,
         of_store: str,
         *,
-        told: Callable[[], str],
+        reported: Callable[[], str],
         of_copy: Callable[[], str | None] = lambda: None,
         origin: str = "",
     ) -> None:
         self.origin = origin
         self._name = name
         self._of_store = of_store or name
-        self._reported_identity = told
+        self._reported_identity = reported
         self._read_copy = of_copy
 
     @cached_property
@@ -61,14 +61,14 @@ class ClusterOwnership:
         return self._of_store in owners or self._of_copy in owners
 
     def require_ours(
-        self, owners: Collection[str], setting: str, where: object, remedy: str, *, told: str = ""
+        self, owners: Collection[str], setting: str, where: object, remedy: str, *, reported: str = ""
     ) -> None:
         """Raise `ConfigError` if a log has owners and this cluster is not one of them.
 
-        `told` is the identity reported by the coordinators, which takes precedence over the store's.
+        `reported` is the identity reported by the coordinators, which takes precedence over the store's.
         """
-        if owners and not (told in owners if told else self.is_ours(owners)):
-            ours = f"its coordinators have {told}" if told else f"its store has {self._of_store}"
+        if owners and not (reported in owners if reported else self.is_ours(owners)):
+            ours = f"its coordinators have {reported}" if reported else f"its store has {self._of_store}"
             raise ConfigError(
                 setting,
                 f"{where} belongs to the cluster with the identity {min(owners)}. Cluster {self._name} is a different "

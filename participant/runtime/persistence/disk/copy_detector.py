@@ -66,8 +66,8 @@ class CopyDetector(Part):
         moment = datetime.fromtimestamp((status.st_mtime_ns + APART_NS) / 1e9, UTC)
         log.warning(
             "%s is a copy, such as a backup%s. If the original has run since, this process knows nothing of that: "
-            "steps that were done there may be done again, also those with a key, outputs may leave again, and input "
-            "that was acknowledged there is lost. If the folder was only moved, all is well",
+            "steps that were done there may be done again, even those with a key, outputs may be resent, and input "
+            "that was acknowledged there is lost. If the folder was only moved, ignore this",
             self._path.parent,
             f", and its last epoch or start was at {moment:%Y-%m-%d %H:%M:%S} UTC" if kept_its_time else "",
         )

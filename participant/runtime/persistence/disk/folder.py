@@ -267,7 +267,7 @@ class LocalFolder:
         current = self.owned() or OwnerRecord(writer_id)
         new = OwnerRecord(writer_id, current.format, current.cluster)
         if self.belonging is not None and (ours := self.belonging.owner):
-            self.belonging.require_ours({current.cluster} - {""}, "local", self.path, FOLDER_REMEDY, told=ours)
+            self.belonging.require_ours({current.cluster} - {""}, "local", self.path, FOLDER_REMEDY, reported=ours)
             new = OwnerRecord(writer_id, DATA_FORMAT, ours)
         if writer_id < current.life:
             raise self._fenced(writer_id, current.life)

@@ -8,7 +8,7 @@ One thread writes to the storage backend (`LogBackend`). While one batch is sync
     await log.begin(writer_id)
     for batch in log.turns.read(after=position): ...     # blocking: in a thread
     number = log.turns.append(record)                    # on the loop, at once
-    await log.turns.wait_durable(number)                 # before anything that rests on it leaves the process
+    await log.turns.wait_durable(number)                 # before anything that needs it leaves the process
 
 Records are written in append order across all parts. So work inside the process need not wait for the disk: a turn may
 run on an input that is not durable yet, because the turn's record follows the input's.
@@ -390,7 +390,7 @@ class LogPart:
         return future
 
     async def drop(self, before: int) -> None:
-        """See `LogBackend.drop`. Writing goes on meanwhile."""
+        """See `LogBackend.drop`. Writing continues meanwhile."""
         if self.log.failure is not None:
             raise self.log.failure
         await asyncio.to_thread(self.log.home.drop, self._name, before)

@@ -210,7 +210,7 @@ class LogFiles:
         self._end = newest.end
         self._damage = dict(newest.damage)
         for part, mark, runs in zip(PartName, last.header.marks, newest.runs, strict=True):
-            # Damage counts as a record, so that no later reader passes over this segment.
+            # Damage counts as a record, so that no later reader skips this segment.
             lost = part in newest.damage
             number = runs[-1].first + runs[-1].records_count if runs else mark.first
             self._ends[part] = Mark(number + lost, mark.offset + sum(len(run.data) for run in runs) + lost)

@@ -78,7 +78,7 @@ class TurnBase(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Each peer's session lineage at `position`."""
     ledgers: tuple[str, ...] = ()
     """Effect ledgers that this participant has had since then (`participant.effects.coverage`), without the one in the
-    local snapshot. There are several if a ledger was lost and the log of turns was not."""
+    local snapshot. There are several if a ledger was lost and the turn log was not."""
     resumed: str = ""
     """`protocol.members.Member.resumed` at that position."""
     closed: Shards = NO_SHARDS

@@ -113,7 +113,7 @@ class Loaded(NamedTuple):
 
 
 class OwnSnapshot(NamedTuple):
-    """A participant's own part of an epoch. Messages in flight are not included, since the log of turns has them."""
+    """A participant's own part of an epoch. Messages in flight are not included, since the turn log has them."""
 
     snapshot: LocalSnapshot
     unrouted: tuple[Delivery, ...]
@@ -171,7 +171,7 @@ class EpochLoader:
             wall_seconds: Returns the seconds since 1970.
             run: Runs blocking work on the store, in a thread.
             sleep: Waits for the given number of seconds.
-            begin: Starts work that goes on in the background; None: everything is done one after the other.
+            begin: Starts background work. With None, all work runs sequentially.
         """
         self._store = store
         self._sources = SourceReader(
@@ -199,13 +199,13 @@ class EpochLoader:
         self._sleep = sleep
         self._begin = begin
         self.migrates = True
-        """See `AgentHost.load`. False while a log of turns is replayed."""
+        """See `AgentHost.load`. False while a turn log is replayed."""
         self.state_bytes = 0
         """Total state size of the local snapshots that were loaded last."""
         self.damaged: list[str] = []
         """Sleeping agents of the last restore whose state cannot be read."""
 
-    async def load(self, order: Restore) -> Loaded:
+    async def load(self, command: Restore) -> Loaded:
         """Load the agents that are placed here from the order's epoch.
 
         Raises:
@@ -214,26 +214,28 @@ class EpochLoader:
             StoreError: The store does not answer.
         """
         with collector_off():
-            return await self._load(order, await self._retried(lambda: self._sources.of_restore(order)))
+            return await self._load(command, await self._retried(lambda: self._sources.of_restore(command)))
 
-    async def load_suspended(self, order: Resume) -> Loaded:
+    async def load_suspended(self, command: Resume) -> Loaded:
         """Load suspended agents. Raises as `load`."""
-        if not order.part.snapshot:
-            return self._undeclared(order)
+        if not command.part.snapshot:
+            return self._undeclared(command)
         with collector_off():
-            return await self._load(_as_restore(order), await self._retried(lambda: self._sources.of_suspended(order)))
+            return await self._load(
+                _as_restore(command), await self._retried(lambda: self._sources.of_suspended(command))
+            )
 
-    def load_suspended_now(self, order: Resume, ledger: str) -> Loaded:
+    def load_suspended_now(self, command: Resume, ledger: str) -> Loaded:
         """Blocking `load_suspended`, for turn log replay. `ledger` is the effect ledger that the agents then used."""
-        if not order.part.snapshot:
-            return self._undeclared(order)
-        sources = self._sources.of_suspended(order)
+        if not command.part.snapshot:
+            return self._undeclared(command)
+        sources = self._sources.of_suspended(command)
         reader = ChunkReader(self._store)
-        restore = _as_restore(order)
-        hosts = {agent: self._host_of(agent) for agent in order.agents}
+        restore = _as_restore(command)
+        hosts = {agent: self._host_of(agent) for agent in command.agents}
         asleep, filed = self._sleepers(sources, restore)
         if ledger and not self._covers(ledger):
-            filed.add_ledger(ledger, order.shards)
+            filed.add_ledger(ledger, command.shards)
             asleep = {agent: with_ledgers(record, (ledger,)) for agent, record in asleep.items()}
         batches = list(_batches(sources, asleep))
         for number, batch in enumerate(batches):
@@ -243,7 +245,7 @@ class EpochLoader:
                 if ledger and not self._covers(ledger):
                     hosts[snapshot.id].add_unreachable_ledgers((ledger,))
         notes = self._notes(sources)
-        self._note(notes, ledger or NONE, order.shards)
+        self._note(notes, ledger or NONE, command.shards)
         sources.backlog.give_to(hosts.values())
         return Loaded(
             list(hosts.values()),
@@ -257,7 +259,7 @@ class EpochLoader:
             sources.backlog,
         )
 
-    async def _load(self, order: Restore, sources: Sources) -> Loaded:
+    async def _load(self, command: Restore, sources: Sources) -> Loaded:
         state = StateHash()
         self.state_bytes = sum(local.state_bytes for local in sources.snapshots.values())
         renames = sources.renames
@@ -269,10 +271,10 @@ class EpochLoader:
         # A fresh agent may have a name that another agent had in the epoch, before that one was renamed.
         fresh = [self._host_of(agent) for agent in sources.plan.fresh]
         reader = ChunkReader(self._store)
-        asleep, filed = self._sleepers(sources, order)
+        asleep, filed = self._sleepers(sources, command)
         if sources.manifest is not None:
             named = [row.snapshot for row in sources.manifest.members if row.participant in sources.plan.shards]
-            await self._check_sleepers(asleep, filed, named, order)
+            await self._check_sleepers(asleep, filed, named, command)
         carried_samples = await self._try_samples(asleep, filed, reader, sources.allowed)
         batches = list(_batches(sources, asleep))
         prefetch: asyncio.Future[list[SavedAgent]] | None = None
@@ -286,7 +288,7 @@ class EpochLoader:
                     prefetch.add_done_callback(_retrieve)
                 for (source, snapshot), part in zip(batch, saved, strict=True):
                     hosts[snapshot.id] = hosts.get(snapshot.id) or self._on_demand(snapshot)
-                    self._load_one(hosts[snapshot.id], source, snapshot, part, sources, order)
+                    self._load_one(hosts[snapshot.id], source, snapshot, part, sources, command)
                     state.agent(snapshot, sources.in_flight.get(snapshot.id, ()))
                     await self._sleep(0)
         finally:
@@ -295,8 +297,8 @@ class EpochLoader:
         for host in fresh:
             # The epoch may be older than the agent, and the agent may have been renamed since. It does the same work
             # again, so it needs the positions of its first name.
-            host.set_lineage(order.ancestry.first_name(host.id))
-            self._tag_former_hosts(host, order)
+            host.set_lineage(command.ancestry.first_name(host.id))
+            self._tag_former_hosts(host, command)
             self._fresh(host, self._clock.now())
             state.fresh(host.id)
         ordered = sorted((*hosts.values(), *fresh), key=lambda host: host.id)
@@ -316,12 +318,12 @@ class EpochLoader:
             carried_samples,
         )
 
-    def _sleepers(self, sources: Sources, order: Restore) -> tuple[dict[str, AgentSnapshot], SleeperIndex]:
+    def _sleepers(self, sources: Sources, command: Restore) -> tuple[dict[str, AgentSnapshot], SleeperIndex]:
         """See `Loaded.asleep` and `Loaded.filed`. They get the effect ledgers that `_load_one` would give them."""
         asleep: dict[str, AgentSnapshot] = {}
         filed = SleeperIndex()
         for source, shards in sources.plan.shards.items():
-            cut = self._clock.now() - order.elapsed_ns - sources.older.get(source, 0)
+            cut = self._clock.now() - command.elapsed_ns - sources.older.get(source, 0)
             asleep |= self._idle_agents(
                 sources.snapshots[source], sources.filed[source], shards, cut, sources.need_ledger
             )
@@ -367,7 +369,7 @@ class EpochLoader:
         return asleep
 
     async def _check_sleepers(
-        self, asleep: Mapping[str, AgentSnapshot], filed: SleeperIndex, named: list[str], order: Restore | None
+        self, asleep: Mapping[str, AgentSnapshot], filed: SleeperIndex, named: list[str], command: Restore | None
     ) -> None:
         """Refuse an epoch with damage in sleeping agents, if a recent one is free of it."""
         self.damaged = []
@@ -385,7 +387,7 @@ class EpochLoader:
             )
         )
         if damage.agents:
-            epoch, ancestry = (None, None) if order is None else (order.epoch, order.ancestry)
+            epoch, ancestry = (None, None) if command is None else (command.epoch, command.ancestry)
             if older := await self._retried(lambda: epoch_without(self._store, damage, epoch, ancestry)):
                 raise damage.error(older)
             log.error(
@@ -425,14 +427,14 @@ class EpochLoader:
             host, read_agent(cast("AgentSnapshot", host.stored), read), allowed, migrate=False
         )
 
-    def _undeclared(self, order: Resume) -> Loaded:
-        hosts = [self._host_of(agent) for agent in order.agents]
+    def _undeclared(self, command: Resume) -> Loaded:
+        hosts = [self._host_of(agent) for agent in command.agents]
         for host in hosts:
             # `fresh` is for agents that may have begun before. These have not, so no step of theirs is in doubt.
             self._fresh(host, self._clock.now())
             host.unreachable_ledgers = {}
             host.mailbox.clear()
-            host.start_fresh(identity_of(order.ancestry, self._cluster))
+            host.start_fresh(identity_of(command.ancestry, self._cluster))
         return Loaded(hosts, "", (), None, KeyTable(), ShardNotes(), {}, SleeperIndex(), Backlog())
 
     def _on_demand(self, snapshot: AgentSnapshot) -> AgentHost:
@@ -548,13 +550,13 @@ class EpochLoader:
         snapshot: AgentSnapshot,
         saved: SavedAgent,
         sources: Sources,
-        order: Restore,
+        command: Restore,
     ) -> None:
         in_flight = sources.in_flight.get(snapshot.id, [])
         renames = sources.renames
         mailbox = saved.mailbox
         letters = saved.letters
-        elapsed_ns = order.elapsed_ns + sources.older.get(source, 0) + sources.snapshots[source].timers_age(snapshot)
+        elapsed_ns = command.elapsed_ns + sources.older.get(source, 0) + sources.snapshots[source].timers_age(snapshot)
         timers = [(left - elapsed_ns, data) for left, data in saved.timers]
         if renames:
             where = f"messages of {snapshot.id}"
@@ -576,7 +578,7 @@ class EpochLoader:
         if host.on_demand:
             stays = (unnamed(stay.host, 0) for stay in sources.stays if host.id in stay.shards)
             host.add_unreachable_ledgers(name for name in stays if not self._covers(name))
-        self._tag_former_hosts(host, order)
+        self._tag_former_hosts(host, command)
         host.load(
             saved.fields,
             state_version=snapshot.state_version,
@@ -596,8 +598,8 @@ class EpochLoader:
             migrate=self.migrates,
         )
         restoration = Restoration(
-            epoch=order.epoch,
-            incarnation=order.incarnation,
+            epoch=command.epoch,
+            incarnation=command.incarnation,
             host=sources.snapshots[source].participant,
             session=sources.session,
             running=snapshot.running,
@@ -607,16 +609,16 @@ class EpochLoader:
             overdue=sum(left <= 0 for left, _ in timers),
             was=snapshot.id if host.id != snapshot.id else "",
         )
-        host.finish_restore(identity_of(order.ancestry, self._cluster), restoration, in_flight)
+        host.finish_restore(identity_of(command.ancestry, self._cluster), restoration, in_flight)
 
     def _tag_ledgers(self, host: AgentHost, part: LocalSnapshot, snapshot: AgentSnapshot) -> None:
         """Tag the agent with the unreachable effect ledgers that may hold its steps."""
         source_ledger = part.ledger or unnamed(part.participant, part.session)
         host.add_unreachable_ledgers(name for name in (*snapshot.ledgers, source_ledger) if not self._covers(name))
 
-    def _tag_former_hosts(self, host: AgentHost, order: Restore) -> None:
+    def _tag_former_hosts(self, host: AgentHost, command: Restore) -> None:
         """Tag the agent with the effect ledgers of former hosts that no epoch records."""
-        names = (unnamed(participant, 0) for participant, agents in order.elsewhere.items() if host.id in agents)
+        names = (unnamed(participant, 0) for participant, agents in command.elsewhere.items() if host.id in agents)
         host.add_unreachable_ledgers(name for name in names if not self._covers(name))
 
     # --- in threads ---------------------------------------------------------------------------------------------------
@@ -636,19 +638,19 @@ class EpochLoader:
                 await self._sleep(backoff.next())
 
 
-def _as_restore(order: Resume) -> Restore:
+def _as_restore(command: Resume) -> Restore:
     """Express a resume command as a restore of only these agents from their last epoch."""
     return Restore(
-        term=order.term,
-        session=order.session,
-        incarnation=order.incarnation,
-        epoch=order.part.epoch,
+        term=command.term,
+        session=command.session,
+        incarnation=command.incarnation,
+        epoch=command.part.epoch,
         manifest="",
-        newest_epoch=order.part.epoch,
-        elapsed_ns=order.elapsed_ns,
+        newest_epoch=command.part.epoch,
+        elapsed_ns=command.elapsed_ns,
         version=0,
         members=(),
-        ancestry=order.ancestry,
+        ancestry=command.ancestry,
     )
 
 

@@ -90,7 +90,7 @@ class Sources(NamedTuple):
 
 
 def _targets(part: LocalSnapshot, reader: ChunkReader) -> Iterator[str]:
-    """The agents on demand to which messages were in flight."""
+    """The on-demand agents to which messages were in flight."""
     everybody = Placed(frozenset(), part.shards or NO_SHARDS)
     for channel in part.incoming:
         name = f"channel {channel.source}->{part.participant}"
@@ -98,10 +98,10 @@ def _targets(part: LocalSnapshot, reader: ChunkReader) -> Iterator[str]:
         yield from (message.target for message, _ in deliveries)
 
 
-def _placement_for(me: str, stored: StoredEpoch, order: Restore) -> Manifest:
+def _placement_for(me: str, stored: StoredEpoch, command: Restore) -> Manifest:
     """Return the manifest, with agent lists loaded for the members that `me` needs: usually only itself."""
-    renames = dict(order.renames)
-    members = {member.id: member for member in order.members}
+    renames = dict(command.renames)
+    members = {member.id: member for member in command.members}
     sought = set(members[me].agents if me in members else ())
     likely = {str(name): member.agents for name, member in members.items()}
     departed = [name for name in stored.rows if name not in members]
@@ -111,15 +111,16 @@ def _placement_for(me: str, stored: StoredEpoch, order: Restore) -> Manifest:
             sought.difference_update(renames.get(agent, agent) for agent in row.agents)
         if not sought:
             break
-    # The first member, or the first that hosts anything, is the heir of those whose agents have no new host (`plan`).
-    hosting = (member.id for member in order.members if member.agents or member.hosts)
+    # The first member, or the first that hosts anything, is the successor of those whose agents have no new host
+    # (`plan`).
+    hosting = (member.id for member in command.members if member.agents or member.hosts)
     if me in {min(members, default=""), min(hosting, default="")}:
         stored.placements(departed, likely)
     return msgspec.structs.replace(stored.outline, members=tuple(stored.rows.values()))
 
 
-def _host_by_shard(order: Restore, agent: str) -> str:
-    return next((member.id for member in order.members if agent in member.shards), "")
+def _host_by_shard(command: Restore, agent: str) -> str:
+    return next((member.id for member in command.members if agent in member.shards), "")
 
 
 def _released(
@@ -219,31 +220,33 @@ class SourceReader:
         agents = tuple(msgspec.structs.replace(record, replies=()) for record in records)
         return msgspec.structs.replace(part, agents=agents), keys
 
-    def of_restore(self, order: Restore) -> Sources:
-        """What this participant takes from the order's epoch."""
+    def of_restore(self, command: Restore) -> Sources:
+        """Read what this participant needs from the epoch that the command restores."""
         stored = None
         manifest = None
         allowed = None
-        if order.epoch:
-            key = manifest_key(Epoch(order.epoch))
+        if command.epoch:
+            key = manifest_key(Epoch(command.epoch))
             fp_store("restore.before_read", key)
             data = self._store.get(key, size_max=MANIFEST_BYTES_MAX)
-            stored = StoredEpoch(self._store, decode_manifest(data, expected=order.manifest, name=key), sleepers=False)
-            manifest = _placement_for(self._participant, stored, order)
+            stored = StoredEpoch(
+                self._store, decode_manifest(data, expected=command.manifest, name=key), sleepers=False
+            )
+            manifest = _placement_for(self._participant, stored, command)
             if self._allow_cloudpickle:
                 allowed = allow_pickle(data, self._keys, allow_cloudpickle=True)
-        renames = dict(order.renames)
-        wanted = plan(self._participant, order.members, manifest, renames)
+        renames = dict(command.renames)
+        wanted = plan(self._participant, command.members, manifest, renames)
         rows = {} if manifest is None else {member.participant: member for member in manifest.members}
         snapshots = {} if stored is None else stored.snapshots(wanted.sources())
-        suspended = {part.snapshot: part for part in order.suspended}
+        suspended = {part.snapshot: part for part in command.suspended}
         older = {
-            name: order.ages.get(row.left.epoch, max(0, manifest.started_at - row.left.started_at))
+            name: command.ages.get(row.left.epoch, max(0, manifest.started_at - row.left.started_at))
             for name, row in rows.items()
             if row.left and manifest is not None
         }
-        placed = {agent: str(member.id) for member in order.members for agent in member.agents}
-        own = next((member.shards for member in order.members if member.id == self._participant), NO_SHARDS)
+        placed = {agent: str(member.id) for member in command.members for agent in member.agents}
+        own = next((member.shards for member in command.members if member.id == self._participant), NO_SHARDS)
         to_new_agents: list[Delivery] = []
         flying: dict[str, list[Delivery]] = {}
         unrouted: list[Delivery] = []
@@ -264,21 +267,21 @@ class SourceReader:
                 awake = tuple(msgspec.structs.replace(record, waits=None) for record in snapshot.agents)
                 snapshot = msgspec.structs.replace(snapshot, agents=awake)
             snapshots[source] = snapshot
-            heir = source in wanted.inherits
+            is_successor = source in wanted.inherits
             theirs = Placed(frozenset(agent.id for agent in snapshot.agents), snapshot.shards or NO_SHARDS)
             self._refuse_foreign_pickles(source, snapshot, filed[source], here)
             forgotten = {agent.id for agent in snapshot.agents if is_forgotten(agent)}
             backlog.extend(read_backlog(snapshot, reader, here.shards, renames))
             for agent in own.named:
                 if agent in here.shards and (agent in theirs.agents or agent in backlog):
-                    raise RecoveryError(f"epoch {order.epoch} holds {agent} as an agent on demand: do not declare it")
+                    raise RecoveryError(f"epoch {command.epoch} holds {agent} as an on-demand agent: do not declare it")
             released = _released(snapshot, reader, rows[source], suspended.get(rows[source].snapshot))
             senders: dict[str, str] = {
-                agent: placed.get(renames.get(agent, agent)) or _host_by_shard(order, agent)
+                agent: placed.get(renames.get(agent, agent)) or _host_by_shard(command, agent)
                 for agent in {message.source for message, _ in released}
                 if agent in theirs
             }
-            unrouted += messages_to_forward(released, self._participant, senders, heir=heir)
+            unrouted += messages_to_forward(released, self._participant, senders, is_successor=is_successor)
             # What was in flight beside released shards belongs to the agents that stayed, and has arrived since.
             for channel in () if rows[source].left else snapshot.incoming:
                 name = f"channel {channel.source}->{source}"
@@ -300,7 +303,7 @@ class SourceReader:
                         backlog.add(message.target, renamed_delivery(delivery, renames)[1])
                     else:
                         flying.setdefault(message.target, []).append(delivery)
-                if heir:
+                if is_successor:
                     unrouted += others
             keys.adopt(their_keys)
         unrouted[:0] = to_new_agents
@@ -309,15 +312,15 @@ class SourceReader:
             unrouted = [renamed_delivery(pending, renames) for pending in unrouted]
         stays = tuple(
             msgspec.structs.replace(visit, shards=(visit.shards & own) - wanted.shards.get(visit.host, NO_SHARDS))
-            for visit in order.stays
+            for visit in command.stays
         )
         return Sources(
             wanted, manifest, snapshots, filed, flying, unrouted, allowed, keys, renames, older, backlog, stays=stays
         )
 
-    def of_suspended(self, order: Resume) -> Sources:
+    def of_suspended(self, command: Resume) -> Sources:
         """Read what is needed to resume agents from the last snapshot of a participant that has shut down."""
-        part = order.part
+        part = command.part
         allowed = None
         if self._allow_cloudpickle:
             key = manifest_key(Epoch(part.epoch))
@@ -326,17 +329,17 @@ class SourceReader:
             members = with_members(self._store, decode_manifest(data, name=key)).members
             if all(member.snapshot != part.snapshot for member in members):
                 raise ObjectCorrupt("get", key, f"it does not name the last local snapshot of {part.participant}")
-        snapshot, filed = self.with_sleepers(self.snapshot(part.snapshot), order.shards, part.need_ledger or ())
+        snapshot, filed = self.with_sleepers(self.snapshot(part.snapshot), command.shards, part.need_ledger or ())
         reader = ChunkReader(self._store)
         reader.expect(snapshot.unrouted)
-        share = Share(frozenset(order.agents), order.shards, is_own=False)
+        share = Share(frozenset(command.agents), command.shards, is_own=False)
         snapshot, keys = self.with_keys(snapshot, filed, share)
-        rest = part.without(order.agents, order.shards)
-        here = Placed(frozenset(order.agents), order.shards)
+        rest = part.without(command.agents, command.shards)
+        here = Placed(frozenset(command.agents), command.shards)
         self._refuse_foreign_pickles(part.participant, snapshot, filed, here)
         return Sources(
             plan=Plan(
-                {part.participant: order.agents}, (), (), {part.participant: order.shards} if order.shards else {}
+                {part.participant: command.agents}, (), (), {part.participant: command.shards} if command.shards else {}
             ),
             manifest=None,
             snapshots={part.participant: snapshot},
@@ -347,9 +350,9 @@ class SourceReader:
             keys=keys,
             renames={},
             older={},
-            backlog=read_backlog(snapshot, reader, order.shards),
+            backlog=read_backlog(snapshot, reader, command.shards),
             need_ledger=part.need_ledger,
-            session=order.session,
+            session=command.session,
         )
 
     def _refuse_foreign_pickles(self, writer: str, snapshot: LocalSnapshot, filed: SleeperIndex, here: Placed) -> None:

@@ -334,7 +334,7 @@ class PostgresEffects(BaseEffects):
         entries = bytearray()
         for change in changes:
             if change.what == "end" and change.incarnation < self._database.entered:
-                # A rollback here has undone its turn, so nothing rests on it. Its result is still worth keeping.
+                # A rollback here has undone its turn, so nothing depends on it. Its result is still worth keeping.
                 change.what = "put"
                 change.incarnation = self._database.entered
             if change.data is not None:

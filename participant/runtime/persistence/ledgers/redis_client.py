@@ -24,7 +24,7 @@ _TRANSIENT_ERRORS: Final = ("MISCONF", "BUSY", "NOREPLICAS", "UNBLOCKED")
 """Errors that mean that Redis cannot write at the moment, and for which the client has no class."""
 _DURABLE: Final = {"appendonly": "yes", "appendfsync": "always", "no-appendfsync-on-rewrite": "no"}
 _WRONG_SETTINGS: Final = {
-    "CERTIFICATE_VERIFY_FAILED": "name the authority of its certificate in the URL, with ?ssl_ca_certs=FILE",
+    "CERTIFICATE_VERIFY_FAILED": "specify the server's CA certificate in the URL, with ?ssl_ca_certs=FILE",
     "ALERT_CERTIFICATE_REQUIRED": "name this client's certificate in the URL, with ?ssl_certfile=FILE&ssl_keyfile=FILE",
     "ALERT_UNKNOWN_CA": "the server does not trust the certificate in ssl_certfile",
     "DB index is out of range": "check the number at the end of the URL's path",

@@ -155,7 +155,7 @@ class Database:
     ) -> None:
         self._connection = connection_to(url)
         self.where = f"{self._connection.where}#{name}"
-        """For messages; it has no password."""
+        """The log's location for error messages, without the password."""
         self.outage = Outage()
         self.lock = threading.RLock()
         """Held during each statement."""
@@ -223,17 +223,17 @@ class Database:
         owners = self.owners(schema)[0]
         return owners is not None and (not owners or self._belonging is None or self._belonging.is_ours(owners))
 
-    def refuse_others(self, told: str = "") -> None:
+    def refuse_others(self, reported: str = "") -> None:
         """Raise `ConfigError` if the rows under the cluster's name are another cluster's, or a later version's."""
         owners, version = self.owners()
         if version > DATA_FORMAT:
             raise ConfigError("log", too_new(self.where, version))
-        self.require_ours(owners or (), told)
+        self.require_ours(owners or (), reported)
 
-    def require_ours(self, owners: Collection[str], told: str = "") -> None:
+    def require_ours(self, owners: Collection[str], reported: str = "") -> None:
         """See `ClusterOwnership.require_ours`."""
         if self._belonging is not None:
-            self._belonging.require_ours(owners, "log", self.where, _REMEDY, told=told)
+            self._belonging.require_ours(owners, "log", self.where, _REMEDY, reported=reported)
 
     def _own(self) -> None:
         """Once this process is admitted, mark the rows as this cluster's and lock out earlier versions."""

@@ -112,7 +112,7 @@ class DatabaseFolder(LocalFolder):
                     tempfile.TemporaryFile(dir=self.path, prefix=".tmp-").close()
                     self._lacks_note = True
             except (StoreError, OSError) as error:
-                log.info("%s uses a temporary folder for its marks of open turns: %s", participant, error)
+                log.info("%s uses a temporary folder for its crash detection records: %s", participant, error)
             else:
                 return
         try:

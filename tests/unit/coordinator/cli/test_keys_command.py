@@ -152,7 +152,7 @@ def test_the_document_names_files_and_no_secret(cli: Cli, tmp_path: Path) -> Non
         ("c1=h:0:2", "port 0"),
         ("../x=h:1:2", "not allowed"),
         ("c1=h:1:2,c1=h:3:4,c2=h:5:6", "twice"),
-        ("c1=h:1:2,c2=h:3:4", "take 1, 3 or 5"),
+        ("c1=h:1:2,c2=h:3:4", "use 1, 3 or 5"),
     ],
 )
 def test_a_wrong_list_of_coordinators_exits_with_2(cli: Cli, tmp_path: Path, listed: str, problem: str) -> None:

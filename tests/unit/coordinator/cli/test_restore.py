@@ -180,7 +180,7 @@ def on_a_terminal(api: FakeApi, answer: str) -> tuple[int, str]:
 def test_a_person_is_asked_after_the_consequences_and_may_say_no(world: FakeApi) -> None:
     code, seen = on_a_terminal(world, "n")
     assert code == 6, seen
-    assert seen.index("newer epochs") < seen.index("Take the whole cluster back?")
+    assert seen.index("newer epochs") < seen.index("Roll back the whole cluster?")
     assert "nothing was done" in seen
     assert restores(world) == []
     code, seen = on_a_terminal(world, "y")

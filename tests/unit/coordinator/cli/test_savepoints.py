@@ -181,7 +181,7 @@ def test_a_store_alone_does_not_know_names_and_the_command_says_so(cli: Cli, mad
     for command in (("verify", "x"), ("state", "x"), ("state", "x", "buyer/main"), ("restore", "x", "--check")):
         ended = cli("epoch", *command, "--store", made.folder / "store")
         assert (ended.code, ended.out) == (3, ""), command
-        assert "a store does not know names: the coordinators do" in ended.err
+        assert "only the coordinators can resolve" in ended.err
         assert "give the epoch's number" in ended.err
     assert api.asked == []
 

@@ -7,11 +7,11 @@ from coordinator.leader.effect_leases import EffectLeases
 from coordinator.leader.events import Probed
 from coordinator.leader.fitness import Fitness
 from coordinator.ledger import Ledger
-from protocol.control.alerts import DATABASE_AWAY, UNREACHABLE_PEER, Alert, Alerts
+from protocol.control.alerts import DATABASE_UNAVAILABLE, UNREACHABLE_PEER, Alert, Alerts
 from protocol.control.messages import Register
 from protocol.limits import HEARTBEAT_NS, SUSPECT_NS
 
-CANNOT_COMMIT = [Alert(kind=DATABASE_AWAY)]
+CANNOT_COMMIT = [Alert(kind=DATABASE_UNAVAILABLE)]
 CANNOT_REACH_LEADER = [Alert(kind=UNREACHABLE_PEER, peer="leader")]
 
 

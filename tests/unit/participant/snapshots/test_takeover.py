@@ -27,6 +27,6 @@ def held(*senders: str):
 )
 def test_a_message_that_waits_for_an_agent_continues_from_where_its_sender_is(me, heir, expected):
     messages = held("w/a", "w/gone", "outside/ingest", "w/a")
-    found = messages_to_forward(messages, me, {"w/a": "p2", "w/gone": ""}, heir=heir)
+    found = messages_to_forward(messages, me, {"w/a": "p2", "w/gone": ""}, is_successor=heir)
     assert [envelope.source for envelope, _ in found] == expected
     assert found == [message for message in messages if message in found], "in their order"

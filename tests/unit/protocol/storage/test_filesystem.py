@@ -269,7 +269,7 @@ def test_a_failed_fsync_of_the_folder_is_indefinite_and_the_next_put_writes_agai
             raise OSError(errno.EIO, "I/O error")
 
     system.act, system.at = second_sync_fails, "sync"
-    with pytest.raises(StoreError, match="may not outlive a power cut") as caught:
+    with pytest.raises(StoreError, match="may not survive a power failure") as caught:
         broken.put("epochs/1", DATA)
     assert not caught.value.definite
     assert caught.value.errno_name == "EIO"

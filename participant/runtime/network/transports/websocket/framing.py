@@ -1,4 +1,4 @@
-"""The frames of a WebSocket, to bytes and back."""
+"""Encodes and parses WebSocket frames."""
 
 from __future__ import annotations
 

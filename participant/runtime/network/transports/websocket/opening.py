@@ -1,4 +1,4 @@
-"""The HTTP request and response with which a WebSocket begins. Callers set the time limits.
+"""The WebSocket opening handshake (HTTP upgrade). Callers apply the timeouts.
 
 Forked children do not get its sockets (`protocol.system.descriptors`).
 """

@@ -610,7 +610,7 @@ def _remote(socket: WebSocket) -> str:
 
 def _handshake_problem(error: Exception) -> str:
     if isinstance(error, Closed) and error.code == POLICY_VIOLATION:
-        return "it does not accept our proof; do both have the secret of this cluster?"
+        return "it rejected our authentication; do both have the secret of this cluster?"
     if isinstance(error, Closed):
         return f"closed during the handshake ({error})"
     return str(error) or "handshake timed out"

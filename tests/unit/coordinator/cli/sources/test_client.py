@@ -141,7 +141,7 @@ def test_something_that_is_not_http_is_said_to_be_so() -> None:
 
 def test_an_answer_that_is_not_json_is_not_a_coordinators(api: FakeApi) -> None:
     api.on("GET", "/v1/status", Answer(raw=b"<html>hello"))
-    with pytest.raises(Failure, match="not as a coordinator") as raised:
+    with pytest.raises(Failure, match="not a Cleancut coordinator") as raised:
         client(api.address).get("status")
     assert raised.value.exit is Exit.FAILED
 
@@ -155,7 +155,7 @@ def test_an_error_page_of_something_else_is_reported_by_its_status(api: FakeApi)
 
 def test_an_answer_nested_too_deeply_is_not_a_crash(api: FakeApi) -> None:
     api.on("GET", "/v1/status", Answer(raw=b"[" * 100_000))
-    with pytest.raises(Failure, match="not as a coordinator"):
+    with pytest.raises(Failure, match="not a Cleancut coordinator"):
         client(api.address).get("status")
 
 
