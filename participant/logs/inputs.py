@@ -16,6 +16,8 @@ Theory of operation:
     * The log's index has a *receipt* for each input that the local key table lacks, because it is still being written
       or was forwarded. Receipts let this participant report a duplicate without asking the host. The newest ones are
       appended to the log again before their inputs are deleted.
+    * A participant that leaves the cluster loses its key table, but keeps its log. When it returns, it reads the
+      receipts that the table had replaced from there.
 
 See invariant I14 and threat T14 in the design documents.
 """
@@ -120,6 +122,8 @@ class TokensRecord(msgspec.Struct, array_like=True, frozen=True, tag="tokens"):
     """Set in a record without tokens, for the same reason."""
     times: tuple[int, ...] = ()
     """`InputRecord.at` for each of `tokens`. Empty below data format 5."""
+    lost: tuple[int, int] | None = None
+    """A half-open range of positions whose inputs a restore has skipped. Their receipts are void."""
 
 
 LogRecord: TypeAlias = InputRecord | MarkRecord | JoinRecord | TokensRecord
@@ -285,6 +289,7 @@ class IndexState(msgspec.Struct, array_like=True, frozen=True):
     cuts: dict[int, int]
     passed: RelayProgress
     last_order: int = 0
+    lost: tuple[tuple[int, int], ...] = ()
 
 
 class InputIndex:
@@ -316,6 +321,8 @@ class InputIndex:
         self.passed = NO_RELAY
         self.last_order = 0
         """Position of the newest cancellation request."""
+        self._lost: tuple[tuple[int, int], ...] = ()
+        """Each `TokensRecord.lost`."""
 
     def apply(self, position: int, record: LogRecord) -> None:
         """Apply one record of the log. Records come in order.
@@ -343,6 +350,9 @@ class InputIndex:
                 for (token, digest, known), at in zip(record.tokens, record.times or repeat(0), strict=False):
                     self._tokens.setdefault(token, TokenEntry(digest, known, at))
                 self.passed = record.passed or self.passed
+                if record.lost is not None:
+                    self._lost += (record.lost,)
+                    self.forget(*record.lost)
                 if record.cut is not None:
                     epoch, at = record.cut
                     self._cuts[epoch] = at
@@ -361,6 +371,7 @@ class InputIndex:
             dict(self._cuts),
             self.passed,
             self.last_order,
+            self._lost,
         )
 
     def load(self, state: IndexState) -> None:
@@ -373,6 +384,7 @@ class InputIndex:
         self._cuts = state.cuts
         self.passed = state.passed
         self.last_order = state.last_order
+        self._lost = state.lost
 
     def enter(self, cluster: str) -> None:
         """Assign the log to this cluster. If it belonged to a different one, clear the index.
@@ -499,6 +511,24 @@ class InputIndex:
         """Whether a log that begins at `first` surely has all input after an epoch."""
         marks = (*self._old, *self._marks)
         return first <= 1 or any(mark.epoch <= epoch and mark.position + 1 >= first for mark in marks)
+
+    def read_receipts(self, records: Iterable[tuple[int, LogRecord]], before: int) -> InputIndex:
+        """Return a separate index of these records, trimmed as by `forget_old_tokens`. Safe to call in a thread."""
+        logged = InputIndex(tokens_kept=self._tokens_kept)
+        trim_at = 2 * self._tokens_kept
+        for number, record in records:
+            logged.apply(number, record)
+            if logged.tokens > trim_at:
+                logged.forget_old_tokens(before)
+                trim_at = logged.tokens + self._tokens_kept
+        for lost in self._lost:
+            logged.forget(*lost)
+        logged.forget_old_tokens(before)
+        return logged
+
+    def add_receipts(self, other: InputIndex) -> None:
+        """Add the receipts that only `other` has."""
+        self._tokens = other._tokens | self._tokens
 
     def carried(self, before: int) -> TokensRecord:
         """The tokens to write into the log again before the records below `before` are deleted.

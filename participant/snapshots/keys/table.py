@@ -125,10 +125,14 @@ class KeyTable:
         row = self._newest_row(message)
         return None if row is None else row.digest
 
-    def is_forwarded(self, message: bytes) -> bool:
-        """Whether an input was received, and came through another participant."""
-        row = self._newest_row(message)
-        return row is not None and row.forwarded
+    def direct_followers(self, message: bytes) -> int | None:
+        """Return how many keys have followed an input (see `retention`), or None if it is unknown or was forwarded."""
+        if (recent := self._batch.received.get(message)) is not None:
+            return None if recent.forwarded else 0
+        for segment in () if message == self._absent else reversed(self.segments):
+            for row in segment.data.keys(message):
+                return None if row.forwarded else row.followers + self.counts.direct - segment.counts.direct
+        return None
 
     def _newest_row(self, message: bytes) -> Row | None:
         if message == self._absent or not _has_key(message):

@@ -15,6 +15,7 @@ import pytest
 
 from participant.logs.inputs import InputsMissing, digests_as_sent, process_message_ids
 from participant.logs.recovery import LogIdentity
+from participant.runtime.api.ingress import input_log
 from participant.runtime.api.ingress.input_log import InputLog
 from participant.runtime.persistence.disk.folder import LocalFolder, WriterId
 from participant.runtime.persistence.disk.log import Log
@@ -679,10 +680,74 @@ async def test_another_cluster_s_log_is_refused(tmp_path):
 
 @pytest.mark.parametrize("forwarded", [False, True])
 async def test_a_receipt_stays_if_its_key_came_back_with_a_moved_agent(tmp_path, forwarded):
-    desk = await joined(tmp_path, was_forwarded=lambda _: forwarded)
+    desk = await joined(tmp_path, replaces_receipt=lambda _: not forwarded)
     taken = await desk.add(1, token="t")
     desk.had[taken.id] = bytes(16)
     desk.input_log._recovered = desk.input_log._index.hashes()
     await desk.input_log._drop_recovered_receipts()
     assert desk.input_log.statistics()["inputs_tokens"] == int(forwarded)
+    await closed(desk)
+
+
+async def _commit(desk: Desk, epochs) -> None:
+    for epoch in epochs:
+        desk.input_log.cut(epoch)
+        desk.input_log.committed(epoch)
+        await _until_deleted(desk)
+
+
+@pytest.fixture
+def host_settings(monkeypatch):
+    """A host with a small log, whose key table replaces every receipt."""
+    monkeypatch.setattr(input_log, "RECENT_RECEIPTS", 1)
+    monkeypatch.setattr(input_log, "LONG_BYTES", 0)
+    return {"bytes_max": 1024 * KIB, "replaces_receipt": lambda _: True}
+
+
+@pytest.mark.parametrize("size", [1, 40 * KIB], ids=["input kept", "input deleted"])
+async def test_a_host_that_returns_without_its_key_table_recognizes_its_old_tokens(tmp_path, host_settings, size):
+    desk = await joined(tmp_path, **host_settings)
+    for start in (0, 18):
+        for number in range(start, start + 18):
+            await desk.add(bytes(size), token=f"t{number}")
+        await _commit(desk, range(start + 1, start + 4))
+    assert desk.input_log.statistics()["inputs_tokens"] == 1
+    await closed(desk)
+
+    desk = await joined(tmp_path, session=2)
+    assert all([(await desk.add(bytes(size), token=f"t{number}")).duplicate for number in range(36)])
+    await closed(desk)
+    async with Desk(tmp_path) as restarted:
+        await restarted.restore(WriterId(2, 3), epoch=30, position=desk.input_log.position)
+        assert (await restarted.add(bytes(size), token="t0")).duplicate
+        with pytest.raises(Refused, match="already used"):
+            await restarted.add("other", token="t1")
+
+
+@pytest.mark.parametrize("epochs", [0, 3, 6])
+async def test_the_token_of_skipped_input_stays_free_after_a_restart(tmp_path, host_settings, epochs):
+    desk = await joined(tmp_path, allow_lost=True, **host_settings)
+    blob = bytes(40 * KIB)
+    kept = await desk.add(blob, token="kept")
+    for number in range(17):
+        await desk.add(blob, token=f"t{number}")
+    await _commit(desk, (2, 3, 4))
+    await desk.restore(WriterId(1, 2), epoch=1, position=kept.position)
+    for epoch in range(5, 5 + epochs):
+        await desk.add(bytes(200 * KIB))
+        await _commit(desk, (epoch,))
+    await closed(desk)
+    desk = await joined(tmp_path, session=3)
+    assert (await desk.add(blob, token="kept")).duplicate
+    assert not (await desk.add(blob, token="t0")).duplicate
+    await closed(desk)
+
+
+@pytest.mark.parametrize("is_host", [False, True])
+async def test_old_receipts_do_not_fill_a_small_log(tmp_path, is_host):
+    desk = await joined(tmp_path, bytes_max=256 * KIB, replaces_receipt=lambda _: is_host)
+    for epoch in range(1, 70):
+        await asyncio.gather(*(desk.add(0, token=f"{epoch}-{number}") for number in range(100)))
+        await _commit(desk, (epoch,))
+    assert desk.input_log.size < 192 * KIB
     await closed(desk)

@@ -192,7 +192,7 @@ async def test_a_key_lasts_for_its_lifetime_across_restarts(tmp_path, monkeypatc
 
 async def wait_log_based_on(host, epoch):
     turn_log = host._running().turn_log
-    await until(lambda: turn_log is None or turn_log.base_epoch >= epoch.number)
+    await until(lambda: turn_log is None or turn_log.base_epoch >= epoch)
 
 
 async def sweep(host):
@@ -214,7 +214,7 @@ async def test_old_keys_level_off_across_frequent_restarts_but_outlast_their_log
     messages = []
     for number in range(5):
         messages.append((await bank.host.ingest(ANN, Pay(), token=f"t{number}")).id)
-        await wait_log_based_on(bank.host, await bank.epoch())
+        await wait_log_based_on(bank.host, (await bank.epoch()).number)
         await bank.restart()
     table = bank.host._running().machine.inputs
     await bank.epoch()
@@ -239,7 +239,7 @@ async def test_forwarded_input_does_not_displace_a_hosts_own_old_keys(tmp_path, 
             await bank.idle()
             if crash:
                 await bank.restart()
-            await wait_log_based_on(bank.host, await bank.epoch())
+            await wait_log_based_on(bank.host, (await bank.epoch()).number)
         await sweep(bank.host)
         table = bank.host._running().machine.inputs
         assert [*filter(table.digest, [own.id, *forwarded])] == [own.id, *forwarded[1:]]
@@ -253,6 +253,31 @@ async def test_keys_of_forgotten_agents_move_with_their_empty_shards(world):  # 
     await world.leave("a")
     await world.balanced()
     assert (await second.ingest(ANN, Pay(), token="t")).duplicate
+
+
+@pytest.mark.usefixtures("_all_keys_are_old")
+async def test_a_returning_host_recognizes_a_key_that_another_host_has_expired(world, monkeypatch):  # noqa: F811 - a fixture
+    monkeypatch.setattr(input_log, "LONG_BYTES", 0)
+    monkeypatch.setattr(input_log, "_TIDY_BYTES", 0)
+    monkeypatch.setattr(input_log.InputLog, "record_count", 0)
+    first = await world.host("a", hosts=[Account])
+    original = await first.ingest(ANN, Pay(), token="old")
+    await pay(first, "newer")
+    second = await world.host("b", hosts=[Account])
+    await world.balanced()
+    await world.leave("a")
+    await world.balanced()
+    for number in range(4):
+        await pay(second, f"t{number}")
+    await wait_log_based_on(second, await world.coordinator.epoch())
+    await sweep(second)
+    assert second._running().machine.inputs.digest(original.id) is None
+
+    returned = await world.host("a", hosts=[Account])
+    assert (await returned.ingest(ANN, Pay(), token="old")).duplicate
+    await world.leave("b")
+    await world.balanced()
+    assert await pay(returned, "last") == 7
 
 
 @pytest.mark.parametrize("days", [365, -365])

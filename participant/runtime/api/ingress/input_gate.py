@@ -19,7 +19,14 @@ from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
 from participant.agents.hosting.cancelling import CancelTarget, WhenBusy, cancellable_messages, messages_to_cancel
 from participant.agents.messaging.messages import encode_envelope, too_long
-from participant.logs.inputs import RelayProgress, check_token, process_message_ids, token_hash, token_message_id
+from participant.logs.inputs import (
+    TOKENS_KEPT,
+    RelayProgress,
+    check_token,
+    process_message_ids,
+    token_hash,
+    token_message_id,
+)
 from participant.machine.events import MessageIngested
 from participant.runtime.api.ingress.input_log import InputLog, Taken, TakenInVain, refusal_code
 from participant.runtime.persistence.disk.folder import WriterId
@@ -31,7 +38,7 @@ from protocol.epochs.course import PROGRAM
 from protocol.errors import RecoveryError, Refused, SnapshotError
 from protocol.headers import BY_NEWER_INPUT, ORDERED_BY
 from protocol.ids import AgentId, Instant, MessageId, agent_id
-from protocol.limits import MESSAGE_BYTES_MAX, RELAY_END_SECONDS, RELAY_NOTE_NS, RELAY_WAITING_NOTE_NS
+from protocol.limits import KEYS_DISPLACING, MESSAGE_BYTES_MAX, RELAY_END_SECONDS, RELAY_NOTE_NS, RELAY_WAITING_NOTE_NS
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Mapping
@@ -133,7 +140,7 @@ class InputGate:
                 enters=self._enters,
                 mint=self._mint,
                 had=self._had,
-                was_forwarded=self._was_forwarded,
+                replaces_receipt=self._replaces_receipt,
                 digests=core.machine.digests,
                 failed=core.end,
                 bytes_max=config.input_log_bytes_max,
@@ -396,8 +403,10 @@ class InputGate:
         """Digest of an input that an agent here has received; None: no agent here has received it."""
         return self._core.machine.inputs.digest(message)
 
-    def _was_forwarded(self, message: MessageId) -> bool:
-        return self._core.machine.inputs.is_forwarded(message)
+    def _replaces_receipt(self, message: MessageId) -> bool:
+        # A key can come back with its agent after other participants' input has almost displaced it.
+        followers = self._core.machine.inputs.direct_followers(message)
+        return followers is not None and followers + TOKENS_KEPT <= KEYS_DISPLACING
 
     # --- starting -----------------------------------------------------------------------------------------------------
 

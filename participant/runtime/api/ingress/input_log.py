@@ -20,6 +20,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
+from itertools import takewhile
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from participant.agents.hosting.host import decode_envelope
@@ -29,6 +30,7 @@ from participant.logs.inputs import (
     MARKS_KEPT,
     MARKS_KEPT_TIGHT,
     NO_RELAY,
+    TOKENS_KEPT,
     InputIndex,
     InputRecord,
     InputsMissing,
@@ -47,6 +49,7 @@ from participant.logs.inputs import (
     token_hash,
     token_message_id,
 )
+from participant.logs.segment import CorruptLog
 from participant.runtime.base.part import Part
 from protocol.calls import CANCEL_TYPE, SIGNAL
 from protocol.envelope import OUTSIDE, Envelope
@@ -89,6 +92,8 @@ LONG_BYTES: Final = 1 << 20
 """Above this log size, a summary of the index is saved so that startup need not read the whole log."""
 _TIDY_BYTES: Final = 16 * MIB
 """The most new input between two compactions."""
+_LOG_BYTES_PER_RECEIPT: Final = 512
+"""Old receipts must not fill a small log. Each takes about 50 bytes, and the log holds several copies."""
 REPLAYED_AT_ONCE: Final = 256
 """Replay yields to the event loop after this many inputs."""
 RECENT_RECEIPTS: Final = 1_024
@@ -133,7 +138,7 @@ class InputLog(Part):
             it was taken (0: not known). Meanwhile `position` is the position of this message.
         mint: Makes the id of the message for an input without a token.
         had: Digest of an input that an agent here has received, by the id of its message (`KeyTable.digest`).
-        was_forwarded: See `KeyTable.is_forwarded`.
+        replaces_receipt: Whether the key table will recognize an input for as long as its receipt would.
         digests: Computes the digests by which a repeated input is recognised.
         failed: Called once when nothing can be written any more.
         bytes_max: Limit for the size of the log.
@@ -155,7 +160,7 @@ class InputLog(Part):
         enters: Callable[[Delivery, int], None],
         mint: Callable[[], MessageId],
         had: Callable[[MessageId], bytes | None],
-        was_forwarded: Callable[[MessageId], bool] = lambda _: False,
+        replaces_receipt: Callable[[MessageId], bool] = lambda _: False,
         digests: InputDigests = digests_as_sent,
         failed: Callable[[StoreError | FencedError], None],
         bytes_max: int = INPUT_LOG_BYTES_MAX,
@@ -172,6 +177,9 @@ class InputLog(Part):
         """Position and token of the receipts whose inputs are in the key table, oldest first."""
         self._recovered: list[bytes] = []
         """Tokens of the receipts that were read from the log, and may be redundant too."""
+        self._lacks_receipts = False
+        """Whether the log may have receipts that the index has dropped as redundant."""
+        self._is_new_member = False
         self._folder = folder
         self._cluster = identity
         self._participant = participant
@@ -181,7 +189,8 @@ class InputLog(Part):
         self._log.on_failure = failed
         self._bytes_max = bytes_max
         self._turns_logged = turns_logged
-        self._index = InputIndex()
+        self._receipts_kept = min(TOKENS_KEPT, bytes_max // _LOG_BYTES_PER_RECEIPT)
+        self._index = InputIndex(tokens_kept=self._receipts_kept)
         self._read: Extent | None = None
         """The records from which the index was read."""
         self.begun = False
@@ -191,7 +200,7 @@ class InputLog(Part):
         self._enters = enters
         self._mint = mint
         self._had = had
-        self._was_forwarded = was_forwarded
+        self._table_replaces_receipt = replaces_receipt
         self._digests = digests
         self._allow_lost = allow_lost
         self._relays = relays
@@ -292,13 +301,14 @@ class InputLog(Part):
             self._read = extent
 
     def _recover(self) -> InputIndex:
-        index = InputIndex()
+        index = InputIndex(tokens_kept=self._receipts_kept)
         extent = self._log.extent
         after = extent.first - 1
         stored = self._folder.get(SUMMARY_NAME)
         if summary := decode_summary(stored, extent):
             after = summary.through
             index.load(summary.index)
+            self._lacks_receipts = True
         elif stored:
             # If the log lost records, this stale summary would look valid again once the log has regrown.
             self._folder.replace(SUMMARY_NAME, b"")
@@ -349,6 +359,7 @@ class InputLog(Part):
         self._index.enter(self._stored_identity())
         self.position = self.enters_after(epoch, position, ancestry) if began is None or position is None else position
         self._resumed = began is not None
+        self._is_new_member = position is None
         self._left_out = () if ancestry is None else ancestry.left_out
         self._input_filter = None
         self._membership_from = self.position if began is None else began
@@ -447,9 +458,12 @@ class InputLog(Part):
         elif first > position + 1:
             log.warning("%s", InputsMissing(self._log.where, wanted=position + 1, first=first))
             self.lost = f"the restore continued without the inputs from {position + 1} to {first - 1}"
-            self._index.forget(position + 1, first)
+            skipped = TokensRecord((), lost=(position + 1, first))
+            self._index.apply(self._log.append(encode_record(skipped)), skipped)
             self.position = first - 1
         if not (self._resumed and self._index.joined_from(self._membership_from, writer_id.incarnation)):
+            if (self._is_new_member or self._resumed) and not self._relays:
+                await self._reload_receipts(ticket)
             if self._relays and not 0 <= self.passed.position <= self.position:
                 # After the join record below, only this record shows the next process what is still to be relayed.
                 self.note_passed(RelayProgress(self.position, self.passed.waiting))
@@ -690,13 +704,34 @@ class InputLog(Part):
             return False
         return True
 
-    def _table_replaces_receipt(self, message: MessageId) -> bool:
-        # A forwarded key can come back with its agent. Other participants' input may then displace it from the table.
-        return self._had(message) is not None and not self._was_forwarded(message)
+    async def _logged_receipts(self, end: int, old_before: int) -> InputIndex | None:
+        """Read the receipts of the records below `end`, or return None if the index has all that are needed."""
+        if not self._lacks_receipts or self._keep_seconds is not None:  # with that setting, only age counts
+            return None
+        records = takewhile(lambda item: item[0] < end, self._records())
+        try:
+            return await asyncio.to_thread(self._index.read_receipts, records, old_before)
+        except CorruptLog as error:
+            # No replay needs these records, so their damage must not prevent a start or their deletion.
+            log.warning("%s. Its old tokens are recognized only while their agents' hosts keep them", error)
+            return None
+
+    async def _reload_receipts(self, ticket: int) -> None:
+        """Restore the receipts that the key table of an earlier membership had replaced."""
+        logged = await self._logged_receipts(self._log.next, self._index.deletable())
+        self._check_ticket(ticket)
+        if logged is not None:
+            self._index.add_receipts(logged)
+            self._redundant.clear()
+            self._recovered = self._index.hashes()[:-RECENT_RECEIPTS]
+            self._lacks_receipts = False
+            await asyncio.to_thread(self._folder.replace, SUMMARY_NAME, b"")  # it lacks them too
+            self._check_ticket(ticket)
 
     def _drop_redundant_receipts(self) -> None:
         # Keep a receipt until its record is durable: a duplicate must wait for that before it is acknowledged.
         redundant = self._redundant
+        self._lacks_receipts = True
         while len(redundant) > RECENT_RECEIPTS and redundant[0][0] <= self._log.durable:
             position, token = redundant.popleft()
             receipt = self._index.receipt(token)
@@ -713,6 +748,7 @@ class InputLog(Part):
                 and self._table_replaces_receipt(token_message_id(token))
             ):
                 self._index.discard(token)
+                self._lacks_receipts = True
             if len(self._recovered) % REPLAYED_AT_ONCE == 0:
                 await asyncio.sleep(0)
 
@@ -757,7 +793,8 @@ class InputLog(Part):
         self._enters(delivery, self._index.taken_in(position))
         if record.token and self._table_replaces_receipt(MessageId(delivery[0].id)):
             self._redundant.append((position, record.token))
-            self._drop_redundant_receipts()
+            if len(self._redundant) > RECENT_RECEIPTS + RECENT_RECEIPTS // 4:
+                self._drop_redundant_receipts()
 
     # --- epochs -------------------------------------------------------------------------------------------------------
 
@@ -864,6 +901,9 @@ class InputLog(Part):
             log.warning("%s is filling up: input after savepoints is not kept any more", self._log.where)
         # Make the receipts durable again before deleting their records, or a crash would lose them.
         carried = self._index.carried(before)
+        if (logged := await self._logged_receipts(before, before)) is not None:
+            logged.apply(before, carried)
+            carried = await asyncio.to_thread(logged.carried, before)
         if carried.tokens:
             await self._log.wait_durable(self._log.append(encode_record(carried)))
         await self._log.drop(before)

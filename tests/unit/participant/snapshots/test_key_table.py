@@ -337,3 +337,17 @@ def test_a_malformed_table_is_reported_as_corrupt(header):
     host.upload(writer)
     with pytest.raises(ObjectCorrupt, match="idempotency keys"):
         host.loader(host.snapshot(tuple(chunk.ref() for chunk in chunks))).load()
+
+
+def test_a_direct_key_keeps_its_followers_when_it_moves_and_a_forwarded_one_has_none():
+    old = Host()
+    old.call(0)
+    old.table.add(key(1), ANN, DIGEST, forwarded=True)
+    assert [old.table.direct_followers(key(number)) for number in range(3)] == [0, None, None]
+    old.epoch()
+    for number in range(10, 15):
+        old.call(number)
+    new = Host(old.store)
+    new.table.adopt(new.loader(old.epoch()).load())
+    new.call(20)
+    assert [new.table.direct_followers(key(number)) for number in range(3)] == [6, None, None]
