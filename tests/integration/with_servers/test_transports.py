@@ -26,6 +26,7 @@ from protocol.ids import ChannelId, cluster_name, participant_id
 from protocol.keys import ClusterKeys
 from protocol.limits import FRAME_BYTES_MAX, SEND_BUFFER_BYTES
 from tests.integration.broker import Broker
+from tests.waiting import until
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable
@@ -287,6 +288,23 @@ async def test_a_port_in_use_is_a_configuration_error_that_names_it(sockets: Net
 async def test_an_address_without_host_and_port_is_refused(listen: str) -> None:
     with pytest.raises(ConfigError, match="listen"):
         WebSocketTransport(cluster=CLUSTER, participant=participant_id("a"), keys=KEYS, listen=listen)
+
+
+@pytest.mark.parametrize("iterations", range(6))
+async def test_closing_a_shared_port_leaves_no_task_of_a_late_connection(iterations: int) -> None:
+    before = asyncio.all_tasks()
+    transport = WebSocketTransport(cluster=CLUSTER, participant=participant_id("a"), keys=KEYS)
+    transport.share_port(pytest.fail)
+    await transport.start(Sink())
+    address = "127.0.0.1", int(transport.address.rpartition(":")[2])
+    with socket.create_connection(address):  # `close` has to wait for this one's task
+        await until(lambda: transport._shared.unsorted)
+        with socket.create_connection(address):
+            for _ in range(iterations):
+                await asyncio.sleep(0)
+            await transport.close()
+            await asyncio.sleep(0)
+            assert asyncio.all_tasks() == before
 
 
 @pytest.mark.thorough(but=["0", "3"])

@@ -61,9 +61,12 @@ class SharedPort:
         """Create the protocol for a newly accepted connection."""
         return _Accepted(self._accepted)
 
+    def stop(self) -> None:
+        """Refuse new connections. Call this before cancelling the tasks, so that no task starts afterwards."""
+        self._closed = True
+
     def close(self) -> None:
         """Close the connections that are not yet dispatched. Call this after the tasks have finished."""
-        self._closed = True
         while self.unsorted:
             self.unsorted.pop().close()
 

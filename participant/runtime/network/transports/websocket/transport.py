@@ -324,6 +324,8 @@ class WebSocketTransport:
             del self._beside._guests[self._me]  # noqa: SLF001 - as above
             for connection in connections:
                 connection.socket.abort()  # The tasks of accepted connections belong to the port's owner.
+        if self._shared is not None:
+            self._shared.stop()
         await self._tasks.close()
         for socket in self._accepted:  # their tasks were cancelled before they began
             socket.abort()
