@@ -26,7 +26,7 @@ async def run(settings: Settings) -> list[Row]:
     async with systems() as harness:
         cases = [("a call in one folder", 0, 0, 0.25)]
         if await harness.control_syncs():
-            cases.append(("a call with ten steps, each sync 2 ms slower", 10, 2, 0.6))
+            cases.append(("a call with ten steps, each sync 2 ms slower", 10, 2, 0.7))
         callers = {"Cleancut": await harness.start(python_program("counter", "counter", "folder", "turn"))}
         if "DBOS" in peers:
             callers["DBOS"] = await harness.start(await harness.dbos_command(peers["DBOS"]))

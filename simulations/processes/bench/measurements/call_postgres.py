@@ -39,7 +39,7 @@ async def run(settings: Settings) -> list[Row]:
             await harness.per_second(caller, seconds, clients)
         rows = []
         compare = partial(peer_comparison_rows, NAME, peers=peers)
-        for case, steps, bars in (("a call", 0, {"DBOS": 1.0}), ("a call with ten steps", 10, {"DBOS": 0.7})):
+        for case, steps, bars in (("a call", 0, {"DBOS": 0.5}), ("a call with ten steps", 10, {"DBOS": 0.75})):
             latency = {
                 name: partial(harness.median_ms, caller, seconds, steps=steps) for name, caller in callers.items()
             }
@@ -49,4 +49,4 @@ async def run(settings: Settings) -> list[Row]:
         }
         rates = await round_robin(throughput, settings.pick(1, 3, 9))
     load_case = f"calls from {clients} clients, log in PostgreSQL"
-    return [*rows, *compare(load_case, "a second", rates, bars={"DBOS": 3}, at_least=True)]
+    return [*rows, *compare(load_case, "a second", rates, bars={"DBOS": 6}, at_least=True)]

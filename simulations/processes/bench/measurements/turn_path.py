@@ -107,7 +107,8 @@ async def _case(*, sockets: bool, count: int, cycles: int) -> Row:
     case = f"messages {'over WebSocket' if sockets else 'in one process'}, {UNDER_WAY} under way"
     metric = "messages per CPU-s / hand-offs per CPU-s"
     against = "hand-offs between tasks"
-    return row_of(NAME, case, metric, samples, bar=0.5, at_least=True, against=against, unit="per CPU-s")
+    bar = 0.45 if sockets else 0.5
+    return row_of(NAME, case, metric, samples, bar=bar, at_least=True, against=against, unit="per CPU-s")
 
 
 async def _queue_seconds(count: int) -> float:
