@@ -15,7 +15,7 @@ import struct
 from collections.abc import Callable, Iterator, Sequence
 from functools import lru_cache
 from itertools import starmap
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, TypeVar
 
 import msgspec
 from blake3 import blake3
@@ -67,8 +67,8 @@ class Row(msgspec.Struct, gc=False):
     """How many keys with the same `forwarded` its hosts had received after it, as of the run's `Header.counts`."""
 
 
-class KeyCounts(NamedTuple):
-    """A table's counters of received keys, indexed by `Row.forwarded`. Only differences between them have a meaning."""
+class KeyCounts(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """A table's counters of received keys, split by `Row.forwarded`. Only differences between them have a meaning."""
 
     direct: int = 0
     forwarded: int = 0

@@ -10,7 +10,8 @@ import sys
 import time  # noqa: TID251 - for drivers; machines are given what was read
 from functools import cache
 from pathlib import Path
-from typing import NamedTuple
+
+import msgspec
 
 _BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 _BOOTTIME = 7
@@ -19,7 +20,7 @@ _CLOCK = _BOOTTIME if sys.platform == "linux" else time.CLOCK_MONOTONIC
 """Linux's monotonic clock stops during sleep. That of macOS keeps running, unlike `time.monotonic` there."""
 
 
-class Clocks(NamedTuple):
+class Clocks(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """One reading of a machine's clocks."""
 
     wall: int

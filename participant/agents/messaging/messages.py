@@ -36,9 +36,9 @@ from participant.agents.messaging.message_types import (
 )
 from participant.agents.messaging.redefinition import was_replaced
 from participant.agents.messaging.type_arguments import with_arguments
-from participant.state.encoding.canonical import canonical
+from participant.state.encoding.canonical import canonical_encoding
 from participant.state.encoding.lenient import encode_plain
-from participant.state.encoding.schema import Schema, encode, released_encoding, type_name
+from participant.state.encoding.schema import Schema, released_encoding, type_name
 from participant.state.warn_once import warn_once
 from protocol.calls import UNDO_PREFIX
 from protocol.errors import ConfigError, LimitExceeded, UndecodableMessage, Unsavable
@@ -324,7 +324,7 @@ class MessageRegistry:
             value = None if entry is None or name.startswith(UNDO_PREFIX) else entry.schema.decode(body)
             if value is None:
                 return (body,)
-            first = encode(canonical(value))
+            first = canonical_encoding(value)
             return (first, body, released_encoding(value)) if old else (first,)
         except Exception:  # noqa: BLE001 - a message class's own code may raise anything; the message is a dead letter then
             return (body,)

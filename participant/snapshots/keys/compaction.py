@@ -171,7 +171,7 @@ class _Scan:
         any_departed = bool(segment.departed)
         since = self.counts.minus(segment.counts)
         for row in segment.run.rows():
-            row.followers = min(row.followers + since[row.forwarded], FOLLOWERS_MAX)
+            row.followers = min(row.followers + (since.forwarded if row.forwarded else since.direct), FOLLOWERS_MAX)
             row.block += first_block
             if row.size and self._forgotten_at.get(row.owner, 0) > self._first + index:
                 self.with_forgotten.add(row.block)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from array import array
 from bisect import bisect_left, bisect_right
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Final
 from zlib import crc32
 
 import msgspec
@@ -28,10 +28,10 @@ if TYPE_CHECKING:
 _PAGE_ROWS: Final = 64
 PAGE_BYTES: Final = _PAGE_ROWS * ROW.size
 """A lookup reads about one page of each run. Memory holds 12 bytes per page."""
-_FINGERPRINT_BYTE: Final = 8
-"""This byte of a message id is independent of the id's position in a run."""
+_FINGERPRINT: Final = slice(8, 10)
+"""These bytes of a message id are independent of the id's position in a run."""
 _FINGERPRINTED_PAGES_MAX: Final = 4_096
-"""Bounds a run's fingerprints to 256 KiB. Most runs are smaller than that."""
+"""Bounds a run's fingerprints to 512 KiB. Most runs are smaller than that."""
 ROWS_PER_STEP: Final = 128
 """Rows processed between two yields."""
 BLOCK_HEADER_BYTES: Final = 5
@@ -61,7 +61,7 @@ class Block:
         return scratch.read(start, start + self.size)
 
 
-class ReplyLocation(NamedTuple):
+class ReplyLocation(msgspec.Struct, frozen=True, gc=False):
     """Where a reply is."""
 
     block: Block
@@ -86,7 +86,7 @@ class Run:
         """The first 8 bytes of each page."""
         self._checksums = array("I")
         self._fingerprints: list[bytes] = []
-        """For each page, one byte of each id. They save about three of four reads for a new key."""
+        """For each page, two bytes of each id. With them, only one new key in 500 needs a read."""
         self.blocks: list[Block] = []
         self.oldest = 0
         """The lowest `Row.at`."""
@@ -109,18 +109,20 @@ class Run:
             self._first_ids.append(int.from_bytes(rows[start : start + 8]))
             self._checksums.append(crc32(rows[start : start + PAGE_BYTES]))
             if len(self._fingerprints) < _FINGERPRINTED_PAGES_MAX:
-                self._fingerprints.append(bytes(rows[start + _FINGERPRINT_BYTE : start + PAGE_BYTES : ROW.size]))
+                self._fingerprints.append(_fingerprints_of(rows[start : start + PAGE_BYTES]))
         self._scratch.append(rows)
 
     def keys(self, message: bytes) -> list[Row]:
         """Return the rows of a message: several only if its key was used for several agents."""
         prefix = int.from_bytes(message[:8])
+        end = bisect_right(self._first_ids, prefix)
+        # Nearly every lookup is for a new key, and ends here. Equal prefixes can span pages, so they are searched.
+        is_filtered = 0 < end <= len(self._fingerprints) and self._first_ids[end - 1] != prefix
+        if is_filtered and self._fingerprints[end - 1].find(message[_FINGERPRINT]) < 0:
+            return []
         rows = []
         first_page = max(0, bisect_left(self._first_ids, prefix) - 1)
-        fingerprint = message[_FINGERPRINT_BYTE : _FINGERPRINT_BYTE + 1]
-        for number in range(first_page, bisect_right(self._first_ids, prefix)):
-            if number < len(self._fingerprints) and fingerprint not in self._fingerprints[number]:
-                continue
+        for number in range(first_page, end):
             page = self._page(number)
             offset = page.find(message)
             while offset >= 0:
@@ -155,6 +157,13 @@ class Run:
         return page
 
 
+def _fingerprints_of(page: bytes) -> bytes:
+    fingerprints = bytearray(len(page) // ROW.size * 2)
+    fingerprints[0::2] = page[_FINGERPRINT.start :: ROW.size]
+    fingerprints[1::2] = page[_FINGERPRINT.start + 1 :: ROW.size]
+    return bytes(fingerprints)
+
+
 class RunWriter:
     """Builds a run. With `spill`, large blocks wait for their epoch in a temporary file instead of in memory."""
 
@@ -173,7 +182,8 @@ class RunWriter:
         block = offset = size = 0
         if reply is not None:
             block = self._numbers.setdefault(reply.block, len(self._numbers))
-            _, offset, size = reply
+            offset = reply.offset
+            size = reply.size
         self._page += ROW.pack(
             row.message, row.owner, row.digest, row.at, block, offset, size, row.forwarded, row.followers
         )
@@ -269,9 +279,10 @@ class Batch:
                 yield
         # Sorting by owner keeps a shard's replies together, so a handover splits few blocks.
         for owner in sorted(self.replies):
-            for message, (row, entry) in self.replies[owner].items():
+            for number, (message, (row, entry)) in enumerate(self.replies[owner].items()):
                 rows[message + owner] = row, writer.add_entry(entry) if entry else None
-                yield
+                if number % ROWS_PER_STEP == 0 or len(entry) > PAGE_BYTES:
+                    yield
         for number, key in enumerate(sorted(rows), 1):
             row, reply = rows[key]
             row.at = self.at

@@ -122,7 +122,7 @@ class KeyTable:
 
     def digest(self, message: bytes) -> bytes | None:
         """Return a received input's digest, `NO_DIGEST` if that is unknown, or None if it was not received."""
-        row = self._newest_row(message)
+        row = None if message == self._absent else self._newest_row(message)
         return None if row is None else row.digest
 
     def direct_followers(self, message: bytes) -> int | None:
@@ -135,10 +135,10 @@ class KeyTable:
         return None
 
     def _newest_row(self, message: bytes) -> Row | None:
-        if message == self._absent or not _has_key(message):
-            return None
         if (recent := self._batch.received.get(message)) is not None:
             return recent
+        if not _has_key(message):
+            return None
         for segment in reversed(self.segments):
             for row in segment.data.keys(message):
                 return row

@@ -14,13 +14,19 @@ import msgspec
 
 from participant.state.encoding.exact import difference
 from participant.state.encoding.models import is_pydantic
+from participant.state.encoding.schema import ENCODER, encode
 
 _ABSENT: Final = object()
 _LEAVES: Final = (str, int, float, bool, bytes, type(None))
 
 
+def canonical_encoding(value: object) -> bytes:
+    """Encode the canonical form of a value that can be saved."""
+    return ENCODER.encode(canonical(value))
+
+
 def canonical(value: Any) -> Any:  # noqa: ANN401 - any value that can be saved; plain data
-    """Return the value as plain data in canonical order. Times and other leaf values are unchanged."""
+    """Return the value in canonical order, as data that `ENCODER` takes."""
     cls: Any = type(value)
     if cls in _LEAVES:
         return value
@@ -31,7 +37,7 @@ def canonical(value: Any) -> Any:  # noqa: ANN401 - any value that can be saved;
     if isinstance(value, (list, tuple)):
         return ["list", *map(canonical, value)]
     if (record := _record(cls)) is None:
-        return value
+        return msgspec.Raw(encode(value))
     tag, names, defaults, is_model = record
     if is_model and (extra := value.__pydantic_extra__):
         names = sorted({*names, *extra})
@@ -44,9 +50,7 @@ def canonical(value: Any) -> Any:  # noqa: ANN401 - any value that can be saved;
 
 
 def _sorted(parts: Any) -> list[Any]:  # noqa: ANN401 - an iterable of plain data
-    from participant.state.encoding.schema import encode
-
-    return sorted(parts, key=encode)
+    return sorted(parts, key=ENCODER.encode)
 
 
 def _is_default(value: Any, default: Any, factory: Any) -> bool:  # noqa: ANN401 - any value

@@ -157,6 +157,7 @@ class ExternalCaller(Part):
                 while outcome.state == PENDING and not core.lifetime.ended.is_set():
                     # Until the host reports whether the message is a read, do both: log it as input, so an ordinary
                     # message is durable, and try it as a read, so a read does not queue behind the agent's turns.
+                    may_be_read = may_be_read and self._gate.reads.may_be_read(agent, type(message))
                     read = await self._read(agent, message, headers) if may_be_read else None
                     may_be_read = read is not None
                     if read is not None and read is not _MAYBE_READ:
@@ -201,8 +202,6 @@ class ExternalCaller(Part):
         """Try a call as a read. Returns None if it is not one, and `_MAYBE_READ` if unknown. Retry if it is pending."""
         reads = self._gate.reads
         router = self._core.machine.router
-        if not reads.may_be_read(agent, type(message)):
-            return None
         name, version, body = self._gate.encoded(message)
         is_read = reads.is_read(agent, name, version, type(message))
         if is_read is False:

@@ -269,6 +269,7 @@ class InputGate:
                     ignored=tuple(ignored),
                 )
             version = -version if request.call else version
+            self._require_capacity(request.agent)
             taken = await self._take(
                 request.agent, name, version, body, request.token, request.when_busy, request.headers
             )
@@ -290,7 +291,6 @@ class InputGate:
     async def _take(
         self, agent: str, name: str, version: int, body: bytes, token: str, when_busy: WhenBusy, headers: Headers
     ) -> Taken:
-        self._require_capacity(agent)
         target = agent_id(agent)
         cancels = None if when_busy == "wait" else partial(self._messages_to_cancel, target, when_busy)
         if self.log is None:

@@ -23,7 +23,7 @@ from participant.logs.inputs import came_with_token, token_hash, token_message_i
 from participant.machine.events import EpochWanted
 from participant.runtime.api.ingress.reply_json import document_of
 from participant.runtime.base.part import Part
-from protocol.calls import ANSWERED, CANCELLED, ELSEWHERE, FAILED, NO_REPLY, NO_REPLY_REASON, PENDING, REJECTED
+from protocol.calls import ANSWERED, CANCELLED, ELSEWHERE, FAILED, NO_REPLY, NO_REPLY_REASON, PENDING, REJECTED, Answer
 from protocol.control.answered import AnsweredCall, AnsweredCalls, undone_lines
 from protocol.control.messages import CALLER_WAITS, Consulted
 from protocol.envelope import OUTSIDE
@@ -46,7 +46,6 @@ if TYPE_CHECKING:
     from participant.runtime.persistence.epochs.key_upkeep import KeyUpkeep
     from participant.runtime.shared.core import Core
     from participant.snapshots.keys.runs import ReplyLocation
-    from protocol.calls import Answer
     from protocol.control.alerts import Alert
     from protocol.control.messages import Consult
     from protocol.control.operator_requests import ReadReply
@@ -61,7 +60,7 @@ _LOG_SECONDS: Final = 2.0
 """How long to wait for a finished reply to become durable, even if the caller's timeout is shorter."""
 
 
-class Outcome(NamedTuple):
+class Outcome(msgspec.Struct, frozen=True):
     """The status of an external call."""
 
     state: str
@@ -274,7 +273,7 @@ class Replies(Part):
         core = self._core
         if not self._running:
             return Outcome(PENDING)
-        if (cached := self._cached_outcome(request)) is not None and cached.agent == agent:
+        if self._cached and (cached := self._cached_outcome(request)) is not None and cached.agent == agent:
             return cached.outcome
         host = core.roster.get(agent)
         if host is None and self._scheduler.running:
@@ -383,7 +382,8 @@ class Replies(Part):
         return {"state": NO_REPLY} if entry is None else {"state": PENDING, "agent": entry[0], "message": request.hex()}
 
     async def _read(self, query: ReadReply) -> dict[str, Any]:
-        state, answer, reason = await self.wait(query.agent, query.message, query.wait_ms / 1000, token=query.called)
+        outcome = await self.wait(query.agent, query.message, query.wait_ms / 1000, token=query.called)
+        answer = outcome.answer
         host = self._core.roster.get(query.agent)
         cached = self._cached.get(query.message)
         cls: type[Agent] | None = None
@@ -392,7 +392,7 @@ class Replies(Part):
         elif cached is not None:
             cls = cached.cls
         if answer is None or cls is None:
-            return {"state": state if answer is None else ELSEWHERE, "reason": reason}
+            return {"state": outcome.state if answer is None else ELSEWHERE, "reason": outcome.reason}
         if query.once or not came_with_token(OUTSIDE, query.message):
             self.arrived(query.agent, answer, surely=False)
         return document_of(cls, answer, raw=query.raw)

@@ -151,7 +151,7 @@ class LogRows:
                 extent = self._extents[PartName.INPUTS]
                 if values["last"] >= extent.first:  # it may have been dropped meanwhile
                     self._database.commit(REPLACE_INPUTS, **values)
-                    self._extents[PartName.INPUTS] = extent._replace(size=extent.size - saved)
+                    self._extents[PartName.INPUTS] = Extent(extent.first, extent.next, extent.size - saved)
 
     def purge(self, turns_before: int) -> None:
         """See `ErasableLog.purge`."""

@@ -351,3 +351,21 @@ def test_a_direct_key_keeps_its_followers_when_it_moves_and_a_forwarded_one_has_
     new.table.adopt(new.loader(old.epoch()).load())
     new.call(20)
     assert [new.table.direct_followers(key(number)) for number in range(3)] == [6, None, None]
+
+
+@pytest.mark.parametrize("filtered_pages", [0, 3, 100])
+def test_the_lookup_filter_hides_no_key_and_saves_reads_up_to_its_limit(monkeypatch, filtered_pages):
+    monkeypatch.setattr("participant.snapshots.keys.runs._FINGERPRINTED_PAGES_MAX", filtered_pages)
+    same_prefix = [key(0)[:8] + key(number)[8:] for number in range(1, 150)]
+    messages = [*map(key, range(500)), *same_prefix]
+    host = Host()
+    for message in messages:
+        host.table.add(message, ANN, DIGEST)
+    table = host.loader(host.epoch()).load()
+    assert set(map(table.digest, messages)) == {DIGEST}
+
+    reads = []
+    read = ScratchFile.read
+    monkeypatch.setattr(ScratchFile, "read", lambda *arguments: reads.append(1) or read(*arguments))
+    assert not any(table.digest(key(number)) for number in range(1000, 2000))
+    assert len(reads) in {0: range(950, 1001), 3: range(500, 900), 100: range(10)}[filtered_pages]

@@ -1,11 +1,13 @@
 from __future__ import annotations
 
 import dataclasses
+import datetime
 import decimal
 import enum
 import socket
 import threading
 import typing
+import uuid
 from typing import Any
 
 import msgspec
@@ -13,6 +15,7 @@ import pydantic
 import pytest
 
 from participant.agents.messaging.messages import MessageRegistry, message
+from participant.state.encoding.canonical import canonical_encoding
 from participant.state.encoding.schema import Kind, Schema
 from protocol.errors import ConfigError, LimitExceeded, UndecodableMessage, Unsavable
 from protocol.limits import MESSAGE_BYTES_MAX, NESTING_MAX
@@ -448,3 +451,11 @@ def test_a_message_is_known_again_however_it_is_written():
     assert spelled(new, new(id="o1", tags=tags, note="x")) != same
     assert spelled(new, new(id="o1", tags=frozenset("abc"))) != same
     assert MessageRegistry([old]).known_encodings("Order", 1, b"\xc1") == (b"\xc1",)
+
+
+def test_the_canonical_encoding_is_that_of_the_stored_digests():
+    ids = {uuid.UUID(int=5), decimal.Decimal("1.10"), None}
+    assert canonical_encoding({"when": datetime.datetime(2020, 1, 1, tzinfo=datetime.UTC), "ids": ids}) == (
+        b"\x93\xa3map\x92\xa3ids\x94\xa3set\xa41.10\xc0\xd9$00000000-0000-0000-0000-000000000005"
+        b"\x92\xa4when\xd6\xff^\x0b\xe1\x00"
+    )
