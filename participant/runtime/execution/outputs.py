@@ -339,7 +339,10 @@ class OutputDelivery(Part):
             case ReportDiverged():
                 output = effect.output
                 log.warning(
-                    "agent %s: sink %s has another payload for output %s", output.agent, output.sink, output.id.hex()
+                    "agent %s: sink %s already accepted a different payload for output %s",
+                    output.agent,
+                    output.sink,
+                    output.id.hex(),
                 )
                 self._listener.output_diverged(output)
             case PutOutputAside():
