@@ -26,9 +26,12 @@ from protocol.limits import EFFECT_SHOWN_CHARS_MAX
 from protocol.outputs.output import FencingToken
 
 if TYPE_CHECKING:
+    from protocol.epochs.journal import FinishedStep
     from protocol.ids import ClusterIdentity
 
 TOKEN_BYTES: Final = 16
+DONE_BUT: Final = "it was done, and "
+"""Prefix of the stored failure reason of a step that took effect, but whose result was unsavable or is erased."""
 _IN_STEP: Final = "(in step "
 _ERASED_KEY: Final = "(erased key) "
 _TOKEN_AT: Final = -2 * TOKEN_BYTES - 1
@@ -231,6 +234,11 @@ def effect_token(
     number = b"%d" % ordinal
     text = _before_ordinal(cluster, agent, message_id, kind, name) + len(number).to_bytes(4, "big") + number
     return blake3(text).hexdigest(length=TOKEN_BYTES)
+
+
+def took_effect(step: Entry | FinishedStep) -> bool:
+    """Whether a step is known to have happened. Without a result it is stored as failed, but must not be repeated."""
+    return step.state == State.DONE or step.reason.startswith(DONE_BUT)
 
 
 def erased_key(key: bytes) -> bytes:

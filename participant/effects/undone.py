@@ -30,7 +30,15 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 
-from participant.effects.entries import UNKNOWN_ARGUMENTS, Kind, State, next_token, same_objects, step_around
+from participant.effects.entries import (
+    UNKNOWN_ARGUMENTS,
+    Kind,
+    State,
+    next_token,
+    same_objects,
+    step_around,
+    took_effect,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Container, Iterable
@@ -266,7 +274,9 @@ class UndoneEffects:
     def may_give(self, entry: Entry, wanted: StepRequest) -> bool:
         """Whether an entry with the same name and intent is still available for this call."""
         assert self._history is not None, "learned before"
-        gone = entry.token in self._taken or (wanted.is_retry and entry.state is State.FAILED)
+        gone = entry.token in self._taken or (
+            wanted.is_retry and entry.state is State.FAILED and not took_effect(entry)
+        )
         another = wanted.is_another(entry) or wanted.is_same(entry) is False
         return not gone and self._history.place(entry) is None and not another
 
@@ -377,7 +387,7 @@ class UndoneEffects:
             entry
             for entry in self._by_intent.get((wanted.kind, wanted.name, wanted.intent), {}).values()
             if (again or self._history.just_lost(entry))
-            and not (wanted.is_retry and entry.state is State.FAILED)
+            and not (wanted.is_retry and entry.state is State.FAILED and not took_effect(entry))
             and not wanted.is_another(entry)
         ]
         compared = [(entry, wanted.is_same(entry)) for entry in candidates]

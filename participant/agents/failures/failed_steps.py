@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from participant.agents.steps.rules import QuestionExpired, StepFailed
-from participant.effects.entries import State
+from participant.effects.entries import DONE_BUT, State, took_effect
 from protocol.calls import CALL
 from protocol.epochs.journal import REPLAY_HISTORY, ROUND
 
@@ -26,10 +26,6 @@ if TYPE_CHECKING:
     from participant.agents.steps.rules import StepCall
     from protocol.epochs.journal import FinishedStep, Position
 
-DONE_BUT: Final = "it was done, and "
-"""Prefix of the stored failure reason of a step that took effect, but whose result could not be saved."""
-RESULT_ERASED: Final = f"{DONE_BUT}its result was erased"
-"""The reason of an erased step. It is stored as failed, but the checks against repeating it count it as done."""
 _DEPTH_MAX: Final = 16
 
 
@@ -55,7 +51,7 @@ def reset_failed_steps(journal: dict[Position, FinishedStep], error: BaseExcepti
     for step in reversed(
         [step for step in journal.values() if not step.kind.startswith((ROUND, CALL, REPLAY_HISTORY))]
     ):
-        if step.state == State.DONE.value or step.reason.startswith(DONE_BUT):
+        if took_effect(step):
             return
         next_round(journal, step)
 

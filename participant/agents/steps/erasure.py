@@ -11,10 +11,9 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
-from participant.agents.failures.failed_steps import DONE_BUT, RESULT_ERASED
 from participant.agents.replay.history import Page, decode_page, encode
 from participant.agents.steps.table import COPYING
-from participant.effects.entries import WITHDRAWN, Kind, State, erased_key
+from participant.effects.entries import DONE_BUT, WITHDRAWN, Kind, State, erased_key, took_effect
 
 if TYPE_CHECKING:
     from participant.effects.entries import Entry
@@ -33,9 +32,9 @@ def erased(entry: Entry) -> Entry:
     if entry.state is State.DONE and entry.result == _NONE:
         return replace(blank, result=_NONE)  # reveals nothing, so a replay can still succeed
     is_copy = entry.state is State.CLAIMED and entry.claim_id == COPYING
-    if entry.state is State.DONE or is_copy or entry.reason.startswith(DONE_BUT):
+    if took_effect(entry) or is_copy:
         # Unlike other failed steps, one with this prefix does not run again when its dead letter is retried.
-        return replace(blank, state=State.FAILED, reason=RESULT_ERASED)
+        return replace(blank, state=State.FAILED, reason=f"{DONE_BUT}its result was erased")
     if entry.kind is Kind.QUESTION and entry.reason.startswith(WITHDRAWN):
         return replace(blank, reason=WITHDRAWN)
     # A claim with a reason needs an operator's decision, so a reason must neither appear nor disappear.

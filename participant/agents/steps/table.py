@@ -42,7 +42,7 @@ from typing import Final, TypeAlias
 
 import msgspec
 
-from participant.agents.failures.failed_steps import RESULT_ERASED, blocks_startup, round_of
+from participant.agents.failures.failed_steps import blocks_startup, round_of
 from participant.agents.replay.history import owner_in
 from participant.agents.steps.owners import is_another, with_class
 from participant.agents.steps.rules import (
@@ -56,7 +56,7 @@ from participant.agents.steps.rules import (
     finished_of,
 )
 from participant.effects.coverage import shown
-from participant.effects.entries import LEFT_OVER, Entry, State, intent_digest, shown_call
+from participant.effects.entries import LEFT_OVER, Entry, State, intent_digest, shown_call, took_effect
 from participant.effects.ledger import Known
 from protocol.control.gaps import Gap
 from protocol.epochs.journal import FinishedStep, Position
@@ -347,7 +347,7 @@ def _unmatched(call: Call, facts: Facts) -> Verdict | None:
     mark = LEFT_OVER + intent_digest(msgspec.msgpack.encode((call.name, call.key, call.intent)))
     for unmatched in facts.left_over:
         if unmatched.accepted == mark:
-            return Copy(facts.token, unmatched.result, RESULT_ERASED if unmatched.reason == RESULT_ERASED else "")
+            return Copy(facts.token, unmatched.result, unmatched.reason if unmatched.state is State.FAILED else "")
     undecided = [left for left in facts.left_over if not left.accepted.startswith(LEFT_OVER)]
     if not undecided:
         return None
@@ -452,7 +452,7 @@ def before_commit(agent: str, commit: StepCall, left_over: list[Entry]) -> Parki
     if unmatched is None:
         return None
     parking = _unmatched_error(agent, unmatched, commit, LEFT_OVER + commit.intent)
-    if unmatched.state is State.DONE or unmatched.reason == RESULT_ERASED:
+    if took_effect(unmatched):
         parking.saying(
             f"step {unmatched.name}{unmatched.shown} was done and is left over: "
             "the restarted handler calls ctx.commit() "

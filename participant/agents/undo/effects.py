@@ -15,10 +15,10 @@ from __future__ import annotations
 from collections import Counter
 from typing import TYPE_CHECKING
 
-from participant.agents.failures.failed_steps import DONE_BUT, round_of
+from participant.agents.failures.failed_steps import round_of
 from participant.agents.steps.interrupted import resumable_tools
 from participant.agents.steps.owners import is_another
-from participant.effects.entries import UNKNOWN_ARGUMENTS, Kind, State, plain_name, same_objects
+from participant.effects.entries import UNKNOWN_ARGUMENTS, Kind, State, plain_name, same_objects, took_effect
 from protocol.calls import chat_message_id
 from protocol.epochs.journal import WROTE, note_in
 from protocol.undo.records import Effect, UndoneTask
@@ -62,7 +62,7 @@ def effects_of(
         end = journal.get(call.position)
         if end is None and call.position not in unended:
             continue
-        if end is not None and end.state != State.DONE and not end.reason.startswith(DONE_BUT):
+        if end is not None and not took_effect(end):
             continue
         effect = effect_of(call, token_at(call.position, round_of(journal, call.position)))
         if effect.token in only_nested:

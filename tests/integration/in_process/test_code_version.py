@@ -20,6 +20,10 @@ async def create_payment(order: str) -> str:
     bank.append("create_payment")
     return "receipt"
 
+async def charge_raw(order: str):
+    bank.append("charge")
+    return object()
+
 async def checkout(ctx):
     {body}
 
@@ -108,3 +112,15 @@ async def test_the_same_code_may_take_another_branch_after_a_restart(deploy, ban
     async with deploy(f"{body}  # a new comment") as shop:
         assert await reply_of(shop) == "sold"
     assert bank == ["charge", "open", "create_payment"]
+
+
+@pytest.mark.parametrize("decision", [TakeRecorded(), DidNotHappen()])
+async def test_replacing_a_step_whose_result_could_not_be_saved_does_not_pay_again(deploy, bank, decision):
+    await fail_once(deploy("await ctx.step(charge_raw, 'o7')"))
+    fix = "await asyncio.gather(ctx.step(create_payment, 'o7'), return_exceptions=True)"
+    async with deploy(fix) as shop:
+        await until(lambda: shop.parked or len(bank) > 1)
+        assert bank == ["charge"]
+        await shop.settle(shop.parked[0].token, decision)
+        assert await reply_of(shop) == "sold"
+    assert bank == (["charge"] if isinstance(decision, TakeRecorded) else ["charge", "create_payment"])

@@ -13,11 +13,11 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from participant.agents.failures.failed_steps import RESULT_ERASED, round_of
+from participant.agents.failures.failed_steps import round_of
 from participant.agents.replay.history import Page, RecordedCall, ReplayHistory, decode_page, decode_traits
 from participant.agents.steps.matching import Matcher
 from participant.agents.steps.nested import EarlierNestedCalls
-from participant.effects.entries import WITHDRAWN, Kind, State, plain_name, step_around
+from participant.effects.entries import WITHDRAWN, Kind, State, plain_name, step_around, took_effect
 from protocol.calls import CALL, CANCELLED, decode_note
 from protocol.epochs.journal import REPLAY_HISTORY, Position
 
@@ -67,14 +67,14 @@ def read_earlier(
     claims: dict[Position, RecordedCall] = {}
     for position, step in journal.items():
         earlier.alike.setdefault((step.kind, step.name, step.intent, bool(step.key)), []).append(position)
-    earlier.failed = {step.position for step in journal.values() if step.state != State.DONE}
+    earlier.failed = {step.position for step in journal.values() if not took_effect(step)}
     # An entry that this turn has taken over from another has that turn's position.
     own = (entry for entry in entries if entry.kind is not Kind.REPLAY_HISTORY and entry.message_id == turn_id)
     for entry in sorted(own, key=lambda item: item.ended_at):
         position = entry.kind.value, entry.name, entry.ordinal, entry.key
         earlier.tokens[position] = entry.token
         earlier.began[position] = entry.claimed_at
-        if entry.state is not State.DONE and entry.reason != RESULT_ERASED:
+        if not took_effect(entry):
             earlier.failed.add(position)
         # A failure is a final outcome too, unless a retry of the step has been requested since.
         is_final = entry.ended and entry.reason != WITHDRAWN and not round_of(journal, position)

@@ -21,7 +21,6 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from participant.agents.calls.errors import Rejected
-from participant.agents.failures.failed_steps import DONE_BUT
 from participant.agents.hosting.host import files_of
 from participant.agents.hosting.in_threads import call_hooked, renew_for_async
 from participant.agents.hosting.running import watched
@@ -45,7 +44,7 @@ from participant.agents.steps.rules import (
 from participant.agents.steps.table import Facts, Resolve, decide
 from participant.agents.steps.usage import notes_with_usage
 from participant.agents.streaming import StepSource
-from participant.effects.entries import State, gap_claim_id, plain_name
+from participant.effects.entries import DONE_BUT, State, gap_claim_id, plain_name
 from participant.effects.ledger import Claimed, Known
 from participant.hooks import StepInfo
 from participant.runtime.execution.replay.failure_records import last_error, record_error, record_interrupted

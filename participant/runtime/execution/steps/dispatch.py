@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final, assert_never, cast
 import msgspec
 
 from participant.agents.context import Context
-from participant.agents.failures.failed_steps import RESULT_ERASED, next_round, round_of
+from participant.agents.failures.failed_steps import next_round, round_of
 from participant.agents.hosting.host import AgentHost
 from participant.agents.steps.arguments import with_legacy_message_id, without_empty_parts
 from participant.agents.steps.binding import binding_error
@@ -44,7 +44,16 @@ from participant.agents.steps.table import (
     decide,
     name_of,
 )
-from participant.effects.entries import Kind, State, effect_token, in_step, intent_digest, round_token
+from participant.effects.entries import (
+    DONE_BUT,
+    Kind,
+    State,
+    effect_token,
+    in_step,
+    intent_digest,
+    round_token,
+    took_effect,
+)
 from participant.effects.ledger import Claimed, Known
 from participant.runtime.execution.replay.failure_records import course_so_far
 from participant.runtime.execution.replay.operation import Operation
@@ -305,20 +314,18 @@ class Dispatcher:
             outcome = journal.get(record.position)
             token = run.tokens.get(record.position) or self.token_at(host, context, record.position, number)
             entry = await self._entry(token)
-            if (
-                (entry is None or entry.claim_id == COPYING)
-                and outcome is not None
-                and outcome.state == State.DONE.value
-            ):
+            if (entry is None or entry.claim_id == COPYING) and outcome is not None and took_effect(outcome):
                 # It was done at another participant. A decision about it needs an entry here.
                 fields = {name: getattr(outcome, name) for name in ("name", "ordinal", "key", "intent", "shown")}
                 template = self._ledger.new_entry(host.id, context, call, token)
+                if outcome.state == State.FAILED:
+                    template.reason = outcome.reason
                 traits = msgspec.msgpack.encode(record.traits)
                 entry = await self._copy_result(
                     msgspec.structs.replace(template, places=(), traits=traits, **fields), outcome.result
                 )
             run.cancel_if_over()
-            if entry is not None and (entry.state in {State.DONE, State.CLAIMED} or entry.reason == RESULT_ERASED):
+            if entry is not None and (entry.state is State.CLAIMED or took_effect(entry)):
                 run.calls.tokens[entry.token] = None
                 entries.append(entry)
         return entries
@@ -538,7 +545,7 @@ class Dispatcher:
         response = await ledger.ask(lambda: ledger.backend.claim(entry, ledger.fence()))
         if isinstance(response, Claimed):
             end = partial(ledger.backend.end, result=result, reason=entry.reason)
-            state = State.FAILED if entry.reason == RESULT_ERASED else State.DONE
+            state = State.FAILED if entry.reason.startswith(DONE_BUT) else State.DONE
             response = await ledger.ask(lambda: end(entry.token, ledger.fence(), entry.claim_id, state))
         return response.entry
 

@@ -5,10 +5,9 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING
 
-from participant.agents.failures.failed_steps import DONE_BUT
 from participant.agents.hosting.host import files_of
 from participant.agents.steps.table import Reuse
-from participant.effects.entries import State
+from participant.effects.entries import DONE_BUT, State
 from protocol.epochs.journal import REUSED, WROTE, note_in
 
 if TYPE_CHECKING:

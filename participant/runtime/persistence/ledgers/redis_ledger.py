@@ -30,10 +30,9 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 import msgspec
 
-from participant.agents.failures.failed_steps import DONE_BUT
 from participant.effects.backend import BaseEffects, applied, by_time
 from participant.effects.coverage import SHARED, covered_by_shared
-from participant.effects.entries import Entry, Kind, Place, State
+from participant.effects.entries import DONE_BUT, Entry, Kind, Place, State
 from participant.effects.ledger import Claimed, Known
 from participant.runtime.persistence.ledgers import redis_history
 from participant.runtime.persistence.ledgers.redis_client import RedisClient
