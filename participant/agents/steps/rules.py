@@ -238,7 +238,7 @@ class StepUndecided(Parking):
     """A step was started and has no recorded outcome, so it is unknown whether it took effect."""
 
     cause: Literal["in-doubt", "diverged"] = "in-doubt"
-    polls = 0
+    looks = 0
     """Internal: how many times the runtime has checked whether the concurrent tools have finished."""
     definite = False
 

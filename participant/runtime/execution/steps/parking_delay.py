@@ -31,12 +31,12 @@ async def is_settled_meanwhile(run: Run, operation: Operation, undecided: StepUn
     """Wait while another tool is running. Return True if the step was settled meanwhile, or False to park the turn."""
     operation.parks = True
     try:
-        while run.top.cancellation is None and undecided.polls < _POLLS_MAX:
+        while run.top.cancellation is None and undecided.looks < _POLLS_MAX:
             tool = _running_tool(run.top)
             if not tool:
                 break
-            undecided.polls += 1
-            if undecided.polls == _POLLS_PER_SECOND:
+            undecided.looks += 1
+            if undecided.looks == _POLLS_PER_SECOND:
                 log.warning("the turn will be parked once `%s` has finished: %s", tool, undecided)
             await ledger.sleep(1_000_000_000 // _POLLS_PER_SECOND)
             entry = await ledger.ask(lambda: ledger.backend.entry(undecided.token))
