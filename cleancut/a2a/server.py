@@ -196,7 +196,7 @@ def _as_protocol_errors() -> Iterator[None]:
         raise errors.InvalidParamsError(str(error)) from None
     except (Refused, Overloaded, CallFailed, CallTimeout, ConfigError) as error:
         hint = ". Add *cleancut.a2a.HOSTS to hosts" if getattr(error, "code", "") == "no-agent" else ""
-        log.warning("an A2A request has failed: %s%s", error, hint)
+        log.warning("an A2A request failed: %s%s", error, hint)
         raise errors.InternalError("the agents cannot be reached: send the same request again later") from None
 
 
@@ -462,7 +462,9 @@ class _Handler(RequestHandler):
         with _as_protocol_errors():
             job = await self._job(params.id, context)
             if job.record.state not in OPEN:
-                raise errors.UnsupportedOperationError(f"this task is {job.record.state}: GetTask has its result")
+                raise errors.UnsupportedOperationError(
+                    f"cannot subscribe: this task is {job.record.state}: GetTask has its result"
+                )
             yield (task := await job.show())
             async with aclosing(job.follow(task, inner=self._inner, past_questions=True)) as events:
                 async for event in events:
@@ -481,7 +483,7 @@ class _Handler(RequestHandler):
             if job.record.state in OPEN:
                 await job.cancel()
             if job.record.state != "canceled":
-                raise errors.TaskNotCancelableError(f"this task is {job.record.state}")
+                raise errors.TaskNotCancelableError(f"cannot cancel: this task is {job.record.state}")
             return _task(job.record)
 
     @validate_request_params
@@ -491,7 +493,7 @@ class _Handler(RequestHandler):
         validate_history_length(params)
         validate_page_size(size := params.page_size if params.HasField("page_size") else 50)
         if not (cursor := re.fullmatch(r"|(\d{1,12}\.\d{1,9})-([0-9a-f]{64})", params.page_token)):
-            raise errors.InvalidParamsError("pageToken is not the nextPageToken of a page")
+            raise errors.InvalidParamsError("invalid pageToken; pass the nextPageToken of the previous response")
         before = (float(cursor[1]), cursor[2]) if cursor[0] else (math.inf, "")
         state = types.TaskState.Name(params.status).removeprefix("TASK_STATE_").lower() if params.status else ""
         # With neither a caller nor a context this keeper is empty, so anonymous callers cannot list each other's tasks.

@@ -153,7 +153,7 @@ class Endpoint:
         try:
             agent = agent_id(f"{self._kind}/{name}")
         except IllegalName as error:
-            log.warning("conversation= has returned an invalid name: %s", error)
+            log.warning("conversation= returned an invalid name: %s", error)
             raise RequestError(400, "This chat id cannot be used.") from None
         may_answer = self._options.get("may_answer", lambda _: True)
         return Session(self._client, agent, may_answer, self._options.get("show_tool", lambda _: True))
@@ -249,7 +249,7 @@ def files_of(user: TranscriptItem, base: str) -> list[Attachment]:
 async def _error_response(_: Request, error: Exception) -> Response:
     if isinstance(error, RequestError):
         return JSONResponse({"error": str(error)}, error.status)
-    log.warning("a chat request has failed: %r", error)
+    log.warning("a chat request failed: %r", error)
     if isinstance(error, LimitExceeded | Unsavable) or getattr(error, "code", "") == "too-large":
         return JSONResponse({"error": "The message is too large, or cannot be saved."}, 413)
     return JSONResponse({"error": "The agents are unavailable. Try again."}, 503, {"Retry-After": "1"})
@@ -267,7 +267,7 @@ def respond(session: Session, exchange: Exchange | None, encoder: Encoder, heade
                     async for state in states:
                         yield _frames(encoder.show(state))
         except Exception:
-            log.exception("a chat's stream has failed")
+            log.exception("a chat's stream failed")
             state = Exchange("", "", ending="failed")
         yield _frames(encoder.finish(state))
 

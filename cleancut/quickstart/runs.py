@@ -125,7 +125,7 @@ class _Run:
             try:
                 self.books.reply = reply.result()
             except ClientResponseError:
-                raise self._failure("the desk has answered with an error", *self.team) from None
+                raise self._failure("the desk answered with an error", *self.team) from None
             self.tell(f'  the desk replies: "{self.books.reply}"')
             for name in self.team:
                 await self._command("kill", name)
@@ -154,7 +154,7 @@ class _Run:
         while not condition():
             for name, (_, code) in (await self._command("look")).items():
                 if code is not None:
-                    raise self._failure(f"the {name}'s process has ended with {code}", name)
+                    raise self._failure(f"the {name}'s process exited with code {code}", name)
             if time.monotonic() > end:
                 raise self._failure(f"timed out after {_TIMEOUT_SECONDS} s while waiting for {what}", *self.team)
             await asyncio.sleep(0.03)

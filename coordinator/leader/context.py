@@ -1,4 +1,4 @@
-"""What the parts of the leader's machine share: ledger, proposals, leases, and the effects of the current step."""
+"""State shared by the components of the leader's state machine: ledger, proposals, leases and pending effects."""
 
 from __future__ import annotations
 

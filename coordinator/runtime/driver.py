@@ -295,11 +295,11 @@ class Driver:
     def leadership_changed(self, leads: bool, term: int) -> None:  # noqa: FBT001 (the shape of the group's callback)
         """Report that leadership was lost, or was gained with all entries of earlier terms applied."""
         if self._leading_term is not None and (not leads or term != self._leading_term):
-            log.info("leadership of term %d is over", self._leading_term)
+            log.info("this coordinator is no longer the leader of term %d", self._leading_term)
             self._leading_term = None
             self.feed(LostLeadership(leader=self._leader_url()))
         if leads and self._leading_term is None:
-            log.info("leads in term %d", term)
+            log.info("this coordinator leads in term %d", term)
             self._leading_term = term
             self.feed(BecameLeader(term=term))
         elif not leads:

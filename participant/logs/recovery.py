@@ -146,10 +146,10 @@ def segments_of(
                 f"{where}/{name}", 0, f"it belongs to a log of {header.kind}, which has a different format"
             )
     if segments and oldest_in(segments[0].header) != 1:
-        raise CorruptLog(f"{where}/{segments[0].name}", 0, "the segments before it are gone")
+        raise CorruptLog(f"{where}/{segments[0].name}", 0, "the segments before it are missing")
     # A reader also gets here if the writer began a segment and dropped records after the names were listed.
     if any(mark.start > segments[-1].header.ordinal for segment in segments for mark in segment.header.marks):
-        raise CorruptLog(f"{where}/{segments[-1].name}", 0, "the segments after it are gone")
+        raise CorruptLog(f"{where}/{segments[-1].name}", 0, "the segments after it are missing")
     return segments
 
 
@@ -176,7 +176,7 @@ def contents_of(data: bytes, segment: Segment, size: int | None, following: Segm
         try:
             items = _decode(batch.body)
         except (msgspec.MsgspecError, ValueError):
-            raise CorruptLog(where, _offset(data, batch.body), "a batch is unreadable") from None
+            raise CorruptLog(where, _offset(data, batch.body), "a batch of log records is unreadable") from None
         if batch.damaged:
             bad = [part for part, item in zip(PartName, items, strict=True) if item and not _is_intact(*item)]
             error = CorruptLog(

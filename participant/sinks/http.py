@@ -160,9 +160,13 @@ class HttpSink:
                 self._fence_url, json={"incarnation": incarnation}, headers=self._more_headers(), allow_redirects=False
             ) as answer:
                 if not 200 <= answer.status < 300:
-                    raise SinkError(self.name, f"the fence was answered with {answer.status}: {await _text(answer)}")
+                    raise SinkError(
+                        self.name, f"the fence request returned HTTP {answer.status}: {await _text(answer)}"
+                    )
         except (TimeoutError, aiohttp.ClientError, OSError) as error:
-            raise SinkError(self.name, f"{self._fence_url}: {str(error) or type(error).__name__}") from error
+            raise SinkError(
+                self.name, f"fence request failed: {self._fence_url}: {str(error) or type(error).__name__}"
+            ) from error
 
     async def close(self) -> None:
         session = self._session
@@ -192,7 +196,7 @@ class HttpSink:
         except (TimeoutError, aiohttp.ClientError, OSError) as error:
             if first and isinstance(error, aiohttp.ClientConnectorError):
                 del self._first_sent[output.token]
-            raise SinkError(self.name, f"{self._url}: {str(error) or type(error).__name__}") from error
+            raise SinkError(self.name, f"request failed: {self._url}: {str(error) or type(error).__name__}") from error
 
     async def _receipt(self, answer: aiohttp.ClientResponse, key: str) -> Receipt:
         status = answer.status

@@ -306,7 +306,7 @@ class PickleForm:
 
     def restore(self, data: bytes, allowed: PickleAllowed | None, agent: str, path: str) -> bytes:
         if allowed is None:
-            raise Unsavable(agent, path, "cloudpickle", "loading it runs code, and no PickleAllowed was given")
+            raise Unsavable(agent, path, "cloudpickle", "loading it runs code, so it requires allow_cloudpickle=True")
         return self.save(unpickle(data, allowed, f"agent {agent}: {path}"), agent, path)
 
     def logged(self, stored: bytes, before: Any) -> msgspec.Raw:  # noqa: ANN401 - bytes or ()
@@ -322,7 +322,7 @@ class PickleForm:
     ) -> bytes:
         """See `Form`. Not unpickled here: that happens when it is read, in a process that was allowed to."""
         if allowed is None:
-            raise Unsavable(agent, path, "cloudpickle", "loading it runs code, and no PickleAllowed was given")
+            raise Unsavable(agent, path, "cloudpickle", "loading it runs code, so it requires allow_cloudpickle=True")
         data = msgspec.msgpack.decode(payload, type=bytes)
         check_pickler(data, f"agent {agent}: {path}")
         return data

@@ -225,7 +225,7 @@ class SendingEnd:
         """
         if not self.acknowledged_through <= number <= self.sent:
             raise RemoteProtocolError(
-                f"{self.channel}: resumed after item {number}; {self.acknowledged_through} to {self.sent} are possible"
+                f"{self.channel}: peer resumed after item {number}; expected {self.acknowledged_through} to {self.sent}"
             )
         self._hasher = blake3()
         for frame in (*self._frames, *self._queue):
@@ -276,7 +276,7 @@ class SendingEnd:
         frames = self._frames
         if not frames or upto > frames[-1].last_seq:
             raise RemoteProtocolError(
-                f"{self.channel}: item {upto} was acknowledged, {self._transmitted_through} had been sent"
+                f"{self.channel}: item {upto} was acknowledged, but only {self._transmitted_through} had been sent"
             )
         self.acknowledged_through = upto
         while frames and frames[0].last_seq <= upto:
@@ -450,7 +450,9 @@ class ReceivingEnd:
             self.ack_due = True
             return []
         if self._end_accepted or self.ended:
-            raise RemoteProtocolError(f"{self.channel}: item {last} after the end, which was {self._accepted}")
+            raise RemoteProtocolError(
+                f"{self.channel}: received item {last} after the end of the channel at item {self._accepted}"
+            )
         following = self._accepted + 1
         if first_seq > following:
             self._keep(first_seq, items)
@@ -475,7 +477,7 @@ class ReceivingEnd:
         if not items:
             return
         if self.ended:
-            raise RemoteProtocolError(f"{self.channel}: item {self.received + 1} after the end")
+            raise RemoteProtocolError(f"{self.channel}: received item {self.received + 1} after the end of the channel")
         count = len(items)
         if self.received + count > self._accepted:
             raise LocalProtocolError(

@@ -218,21 +218,25 @@ class FrameCodec:
         if version != FRAME_VERSION:
             raise UnsupportedVersion(f"frame of format version {version}; this build reads version {FRAME_VERSION}")
         if tag != self._tag:
-            raise MalformedFrame("frame of another cluster")
+            raise MalformedFrame("received a frame of another cluster")
         if HEADER_BYTES + source_length + target_length + length + MAC_BYTES != size:
             raise MalformedFrame(f"frame of {size} bytes does not match the length in its header")
         if not (incarnation and source_session and target_session):
             raise MalformedFrame("frame with incarnation or session 0")
         if kind == KIND_DATA:
             if not (count and first) or count > FRAME_ITEMS_MAX or length < count * _ITEM_BYTES_MIN:
-                raise MalformedFrame(f"data frame says {count} items from number {first} in {length} bytes")
+                raise MalformedFrame(
+                    f"invalid header: data frame says {count} items from number {first} in {length} bytes"
+                )
         elif kind in {KIND_STREAMED, KIND_LOAD}:
             if count or ack or not length:
-                raise MalformedFrame(f"streamed frame with {count} items and acknowledgement {ack} in {length} bytes")
+                raise MalformedFrame(
+                    f"invalid streamed frame with {count} items and acknowledgement {ack} in {length} bytes"
+                )
         elif kind != KIND_ACK:
             raise MalformedFrame(f"frame of unknown kind {kind}")
         elif count or first or length:
-            raise MalformedFrame(f"acknowledgement with {count} items from number {first} in {length} bytes")
+            raise MalformedFrame(f"invalid acknowledgement with {count} items from number {first} in {length} bytes")
         known = self._arriving.get(frame[_LENGTHS_OFFSET : HEADER_BYTES + source_length + target_length])
         if known is not None:
             source, target, _ = known

@@ -81,7 +81,7 @@ def encode_message_item(envelope_bytes: bytes) -> bytes:
     if length > MESSAGE_BYTES_MAX:
         raise LimitExceeded(f"a message of {length} bytes; the limit is {MESSAGE_BYTES_MAX}")
     if not length:
-        raise LocalProtocolError("an empty message")
+        raise LocalProtocolError("cannot send an empty message")
     return message_header(length) + envelope_bytes
 
 
@@ -157,7 +157,7 @@ def split_items(body: bytes | memoryview, count: int) -> list[bytes]:
     if start != end:
         raise MalformedFrame(f"the items do not fill their {end} bytes: {start - end:+d}")
     if len(items) != count:
-        raise MalformedFrame(f"{len(items)} items where {count} were announced")
+        raise MalformedFrame(f"the frame has {len(items)} items where {count} were announced")
     return items
 
 
@@ -175,9 +175,9 @@ def _check_control(data: bytes, start: int, kind: int, length: int) -> None:
         if length:
             raise MalformedFrame(f"an end-of-channel item has an invalid length of {length} bytes")
         if start + ITEM_HEADER_BYTES != len(data):
-            raise MalformedFrame("items after the end")
+            raise MalformedFrame("the frame has items after the end of its channel")
     else:
-        raise MalformedFrame(f"an item of unknown kind {kind}")
+        raise MalformedFrame(f"the frame has an item of unknown kind {kind}")
 
 
 def item_kind(item: bytes) -> int:

@@ -1,4 +1,4 @@
-"""What workers and the leader exchange about limits, the cluster-wide quotas on steps.
+"""The messages between workers and the leader that enforce limits, the cluster-wide quotas on steps.
 
 A worker asks for one *permit* for each call of a limited step's function, and reports each change of its state. Permits
 are in no log or snapshot. After a reconnect the worker reports all of them again, which is how a new leader learns

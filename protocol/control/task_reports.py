@@ -1,4 +1,4 @@
-"""A participant's response to `protocol.control.operator_requests.ProbeTasks`."""
+"""The report in which a participant tells the leader about its local work on a task (all turns caused by one input)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What chunks hold, decoded without the user's classes: values, keyed segments, mailboxes, timers, channel states.
+"""Decodes an epoch's chunks without the user's classes: values, keyed segments, mailboxes, timers, channel states.
 
 Used to verify and display epochs. Only msgpack is decoded, into plain Python values: nothing is imported, the only
 extension decoded is a zoned time, and cloudpickle is never loaded (T4).

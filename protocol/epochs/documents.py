@@ -289,7 +289,7 @@ def _decode(
     layered: Callable[[bytes], _T] | None = None,
 ) -> _T:
     if len(data) > size_max:
-        raise ObjectCorrupt("get", name, f"{len(data)} bytes; at most {size_max} can be read")
+        raise ObjectCorrupt("get", name, f"the object has {len(data)} bytes; at most {size_max} can be read")
     try:
         document: _T | None = None
         if _FORMAT_FIELD in data:

@@ -309,5 +309,5 @@ def _decoded(decode: Callable[[bytes], _T], frame: bytes, key: str) -> _T:
         if decompressor.eof:
             return decode(data)
     except (zstd.ZstdError, msgspec.MsgspecError, ValueError, RecursionError) as error:
-        raise ObjectCorrupt("get", key, f"a part of it is damaged: {error}") from None
-    raise ObjectCorrupt("get", key, "a part of it is truncated")
+        raise ObjectCorrupt("get", key, f"the history segment is damaged: {error}") from None
+    raise ObjectCorrupt("get", key, "the history segment is truncated")

@@ -1,4 +1,7 @@
-"""Lists tasks (all turns caused by one input) from block summaries. Records are read only for the page's rows.
+"""Builds the task list of the API and CLI from the stored turn history. A task is all turns caused by one input.
+
+The history is stored in *segments*, each a header (*head*) and compressed *blocks* of turn records. Tasks are found in
+the blocks' summaries. Records are read only for the rows of the requested page.
 
 A stored summary is used if all records of its block still apply. Otherwise it is rebuilt from those that do: after a
 rollback, for a deleted agent, and at the end of the requested time range. A summary has a *mark* for every turn that is

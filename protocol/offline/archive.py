@@ -182,7 +182,7 @@ class Archive:
 
     def get(self, key: str, *, size_max: int) -> bytes:
         if self.size(key) > size_max:
-            raise ObjectCorrupt("get", key, f"{self.size(key)} bytes; at most {size_max} can be read")
+            raise ObjectCorrupt("get", key, f"the object has {self.size(key)} bytes; at most {size_max} can be read")
         return self.get_range(key, 0, self.size(key))
 
     def get_range(self, key: str, offset: int, length: int) -> bytes:

@@ -155,7 +155,9 @@ class SnapshotMachine:
                 epochs.
         """
         if max_concurrent_epochs < 1 or recording_bytes_max < 0:
-            raise LocalProtocolError("a snapshot machine needs room for an epoch")
+            raise LocalProtocolError(
+                "max_concurrent_epochs must be positive, and recording_bytes_max must not be negative"
+            )
         self.participant = participant
         self._max_concurrent_epochs = max_concurrent_epochs
         self._recording_bytes_max = recording_bytes_max

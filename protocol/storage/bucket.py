@@ -92,7 +92,7 @@ class BucketStore:
                 return data
         size = self.size(key)
         if offset + length > size:
-            raise ObjectCorrupt("get", key, f"{size} bytes; {length} from {offset} were expected")
+            raise ObjectCorrupt("get", key, f"{size} bytes are stored, too few to read {length} at offset {offset}")
         if length:
             raise RequestFailed("get", key, f"{self.url} sent {len(data)} of {length} bytes that it has")
         return data

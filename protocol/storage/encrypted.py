@@ -108,7 +108,7 @@ class EncryptedStore:
         except ObjectTooLarge as error:
             raise ObjectCorrupt("get", key, error.reason) from None  # its size is not that of the plain bytes
         if len(data) > size_max:
-            raise ObjectCorrupt("get", key, f"{len(data)} bytes; at most {size_max} can be read")
+            raise ObjectCorrupt("get", key, f"the object has {len(data)} bytes; at most {size_max} can be read")
         return data
 
     def get_range(self, key: str, offset: int, length: int) -> bytes:

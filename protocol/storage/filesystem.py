@@ -106,7 +106,7 @@ class FilesystemStore:
         """The whole object."""
         with self._reading(key) as (descriptor, size):
             if size > size_max:
-                raise ObjectCorrupt("get", key, f"{size} bytes; at most {size_max} can be read")
+                raise ObjectCorrupt("get", key, f"the object has {size} bytes; at most {size_max} can be read")
             return self._read(key, descriptor, 0, size)
 
     def get_range(self, key: str, offset: int, length: int) -> bytes:
@@ -116,7 +116,7 @@ class FilesystemStore:
         with self._reading(key) as (descriptor, size):
             # Before any memory is taken for it: the length may come from a hostile index.
             if offset + length > size:
-                raise ObjectCorrupt("get", key, f"{size} bytes; {length} from {offset} were expected")
+                raise ObjectCorrupt("get", key, f"{size} bytes are stored, too few to read {length} at offset {offset}")
             data = self._read(key, descriptor, offset, length)
             rest = min(size - offset - length, _AHEAD_BYTES)
             if rest and length >= _AHEAD_BYTES // 4:
@@ -334,7 +334,7 @@ class FilesystemStore:
         while offset < end:
             part = self._system.read(descriptor, end - offset, offset)
             if not part:
-                raise ObjectCorrupt("get", key, f"ends after {offset} bytes; {end} were expected")
+                raise ObjectCorrupt("get", key, f"the file ends after {offset} bytes; {end} were expected")
             parts.append(part)
             offset += len(part)
         return parts[0] if len(parts) == 1 else b"".join(parts)

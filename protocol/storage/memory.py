@@ -94,7 +94,9 @@ class MemoryStore:
         assert length >= 0, "a range has a length"
         data = self._get("get_range", key)
         if offset + length > len(data):
-            raise ObjectCorrupt("get", key, f"{len(data)} bytes; {length} from {offset} were expected")
+            raise ObjectCorrupt(
+                "get", key, f"{len(data)} bytes are stored, too few to read {length} at offset {offset}"
+            )
         return data[offset : offset + length]
 
     def size(self, key: str) -> int:

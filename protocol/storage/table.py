@@ -146,7 +146,7 @@ class TableStore:
         assert length >= 0, "a range has a length"
         size, data = self._read(key, least=offset + length, most=_BEYOND, offset=offset, length=length)
         if data is None:
-            raise ObjectCorrupt("get", key, f"{size} bytes; {length} from {offset} were expected")
+            raise ObjectCorrupt("get", key, f"{size} bytes are stored, too few to read {length} at offset {offset}")
         return data
 
     def size(self, key: str) -> int:

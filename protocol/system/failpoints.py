@@ -257,7 +257,7 @@ def _parse(part: str) -> tuple[str, _Armed]:
             raise ConfigError(VARIABLE, f"{match['errno']} is not an errno of this system")
     sleep_ms = int(match["ms"] or 0)
     if sleep_ms > SLEEP_MS_MAX:
-        raise ConfigError(VARIABLE, f"a sleep of {sleep_ms} ms; at most {SLEEP_MS_MAX}")
+        raise ConfigError(VARIABLE, f"a sleep of {sleep_ms} ms is too long; at most {SLEEP_MS_MAX} ms are allowed")
     nth = int(match["nth"] or 0)
     ticket = (match["ticket"] or "").strip()
     return point, _Armed(match["action"], number, sleep_ms, nth, ticket, itertools.count(1))

@@ -1,4 +1,4 @@
-"""Reads whole files. A file that is far too large is a wrong file, such as a dump in place of a certificate."""
+"""Reads whole files with size checks, so that a wrong path (a dump in place of a certificate) gives a clear error."""
 
 from __future__ import annotations
 

@@ -49,7 +49,7 @@ def _entries(data: bytes, version: int, hash_size: int) -> list[IndexEntry]:
         end = data.index(b"\0", position)
         path = prefix + data[position:end]
         if min(len(path), _NAME_LENGTH) != flags & _NAME_LENGTH:
-            raise ValueError("wrong path length")
+            raise ValueError("wrong path length in the git index")
         entries.append(IndexEntry(path, data[start + 24 : start + 28], object_and_flags))
         padding = 1 if version == 4 else 8 - (end - start) % 8
         start = end + padding
@@ -62,4 +62,4 @@ def _varint(data: bytes, start: int) -> tuple[int, int]:
         value = (value + 1) << 7 | data[position] & 0x7F
         if data[position] < 0x80:
             return value, position + 1
-    raise ValueError("path too long")
+    raise ValueError("path too long in the git index")

@@ -145,7 +145,7 @@ def listing(get: Get, tree: Digest, depth: int = 0) -> dict[bytes, TreeEntry]:
     for entry in _list(get, tree):
         name = entry.name
         if name <= last or name in {b".", b".."} or b"/" in name or b"\0" in name or entry.kind == "piece":
-            raise ObjectCorrupt("get", tree, f"a folder cannot have the {entry.kind} {name[:100]!r} at this place")
+            raise ObjectCorrupt("get", tree, f"invalid or out-of-order folder entry: {entry.kind} {name[:100]!r}")
         entries[name] = entry
         last = name
     return entries

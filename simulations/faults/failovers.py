@@ -1,4 +1,4 @@
-"""Runs with the default silence timeout and one failure, whose victim must lose its session in time (I82)."""
+"""Generates and checks runs in which one worker fails, and must lose its session in time (invariant I82)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The workloads by name."""
+"""The simulator's workloads (the applications that it runs under faults), by name."""
 
 from __future__ import annotations
 

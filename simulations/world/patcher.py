@@ -1,4 +1,4 @@
-"""Replaces attributes of the product for one run."""
+"""Monkey-patches Cleancut for one simulated run, to inject a mutant (a deliberate bug) or to instrument it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Topologies: which participant may send to which."""
+"""The topologies of simulated clusters: which participant may send to which."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Violations: exceptions that name the invariant which a run has broken."""
+"""The exceptions that the simulator's oracles raise. Each names the invariant that a run has broken."""
 
 from __future__ import annotations
 

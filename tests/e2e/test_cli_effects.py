@@ -133,7 +133,7 @@ async def test_an_operator_settles_a_waiting_step_and_a_second_decision_is_refus
         assert (ended.code, ended.out) == (0, "charge of buyer/a: done (settled) already\n")
         ended = await cleancut(world, "effects", "settle", token, "--did-not-happen")
         assert ended.code == 6
-        assert "settled it, and that counts" in ended.err
+        assert "settled it, and that outcome is final" in ended.err
         assert buyer.calls == ["o1"]
 
 

@@ -161,7 +161,7 @@ class Server:
     async def _fork(self, request: web.Request) -> web.Response:
         body = await read_object(request, {"epoch": int, "name": str, "do_repeatable": bool})
         if body.get("epoch", 0) < 1 or "name" not in body:
-            raise ApiError(400, "bad-value", "epoch and name are needed")
+            raise ApiError(400, "bad-value", "epoch and name are required")
 
         def fork() -> dict[str, Any]:
             if self._whoami()["role"] != "operator":

@@ -1,4 +1,4 @@
-"""One quota with its permits and its queue: a whole limit, or its allowance for one value of ``per=``. No I/O."""
+"""Tracks the permits and the queue of one quota on steps: a whole limit, or one value of its ``per=``. No I/O."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Shared helpers for reading the ledger: replica freshness, reads from the leader, and resolving epoch names."""
+"""Lets HTTP routes read the ledger (the coordinators' replicated metadata): freshness checks and epoch names."""
 
 from __future__ import annotations
 

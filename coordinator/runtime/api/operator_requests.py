@@ -216,7 +216,7 @@ class OperatorRequests:
         token = _token(request)
         body = await read_large_object(request, {"answer": object}, DECISION_BYTES_MAX)
         if "answer" not in body:
-            raise ApiError(400, "bad-value", "answer is needed", "it may be null")
+            raise ApiError(400, "bad-value", "answer is required", "it may be null")
         if not self._service.leads:
             return await self.passed_on(request, body)
         record, row = await self._find_owner(ListQuestions(token=token, limit=1), "questions", token)
@@ -332,7 +332,9 @@ class OperatorRequests:
             None,
         )
         if record is None:
-            raise ApiError(503, "not-connected", f"{best.participant} has just gone", headers={"Retry-After": "1"})
+            raise ApiError(
+                503, "not-connected", f"{best.participant} has just disconnected", headers={"Retry-After": "1"}
+            )
         return record, row
 
     def host_of(self, agent: str) -> ParticipantRecord:

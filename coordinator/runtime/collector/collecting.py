@@ -58,7 +58,7 @@ class CollectorRunner:
             outcome = Failed("the store does not answer")
         except Exception as error:
             # The cause is in the shared store, so crashing here would crash every later leader too.
-            log.exception("the collector has failed")
+            log.exception("garbage collection of the store failed")
             return Failed(ascii(error))
         if isinstance(job, CompactionJob) and isinstance(outcome, Failed):
             self.counts["failures"] += 1

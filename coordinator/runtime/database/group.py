@@ -136,7 +136,7 @@ class RowGroup:
             Unreachable: It may have been committed.
         """
         if not self.leads:
-            raise Refused("not-leader", "this coordinator does not lead")
+            raise Refused("not-leader", "this coordinator is not the leader")
         await self._wait_for_round(self._proposed, command, timeout)
 
     async def barrier(self, timeout: float) -> None:

@@ -217,7 +217,7 @@ def restore_files(backup: Path, index: Index, folder: Path) -> list[str]:
     files = files_of(backup, index.number)
     restored = []
     if missing := next((name for name in index.files if not (files / name).is_file()), None):
-        raise StoreError("recover", str(files / missing), "the backup has lost this file")
+        raise StoreError("recover", str(files / missing), "this file is missing from the backup")
     for name in sorted(
         {Path(*file.parts[: 2 if file.parts[0] == LOCAL_NAME else None]) for file in map(Path, index.files)}
     ):

@@ -1,4 +1,4 @@
-"""Alerts of participants (`protocol.control.alerts`) as JSON and as events, each with what to do about it."""
+"""Formats participants' alerts as JSON and events for the coordinator's API, each with advice for the operator."""
 
 from __future__ import annotations
 

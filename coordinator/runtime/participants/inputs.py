@@ -50,10 +50,10 @@ class Inputs:
         if make(0).name == FOLLOW_TYPE:
             return await self._follow(hub, session, make, size)
         if self._waiting >= WAITING_MAX:
-            raise self._overloaded(f"too many inputs wait for their participants: the limit is {WAITING_MAX}")
+            raise self._overloaded(f"too many inputs are waiting for their participants: the limit is {WAITING_MAX}")
         if self._waiting_bytes + size > WAITING_BYTES_MAX:
             raise self._overloaded(
-                f"too many inputs wait for their participants: the limit is {WAITING_BYTES_MAX // MIB} MiB"
+                f"too many inputs are waiting for their participants: the limit is {WAITING_BYTES_MAX // MIB} MiB"
             )
         self._waiting += 1
         self._waiting_bytes += size
@@ -74,7 +74,7 @@ class Inputs:
         """Followers wait for seconds, so they have a budget of their own and cannot crowd out input."""
         cost = max(size, WAITING_BYTES_MAX // FOLLOWERS_MAX)
         if self._following_bytes + cost > WAITING_BYTES_MAX:
-            raise self._overloaded(f"too many followers wait for transcripts: the limit is {FOLLOWERS_MAX}")
+            raise self._overloaded(f"too many followers are waiting for transcripts: the limit is {FOLLOWERS_MAX}")
         self._following_bytes += cost
         try:
             answer = await self._asks.ask(hub, session, make, ANSWER_SECONDS_MAX)

@@ -157,7 +157,9 @@ class Guards:
         entries: list[Entry] = list(message["entries"])
         for position, entry in enumerate(entries):
             if index is None or entry[1] != index + 1 + position:
-                raise RemoteProtocolError(f"append after entry {index} holds entry {entry[1]}")
+                raise RemoteProtocolError(
+                    f"a Raft append after entry {index} contains the out-of-sequence entry {entry[1]}"
+                )
         if index is None or self._term_at(index) != term:
             return message  # The library answers with a reset, and `outgoing` gives the hint (rule 2).
         common = 0

@@ -397,7 +397,7 @@ class DurableJournal:
             ) from None
         if not batches:
             # Header and first batch come into being with one rename, so a file always has both.
-            raise CorruptJournal(self._where, offset, "the first batch is unreadable")
+            raise CorruptJournal(self._where, offset, "the first batch of Raft log entries is unreadable")
         if offset < len(data):
             self._check_torn(data, offset)
             self.torn_bytes = len(data) - offset

@@ -168,7 +168,7 @@ class Membership:
         behind = [voter for voter in staying if not self._keeps_up(voter)]
         if seat.role == "voter" and 2 * len(behind) >= len(staying):  # Rule 4.
             if pinned.now() - self._applied_at < self._timing.leader_fallback:
-                raise Refused("changing", "the coordinators have yet to answer")
+                raise Refused("changing", "too few coordinators have responded yet; try again")
             problem = f"without {name} there would be no quorum, because {', '.join(behind)} is down or behind"
             raise Refused("would-lose-quorum", f"{problem}; start or remove that one first")
         if name == self._me:  # Rule 5.

@@ -143,7 +143,7 @@ def decode_hello(body: bytes) -> Hello:
     try:
         return _hello_decoder.decode(body)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
-        raise MalformedFrame(f"not a hello: {error}") from error
+        raise MalformedFrame(f"invalid handshake hello: {error}") from error
 
 
 def decode_message(body: bytes) -> dict[str, Any]:
@@ -183,7 +183,7 @@ def _check_append(message: _AppendEntries) -> None:
         raise MalformedFrame("an append request has neither entries nor a snapshot")
     for command, _, term in message.entries:
         if term > message.term:
-            raise MalformedFrame("an append holds an entry of a later term")
+            raise MalformedFrame("an append request contains an entry of a later term")
         if command.startswith(MEMBERS):
             decode_members(command)
         else:

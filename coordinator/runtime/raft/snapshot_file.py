@@ -148,7 +148,7 @@ def align(journal: DurableJournal, snapshot: Snapshot | None, where: str = SNAPS
             raise CorruptSnapshot(where, f"it is missing, and the journal begins at entry {first}")
     else:
         if journal.is_new:
-            raise CorruptSnapshot(where, "it is there but the journal beside it is missing")
+            raise CorruptSnapshot(where, "the Raft snapshot exists, but the journal beside it is missing")
         index = snapshot.last[1]
         if first > index:
             raise CorruptSnapshot(where, f"it ends with entry {index}, the journal begins only at entry {first}")

@@ -248,7 +248,7 @@ class TlsTransport(Transport):  # type: ignore[misc] # the library is untyped
         if connection.peer is None:
             self._count_refused(reason)
         elif self._connections.get(connection.peer) is connection:
-            logger.info("coordinator %s: connection to %s is gone: %s", self.id, connection.peer, reason)
+            logger.info("coordinator %s: connection to %s was lost: %s", self.id, connection.peer, reason)
             del self._connections[connection.peer]
             if not self._destroyed:
                 self._onNodeDisconnected(Member(connection.peer))

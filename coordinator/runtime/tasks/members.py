@@ -1,4 +1,4 @@
-"""Queries all members about tasks, over their control connections."""
+"""Lets the leader ask all participants about tasks (the work caused by one input), over their control connections."""
 
 from __future__ import annotations
 

@@ -353,7 +353,7 @@ class TaskService:
             answer = TaskAnswered(session=session, request=request.number, code=error.code, sentence=str(error))
         except Exception as error:
             # The request is repeated at the next leader, so a crash here would end every coordinator in turn.
-            log.exception("the %s request for task %a has failed", request.action, request.token[:200])
+            log.exception("the %s request for task %a failed", request.action, request.token[:200])
             answer = TaskAnswered(session=session, request=request.number, code="internal", sentence=describe(error))
         self._requests.get(connection, {}).pop(request.number, None)
         self._coordinator.hub.answer_task(connection, answer)

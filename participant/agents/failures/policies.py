@@ -37,7 +37,7 @@ class Backoff(Plain, frozen=True, kw_only=True):
 
     def __post_init__(self) -> None:
         if not (0 <= self.first <= self.maximum and self.factor >= 1 and self.maximum < 1e9):
-            raise ValueError("Backoff: 0 <= first <= maximum and factor >= 1 are needed")
+            raise ValueError("Backoff: expected 0 <= first <= maximum < 1e9 and factor >= 1")
         if not 0 <= self.jitter <= 1:
             raise ValueError(f"Backoff: jitter must be between 0 and 1, got {self.jitter}")
 

@@ -1,4 +1,7 @@
-"""Decides from sample loads whether new code is incompatible with a whole kind, or only with an odd agent. No I/O.
+"""Decides whether newly deployed code is compatible with the saved state of a kind of agent. No I/O.
+
+A host first loads a sample of the saved agents. Isolated failures must not block a rollout, but systematic ones must.
+In these examples, ``account`` and ``librarian`` are kinds, and versions are those of the saved state:
 
 ==============================================================  =========================================
 result of loading the samples                                   the kind is

@@ -1,4 +1,4 @@
-"""What a step needs of its limit, and the mark on a function from which that is computed. No I/O."""
+"""Computes how much of a limit (a cluster-wide quota) a step needs, from its function's `limited` settings. No I/O."""
 
 from __future__ import annotations
 

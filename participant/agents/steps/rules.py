@@ -513,7 +513,7 @@ def encode_given(schema: Schema | None, value: object, label: str) -> bytes:
         try:
             constructed = schema.construct(data)
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError, ValueError) as error:
-            raise Unsavable("", label, type_name(value), f"{schema.shown} is wanted: {error}") from None
+            raise Unsavable("", label, type_name(value), f"expected {schema.shown}: {error}") from None
         if not schema.is_encoding_of(data, constructed):
             data = schema.encode(constructed, "", label)
     return _bounded(data, value, "", label)

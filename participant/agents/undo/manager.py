@@ -331,7 +331,7 @@ class UndoManager:
         try:
             host.agent.on_undone()
         except Exception:
-            log.exception("agent %s: on_undone has raised; the state change still took effect", host.id)
+            log.exception("agent %s: on_undone raised an exception; the state change still took effect", host.id)
 
     def ends(self, message: Envelope, result: TurnResult) -> TurnResult:
         """Commit the record of a cancelled or rejected message. Returns the result for the turn log."""

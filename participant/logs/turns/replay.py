@@ -559,7 +559,7 @@ class Replay:
             case ProcessStartRecord():
                 self._process_started(record)
             case _:
-                raise BrokenLog(f"the log contains an unexpected {type(record).__name__}")
+                raise BrokenLog(f"the turn log contains an unexpected {type(record).__name__} record")
 
     def _resumed(self, hosts: list[AgentHost], unrouted: list[bytes]) -> None:
         """Add agents, and give them the messages that waited here, as the router did."""

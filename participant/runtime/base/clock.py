@@ -1,4 +1,4 @@
-"""The driver's clock: the time since its start, timers, and a stopwatch for its own work.
+"""The clock of a participant's runtime (its *driver*): time since the start, timers, and a stopwatch.
 
 In production it is the machine's uptime. `participant.testing` has a clock that a test moves, and `simulations` a
 virtual one.

@@ -1,4 +1,4 @@
-"""Callbacks for the driver's parts. They turn outcomes into state machine events or user events, or stop the driver."""
+"""Callbacks that turn the outcomes of a participant's components into state machine events, user events or a stop."""
 
 from __future__ import annotations
 

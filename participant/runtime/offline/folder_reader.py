@@ -194,7 +194,9 @@ def read_effects(participant: Logs) -> EffectLedger:
                 for change in decode_changes(batch.body):
                     ledger.apply(change)
             except (ValueError, KeyError) as error:
-                raise ObjectCorrupt("get", files.where, f"records from {batch.first} on: {error!r}") from None
+                raise ObjectCorrupt(
+                    "get", files.where, f"cannot decode the records from {batch.first} on: {error!r}"
+                ) from None
         return ledger
 
     return participant.open_effects() if isinstance(participant, StoredRows) else _read(participant, EFFECTS, read)
@@ -339,7 +341,9 @@ def _agents(files: _Records | RowRecords) -> dict[str, tuple[int, int]]:
         try:
             records = decode_records(batch.body)
         except ValueError as error:
-            raise ObjectCorrupt("get", files.where, f"records from {batch.first} on: {error}") from None
+            raise ObjectCorrupt(
+                "get", files.where, f"cannot decode the records from {batch.first} on: {error}"
+            ) from None
         for record in records:
             if isinstance(record, TurnRecord | EndedRecord):
                 turns, at = totals.get(record.agent, (0, 0))

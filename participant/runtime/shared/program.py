@@ -248,7 +248,7 @@ def make_agent(factory: Callable[[str], Agent], agent: str) -> Agent:
         except SystemExit as error:
             raise contained(error) from error
     except Exception as error:  # a user's code may raise anything
-        log.exception("agent %s cannot be created here", agent)
+        log.exception("agent %s cannot be created here: its constructor or factory raised an exception", agent)
         raise RecoveryError(f"agent {agent} cannot be created here: {type(error).__name__}: {error}") from error
     if getattr(instance, "id", None) != agent:
         raise RecoveryError(

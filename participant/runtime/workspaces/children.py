@@ -73,7 +73,7 @@ def wait_for_children(folder: Path, process: str, since: int, *, end: bool) -> N
                     "process %d (%a) is still using %s after a step was interrupted: %s", pid, name, folder, action
                 )
         if time.monotonic() > deadline:
-            log.warning("process %d has not ended. What it writes to %s from now on is saved", left[0][0], folder)
+            log.warning("process %d is still running; its further writes to %s will be saved", left[0][0], folder)
             return
         time.sleep(0.02)
 

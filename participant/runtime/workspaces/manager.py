@@ -114,7 +114,9 @@ class WorkspaceManager:
             if await self.folders.run(self._differs_from_state) and self.files is files:
                 await self._begin(b"", b"")
         except (SnapshotError, OSError) as error:
-            log.warning("agent %s: its files are restored with its next message: %s", self._agent, describe(error))
+            log.warning(
+                "agent %s: cannot restore its files now; retrying at its next message: %s", self._agent, describe(error)
+            )
 
     def _differs_from_state(self) -> bool:
         notes = [(read_note(self.folders.path(name)), cell.committed) for name, cell in self.files.cells.items()]
@@ -209,7 +211,11 @@ class WorkspaceManager:
             try:
                 await self.folders.for_all(ChangeTracker.abort)
             except (SnapshotError, OSError) as error:
-                log.warning("agent %s: its files are restored with its next message: %s", self._agent, describe(error))
+                log.warning(
+                    "agent %s: cannot restore its files now; retrying at its next message: %s",
+                    self._agent,
+                    describe(error),
+                )
 
     async def _turn(self, context: Context, handle: Callable[[], Awaitable[None]]) -> None:
         files = self.files

@@ -253,7 +253,7 @@ class Pages:
             stored if self._cipher is None else self._cipher.plain(name, stored), DECOMPRESSED_BYTES_MAX
         )
         if not frame.eof:
-            raise zstd.ZstdError("the page is truncated or too large")
+            raise zstd.ZstdError("a compressed page of workspace data is truncated or too large")
         return data
 
 

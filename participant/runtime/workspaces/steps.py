@@ -76,11 +76,13 @@ class StepHooks:
         """Wait for the steps of a turn that is over. They would write into the folder after its rollback."""
         if self.tasks and (await asyncio.wait(self.tasks, timeout=LEFT_PROGRAMS_SECONDS))[1]:
             names = ", ".join(task.get_name() for task in self.tasks)
-            log.warning("agent %s continues when these steps have stopped using its files: %s", self._agent, names)
+            log.warning("agent %s is waiting for these steps to stop using its files: %s", self._agent, names)
             await asyncio.wait(self.tasks)
         for ended in list(self._threads):
             if not await in_thread(ended.wait, LEFT_PROGRAMS_SECONDS):
-                log.warning("agent %s continues, though the thread of a stopped step may still write", self._agent)
+                log.warning(
+                    "agent %s is resuming, but a stopped step's thread may still write to its files", self._agent
+                )
             self._threads.discard(ended)
 
     # --- waits --------------------------------------------------------------------------------------------------------
@@ -323,7 +325,7 @@ class StepHooks:
                 if changes or not has_changes:
                     return tracker.replay(step, changes, force=not may_repeat)
             name = plain_name(call.name)
-            why = f"step {name} has changed files of self.{tracker.name} that no log or epoch here has"
+            why = f"step {name} changed files of self.{tracker.name}, but no log or epoch here has those changes"
             if not (may_repeat or of_other_turn or site.is_trial):
                 remedy = "Run the agent where the step was done, or drop the message"
                 raise RecoveryError(f"agent {self._agent}: {why}. {remedy}")

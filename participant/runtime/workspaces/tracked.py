@@ -1,4 +1,4 @@
-"""Finds the files that git tracks. No ``.gitignore`` applies to them."""
+"""Finds the files that git tracks in an agent's workspace. No ``.gitignore`` applies to them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Decides which rows of a key table have expired.
+"""Decides which rows in a participant's table of idempotency keys have expired.
 
 A row is always kept for the configured lifetime. With the setting ``keep_tokens``, that is the only rule. By default,
 an older row also stays until enough keys have *followed* it, or while it holds one of the newest `REPLIES_MAX` replies

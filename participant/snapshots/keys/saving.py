@@ -1,4 +1,4 @@
-"""Writes a key table into an epoch. Chunks that the last committed epoch has are referenced, not written again."""
+"""Writes the table of idempotency keys into an epoch, reusing the chunks of the last committed epoch."""
 
 from __future__ import annotations
 

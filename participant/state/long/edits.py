@@ -106,7 +106,7 @@ def edited(before: Blocks, edits: list[Edit], *, is_map: bool) -> Blocks:
             continue
         start, end = edit
         if not 0 <= start < end <= starts[-1]:
-            raise msgspec.DecodeError(f"the log refers to items {start} to {end} of {starts[-1]}")
+            raise msgspec.DecodeError(f"the log refers to items {start} to {end} of a value that has {starts[-1]}")
         while start < end:
             first = bisect_right(starts, start) - 1
             last = bisect_right(starts, end) - 1

@@ -1,4 +1,4 @@
-"""Detects in-place changes without encoding, by checking that containers still reference the same objects."""
+"""Detects in-place changes to agent state without encoding it, by checking that containers hold the same objects."""
 
 from __future__ import annotations
 

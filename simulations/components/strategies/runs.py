@@ -1,4 +1,4 @@
-"""Runs all strategies on many seeds, with the processes or the Dask cluster of a sweep."""
+"""Simulates all checkpointing strategies on many seeds, in local processes or on a Dask cluster."""
 
 from __future__ import annotations
 

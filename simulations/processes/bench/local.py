@@ -1,4 +1,4 @@
-"""Participants in this process, with a coordinator in memory: real drivers, machines, capture and stores."""
+"""An in-process cluster for benchmarks: real participants and stores, with an in-memory coordinator."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Agents with 500 KB of state each: pages of 1 KB by key."""
+"""Test data for the snapshot and recovery benchmarks: agents with 500 KB of keyed state, in pages of 1 KB."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The result of a chaos run."""
+"""The result of a chaos run, a test that injects faults into a cluster of real processes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Checks the committed epochs of a run. It reads them from the store alone and does not ask the cluster."""
+"""Checks the committed epochs of ``cleancut demo``. It reads them from the store, without asking the cluster."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Agents of a scripted run: servers that hold whole tokens and pass them over one-way channels."""
+"""Agents for ``cleancut demo --topology``: servers that hold tokens and pass them over one-way channels."""
 
 from __future__ import annotations
 

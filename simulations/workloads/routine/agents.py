@@ -1,4 +1,4 @@
-"""The shop's agents, in an old and a new release.
+"""The agents of the shop that the `routine` workload simulates, in an old and a new release.
 
 A cart handles an order in several steps, and then asks a till for a refund. No payment is repeatable or has a resolver,
 so an interrupted one needs an operator. `Options.additions` says what the new release adds.

@@ -1,4 +1,7 @@
-"""Connects the shop, its customers, the orchestrator and the oracle. `simulations.faults.routine` generates runs."""
+"""Workload `routine`: connects a simulated shop, its customers, the orchestrator and the oracle.
+
+`simulations.faults.routine` generates its runs.
+"""
 
 from __future__ import annotations
 

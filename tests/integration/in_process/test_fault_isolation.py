@@ -285,7 +285,7 @@ async def test_the_limit_of_a_step_counts_from_when_it_has_a_thread(limit, hangs
     async with Participant(agent, folder=tmp_path / "team") as team:
         taken = team._driver.steps.gate.slots.request("another step")
         call = asyncio.create_task(team.call("billing/main", Awaits(limit)))
-        await until(lambda: "charge still waits for a thread" in caplog.text, "the limit would be over")
+        await until(lambda: "charge is still waiting for a thread" in caplog.text, "the limit would be over")
         if not hangs:
             agent.may_end.set()
         taken.release()

@@ -108,7 +108,7 @@ async def test_three_rounds_are_three_questions_and_one_mail_each():
 async def test_an_answer_of_another_type_is_refused_and_the_question_stays_open():
     cluster = await asking()
     (question,) = cluster.questions()
-    with pytest.raises(Unsavable, match="bool is wanted"):
+    with pytest.raises(Unsavable, match="expected bool"):
         await cluster.answer(question.token, "yes")
     assert cluster.questions() != ()
     with pytest.raises(Refused, match="no question"):

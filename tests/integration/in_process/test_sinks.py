@@ -617,7 +617,7 @@ async def test_a_fence_that_the_service_does_not_take_is_an_error():
     service.statuses = [500]
     async with serving(service) as url:
         sink = HttpSink("receipts", f"{url}/receipts", fence_url=f"{url}/fence")
-        with pytest.raises(SinkError, match="the fence was answered with 500"):
+        with pytest.raises(SinkError, match="the fence request returned HTTP 500"):
             await sink.raise_fence(2)
         await sink.raise_fence(2)
         assert service.fence.incarnation == 2

@@ -173,7 +173,7 @@ async def test_a_lost_answer_without_resolver_parks_the_turn_until_an_operator_s
         await cluster.send("buyer/other", Order("o3"))
         await cluster.idle()
         assert bank.charges == ["o1", "o3"]
-        with pytest.raises(Unsavable, match=r"Receipt.* is wanted"):
+        with pytest.raises(Unsavable, match=r"expected .*Receipt"):
             await cluster.settle(parked.token, Happened("yes"))
         await cluster.settle(parked.token, Happened({"number": 77, "order": "o1"}))
         await cluster.idle()

@@ -104,7 +104,7 @@ def test_a_leader_that_wakes_after_its_term_changes_nothing(workers):
     of_old_term = f"""SELECT number FROM cleancut_commands WHERE entry::json ->> 'term' = '{term}' ORDER BY 1"""
     before = workers.pool.run(of_old_term)
     frozen.process.send_signal(signal.SIGCONT)
-    block_until(lambda: f"leadership of term {term} is over" in frozen.log.read_text())
+    block_until(lambda: f"no longer the leader of term {term}" in frozen.log.read_text())
     assert add_to_all(other, "after") == {3}
     assert workers.pool.run(of_old_term) == before != []
 

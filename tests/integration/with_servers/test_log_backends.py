@@ -124,7 +124,7 @@ def test_dropped_records_go_and_the_numbers_continue(process):
     for each in (home, process()[1]):
         assert each.extent(INPUTS) == Extent(8, 11, 3)
         assert (records(each, INPUTS, 7), records(each, TURNS)) == ([8, 9, 10], list(range(1, 11)))
-        with pytest.raises(CorruptLog, match="record 8; 7 is needed"):
+        with pytest.raises(CorruptLog, match="record 8, so record 7 is missing"):
             records(each, INPUTS, 6)
     home.drop(INPUTS, 99)
     assert process()[1].extent(INPUTS) == Extent(10, 11, 1)
@@ -212,8 +212,8 @@ def test_a_replaced_writer_changes_no_file_and_never_comes_back(in_database):
     ("damage", "named"),
     [
         ("UPDATE cleancut_records SET data = 'x' WHERE first = 2", "checksum mismatch"),
-        ("DELETE FROM cleancut_records WHERE first = 2", "record 3; 2 is needed"),
-        ("DELETE FROM cleancut_records WHERE first = 3", "are gone"),
+        ("DELETE FROM cleancut_records WHERE first = 2", "record 3, so record 2 is missing"),
+        ("DELETE FROM cleancut_records WHERE first = 3", "are missing"),
     ],
 )
 def test_damaged_rows_are_reported(in_database, log_url, damage, named):

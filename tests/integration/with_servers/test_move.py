@@ -233,7 +233,7 @@ def test_a_cluster_moves_with_its_logs_and_steps(shop, workers, other_url, home,
         settings, more = {"log": other_url}, ["--log", other_url]
     with coordinators(shop.folder, 3 if home == "disk" else 1, cli):
         old = shop.begin(durability="turn", **settings)
-        with pytest.raises(Failure, match=r"a coordinator runs|in use"):
+        with pytest.raises(Failure, match=r"a coordinator is running|in use"):
             run(move, *shop.words, *more)
         old.kill()
     if home == "same database":

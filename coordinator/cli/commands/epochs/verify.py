@@ -32,7 +32,7 @@ def public(session: Session, *, out: Path | None) -> None:
     from protocol.epochs.signatures import public_pem
 
     if session.keys is None:
-        raise click.UsageError("no secret is named: use --secret-file or --dir")
+        raise click.UsageError("the cluster's secret is required: use --secret-file or --dir")
     text = public_pem(session.keys)
     if out is not None:
         if out.exists() and read_small(out) != text.encode():

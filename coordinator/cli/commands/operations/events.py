@@ -77,12 +77,12 @@ def parsed(lines: Iterable[bytes]) -> Iterator[dict[str, Any]]:
         if name == b"data":
             data += rest.removeprefix(b" ")
             if len(data) > EVENT_BYTES_MAX:
-                raise Failure(Exit.FAILED, "an event exceeds the size limit")
+                raise Failure(Exit.FAILED, "an event from the coordinator exceeds the size limit")
         elif not line.strip() and data:
             try:
                 event = json.loads(data)
             except (ValueError, RecursionError):
-                raise Failure(Exit.FAILED, "the stream contains an invalid event") from None
+                raise Failure(Exit.FAILED, "the coordinator sent an invalid event: it is not JSON") from None
             data = b""
             if isinstance(event, dict):
                 yield event

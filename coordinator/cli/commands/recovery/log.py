@@ -49,7 +49,7 @@ def move(session: Session, *, url: str, local: Path | None, redis: str | None, c
     folder, then start all with log=URL and without effects=. If interrupted, run it again. Nothing is deleted.
     """
     if not (name := cluster or session.description.get("cluster") or session.env.get("CLEANCUT_CLUSTER")):
-        raise click.UsageError("no cluster is named: use --dir or --cluster")
+        raise click.UsageError("no cluster was specified: use --dir or --cluster")
     if not names_postgres(url := bare(url)):
         raise ConfigError("--to", "must be a URL like postgresql://user:password@host:port/database")
     if local is None and session.folder is not None and (session.folder / LOCAL_NAME).is_dir():

@@ -126,7 +126,7 @@ def _lock_source(named: str | None, config: str | None, roots: Sequence[Path]) -
         addresses |= {(peer.http.host, peer.http.port) for peer in map(coordinator.member, coordinator.members)}
     if address := first_listening(sorted(addresses)):
         hint = "stop all participants, and then all coordinators"
-        raise Failure(Exit.REFUSED, f"a coordinator runs at {address}", hint, code="in-use")
+        raise Failure(Exit.REFUSED, f"a coordinator is running at {address}", hint, code="in-use")
     for coordinator in old.coordinators:
         if coordinator.data_dir.is_dir():
             context.with_resource(

@@ -294,7 +294,9 @@ def _claim_folder(folder: Path, files: Path) -> dict[str, Any]:
 
 def _require_stopped(addresses: Iterable[tuple[str, int]]) -> None:
     if address := first_listening(addresses):
-        raise Failure(Exit.REFUSED, f"a coordinator runs at {address}", "stop all coordinators first", code="in-use")
+        raise Failure(
+            Exit.REFUSED, f"a coordinator is running at {address}", "stop all coordinators first", code="in-use"
+        )
 
 
 def _fill_store(session: Session, backup: Path, url: str, cluster: ClusterName, keys: ClusterKeys) -> bool:

@@ -104,7 +104,7 @@ def require_stopped(session: Session, purpose: str) -> None:
             if failure.exit is not Exit.UNREACHABLE:
                 raise
             return
-    raise Failure(Exit.REFUSED, "the cluster runs", f"stop all its processes before you {purpose}", code="in-use")
+    raise Failure(Exit.REFUSED, "the cluster is running", f"stop all its processes before you {purpose}", code="in-use")
 
 
 def _encrypt(session: Session, opened: ObjectStore, keyring: Path) -> None:

@@ -37,7 +37,7 @@ def acl(session: Session, *, cluster: str | None, logins: tuple[str, ...]) -> No
     added.
     """
     if not (name := cluster or session.description.get("cluster") or session.env.get("CLEANCUT_CLUSTER")):
-        raise click.UsageError("no cluster is named: use --dir or --cluster")
+        raise click.UsageError("no cluster was specified: use --dir or --cluster")
     root = f"cleancut/{cluster_name(name)}/ch"
     rules = [f"pattern write {root}/%u/+", f"pattern read {root}/+/%u"]
     for login in logins:

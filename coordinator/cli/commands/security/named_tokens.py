@@ -133,7 +133,7 @@ def token(
             )
         return
     if session.keys is None:
-        raise click.UsageError("no secret is named: use --secret-file or --dir")
+        raise click.UsageError("the cluster's secret is required: use --secret-file or --dir")
     if participant is not None:
         from protocol.ids import participant_id
 

@@ -395,7 +395,9 @@ class InputGate:
                     await self._wait_idle()
             if core.machine.outgoing_bytes or core.machine.unrouted_bytes:
                 fate = "is lost" if self.log is None else "is sent when it starts again"
-                log.warning("%s stops without leave() before all its input has arrived; the rest %s", core.id, fate)
+                log.warning(
+                    "%s is stopping without leave() before all its input has arrived; the rest %s", core.id, fate
+                )
         if self._relay is not None:
             self._relay.close()
 

@@ -763,7 +763,7 @@ class InputLog(Part):
         used = self.size + self._waiting_bytes
         if self._waiting_bytes + size > WAITING_BYTES_MAX:
             self._counts["refused"] += 1
-            raise Overloaded(f"{self._waiting_bytes} bytes of input wait for the disk of {self._participant}")
+            raise Overloaded(f"{self._waiting_bytes} bytes of input are waiting for the disk of {self._participant}")
         if used + size > self._bytes_max:
             self._counts["refused"] += 1
             self._truncate(full=True)
@@ -823,7 +823,7 @@ class InputLog(Part):
         """
         await self._writable.wait()
         if epoch not in self._cuts or self._closed:
-            raise RecoveryError(f"epoch {epoch} is over")
+            raise RecoveryError(f"cannot save the input log's position: epoch {epoch} is over")
         if self._log.log.failure is not None:
             raise self._log.log.failure
         if epoch not in self._cut_records:

@@ -243,7 +243,7 @@ class Reads(Part):
                     self._failures += 1
                     # Log only the 1st, 10th, 100th failure and so on, so that a polling client cannot flood the log.
                     if str(self._failures).rstrip("0") == "1":
-                        log.warning("agent %s: a read has failed (%d so far)", agent, self._failures, exc_info=error)
+                        log.warning("agent %s: a read failed (%d so far)", agent, self._failures, exc_info=error)
                     return Answer(request.id, to, reason=one_line(describe(error), REASON_CHARS_MAX), read=True)
             await asyncio.sleep(_PAUSE_SECONDS)
         return None

@@ -1,4 +1,4 @@
-"""Routes the items that turns stream to the listeners of the originating external call.
+"""Delivers an agent's streamed output, such as model text, to the external caller that started the work.
 
 An item travels up the call chain, from each agent to its caller, whose journal records the request. Between
 participants it uses separate frames, which are never acknowledged or resent. They are sent before the channel's next

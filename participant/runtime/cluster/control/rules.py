@@ -79,7 +79,9 @@ class RuleHost:
             level = logging.INFO if verdict else logging.WARNING
             log.log(level, "rule %s: %s in epoch %d. %s", name, verdict.state, verdict.epoch, detail, exc_info=error)
         if slow and not self._logged[1]:
-            log.warning("a sum of rule %s reads all agents in each epoch: %s", name, slow)
+            log.warning(
+                "rule %s cannot update a sum incrementally, so it reads all agents in each epoch: %s", name, slow
+            )
         self._logged = verdict.state, slow or self._logged[1]
         if not self._core.lifetime.closed:
             self._control.send(

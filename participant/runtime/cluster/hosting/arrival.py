@@ -145,7 +145,9 @@ class Arrival(Part):
         try:
             event = await self._loaded(command)
         except Declined as error:
-            log.warning("%s leaves shards to other hosts, if any can run them: %s", self._core.id, error)
+            log.warning(
+                "%s declined shards; they will go to another host, if one can run them: %s", self._core.id, error
+            )
             event = SuspendedLoaded(ticket=command.ticket, failure=str(error), declined=True)
         except Exception as error:  # noqa: BLE001 - an agent's own restore() may raise anything
             event = SuspendedLoaded(ticket=command.ticket, failure=self._log_failure(command, error))
@@ -202,7 +204,7 @@ class Arrival(Part):
         self.filed = SleeperIndex()
         if not command.part.snapshot:
             why = "no participant declares it, and this one accepts its kind. Use hosts= to create agents immediately"
-            log.warning("%s is creating %s: %s", core.id, ", ".join(command.agents), why)
+            log.warning("%s is creating the agents %s: %s", core.id, ", ".join(command.agents), why)
             return
         log.info("%s resumes %d agents handed over by %s", core.id, count, command.part.participant)
 

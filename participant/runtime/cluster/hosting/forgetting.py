@@ -63,7 +63,7 @@ class Forgetting(Part):
         """Delete an agent whose `ctx.forget` turn has committed. Its waiting messages go to a fresh agent."""
         waiting = inherited_messages(host)
         if host.letters:
-            log.warning("agent %s is forgotten with %d dead letters", host.id, len(host.letters))
+            log.warning("agent %s was forgotten, which discarded its %d dead letters", host.id, len(host.letters))
         self._replies.forgotten(host, ())
         self._end(host.id, host, dropped=None)
         self._scheduler.deliver(waiting, may_defer=False)

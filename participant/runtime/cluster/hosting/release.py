@@ -161,7 +161,9 @@ class ShardRelease(Part):
                 await asyncio.sleep(self._pause)
                 await self._attempt()
         except SnapshotError as error:
-            log.info("no shards are released: %s", error)  # the effect ledger has failed, which ends the participant
+            log.info(
+                "cannot hand shards over to other hosts: %s", error
+            )  # the effect ledger has failed, which ends the participant
 
     async def _attempt(self) -> None:
         scheduler = self._scheduler

@@ -427,7 +427,9 @@ def _check_same(entry: Entry, settlement: Settlement, result: Schema | None) -> 
         case _:
             assert_never(settlement)
     how = "an operator settled it" if entry.settled else "it finished by itself"
-    raise Refused("settled-before", f"step {entry.token} is {entry.state.value} already: {how}, and that counts")
+    raise Refused(
+        "settled-before", f"step {entry.token} is {entry.state.value} already: {how}, and that outcome is final"
+    )
 
 
 def _value(schema: Schema | None, text: bytes, label: str) -> object:

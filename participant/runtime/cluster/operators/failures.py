@@ -160,7 +160,12 @@ class Failures(Part):
         if host is None:
             host = core.roster.get(message.source) or self._sleepers.wake(message.source)
             if host is None:
-                log.error("a %a of %s, which is forgotten, is dropped: %s", message.type, message.source, effect.reason)
+                log.error(
+                    "dropped an undeliverable %a from the forgotten agent %s: %s",
+                    message.type,
+                    message.source,
+                    effect.reason,
+                )
                 return
         else:
             # Another input with the same idempotency key owns this id, and the step and output ids derived from it.

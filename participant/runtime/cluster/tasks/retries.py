@@ -1,4 +1,8 @@
-"""Retries the failed messages of a task at one participant. `RetryPhase` describes the three phases."""
+"""A participant's side of retrying a task: redelivers the dead letters that one input has caused.
+
+The leader runs three phases across all participants. ``list`` finds the failed calls. ``reopen`` removes their recorded
+failures from the callers, which would otherwise fail again at once. ``retry`` redelivers the messages.
+"""
 
 from __future__ import annotations
 

@@ -139,4 +139,6 @@ class ThreadSlots:
     def _warn(self) -> None:
         self._warning = None
         first = next(iter(self._queue))
-        log.warning("step %s still waits for a thread: all %d are in use by other steps", first.step, STEP_THREADS_MAX)
+        log.warning(
+            "step %s is still waiting for a thread: all %d are in use by other steps", first.step, STEP_THREADS_MAX
+        )

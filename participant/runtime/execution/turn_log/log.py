@@ -401,7 +401,9 @@ class TurnLog(Part):
         self._base = base
         self._lines = dict(replayed.lines)
         self._agents = _named(hosts.values())
-        log.info("%s: %d turns of the log applied, session %d", self._participant, replayed.turns, base.session)
+        log.info(
+            "%s: replayed %d turns from the turn log of session %d", self._participant, replayed.turns, base.session
+        )
         return Recovered(
             base=base,
             streams=_streams(replayed),

@@ -518,7 +518,7 @@ class CallRunner:
         if done and positions is not None and positions.unclaimed:
             unmatched = next(iter(positions.unclaimed.values()))
             log.warning(
-                "agent %s: an earlier attempt has made %d calls that the last one has not, such as %s to %s",
+                "agent %s: an earlier attempt made %d calls that the last one did not repeat, such as %s to %s",
                 context.self_id,
                 len(positions.unclaimed),
                 unmatched.name,
@@ -665,7 +665,7 @@ class CallRunner:
             if not caller.prober.holds_up(probe):
                 return
             cycle = format_cycle(probe.path)
-            log.warning("agents wait for each other, so the call of %s fails: %s", agent, cycle)
+            log.warning("deadlock: agents wait for each other, so the call of %s fails: %s", agent, cycle)
             self._deadlocks[agent] = self._clock.now(), cycle
             for wait in [wait for wait in caller.waits_for_turns if wait.target == first.target]:
                 self._fail(caller, wait, CallDeadlock, cycle)

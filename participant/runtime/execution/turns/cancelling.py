@@ -200,7 +200,7 @@ class Canceller:
             return False
         if not turn.envelope.is_call:
             log.warning(
-                "agent %s: %s has rejected a message that no caller waits for: %s",
+                "agent %s: %s rejected a message that no caller waits for: %s",
                 host.id,
                 turn.handler_name,
                 describe(rejected),
@@ -262,7 +262,7 @@ class Canceller:
             self.rejected += 1
             if message.source == OUTSIDE and message.origin.startswith(CHAT_PREFIX):
                 # A chat endpoint never reads the reply, so nobody else would learn the reason.
-                log.warning("agent %s has rejected a chat message: %s", host.id, describe(rejected))
+                log.warning("agent %s rejected a chat message: %s", host.id, describe(rejected))
         if host.history is not None:
             outcome, reason = (CANCELLED, skip_reason) if rejected is None else (REJECTED, describe(rejected))
             host.history.ended(host, message, outcome, reason, message.attempts + 1, steps)

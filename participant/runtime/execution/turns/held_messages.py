@@ -82,7 +82,7 @@ class HeldMessages(Part):
             self._scheduler.flag(host)
             if message.type not in self._logged_types:
                 self._logged_types.add(message.type)
-                log.warning("agent %s waits: %s", host.id, one_line(hold.mismatch.reason))
+                log.warning("agent %s is waiting for compatible code: %s", host.id, one_line(hold.mismatch.reason))
         return hold.mismatch
 
     def alerts(self) -> Iterator[Alert]:

@@ -49,7 +49,7 @@ class ProcessEnd(Part):
 
     def _all_cancelled(self) -> None:
         if self._scheduler.running:
-            log.warning("all tasks are cancelled, so turns stop here. Open ones run again at the next start")
+            log.warning("all asyncio tasks were cancelled; unfinished turns will run again at the next start")
         self._scheduler.stop()
 
     async def close(self) -> None:

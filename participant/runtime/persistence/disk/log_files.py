@@ -251,7 +251,7 @@ class LogFiles:
                 )
                 if (first := self._floors[part].first) > after + 1 or span is None:
                     raise CorruptLog(
-                        self.where, 0, f"the log's {part} begin with record {first}; {after + 1} is needed"
+                        self.where, 0, f"the log's {part} begin with record {first}, so record {after + 1} is missing"
                     )
                 try:
                     contents = self._kept_effects(span, part) or self._contents(span)

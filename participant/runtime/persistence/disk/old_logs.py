@@ -51,7 +51,7 @@ def old_batches(files: Files, part: PartName, identity: LogIdentity | None) -> I
         if segment.header.base:
             break
     if part is PartName.EFFECTS and segments and not segments[-1].header.base:
-        raise CorruptLog(f"{files.where}/{segments[-1].name}", 0, "the segments before it are gone")
+        raise CorruptLog(f"{files.where}/{segments[-1].name}", 0, "the segments before it are missing")
     while segments:
         name, header, start = segments.pop()
         path = f"{files.where}/{name}"

@@ -123,7 +123,7 @@ class Archive:
             return None
         entries = list(self._select(self._lookups, "token = ?", token))
         if entries and entries[0].token != token:
-            raise self._damaged("a token names another entry")
+            raise self._damaged("a step id points to another step's entry")
         return entries[0] if entries else None
 
     def is_spared(self, token: str) -> bool:

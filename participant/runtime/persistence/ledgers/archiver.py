@@ -99,7 +99,9 @@ class Archiver:
         while self.archive is not None and await asyncio.to_thread(self.archive.reopen_some, base, incarnation) > 0:
             rounds += 1
             if rounds == 5:
-                log.warning("the rollback to epoch %d undoes many steps; new ones wait until all are marked", base)
+                log.warning(
+                    "the rollback to epoch %d is still marking steps as undone; new steps wait until it finishes", base
+                )
 
     async def forget(self, pruned: Pruned) -> int:
         """Delete archived rows before the log drops the same entries. The caller holds the lock.

@@ -171,7 +171,7 @@ class DatabaseFolder(LocalFolder):
         writer_id = self.database.highest()
         most = self.session_max
         if writer_id is not None and most is not None and writer_id.session > most and not self.database.taken_over:
-            raise FencedError(f"{self.path.name} is back")
+            raise FencedError(f"{self.path.name} is back with a newer session, so its log cannot be taken over")
         return writer_id
 
     def take_over(self, writer_id: WriterId) -> None:

@@ -79,11 +79,13 @@ class LogRows:
         while after + 1 < end:
             rows = self._database.run(_PAGE, part=int(part), after=after, rows=PAGE_ROWS, bytes=_PAGE_BYTES)
             if not rows:
-                raise CorruptLog(self.where, 0, f"its {part} from record {after + 1} on are gone")
+                raise CorruptLog(self.where, 0, f"the log's {part} from record {after + 1} on are missing")
             for first, last, checksum, data in rows:
                 if first > after + 1:
                     raise CorruptLog(
-                        self.where, 0, f"the log's {part} continue with record {first}; {after + 1} is needed"
+                        self.where,
+                        0,
+                        f"the log's {part} continue with record {first}, so record {after + 1} is missing",
                     )
                 if first >= end:
                     return  # written after this read began

@@ -1,4 +1,4 @@
-"""The strategies by name, in the order of all tables."""
+"""The simulated checkpointing strategies by name, in the order in which reports list them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A comparison as SVG: a small bar chart for each figure."""
+"""Draws a comparison of checkpointing strategies as SVG, with a small bar chart for each metric."""
 
 from __future__ import annotations
 

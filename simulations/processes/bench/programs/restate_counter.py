@@ -1,5 +1,5 @@
 # mypy: disable-error-code="import-not-found, misc, untyped-decorator"
-"""The counters as virtual objects of Restate. Argument: the port on which Restate's server reaches them."""
+"""The counter benchmark as Restate virtual objects. Argument: the port on which Restate's server reaches them."""
 
 import asyncio
 import sys

@@ -1,5 +1,5 @@
 # mypy: disable-error-code="import-not-found, misc, untyped-decorator"
-"""The counters as workflows of Temporal, and their worker. Arguments: the server's port, and the number of keys."""
+"""The counter benchmark as Temporal workflows, with a worker. Arguments: the server's port and the number of keys."""
 
 import asyncio
 import sys

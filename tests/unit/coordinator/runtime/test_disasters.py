@@ -124,6 +124,6 @@ def test_only_changes_are_copied_and_an_unfinished_backup_leaves_the_last_one_wh
 def test_a_backup_that_has_lost_a_file_brings_nothing_back(tmp_path, log):
     back_up(tmp_path)
     next((tmp_path / "backup").rglob("1.log")).unlink()
-    with pytest.raises(StoreError, match="has lost this file"):
+    with pytest.raises(StoreError, match="missing from the backup"):
         restored_from_backup(tmp_path)
     assert not (tmp_path / "new").exists()

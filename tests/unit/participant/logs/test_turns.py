@@ -255,7 +255,7 @@ def test_pickles_in_a_log_need_the_right_to_unpickle():
     world.run("pickled/p")
     world.flush()
     replay = Replay(World(logged=False).hosts)
-    with pytest.raises(RecoveryError, match="no PickleAllowed"):
+    with pytest.raises(RecoveryError, match="requires allow_cloudpickle=True"):
         replay.batch(body_of(world.batches[0][1]), 1)
 
 
@@ -291,7 +291,7 @@ async def test_turns_on_disk_come_back_and_what_an_epoch_covers_goes(tmp_path: A
     await logger.log.log.close()
     again = World(logged=False)
     later = logger_on(FolderFiles.made(tmp_path / "turns"))
-    with pytest.raises(CorruptLog, match="is needed"):
+    with pytest.raises(CorruptLog, match=r"so record \d+ is missing"):
         later.recover(again.hosts, now=0)
     found = logger_on(FolderFiles.made(tmp_path / "turns")).recover(
         again.hosts, after=position - 2, now=0, allowed=ALLOWED

@@ -33,7 +33,7 @@ def test_one_more_file_in_a_huge_folder_makes_a_few_small_blobs():
 @pytest.mark.parametrize("names", [[b".."], [b"."], [b""], [b"a/b"], [b"/a"], [b"a\0"], [b"a", b"a"], [b"b", b"a"]])
 def test_names_that_no_folder_can_have_are_refused(names):
     kept = Blobs()
-    with pytest.raises(ObjectCorrupt, match="cannot have"):
+    with pytest.raises(ObjectCorrupt, match="invalid or out-of-order folder entry"):
         stored(kept.get, tree_of(kept, [(name, b"") for name in names]))
 
 

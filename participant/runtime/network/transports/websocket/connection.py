@@ -1,4 +1,4 @@
-"""One end of a WebSocket, as an asyncio protocol. `opening` makes it ready for messages."""
+"""One end of a WebSocket, as an asyncio protocol. The `opening` module performs its HTTP handshake."""
 
 from __future__ import annotations
 

@@ -81,7 +81,7 @@ async def test_input_is_refused_only_while_too_much_waits_and_its_answers_fit_th
     hub = Hub(asks, answers=False)
     waiting = [asyncio.ensure_future(inputs.hand_over(hub, 3, question, 10)) for _ in range(WAITING_MAX)]
     await asyncio.sleep(0)
-    with pytest.raises(ApiError, match=f"429 overloaded: too many inputs wait .* {WAITING_MAX}") as refused:
+    with pytest.raises(ApiError, match=f"429 overloaded: too many inputs are waiting .* {WAITING_MAX}") as refused:
         await inputs.hand_over(hub, 3, question, 10)
     assert refused.value.headers == {"Retry-After": "1"}
     for message in hub.asked:
@@ -100,7 +100,7 @@ async def test_inputs_that_wait_are_bounded_in_bytes(monkeypatch):
     hub = Hub(asks, answers=False)
     waiting = asyncio.ensure_future(inputs.hand_over(hub, 3, question, 80))
     await asyncio.sleep(0)
-    with pytest.raises(ApiError, match="too many inputs wait"):
+    with pytest.raises(ApiError, match="too many inputs are waiting"):
         await inputs.hand_over(hub, 3, question, 30)
     asks.answered(Ingested(session=3, request=hub.asked[0].request))
     await waiting

@@ -233,7 +233,7 @@ def test_externally_supplied_results_must_match_the_type():
     assert encode_given(schema, Receipt(5), "result") == encode_given(schema, {"number": 5}, "result")
     assert encode_given(None, [1, "two"], "answer") == msgspec.msgpack.encode([1, "two"])
     for wrong in ("yes", {"number": "five"}, None):
-        with pytest.raises(Unsavable, match="is wanted"):
+        with pytest.raises(Unsavable, match="expected "):
             encode_given(schema, wrong, "result")
     with pytest.raises(Unsavable):
         encode_given(None, object(), "answer")

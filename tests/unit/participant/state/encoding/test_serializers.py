@@ -114,7 +114,7 @@ def test_state_that_only_python_can_describe_goes_through_an_epoch():
 def test_a_restore_without_the_right_is_refused_and_runs_nothing():
     world, _ = filled()
     snapshot = world.epoch(1)["pickler/main"]
-    with pytest.raises(RecoveryError, match="no PickleAllowed"):
+    with pytest.raises(RecoveryError, match="requires allow_cloudpickle=True"):
         world.restored(Pickler("main"), snapshot)
 
 

@@ -326,7 +326,7 @@ def test_records_that_are_needed_and_gone_are_an_error():
     for number in range(1, 6):
         written(log, number)
     log.drop(TURNS, 3)
-    with pytest.raises(CorruptLog, match="begin with record 3; 2 is needed"):
+    with pytest.raises(CorruptLog, match="begin with record 3, so record 2 is missing"):
         found_in(files, after=1)
 
 
@@ -351,7 +351,7 @@ def test_a_segment_missing_in_the_middle_is_a_hole():
         found_in(files)
     for number in (1, 2):
         files.delete(segment_name(number))
-    with pytest.raises(CorruptLog, match="before it are gone"):
+    with pytest.raises(CorruptLog, match="before it are missing"):
         found_in(files)
 
 
@@ -362,7 +362,7 @@ def test_a_missing_newest_segment_is_named_if_an_older_one_has_dropped_records_f
         written(log, number)
     log.drop(TURNS, 3)
     files.delete(segment_name(3))
-    with pytest.raises(CorruptLog, match="the segments after it are gone"):
+    with pytest.raises(CorruptLog, match="the segments after it are missing"):
         opened(files, session=2)
 
 
