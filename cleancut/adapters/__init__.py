@@ -25,6 +25,7 @@ if TYPE_CHECKING:
         showing as showing,
     )
     from cleancut.adapters.edge import verdict as verdict
+    from cleancut.adapters.inputs import identified_by as identified_by
     from cleancut.adapters.messages import (
         Attachment as Attachment,
         History as History,
@@ -77,6 +78,7 @@ else:
                 "showing",
             ),
             "cleancut.adapters.edge": ("verdict",),
+            "cleancut.adapters.inputs": ("identified_by",),
             "cleancut.adapters.messages": ("Attachment", "History", "Line", "Say", "SayWith"),
             "cleancut.adapters.models": ("model_step", "model_step_blocking", "refusal"),
             "cleancut.adapters.recording.clients": ("record_model_calls", "watch_model_calls"),

@@ -23,7 +23,7 @@ from typing import Any, Final, Literal, TypeAlias, TypeVar, cast, get_args, over
 
 import msgspec
 
-from cleancut.adapters.inputs import input_of, stay_awake_in_step
+from cleancut.adapters.inputs import Input, stay_awake_in_step
 from cleancut.adapters.limits import tool_limit
 from cleancut.adapters.messages import Say
 from cleancut.adapters.models import noted_failure
@@ -192,12 +192,12 @@ class _Call(Work):
     def blocking(self, *_: object) -> Any:
         with setting(_RULES, self._rules), self._stretch.entered():
             record_blocking(self._stretch.first_step())
-            return self._run()
+            return super().blocking()
 
     async def awaiting(self, *_: object) -> Any:
         with setting(_RULES, self._rules), self._stretch.entered():
             await record(self._stretch.first_step())
-            return await self._run()
+            return await super().awaiting()
 
     @contextmanager
     def around(self) -> Iterator[None]:
@@ -407,7 +407,7 @@ def once(function: Any = None, /, *, cut_off: CutOff = "doubt", ignore: tuple[st
         plain_arguments = {key: _plain(name, key, value, objects, earlier) for key, value in given.items()}
         topic = ""
         if cut_off == "repeat":
-            topic = input_of(plain_arguments, whole=True).topic
+            topic = Input(plain_arguments).digest({}).literal
             stay_awake_in_step()
         work = Work(functools.partial(function, *arguments, **keywords), tuple(objects), function, topic=topic)
         if (limited := getattr(function, "__cleancut_limit__", None)) is not None:

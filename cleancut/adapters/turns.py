@@ -10,6 +10,8 @@ from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from typing import Any, TypeVar, cast
 
+from cleancut.adapters.identity.scope import watches_of_call
+from cleancut.adapters.identity.watches import hiding_changes
 from participant import BlockingContext, Context, current
 from participant.agents.steps.demand import Limited
 from participant.state.fields import TURN_CONTEXT
@@ -58,7 +60,6 @@ class Work:
         function: The underlying user function, whose module is part of the step's code version.
         shown: The text to display instead of the step's arguments, if those are only ids.
         topic: The topic digest of a repeatable step that is matched by its input (`cleancut.adapters.inputs`).
-        settings: The digest of such a step's settings.
     """
 
     __cleancut_catches_up__ = True
@@ -75,9 +76,8 @@ class Work:
         function: Callable[..., Any] | None = None,
         shown: str | None = None,
         topic: str = "",
-        settings: bytes = b"",
     ) -> None:
-        self.__cleancut_settings__ = settings
+        self._watches = watches_of_call()
         self.__cleancut_by_input__ = bool(topic)
         self.__cleancut_shown__ = shown
         self._run = run
@@ -92,8 +92,10 @@ class Work:
 
     def blocking(self, *_: object) -> Any:
         """Call a synchronous `run`."""
-        return self._run()
+        with hiding_changes(self._watches.values()):
+            return self._run()
 
     async def awaiting(self, *_: object) -> Any:
         """Call `run`, and await its result."""
-        return await self._run()
+        with hiding_changes(self._watches.values()):
+            return await self._run()

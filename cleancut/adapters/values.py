@@ -91,7 +91,7 @@ class Changes:
         self._watched = watched
         self._name = name
         self._shared = shared
-        self._before = self._now()
+        self.before = self._now()
 
     def _now(self) -> dict[str, bytes | None]:
         """Each part as it would be saved, or None if it cannot be."""
@@ -123,8 +123,8 @@ class Changes:
 
     def found(self) -> dict[str, bytes]:
         """Return the changes since construction. A deleted part has an empty value."""
-        now = dict.fromkeys(self._before, b"") | self._now()
-        return {key: data for key, data in now.items() if data is not None and data != self._before.get(key)}
+        now = dict.fromkeys(self.before, b"") | self._now()
+        return {key: data for key, data in now.items() if data is not None and data != self.before.get(key)}
 
     @staticmethod
     def apply(changes: Mapping[str, bytes], to: Any) -> None:

@@ -13,7 +13,7 @@ from langchain_core.messages import BaseMessage, convert_to_messages
 from langgraph.graph.message import add_messages
 from langgraph.types import Overwrite
 
-from cleancut.adapters.inputs import is_message_dict
+from cleancut.adapters.pinned import is_message_dict
 from cleancut.langgraph import pinned
 
 

@@ -29,10 +29,12 @@ from openai.types.responses import Response
 
 from cleancut import adapters
 from cleancut.adapters import UNKNOWN, Line, Shown, ToolRules, current_transcript, in_turn
-from cleancut.adapters.inputs import Naming
+from cleancut.adapters.identity.scope import inherit, restore_changes
+from cleancut.adapters.inputs import Input, Naming
 from cleancut.adapters.limits import model_limit
 from cleancut.adapters.models import can_stream, in_client
 from cleancut.adapters.nested import nested_runs, own_transcript
+from cleancut.adapters.pinned import input_options
 from cleancut.adapters.recording.shown import asked
 from cleancut.adapters.recording.streams import metered
 from cleancut.adapters.resumable_tools import run_has_ended
@@ -172,6 +174,7 @@ def _run_scope(agent: agents.Agent[Any], run_input: Any, options: dict[str, Any]
                 agent.name,
                 run_input,
                 options.get("context"),
+                given=Input(run_input, (agent, input_options(options, "context")), options.get("context")),
                 settings=agent.instructions,
                 agent=agent,
             )
@@ -402,6 +405,7 @@ async def _tool_step(
         nonlocal made
         made = True
         watch = Changes(context)
+        inherit(context, watch)
         with setting(RUN, Run(run.rules, around="step")):
             output, failed = await invoke()
         # The model receives `str(output)` anyway, so this fallback loses nothing.
@@ -417,7 +421,7 @@ async def _tool_step(
             tool.name, call_id, arguments, recorded, cut_off=rule, unknown=unknown, rules=run.rules, in_thread=in_thread
         )
     output, failed = (unpacked(outcome.output), outcome.failed) if isinstance(outcome, Outcome) else (outcome, False)
-    Changes.apply(outcome.changes if isinstance(outcome, Outcome) and not made else {}, context)
+    restore_changes(outcome.changes if isinstance(outcome, Outcome) else {}, context, replayed=not made)
     if not getattr(tool, "tool_output_guardrails", None):
         call.result = str(output)  # until the runner has made its item
     return output, failed

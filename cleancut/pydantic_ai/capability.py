@@ -47,9 +47,10 @@ from cleancut.adapters import (
     refusal,
     rules_around,
 )
-from cleancut.adapters.inputs import Naming
+from cleancut.adapters.inputs import Input, Naming
 from cleancut.adapters.nested import own_transcript
 from cleancut.adapters.patches import patch
+from cleancut.adapters.pinned import input_options
 from cleancut.adapters.resumable_tools import run_has_ended
 from cleancut.adapters.tools import ask_about
 from cleancut.adapters.turns import setting
@@ -301,10 +302,10 @@ async def _prepare_inner_run(original: Any, agent: Agent[Any, Any], *prompt: Any
         main = [*prompt, options.get("user_prompt"), history[-1:]]
         instructions = [options.get("instructions"), *pinned.prompts_of(agent)]
         also = agent.name, history, options.get("deps")
-        subject = options.get("instructions"), options.get("deps"), agent.name, history
-        definition = [agent, options.get("toolsets")]
+        settings = input_options(options, "user_prompt", "message_history", "deps") | {"capabilities": others}
+        given = Input((prompt, options.get("user_prompt"), history, agent.name), (agent, settings), options.get("deps"))
         options["run_id"] = (
-            await Naming("run").name(main, *also, subject=subject, settings=instructions, agent=definition) or None
+            await Naming("run").name(main, *also, given=given, settings=instructions, agent=agent) or None
         )
     return await original(agent, *prompt, **options)
 

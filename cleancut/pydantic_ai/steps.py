@@ -39,10 +39,12 @@ from cleancut.adapters import (
     showing,
     tool_step,
 )
-from cleancut.adapters.inputs import input_of, stay_awake_in_step
+from cleancut.adapters.identity.scope import inherit, restore_changes
+from cleancut.adapters.inputs import Input, identify_request, stay_awake_in_step
 from cleancut.adapters.limits import model_limit
 from cleancut.adapters.models import in_client
 from cleancut.adapters.nested import nested_runs
+from cleancut.adapters.pinned import input_options
 from cleancut.adapters.recording.streams import Meter, complete_streams, metered
 from cleancut.adapters.tools import is_plain, runs_in_steps
 from cleancut.adapters.turns import setting
@@ -188,7 +190,8 @@ class _Direct(WrapperModel):
 
         sent = given[0] if given else named["messages"]
         stay_awake_in_step()
-        about = input_of(sent[-1:], self.model_name, sent, subject=sent)
+        options = given[1:], input_options(named, "messages")
+        about = identify_request(Input(sent, (self.wrapped, options)), lambda: (sent[-1:], self.model_name, sent))
         return await _answer_step(answer, about=about, asked=_asked(sent))
 
 
@@ -299,6 +302,7 @@ async def _tool(params: Any, body: Callable[[], Awaitable[Any]]) -> Any:
         nonlocal ran
         ran = True
         watch = Changes(own if call.tool_name in watched else ctx.deps, "deps", shared=own is None)
+        inherit(ctx.deps, None if own is None else watch)
         added = RunUsage()
         watched.add(call.tool_name)
         try:
@@ -331,11 +335,11 @@ async def _tool(params: Any, body: Callable[[], Awaitable[Any]]) -> Any:
             in_thread=is_plain(function),
         )
     except Exception as error:
-        Changes.apply({} if ran else vars(error).get("cleancut_changes", {}), own)
+        restore_changes(vars(error).get("cleancut_changes", {}), own, replayed=not ran)
         raise
     match outcome:
         case [{"kind": str()} as result, dict(changes)]:
-            Changes.apply({} if ran else changes, own)
+            restore_changes(changes, own, replayed=not ran)
             if not ran and "usage_delta" in result:
                 ctx.usage.incr(added := _JSON.load(RunUsage, result["usage_delta"]))
                 count_for_tools(ctx, added)

@@ -1666,12 +1666,12 @@ MUTANTS: Final[dict[str, Mutant]] = {
         **_SUB_AGENTS,
     ),
     "new-token-loses-record": Mutant(
-        what="a run whose configuration has changed pays again",
+        what="a run with the same topic and another intent pays again",
         patch=at_replay.new_token_loses_record,
         **_ANY_ORDER,
     ),
     "settings-ignored": Mutant(
-        what="a run takes the record of another system prompt without a deploy",
+        what="a run takes the record of another system prompt",
         patch=at_replay.settings_ignored,
         **_ANY_ORDER,
     ),

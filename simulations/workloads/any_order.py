@@ -36,13 +36,12 @@ _VARIANTS: Final = (
     "unpaid",  # those who are paid move to the end of the list, and are reworded
     "system",  # those who are paid leave the list, and only the system prompt names the person
     "objects",  # a `gather` with one prompt, and configuration for each person
-    "tokens",  # a `gather` with configuration that changes in each run
+    "tokens",  # a `gather` whose intents change in each run, while the topics stay
 )
 
 
 class _Request:
     __cleancut_by_input__ = True
-    __cleancut_settings__ = b""
 
     def __init__(self, topic: str, who: str, seconds: float, begins: Callable[[], None]) -> None:
         self.__cleancut_shown__ = f"(<{who}>)"
@@ -127,11 +126,8 @@ class AnyOrder(Cancels):
                 self._changed.add(message_id)
             intent = {"objects": who, "system": who, "tokens": f"{who} {self._random.between(0, 10**9)}"}.get(variant)
             options: dict[str, Any] = {"intent": intent, "diverged": "replay"} if intent else {}
-            request = _Request(
-                who if variant == "ids" else prompt, who, self._seconds(300), lambda: self._answers.update(unsynced)
-            )
-            if variant == "system":
-                request.__cleancut_settings__ = who.encode()
+            topic = who if variant == "ids" else f"{prompt} for {who}"
+            request = _Request(topic, who, self._seconds(300), lambda: self._answers.update(unsynced))
             about, token, asked = await current().step(request.ask, prompt, name="model", repeatable=True, **options)
             expect(about == who, f"{job} ({variant}) asks about {who}, and gets the answer about {about}")
             is_allowed = variant == "ids" or asked == prompt or token in self._accepted

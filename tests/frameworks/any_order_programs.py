@@ -4,6 +4,7 @@ has it.
 
 import asyncio
 import uuid
+from contextvars import ContextVar
 from datetime import UTC, datetime
 
 import agents
@@ -21,6 +22,9 @@ from cleancut.testing import Cluster
 from tests.frameworks.nested_programs import buy, made
 from tests.frameworks.rig import act
 from tests.waiting import until
+
+PAYEE = ContextVar("payee")
+"""Reaches a tool without being input of its run."""
 
 
 async def confirm() -> str:
@@ -213,7 +217,7 @@ async def with_change(folder, how, changed):
     """One sub-agent pays. `changed` names the part of its input that differs."""
     parts = {"system": "Be brief.", "date": "3 May 2026", "earlier": "Hello.", "object": "ann"}
     parts[changed] = "4 May 2026"
-    system = parts["system"]  # a constant in the closure is part of the code version, so changing it is a deploy
+    system = parts["system"]  # defined at startup, so a deploy may change it
     text = f"The invoice of {parts['date']}: DO buy(tea)"
     messages = [{"role": "user", "content": content} for content in (parts["earlier"], text)]
     customer = Customer(parts["object"])
@@ -249,13 +253,13 @@ async def in_parts(folder, parts):
 def inputs_of_two_pictures(_folder):
     from pydantic_ai import BinaryContent, ImageUrl
 
-    from cleancut.adapters.inputs import input_of
+    from cleancut.adapters.inputs import Input
 
     pictures = [
         *map(ImageUrl, ("a.png", "b.png")),
         *(BinaryContent(each, media_type="image/png") for each in (b"a", b"b")),
     ]
-    return len({input_of(["What is this?", each]).exact for each in pictures})
+    return len({Input(["What is this?", each]).digest({}) for each in pictures})
 
 
 class Customer:
@@ -268,11 +272,11 @@ async def with_one_prompt(folder, how, where, names, together):
     found = {}
 
     async def one(name):
-        customer = [name]  # lists in closures are not compared
+        PAYEE.set(name)
 
         async def pay() -> str:
             """Pay the customer."""
-            return await buy(customer[0])
+            return await buy(PAYEE.get())
 
         clerk, text = made(how, [pay]), "DO pay()"
         context, told = {"object": Customer(name)}.get(where), name if where == "settings" else None
@@ -321,11 +325,12 @@ async def open_invoices(folder, how, where, names):
     answers = {}
 
     async def pay_invoice(name):
-        customer = (name,) if where == "closure" else [name]  # lists in closures are not compared
+        PAYEE.set(name)
+        customer = name if where == "closure" else None
 
         async def pay() -> str:
             """Pay the customer."""
-            return await buy(customer[0])
+            return await buy(customer or PAYEE.get())
 
         clerk = clerk_with(how, f"You serve {name}." if where == "system" else "Be brief.", [pay])
         context = httpx.URL(path=f"/{name}") if where == "library" else None

@@ -274,11 +274,11 @@ class Account:
 
 
 @pytest.mark.parametrize(
-    ("make", "follows"),
-    [(lambda n: Account(n, 0), True), (lambda n: [*[0] * 20, n, *[0] * 20], True), (lambda n: Account(0, n), False)],
-    ids=["an id", "the middle of a list", "a counter"],
+    "make",
+    [lambda n: Account(n, 0), lambda n: [*[0] * 20, n, *[0] * 20], lambda n: Account(0, n)],
+    ids=["an id", "the middle of a list", "a number"],
 )
-async def test_runs_with_the_same_prompt_are_distinguished(make, follows):
+async def test_runs_with_the_same_prompt_are_distinguished(make):
     found = []
 
     async def tool():
@@ -294,7 +294,7 @@ async def test_runs_with_the_same_prompt_are_distinguished(make, follows):
     async with Cluster(hosts=[Desk]) as cluster:
         await cluster.call("desk/ann", Say("go"))
     assert len({*found[0]}) == 2
-    assert found[1] == (found[0][::-1] if follows else found[0])
+    assert found[1] == found[0][::-1]
 
 
 async def test_a_reworded_run_keeps_its_name_if_the_step_around_it_has_its_end(tmp_path):
@@ -350,10 +350,10 @@ async def test_a_reworded_run_in_a_retried_step_keeps_its_name_once_something_de
     assert (len(found), len({*found} - {""})) == (3, names)
 
 
-@pytest.mark.thorough(but=["graph-system", *(f"{how}-closure" for how in FRAMEWORKS), "pydantic_ai-library"])
+@pytest.mark.thorough(but=["graph-system", "pydantic_ai-library"])
 @pytest.mark.parametrize("where", ["system", "closure", "library"])
 @pytest.mark.parametrize("how", FRAMEWORKS)
-def test_without_a_deploy_other_settings_are_another_input(rig, how, where):
+def test_other_settings_are_another_input(rig, how, where):
     program = TALK.replace(":talk", ":open_invoices"), how, where
     rig.kill_at("tell", *program, ["ann"])
     decisions, answers = rig.run(*program, ["bob", "ann"])

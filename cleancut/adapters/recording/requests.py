@@ -128,7 +128,12 @@ def _without_now(text: str, now: datetime) -> str:
 
 def timeless(text: str, now: datetime) -> str:
     """A digest of a text without the current time of day."""
-    return _digest(_without_now(text, now) if _MINUTES.search(text) else text)
+    return _digest(without_current_time(text, now))
+
+
+def without_current_time(text: str, now: datetime) -> str:
+    """Replace the current time of day in a text by a placeholder."""
+    return _without_now(text, now) if _MINUTES.search(text) else text
 
 
 @lru_cache(_PIECES_MAX)

@@ -11,7 +11,8 @@ import weakref
 from contextvars import ContextVar
 from typing import Any, Final
 
-from cleancut.adapters.inputs import Naming
+from cleancut.adapters.inputs import Input, Naming
+from cleancut.adapters.pinned import own_configurable
 from cleancut.langgraph import pinned
 from cleancut.langgraph.inner_streams import tap_streams
 from cleancut.langgraph.message_ids import new_ids, restore_ids
@@ -20,8 +21,6 @@ from cleancut.langgraph.running import Running
 from cleancut.langgraph.steps.caller import Caller
 
 INNER_GRAPH: Final = "__cleancut_graph"
-_NOT_SETTINGS: Final = ("__", "checkpoint_", "run_id")
-"""Prefixes of the ``configurable`` keys that LangGraph and Cleancut set."""
 ENCLOSING_TASK: Final[ContextVar[Any]] = ContextVar("cleancut enclosing task", default=None)
 """The task of the node whose function is running."""
 
@@ -30,18 +29,13 @@ def _settings_of(task: Any) -> tuple[object, dict[str, object]]:
     """A task's runtime context, and the program's part of its ``configurable``."""
     conf = task.config[keys.CONF]
     context = getattr(conf.get(keys.CONFIG_KEY_RUNTIME), "context", None)
-    return context, {key: value for key, value in conf.items() if not str(key).startswith(_NOT_SETTINGS)}
+    return context, own_configurable(conf)
 
 
-def _own_settings_of(task: Any, outer: Any) -> tuple[object, dict[str, object]]:
-    """The settings that a graph was called with. Those that it inherits are the same for all graphs of its node."""
-    context, configured = _settings_of(task)
-    if outer is None:
-        return context, configured
-    outer_context, inherited = _settings_of(outer)
-    if context is outer_context:
-        context = None
-    return context, {key: value for key, value in configured.items() if value is not inherited.get(key)}
+def _own_configurable(task: Any, outer: Any) -> dict[str, object]:
+    """The ``configurable`` that a graph was called with. What it inherits is the same for all graphs of its node."""
+    inherited = {} if outer is None else _settings_of(outer)[1]
+    return {key: value for key, value in _settings_of(task)[1].items() if value is not inherited.get(key)}
 
 
 class _InnerGraph:
@@ -57,6 +51,7 @@ class _InnerGraph:
 
         The messages that the task has already written get the ids that they had in the first run.
         """
+        self._naming.enter()
         if self._name is not None:
             return self._name
         run = caller.run
@@ -65,9 +60,12 @@ class _InnerGraph:
         main = state.get("messages") or task.input
         if state.get("messages") and isinstance(main, list):
             main = main[-1]
-        # These are digested before the messages, which may be too many to compare.
-        scalars = {key: value for key, value in state.items() if isinstance(value, str | int | float)}
         outer = ENCLOSING_TASK.get()
+        is_node = outer is not None and pinned.is_subgraph(outer)
+        given = Input((task.name, run.part.answers, task.input))
+        if not is_node:
+            context, _ = _settings_of(task)
+            given = Input(given.data, (loop.nodes, _own_configurable(task, outer)), context)
         saved = run.saved_messages()
         self._naming.memo = new_ids(task.writes, saved)
         name = await self._naming.name(
@@ -76,10 +74,10 @@ class _InnerGraph:
             task.name,
             run.part.answers,
             task.input,
-            subject=(_own_settings_of(task, outer), scalars, task.input),
+            given=given,
             settings=_settings_of(task),
-            agent=dict(loop.nodes),
-            recorded=outer is not None and pinned.is_subgraph(outer),
+            agent=None if is_node else dict(loop.nodes),
+            recorded=is_node,
             blocks=caller.blocks,
             secret=run.may_encrypt,
         )
@@ -103,4 +101,7 @@ async def name_of_task(caller: Caller, task: Any) -> str:
     if task.path[-1] is not True or caller.run.stored:
         return ""
     with caller.ctx.lane(str(task.path)):  # the threads of such tasks begin in any order
-        return await Naming("task").name([task.name, task.input], blocks=caller.blocks, secret=caller.run.may_encrypt)
+        main = [task.name, task.input]
+        return await Naming("task").name(
+            main, given=Input(main, task.proc), blocks=caller.blocks, secret=caller.run.may_encrypt
+        )

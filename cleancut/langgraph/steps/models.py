@@ -19,10 +19,11 @@ from langchain_core.runnables import ensure_config
 from langgraph.constants import TAG_NOSTREAM
 
 from cleancut import adapters
-from cleancut.adapters.inputs import input_of, stay_awake_in_step
+from cleancut.adapters.inputs import Input, identify_request, stay_awake_in_step
 from cleancut.adapters.limits import model_limit
 from cleancut.adapters.models import in_client
 from cleancut.adapters.nested import nested_runs
+from cleancut.adapters.pinned import input_options
 from cleancut.adapters.recording.streams import Meter, metered
 from cleancut.adapters.values import is_user_defined
 from cleancut.langgraph import pinned
@@ -45,7 +46,12 @@ class _Words(BaseCallbackHandler):
 
 
 async def _model(
-    caller: Caller, model: Any, asked: list[Any], tags: Any, request: Callable[[Any], Awaitable[Any]]
+    caller: Caller,
+    model: Any,
+    asked: list[Any],
+    options: dict[str, Any],
+    tags: Any,
+    request: Callable[[Any], Awaitable[Any]],
 ) -> Any:
     """Run `request` as a step, passing it a function that streams text. `asked` is the model's input."""
     speaker = caller.run.part.begin("").path
@@ -66,16 +72,20 @@ async def _model(
 
     # Generate this UUID even if it is replaced below, since the lane's later UUIDs depend on it.
     about: object = None if caller.blocks else str(caller.ctx.uuid())
-    # Threads may share a lane, so there the whole prompt must tell requests apart.
-    full_prompt = repr([getattr(message, "content", message) for message in asked]) if caller.blocks else ""
+    answers = caller.run.part.answers
+
+    def contents() -> str:
+        return repr([getattr(message, "content", message) for message in asked])
+
+    def legacy_values() -> tuple[object, ...]:
+        model_name = vars(model).get("model_name") or vars(model).get("model")
+        return asked[-1:], model_name, answers, contents() if caller.blocks else asked
+
     stay_awake_in_step()
     if not caller.run.stored:
-        model_name = vars(model).get("model_name") or vars(model).get("model")
-        about = input_of(
-            asked[-1:], model_name, caller.run.part.answers, full_prompt or asked, subject=asked, whole=caller.blocks
-        )
-    elif caller.blocks:
-        about = ref_of(full_prompt.encode()).hex()
+        about = identify_request(Input((asked, answers), (model, input_options(options))), legacy_values)
+    elif caller.blocks:  # threads may share a lane, so the prompt must tell their requests apart
+        about = ref_of(contents().encode()).hex()
     new = itertools.takewhile(lambda message: isinstance(message, HumanMessage | ToolMessage), reversed(asked))
     words = "\n".join([message.text for message in new][::-1]) if not caller.run.may_encrypt else ""
     step = adapters.model_step_blocking if caller.blocks else adapters.model_step
@@ -152,7 +162,7 @@ async def generate(
         _report(meter, [first.message for first in result.generations[:1]])
         return [[[answer.message, answer.generation_info] for answer in result.generations], result.llm_output]
 
-    answers, output = await _model(caller, model, messages, getattr(manager, "tags", ()), request)
+    answers, output = await _model(caller, model, messages, settings, getattr(manager, "tags", ()), request)
     if replayed and manager is not None and pinned.would_stream(model, settings, blocks=caller.blocks):
         # Code that collects the tokens gets the recorded answer as one chunk.
         chunk = ChatGenerationChunk(message=AIMessageChunk(**answers[0][0].model_dump(exclude={"type"})))
@@ -182,7 +192,7 @@ async def stream_chunks(
         return received
 
     tags = [*ensure_config(config)["tags"], *(model.tags or ())]
-    return await _model(caller, model, pinned.prompt_messages(model, input), tags, request)
+    return await _model(caller, model, pinned.prompt_messages(model, input), more, tags, request)
 
 
 async def decide(caller: Caller, inner: Callable[..., Any], model: Any, *more: Any, **settings: Any) -> Any:
@@ -191,5 +201,7 @@ async def decide(caller: Caller, inner: Callable[..., Any], model: Any, *more: A
     async def request(_: Any) -> Any:
         return (await caller.wait(inner(model, *more, **settings))).model_dump()
 
-    answer = await _model(caller, model, [model.model, *more[:1]], [TAG_NOSTREAM], request)
+    answer = await _model(
+        caller, model, [model.model, *more[:1]], input_options(settings, "config"), [TAG_NOSTREAM], request
+    )
     return pinned.decisions_module().ClassifierResponse.model_validate(answer)

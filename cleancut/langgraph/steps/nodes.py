@@ -20,6 +20,7 @@ from langgraph.errors import ParentCommand
 from langgraph.types import Command
 
 from cleancut.adapters import Approval
+from cleancut.adapters.identity.scope import inherit
 from cleancut.adapters.nested import nested_runs, own_transcript
 from cleancut.adapters.turns import Work, setting
 from cleancut.adapters.values import Changes, stay_awake
@@ -245,9 +246,11 @@ class _Node:
         """Keep the turn awake if the node changes the runtime context, since its record does not have that change."""
         context = getattr(self._conf.get(keys.CONFIG_KEY_RUNTIME), "context", None)
         if context is None or context is self._run.shared_context:
+            inherit(context, None)
             yield
             return
         watch = Changes(context)
+        inherit(context, watch)
         try:
             yield
         finally:

@@ -16,7 +16,7 @@ from langgraph.types import Command
 
 from cleancut import adapters
 from cleancut.adapters import calling, tool_step, tool_step_blocking
-from cleancut.adapters.inputs import Naming
+from cleancut.adapters.inputs import Input, Naming
 from cleancut.adapters.tools import ANSWERS, is_plain
 from cleancut.adapters.turns import setting
 from cleancut.langgraph import pinned
@@ -61,7 +61,11 @@ async def run_tool(
     if not (call_id or run.stored):
         lane = (
             await Naming("call").name(
-                [tool.name, arguments], run.part.answers, blocks=caller.blocks, secret=run.may_encrypt
+                [tool.name, arguments],
+                run.part.answers,
+                given=Input((tool.name, arguments, run.part.answers), tool),
+                blocks=caller.blocks,
+                secret=run.may_encrypt,
             )
             or lane
         )

@@ -85,8 +85,6 @@ class Traits(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_defaul
     """Digest of what was declared to identify it after an undo: ``intent=``, or a tool call without its id."""
     disputed: bool = False
     """It has ended, and a call with another input waits for an operator's decision about that result."""
-    settings: bytes = b""
-    """Digest of a nested run's system prompts, closures and library objects (`participant.agents.steps.inputs`)."""
 
 
 class RecordedCall(msgspec.Struct, array_like=True, frozen=True, gc=False):

@@ -6,12 +6,11 @@ still open. So a call's position does not prove that it is the same as an earlie
 Terms:
     * A *record* is a call of an earlier run of the turn. It is *unclaimed* until a call of this run is matched to it.
     * A *lane* is the task or thread that makes a call.
-    * A call's *settings* (`Traits.settings`) are its system prompts, closures and library objects. They may be part of
-      the program, or carry data such as the customer's name. Its *topic* (`Traits.objects`) is its other input.
+    * A call's *topic* (`Traits.objects`) digests its whole input. Its *intent* omits the current time, so it changes
+      when a timestamp in the input stops being current.
 
 Rules:
-    1. A call takes a record with the same topic if the settings are equal or the code version has changed, since a
-       deploy may edit a system prompt (P16). This does not apply once calls with that topic have changed their order.
+    1. A call takes a record with the same topic.
     2. Otherwise, if the turn may have had side effects and a finished record is unclaimed, an operator decides. The
        call may be a reworded version, which must not pay again, or a different call, which must not get that result.
     3. Otherwise the call is new. It takes over the *slot* (position) of the next record in its lane. Later steps
@@ -28,9 +27,9 @@ from msgspec.structs import replace
 from participant.effects.entries import InputDecisions
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Mapping
 
-    from participant.agents.replay.history import RecordedCall, Traits
+    from participant.agents.replay.history import RecordedCall
     from participant.agents.steps.rules import Call
     from protocol.epochs.journal import Position
 
@@ -52,8 +51,6 @@ class Inputs:
     """
 
     def __init__(self, earlier: Mapping[Position, RecordedCall], ends: Mapping[Position, bytes]) -> None:
-        self.is_current: Callable[[Traits], bool] = lambda _: True
-        """Whether the running code version created a record."""
         self.decisions: defaultdict[Position, InputDecisions] = defaultdict(InputDecisions)
         """What operators have decided about each record. The runtime reads this from the effect ledger."""
         # A parked run read a disputed outcome from the effect ledger without copying it into the journal.
@@ -73,8 +70,8 @@ class Inputs:
         self._replaced = earlier.keys() - {record.position for record in newest.values()}
         self._spare_slot = min([0, *map(_slot, earlier.values())])
         """Counts down, so that it collides with no ordinal."""
-        self._moved: dict[str, set[bytes]] = {}
-        """By name: the topics of the calls that found their own records at another position."""
+        self._moved: set[str] = set()
+        """The names of the calls that found their own records at another position."""
         self._found: set[tuple[str, bytes]] = set()
         """Name and intent of each call that received its own record."""
         self._lent: set[tuple[str, bytes]] = set()
@@ -104,7 +101,6 @@ class Inputs:
             return (
                 self.decisions[record.position].same != call.intent,
                 record.traits.objects not in {call.objects, b""},
-                record.traits.objects == call.objects and record.traits.settings != call.settings,
                 not _is_alike(call, record),
             )
 
@@ -147,19 +143,14 @@ class Inputs:
 
     def _is_same(self, call: Call, record: RecordedCall, *, has_acted: bool) -> bool:
         """Whether the call may take the record without an operator (rule 1)."""
-        moved = self._moved.get(call.name, set())
-        if (call.name, call.intent) in self._found:
-            moved = set()  # of two equal calls, the first may have taken the second's record without having moved
         if record.traits.objects == call.objects:
-            return call.objects not in moved and self._settings_match(call, record)
+            return True
         if record.traits.code:
             return False
         # Release 0.3.0 computed topics differently, so the turns that it started follow its rule.
+        # Of two equal calls, the first may have taken the second's record without having moved.
+        moved = call.name in self._moved and (call.name, call.intent) not in self._found
         return _is_alike(call, record) or (has_acted and not moved and record is self.at_place(call))
-
-    def _settings_match(self, call: Call, record: RecordedCall) -> bool:
-        # If the same code produces other settings, they come from data.
-        return record.traits.settings == call.settings or not self.is_current(record.traits)
 
     def takes(self, call: Call, record: RecordedCall) -> None:
         """Register that a call was matched to a record."""
@@ -171,7 +162,7 @@ class Inputs:
         elif call.by_input and record.intent == call.intent:
             self._found.add((call.name, call.intent))
             if self.at_place(call) is not record:
-                self._moved.setdefault(call.name, set()).add(call.objects)
+                self._moved.add(call.name)
         call.slot = record.traits.slot
         if call.by_input and record.position in self._replaced:
             # A payment may depend on it from now on, so later runs must see it as well as its replacement.

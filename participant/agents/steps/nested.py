@@ -59,6 +59,7 @@ class InnerContext(Context):
         "_begins",
         "before",
         "held",
+        "input_scope",
         "outer",
         "permit",
         "pool",
@@ -85,6 +86,8 @@ class InnerContext(Context):
         self._begins: Callable[[], None] | None = begins
         self.stays_awake = False
         """The turn must not sleep while this step runs."""
+        self.input_scope: Any = None
+        """The state with which adapters identify the calls nested in this step."""
         self.held: Held | None = None
         """See `hold_sends`."""
         self.release_thread: Callable[[], None] | None = None

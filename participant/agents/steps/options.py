@@ -262,7 +262,6 @@ def step_call(
         diverged="replay" if diverged == "again" else diverged,
         again=diverged == "again",
         by_input=by_input,
-        settings=getattr(holder, "__cleancut_settings__", b"") if by_input else b"",
     )
 
 

@@ -423,8 +423,6 @@ class Call(msgspec.Struct, kw_only=True):
     """`declared` as release 0.3.0 encoded it, if that differs."""
     by_input: bool = False
     """See `participant.agents.steps.inputs`."""
-    settings: bytes = b""
-    """See `Traits.settings`."""
     traits: Traits | None = None
     """Set once it has been matched to a position."""
     course: Course | None = None

@@ -172,7 +172,7 @@ def borrows_without_decision(patcher: Patcher) -> None:
 
 
 def new_token_loses_record(patcher: Patcher) -> None:
-    """A run whose configuration has changed counts as new if its record is in another lane."""
+    """A run with the same topic and another intent counts as new if its record is in another lane."""
 
     def unclaimed(original: Any) -> Any:
         def in_own_lane(self: Inputs, call: Any) -> Any:
@@ -191,8 +191,15 @@ def new_token_loses_record(patcher: Patcher) -> None:
 
 
 def settings_ignored(patcher: Patcher) -> None:
-    """A run takes the record of another system prompt although the code has not changed."""
-    patcher.method(Inputs, "_settings_match", lambda _: lambda self, call, record: True)
+    """A run takes the record of another run with the same prompt, although the rest of their inputs differs."""
+
+    def is_same(original: Any) -> Any:
+        return lambda self, call, record, *, has_acted: (
+            (bool(call.holds) and call.holds == record.traits.holds)
+            or original(self, call, record, has_acted=has_acted)
+        )
+
+    patcher.method(Inputs, "_is_same", is_same)
 
 
 def new_call_dismisses_record(patcher: Patcher) -> None:

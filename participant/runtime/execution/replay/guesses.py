@@ -52,6 +52,8 @@ def place_by_input(context: Context, call: Call) -> Rejected | None:
         # An acceptance stays valid if the input changes again, or a prompt with a random id could never continue.
         decisions = matcher.inputs.decisions[call.position]
         call.intent = InputDecisions(decisions.same or call.intent, decisions.different).encode()
+    elif match is not None and match.traits.objects == call.objects:
+        return None
     elif records and matcher.inputs.is_guess(call, match or records[0]):
         kind = context.self_id.partition("/")[0]
         outcome = "It runs again" if match is None else "It gets that record"

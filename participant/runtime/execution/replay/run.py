@@ -592,8 +592,6 @@ class Run:
         assert operation.call is not None, "only steps and questions are matched"
         from participant.runtime.execution.replay.guesses import Disputes, is_contested, place_by_input
 
-        if operation.call.by_input:
-            self.matcher.inputs.is_current = self.is_current
         if operation.call.by_input and operation.placed is not None and not operation.placed.done():
             self._disputes = self._disputes or Disputes(self._context, self._matched)
             if self._disputes.queue or is_contested(self._context, operation.call):
@@ -681,7 +679,6 @@ class Run:
             named=call.named,
             slot=call.slot,
             equal_by=call.equal_by,
-            settings=call.settings,
             code=self._versions[call.named or call.owner] if earlier is None else earlier.traits.code,
             recovers=isinstance(call, StepCall) and (call.idempotent or call.resolve is not None),
         )

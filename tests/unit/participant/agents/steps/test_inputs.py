@@ -1,11 +1,7 @@
 """Which record a request gets if its node takes another way."""
 
-import dataclasses
-from datetime import UTC, datetime
-
 import pytest
 
-from cleancut.adapters.inputs import input_of
 from participant.agents.replay.history import RecordedCall, Traits
 from participant.agents.steps.matching import Matcher
 from tests.unit.participant.agents.steps.test_matching import call, pay
@@ -14,7 +10,7 @@ from tests.unit.participant.agents.steps.test_matching import call, pay
 def last_run(*runs):
     """Whose answer each request of the last run gets, until one waits for an operator.
 
-    A word's digits, and what follows a ``/``, are in its system prompt. ``!`` pays, and ``?`` is interrupted.
+    A word's digits are a timestamp, and its ``deps`` follow a ``/``. ``!`` pays, and ``?`` is interrupted.
     """
     earlier, ends, answers, has_acted = {}, {}, {}, False
     for run in runs:
@@ -22,7 +18,7 @@ def last_run(*runs):
         for number, word in enumerate(run.split()):
             new = call(pay, text := word.strip("!?"))
             prompt, has_object, _ = text.encode().partition(b"/")
-            new.by_input, new.objects, new.ordinal = True, prompt.strip(b"0123456789"), number
+            new.by_input, new.objects, new.ordinal = True, text.encode().strip(b"0123456789"), number
             new.holds = has_object and prompt
             if not matcher.match_in_lane(new):
                 if matcher.inputs.was_lent(new):
@@ -52,7 +48,7 @@ def last_run(*runs):
         (["ann! bob!", "bob ann cid"], "bob ann new"),
         (["bob? ann!", "ANN"], "waits:ann"),
         (["ann", "cid ann!", "cid ANN"], "cid waits:ann"),
-        (["order1! order2!", "order2 order3"], "order2 waits:order1"),
+        (["order1! order2!", "order2 order3"], "order2 order1"),
         (["ann! bob1! cid", "cid bob2"], "cid bob1"),
         (["ann!", "bob ann"], "waits:ann"),
         (["ann", "Ann!", "ANN"], "waits:Ann"),
@@ -60,46 +56,13 @@ def last_run(*runs):
         (["order1?", "order2", "order2 order1"], "order2 new"),
         (["monday! tuesday!", "tuesday tuesday"], "tuesday waits:monday"),
         (["pay/ann! pay/bob!", "pay/bob pay/cid pay/ann"], "pay/bob waits:pay/ann"),
-        (["pay/ann!", "pay/bob pay/ann"], "pay/ann refused"),
-        (["ann/old! bob/old!", "bob/new cid/new ann/new"], "bob/old waits:ann/old"),
+        (["pay/ann!", "pay/bob pay/ann"], "waits:pay/ann"),
+        (["ann/old! bob/old!", "bob/new cid/new ann/new"], "waits:bob/old"),
         (["order1/old! order2/same!", "order2/same order1/new"], "order2/same waits:order1/old"),
     ],
 )
 def test_each_rule(runs, got):
     assert last_run(*runs) == got
-
-
-@dataclasses.dataclass(slots=True)
-class Deps:
-    customer: str
-    client: object
-
-
-def test_an_input_counts_by_its_values_and_not_by_addresses_orders_or_the_clock():
-    def given(customer, keys):
-        return input_of(f"It is {datetime.now(UTC):%T.%f}.", Deps(customer, object()), dict.fromkeys(keys), {*keys})
-
-    ann, bob = given("ann", "ab"), given("bob", "ab")
-    assert ann.exact == given("ann", "ba").exact != bob.exact
-
-
-@pytest.mark.parametrize("shape", [lambda role, text: (role, text), lambda role, text: {"role": role, "content": text}])
-def test_only_system_messages_are_outside_the_topic(shape):
-    def topic(system="Be brief.", earlier="Hello.", last="Pay the invoice of 3 May 2026, 10:00:00."):
-        messages = [shape("system", system), shape("user", earlier), shape("user", last)]
-        return input_of(messages[-1:], messages, subject=messages).topic
-
-    assert topic() == topic(system="Be kind.")
-    assert topic() != topic(earlier="I am Bob.")
-    assert topic() != topic(last="Pay the invoice of 4 May 2026, 10:00:00.")
-    assert topic() != topic(last="Pay the invoice of 3 May 2026, 11:00:00.")
-    assert topic(last="ann".center(5000)) != topic(last="bob".center(5000))
-
-
-def test_an_input_that_holds_itself_or_is_long_has_a_digest():
-    ring = []
-    ring += [ring] * 30
-    assert input_of(ring) != input_of([*range(10**5)]) != input_of([*range(10**5 + 1)])
 
 
 @pytest.mark.parametrize(("has_acted", "ordinal"), [(True, 0), (False, 1)])

@@ -1,0 +1,215 @@
+"""Digests the input of a nested call, in time linear in its size."""
+
+# ruff: noqa: ANN401 - the input of any run
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator
+from datetime import datetime
+from enum import Enum
+from typing import Any, Final, NamedTuple
+
+from blake3 import blake3
+
+from cleancut.adapters import pinned
+from cleancut.adapters.identity import message_cache
+from cleancut.adapters.identity.definitions import Definition
+from cleancut.adapters.identity.parts import MISSING, Parts, Shape, changed_keys, is_label, parts_of, shape_of
+from cleancut.adapters.identity.scope import Inherited, Scope
+from cleancut.adapters.identity.watches import Watch
+from cleancut.adapters.recording.requests import without_current_time
+from cleancut.adapters.values import is_user_defined, unpacked
+
+_CONTAINERS: Final = (Shape.SEQUENCE, Shape.SET, Shape.MAPPING)
+_DATA: Final = (*_CONTAINERS, Shape.MESSAGE, Shape.RECORD, Shape.BINARY)
+_ADDRESS: Final = re.compile(r" at 0x[0-9a-fA-F]+")
+
+
+class Digest(NamedTuple):
+    """Two fingerprints of a value. Values are the same if either is equal.
+
+    A replay has another current time, which changes `literal`. A fixed timestamp stops being the current time, which
+    changes `timeless`.
+    """
+
+    timeless: str
+    literal: str
+
+
+def _hash(text: str) -> str:
+    return blake3(text.encode(errors="surrogatepass")).hexdigest(length=16)
+
+
+def combine(label: str, digests: Iterable[Digest] = ()) -> Digest:
+    """Digest a label and a sequence of digests."""
+    timeless, literal = map("\n".join, zip((label, label), *digests, strict=True))
+    hashed = _hash(literal)
+    return Digest(hashed if timeless == literal else _hash(timeless), hashed)
+
+
+def _blocks(sequence: Iterable[Any]) -> list[list[Any]]:
+    items = list(sequence)
+    size = message_cache.BLOCK_ITEMS
+    return [items[start : start + size] for start in range(0, len(items), size)]
+
+
+class Digester:
+    """Digests the input of one call, and adds the mutable objects that it reads to `watches`."""
+
+    def __init__(self, scope: Scope, watches: dict[int, Watch]) -> None:
+        self._scope = scope
+        self._watches = watches
+        self._in_deps: set[int] = set()
+        self._now = datetime.now().astimezone()
+        self._seen: dict[tuple[int, bool, bool], tuple[object, Digest]] = {}
+        """The reference to each value keeps its `id` from being reused."""
+
+    def data(self, value: object) -> Digest:
+        """Digest messages or a graph's state. Plain data counts by its current value, wherever it comes from."""
+        return self._digest(value, as_data=True)
+
+    def objects(self, value: object) -> Digest:
+        """Digest agents, tools, models and settings."""
+        return self._digest(value, as_data=False)
+
+    def deps(self, value: object) -> Digest:
+        """Digest ``deps`` or a context. Plain data from startup is read too, since the caller may have filled it in."""
+        pending = [value]
+        for part in pending:
+            is_inherited = id(part) in self._scope.services or self._as_inherited(part)
+            if shape_of(part) in _DATA and not is_inherited and id(part) not in self._in_deps:
+                self._in_deps.add(id(part))
+                pending.extend(self._watch(part).parts().values())
+        return self.objects(value)
+
+    def _digest(self, value: Any, *, as_data: bool, is_prompt: bool = False) -> Digest:
+        if type(value) is str:
+            name = self._scope.definitions.strings.get(value) if is_prompt else None
+            return self._text(value) if name is None else combine(f"prompt {name}")
+        shape = shape_of(value)
+        if shape is Shape.SCALAR:
+            return self._scalar(value)
+        as_data = shape is Shape.MESSAGE or (as_data and (shape in _DATA or pinned.is_document(value)))
+        key = id(value), as_data, is_prompt
+        if key not in self._seen:
+            self._seen[key] = value, Digest("cycle", "cycle")
+            self._seen[key] = value, self._composite(value, shape, as_data=as_data, is_prompt=is_prompt)
+        return self._seen[key][1]
+
+    def _text(self, text: str, label: str = "") -> Digest:
+        literal = f"{label}{len(text)}:{text}"
+        if ":" not in text:
+            return Digest(literal, literal)
+        timeless = without_current_time(text, self._now)
+        return Digest(f"{label}{len(timeless)}:{timeless}", literal)
+
+    def _scalar(self, value: Any) -> Digest:
+        if isinstance(value, str):
+            return self._text(str.__str__(value))
+        if isinstance(value, bytes):
+            text = blake3(value).hexdigest()
+        elif type(value) is int:
+            text = hex(value)  # `str` refuses very large integers
+        elif isinstance(value, Enum):
+            text = value.name
+        else:
+            text = _ADDRESS.sub("", str(value))
+        return self._text(str(text), f"{type(value).__name__} ")
+
+    def _composite(self, value: Any, shape: Shape, *, as_data: bool, is_prompt: bool) -> Digest:
+        if as_data and shape is Shape.SEQUENCE and len(value) > message_cache.BLOCK_ITEMS:
+            return combine("blocks", map(self._block, _blocks(value)))
+        if as_data:
+            digests = self._each(parts_of(value), pinned.prompt_keys(value), as_data=True)
+        elif inherited := self._as_inherited(value):
+            return self._mapping("inherited", self._changes(inherited))
+        elif id(value) not in self._in_deps and (definition := self._scope.definition_of(value)):
+            return self._named(definition)
+        else:
+            digests = self._watched_parts(value, is_prompt=is_prompt)
+        if shape is Shape.SEQUENCE:
+            blocks = [combine("sequence", block) for block in _blocks(digests.values())]
+            return blocks[0] if len(blocks) == 1 else combine("blocks", blocks)
+        label = shape.name if shape in _CONTAINERS else type(value).__name__
+        return self._mapping(label, digests)
+
+    def _block(self, items: list[object]) -> Digest:
+        if cached := message_cache.lookup(items):
+            return Digest(cached, cached)
+        digest = combine("sequence", map(self.data, items))
+        if digest.timeless == digest.literal:  # otherwise it depends on the clock
+            message_cache.store(items, digest.literal)
+        return digest
+
+    def _each(self, parts: Parts, prompts: Iterable[object] = (), *, as_data: bool = False) -> dict[Any, Digest]:
+        return {key: self._digest(part, as_data=as_data, is_prompt=key in prompts) for key, part in parts.items()}
+
+    def _mapping(self, label: str, digests: dict[Any, Digest]) -> Digest:
+        entries = sorted((self.data(key), digest) for key, digest in digests.items())
+        return combine(label, [digest for entry in entries for digest in entry])
+
+    def _watch(self, value: object) -> Watch:
+        watch = self._scope.watch(value)
+        self._watches[id(value)] = watch
+        return watch
+
+    def _watched_parts(self, value: object, *, is_prompt: bool = False) -> dict[Any, Digest]:
+        """Digest each part as a replay will see it."""
+        if shape_of(value) is Shape.CALLABLE:
+            return self._each(parts_of(value))
+        watch = self._watch(value)
+        parts = watch.parts()
+        is_list_of_prompts = is_prompt and shape_of(value) is Shape.SEQUENCE
+        digests = self._each(parts, parts if is_list_of_prompts else pinned.prompt_keys(value))
+        actual = parts_of(value) if watch.restored else {}
+        for key, encoded in watch.restored.copy().items():
+            # What a running tool has changed so far is in no record yet.
+            digests[key] = self.data(unpacked(encoded) if watch.running_steps and encoded else actual.get(key, MISSING))
+        return digests
+
+    def _named(self, definition: Definition) -> Digest:
+        value = definition.value
+        shape = shape_of(value)
+        parts: Parts = {}
+        if definition.original is not None:
+            parts = dict(self._edits(definition, set()))
+        elif shape in {Shape.RECORD, Shape.OBJECT, Shape.MAPPING, Shape.CELL}:
+            parts = {key: part for key, part in parts_of(value).items() if is_label(value, key, part)}
+        return self._mapping(f"defined {definition.name}", self._each(parts))
+
+    def _edits(self, definition: Definition, seen: set[int]) -> Iterator[tuple[str, object]]:
+        """Yield what the program has assigned in a framework's object since startup, such as an agent's prompt."""
+        value = definition.value
+        if definition.original is None or id(value) in seen:
+            return
+        seen.add(id(value))
+        parts = parts_of(value)
+        is_custom = is_user_defined(type(value))  # a custom model or tool may keep counters and logs
+        for key in changed_keys(definition.original, parts):
+            if not is_custom or is_label(value, key, parts.get(key)):
+                yield f"{definition.name} {key!r}", parts.get(key, MISSING)
+        for part in () if is_custom else parts.values():
+            if inner := self._scope.definition_of(part):
+                yield from self._edits(inner, seen)
+
+    def _as_inherited(self, value: object) -> Inherited | None:
+        inherited = self._scope.inherited
+        return inherited if inherited is not None and inherited.value is value else None
+
+    def _changes(self, inherited: Inherited) -> dict[Any, Digest]:
+        """Digest the parts that have changed since the step began."""
+        value = inherited.value
+        parts = self._watch(value).parts()
+        replaced = changed_keys(inherited.original, parts)
+        if inherited.saved is None:
+            if shape_of(value) not in _DATA:
+                replaced = [key for key in replaced if is_label(value, key, parts.get(key))]
+            return self._each({key: parts.get(key) for key in replaced})
+        changes = {}
+        for key, digest in self._watched_parts(value).items():
+            encoded = inherited.saved.get(key)
+            has_changed = key in replaced if encoded is None else digest != self.data(unpacked(encoded))
+            if has_changed:
+                changes[key] = digest
+        return changes

@@ -1,0 +1,104 @@
+"""Which differences between two inputs count."""
+
+import array
+import dataclasses
+import io
+from datetime import UTC, datetime
+from functools import partial
+from types import SimpleNamespace
+
+import pytest
+
+from cleancut.adapters import pinned
+from cleancut.adapters.identity.digest import Digester
+from cleancut.adapters.identity.scope import Scope
+from cleancut.adapters.identity.watches import hiding_changes
+from cleancut.adapters.inputs import Input
+
+
+@dataclasses.dataclass(slots=True)
+class Deps:
+    customer: object
+    client: object = None
+
+
+def ring(number):
+    items = [number]
+    items += [items] * 30
+    return items
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        ring,
+        lambda number: Deps(number, object()),
+        lambda number: array.array("i", [number]),
+        lambda number: io.BytesIO(bytes(number)),
+        lambda number: partial(print, end=number),
+        lambda number: {(number, "a")},
+        lambda number: [1, "1"][number],
+        lambda number: [["a\nb"], ["a", "b"]][number],
+        lambda number: [lambda: "ann", lambda: "bob"][number],
+        lambda number: SimpleNamespace(_payment_token=str(number)),
+    ],
+)
+def test_values_count_and_addresses_do_not(make):
+    first, again, other = (Input("pay", deps=make(number)).digest({}) for number in (0, 0, 1))
+    assert first == again
+    assert not {*first} & {*other}
+
+
+def test_the_order_of_keys_and_the_current_time_do_not_count():
+    first, second = (Input([f"It is {datetime.now(UTC):%T.%f}.", dict.fromkeys(keys)]) for keys in ("ab", "ba"))
+    assert first.digest({}).timeless == second.digest({}).timeless
+
+
+def test_an_unreadable_input_equals_nothing():
+    deep = []
+    for _ in range(5000):
+        deep = [deep]
+    assert Input(deep).digest({}) != Input(deep).digest({})
+
+
+@pytest.mark.parametrize("at_startup", [False, True])
+def test_changes_by_the_caller_count_and_changes_by_steps_do_not(at_startup):
+    def second_call(by_step, by_caller):
+        scope = Scope()
+        watches = {}
+        batch = []
+        if at_startup:
+            scope.definitions.add([("BATCH", batch)])
+        Digester(scope, watches).deps(Deps(batch))
+        with hiding_changes(watches.values()):
+            batch += by_step
+        batch += by_caller
+        return Digester(scope, {}).deps(Deps(batch))
+
+    assert second_call(["log"], [1]) == second_call([], [1]) != second_call([], [2])
+
+
+@pytest.mark.thorough
+def test_assigning_to_an_agent_from_startup_changes_the_input():
+    agents = pytest.importorskip("agents")
+    clerk = agents.Agent("clerk")
+    scope = Scope()
+    scope.definitions.add([("CLERK", clerk)])
+    digests = set()
+    for clerk.instructions in ("ann", "bob"):
+        for clerk.model_settings.temperature in (0, 1):
+            digests.add(Digester(scope, {}).objects(clerk))
+    assert len(digests) == 4
+
+
+def test_old_messages_are_digested_again_only_if_they_were_edited(monkeypatch):
+    message = pytest.importorskip("langchain_core.messages").HumanMessage
+    messages = [message([{"type": "text", "text": "ann"}]) for _ in range(96)]
+    first = Input(messages).digest({})
+    read = []
+    original = pinned.message_fields
+    monkeypatch.setattr(pinned, "message_fields", lambda value: read.append(value) or original(value))
+    assert (Input(messages).digest({}), read) == (first, [])
+    messages[40].content[0]["text"] = "bob"
+    assert Input(messages).digest({}) != first
+    assert len(read) == 32
