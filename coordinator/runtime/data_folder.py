@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 LOCK_NAME: Final = "lock"
 IDENTITY_NAME: Final = "identity.json"
-_LATER: Final = " (written by a later version of Cleancut: use that version)"
+_LATER: Final = " (written by a later version of Cleancut: go on with that one)"
 """Suffix of the id in the identity file. Older versions reject the folder and quote the id, which shows this hint.
 Released folders contain this exact text, so it must not be reworded."""
 

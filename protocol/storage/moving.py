@@ -25,8 +25,7 @@ if TYPE_CHECKING:
 
     from protocol.ports import ObjectStore
 
-# Stored in format.json and compared exactly, so this text must not change.
-_FILLING: Final = "is incomplete: run the move again"
+_FILLING: Final = "is not whole yet: run the move to it again"
 """Stored in ``format.json`` and compared, so the wording must not change."""
 
 

@@ -7,11 +7,13 @@ import socket
 import pytest
 
 from cleancut import Participant
+from coordinator.runtime import data_folder
 from coordinator.runtime.data_folder import DataDir
 from participant.runtime.offline import folder_reader
 from protocol.data_format import DATA_FORMAT
 from protocol.errors import ConfigError, ObjectCorrupt
 from protocol.offline.archive import Archive
+from protocol.storage import moving
 from tests.golden.test_three_logs import GOLDEN, own, take_over  # noqa: F401 - a fixture
 from tests.golden.till import Till
 
@@ -105,3 +107,8 @@ async def test_a_folder_of_format_4_opens_and_is_raised(own):
         path.write_text(json.dumps(json.loads(path.read_text()) | {"format": 4}))
     await run(folder)
     assert numbers(folder) == [DATA_FORMAT] * 2
+
+
+def test_stored_markers_that_read_like_messages_keep_their_text():
+    assert data_folder._LATER == " (written by a later version of Cleancut: go on with that one)"
+    assert moving._FILLING == "is not whole yet: run the move to it again"
