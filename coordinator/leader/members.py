@@ -128,8 +128,9 @@ class Members:
         """The value of `LedgerState.membership` for which they were computed."""
         self._announced_version = 0
         """Version of the topology that this leader has sent to the members."""
-        self._waiting: dict[int, Register] = {}
-        """Connections whose registration has not been proposed yet, in order of arrival."""
+        self._waiting: dict[int, tuple[Register, int]] = {}
+        """Registrations that have not been proposed yet, by connection and in order of arrival. Each comes with the
+        newest session of the cluster at its arrival."""
         self._proposed: dict[str, tuple[int, Register]] = {}
         """Participant -> connection and message, for registrations that are proposed."""
         self._before: dict[str, str] = {}
@@ -181,7 +182,7 @@ class Members:
         if refusal is not None:
             self._refuse(connection, *refusal)
         else:
-            self._waiting[connection] = message
+            self._waiting[connection] = message, self._context.ledger.state.session
 
     def disconnected(self, event: Disconnected, now: Instant) -> None:
         """Drop a closed connection's queued registration, and probe whether its process has died."""
@@ -241,7 +242,7 @@ class Members:
     def take_waiting(self, now: Instant) -> Iterator[int]:
         """Process the queued registrations, and yield the sessions that were resumed."""
         context = self._context
-        for connection, message in list(self._waiting.items()):
+        for connection, (message, newest_session) in list(self._waiting.items()):
             if message.participant in self._proposed:
                 continue  # another process of this name is being registered: its outcome decides
             known = context.ledger.state.participants.get(message.participant)
@@ -260,6 +261,12 @@ class Members:
             ):
                 del self._waiting[connection]
                 yield from self._attach(message, known.session, connection, now)
+                continue
+            if known is not None and known.stands_in and known.session > newest_session and not message.session:
+                # It describes its log as it was before this recovery worker took it. Accepting that would force a
+                # rollback. The process checks that the log is still its own before it tries again.
+                del self._waiting[connection]
+                self.refuse_for_now(connection, f"{known.stands_in} has started to recover {known.id} meanwhile")
                 continue
             if known is not None and self._is_replaced(known, message, now):
                 continue
