@@ -402,3 +402,38 @@ async def test_an_operator_separates_new_calls_from_reworded_ones(tmp_path, toge
     (ann, bob), replayed = runs
     assert replayed[1::2] == [bob, ann]
     assert len(set(replayed)) == 4
+
+
+@pytest.mark.parametrize("together", [False, True])
+@pytest.mark.parametrize("replayed", [["bob", "cid"], ["cid", "bob", "ann"], ["cid", "bob, please", "ann, please"]])
+async def test_an_operator_separates_new_payments_from_recorded_ones(tmp_path, replayed, together):
+    paid = []
+    receipts = []
+
+    @once
+    async def pay(invoice: str) -> str:
+        paid.append(invoice)
+        return invoice
+
+    async def node():
+        invoices = replayed if receipts else ["ann", "bob"]
+        if together:
+            receipts.append(await asyncio.gather(*map(pay, invoices)))
+        else:
+            receipts.append([await pay(invoice) for invoice in invoices])
+        if len(receipts) == 1:
+            raise ConnectionError
+
+    class Desk(Agent, kind="desk"):
+        @handler
+        async def on_say(self, ctx: Context, say: Say) -> None:
+            await ctx.step(node, repeatable=True)
+
+    async with Participant(hosts=[Desk], folder=tmp_path / "data") as host:
+        reply = asyncio.create_task(host.call("desk/eve", Say("go")))
+        while await until(lambda: reply.done() or host.parked) and not reply.done():
+            recorded, wanted = names_in(host.parked[0].reason)
+            await host.settle(host.parked[0].token, TakeRecorded() if recorded == wanted else DidNotHappen())
+        await reply
+    assert sorted(paid) == ["ann", "bob", "cid"]
+    assert receipts[-1] == names_in(" ".join(replayed))

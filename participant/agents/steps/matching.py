@@ -103,6 +103,8 @@ class Matcher:
             else:
                 self._add(recorded, equal, (*equal, traits.lane), (kind, name, traits.lane))
             self._add(recorded, (kind, traits.lane))
+            if traits.disputed:
+                self._add(recorded, ("disputed", name))
 
     @cached_property
     def inputs(self) -> Inputs:
@@ -127,18 +129,28 @@ class Matcher:
         """Rule 2: match an equal call of any lane. Returns whether there was one."""
         return self._take(call, self._equal(call))
 
-    def match_by_position(self, call: Call, *, has_acted: bool = True) -> RecordedCall | None:
-        """Rules 3 and 4, applied after all equal calls are matched. Returns the matched earlier call, if any."""
+    def candidates(self, call: Call) -> Iterator[RecordedCall]:
+        """The unmatched calls with this call's name in its lane, in order."""
+        in_lane = self._all((str(call.kind), call.name, call.lane))
+        return (recorded for recorded in in_lane if not is_another(recorded.traits.owner, call.owner))
+
+    def disputed(self, call: Call) -> Iterator[RecordedCall]:
+        """The unmatched calls with this call's name, in any lane, about which an operator was asked."""
+        return self._all(("disputed", call.name))
+
+    def match_by_position(
+        self, call: Call, *, has_acted: bool = True, among: Iterable[RecordedCall] | None = None
+    ) -> RecordedCall | None:
+        """Rules 3 and 4, applied after all equal calls are matched. Returns the matched earlier call, if any.
+
+        `among` replaces the call's `candidates`.
+        """
         kind = str(call.kind)
         name = call.name
         free = self._next.get((kind, name), 0)
         while (kind, name, free, b"") in self.earlier:
             free += 1
-        candidates = (
-            recorded
-            for recorded in self._all((kind, name, call.lane))
-            if not is_another(recorded.traits.owner, call.owner)
-        )
+        candidates = self.candidates(call) if among is None else iter(among)
         recorded = self.inputs.choose(call, has_acted=has_acted) if call.by_input else next(candidates, None)
         has_topic = call.by_input and recorded is not None and bool(recorded.traits.objects)
         # An unused lower ordinal belonged to a call that has no record here. That call came first.

@@ -2,6 +2,8 @@
 
 If no recorded call has the same input, the call takes a remaining record or runs again, with a warning if that is a
 guess. `participant.agents.steps.inputs` has the rules.
+
+A payment in a node or a tool may also meet the record of other arguments. An operator then decides in the same way.
 """
 
 from __future__ import annotations
@@ -12,8 +14,8 @@ from typing import TYPE_CHECKING, Any, cast
 
 from participant.agents.calls.errors import Rejected
 from participant.agents.steps.nested import InnerContext
-from participant.agents.steps.rules import Parking
-from participant.effects.entries import InputDecisions, plain_name
+from participant.agents.steps.rules import Parking, StepCall
+from participant.effects.entries import Entry, InputDecisions, plain_name
 from participant.state.warn_once import warn_once
 from protocol.calls import CALL
 
@@ -24,6 +26,7 @@ if TYPE_CHECKING:
     from participant.agents.replay.history import RecordedCall
     from participant.agents.steps.matching import Matcher
     from participant.agents.steps.rules import Call
+    from protocol.epochs.journal import Position
 
 log = logging.getLogger("cleancut.participant.turns")
 
@@ -71,6 +74,18 @@ def is_contested(context: Context, call: Call) -> bool:
     return bool(run.matcher.inputs.contested(call, has_acted=True)) and _may_have_acted(context)
 
 
+def is_contested_step(context: Context, call: Call, disputes: Disputes | None) -> bool:
+    """Whether a nested step with side effects would diverge. In a loop, it may be the next item's step."""
+    if not isinstance(context, InnerContext) or not isinstance(call, StepCall):
+        return False
+    if call.harmless or call.diverged != "refuse":
+        return False
+    if disputes is not None and any(other.call.name == call.name for other in disputes.deferred):
+        return True  # that call may hold this one's record
+    run: Any = context.run
+    return any(run.matcher.candidates(call)) or any(run.matcher.disputed(call))
+
+
 def _token_of(context: Context, record: RecordedCall) -> str:
     run: Any = context.run
     host: Any = context.host
@@ -92,7 +107,7 @@ class Disputes:
     def __init__(self, context: Context, on_placed: Callable[[Any], None]) -> None:
         self._context = context
         self._on_placed = on_placed
-        self.deferred: list[object] = []
+        self.deferred: list[Any] = []
         """The calls that must go through `place`."""
         self.queue: list[asyncio.Future[None]] = []
         """One future for each call in `place`. It completes when the next call may continue."""
@@ -128,7 +143,10 @@ class Disputes:
         try:
             if ahead:
                 await asyncio.wait(ahead)
-            await self._match(operation.call)
+            if operation.call.by_input:
+                await self._match_by_input(operation.call)
+            else:
+                await self._match_step(operation.call)
             operation.placed = None
             self._on_placed(operation)
         except BaseException:
@@ -139,17 +157,40 @@ class Disputes:
         release()
         return work
 
-    async def _match(self, call: Call) -> None:
+    async def _read_decisions(self, records: list[RecordedCall]) -> dict[Position, Entry]:
+        """Update `Inputs.decisions`, and return the ledger entries of these records."""
         run: Any = self._context.run
         host: Any = self._context.host
-        inputs = run.matcher.inputs
-        for record in inputs.unclaimed(call):
+        entries = {}
+        for record in records:
             entry = await host.steps.entry(_token_of(self._context, record))
             if entry is not None:
-                inputs.decisions[record.position] = InputDecisions.decode(entry.accepted)
+                entries[record.position] = entry
+                run.matcher.inputs.decisions[record.position] = InputDecisions.decode(entry.accepted)
         run.cancel_if_over()
         if run.top.calls.parking is not None or run.calls.parking is not None:
             raise asyncio.CancelledError
+        return entries
+
+    async def _match_step(self, call: Call) -> None:
+        """Match a step to the record that an operator has accepted for it, or else to the next one not ruled out."""
+        run: Any = self._context.run
+        matcher: Matcher = run.matcher
+        # A record with a decision no longer parks new steps as an unmatched one, so it counts in every lane.
+        records = [*matcher.candidates(call), *matcher.disputed(call)]
+        entries = await self._read_decisions(records)
+        decisions = matcher.inputs.decisions
+        accepted = [record for record in records if decisions[record.position].same == call.intent]
+        possible = [record for record in records if call.intent not in decisions[record.position].different]
+        matcher.match_by_position(call, among=accepted or possible)
+        entry = entries.get(call.position)
+        if entry is not None and entry.ended and call.intent not in {entry.intent, entry.accepted}:
+            call.borrows = True
+            call.intent = InputDecisions(call.intent, decisions[call.position].different).encode()
+
+    async def _match_by_input(self, call: Call) -> None:
+        run: Any = self._context.run
+        await self._read_decisions(run.matcher.inputs.unclaimed(call))
         error = place_by_input(self._context, call)
         if error is not None:
             raise error

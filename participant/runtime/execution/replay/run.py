@@ -590,11 +590,17 @@ class Run:
 
     def _match_fallback(self, operation: Operation) -> None:
         assert operation.call is not None, "only steps and questions are matched"
-        from participant.runtime.execution.replay.guesses import Disputes, is_contested, place_by_input
+        from participant.runtime.execution.replay.guesses import (
+            Disputes,
+            is_contested,
+            is_contested_step,
+            place_by_input,
+        )
 
-        if operation.call.by_input and operation.placed is not None and not operation.placed.done():
+        contested_step = is_contested_step(self._context, operation.call, self._disputes)
+        if (operation.call.by_input or contested_step) and operation.placed is not None and not operation.placed.done():
             self._disputes = self._disputes or Disputes(self._context, self._matched)
-            if self._disputes.queue or is_contested(self._context, operation.call):
+            if contested_step or self._disputes.queue or is_contested(self._context, operation.call):
                 self._disputes.deferred.append(operation)
                 operation.placed.set_result(None)
                 return
