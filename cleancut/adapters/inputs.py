@@ -18,7 +18,7 @@ from uuid import NAMESPACE_OID, uuid5
 
 from cleancut.adapters.identity import legacy
 from cleancut.adapters.identity.digest import Digest, Digester, combine
-from cleancut.adapters.identity.scope import current_scope, enter_call
+from cleancut.adapters.identity.scope import assigned_context_variables, current_scope, enter_call
 from cleancut.adapters.identity.watches import Watch
 from cleancut.adapters.pinned import is_system_message, prompts_and_functions
 from cleancut.adapters.turns import Work, awaited, setting
@@ -74,7 +74,8 @@ class Input(NamedTuple):
         try:
             if key := _declared_key():
                 return combine("declared", [digester.data(self.data), digester.data(key)])
-            return combine("call", [digester.deps(self.deps), digester.data(self.data), digester.objects(self.objects)])
+            digests = [digester.deps(self.deps), digester.data(self.data), digester.objects(self.objects)]
+            return combine("call", [*digests, *map(digester.deps, assigned_context_variables())])
         except Exception as error:  # noqa: BLE001 - too deep, or an object's own method has failed
             warn_once(
                 f"Cannot compare the input of a nested call ({type(error).__name__}). After a crash it runs again or "
@@ -203,6 +204,8 @@ class Naming:
                 record = await awaited(current().step, function, argument, **options)
         name, _, recorded_memo = record.partition(" ")
         self.memo = json.loads(recorded_memo or "{}")
+        if not secret:
+            current_scope().run_labels[name] = _shortened(_declared_key()) or _shortened(main)
         return name
 
     def _warn_of_equal_runs(self, digest: str) -> None:

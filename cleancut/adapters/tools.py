@@ -23,6 +23,7 @@ from typing import Any, Final, Literal, TypeAlias, TypeVar, cast, get_args, over
 
 import msgspec
 
+from cleancut.adapters.identity.scope import current_scope
 from cleancut.adapters.inputs import Input, stay_awake_in_step
 from cleancut.adapters.limits import tool_limit
 from cleancut.adapters.messages import Say
@@ -60,6 +61,8 @@ _ADAPTERS: Final = {"agents.run_config": "openai_agents", "pydantic_ai": "pydant
 """Maps a module of each framework to its adapter."""
 ANSWERS: Final[ContextVar[tuple[object, ...]]] = ContextVar("cleancut answers of a tool call", default=())
 """The answers given to a tool that restarts after each question. Different answers make it a different call."""
+RUN_NAME: Final[ContextVar[str]] = ContextVar("cleancut run of a tool call", default="")
+"""The name of the run whose model has requested the tool call."""
 _RULES: Final[ContextVar[ToolRules | None]] = ContextVar("cleancut rules of tools", default=None)
 
 
@@ -166,6 +169,13 @@ def _parsed(arguments: object) -> object:
     return arguments
 
 
+def _shown(arguments: object) -> str:
+    """Name the nested run, too. If its tool reads the invoice from ``deps``, the calls of all runs look the same."""
+    label = current_scope().run_labels.get(RUN_NAME.get())
+    run = f", in_run={label!r}" if label else ""
+    return f"({shown_arguments(arguments)}{run})"
+
+
 class _Call(Work):
     """The function of a tool's step."""
 
@@ -174,7 +184,7 @@ class _Call(Work):
     def __init__(
         self, name: str, arguments: object, run: Callable[[], Any], cut_off: CutOff, rules: ToolRules | None
     ) -> None:
-        super().__init__(run, shown=f"({shown_arguments(arguments)})")
+        super().__init__(run, shown=_shown(arguments))
         self.__cleancut_equal_by__ = (_parsed(arguments), *ANSWERS.get())
         self._name = name
         self._cut_off = cut_off

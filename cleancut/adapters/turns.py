@@ -7,10 +7,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from contextvars import ContextVar
+from contextvars import ContextVar, copy_context
 from typing import Any, TypeVar, cast
 
-from cleancut.adapters.identity.scope import watches_of_call
+from cleancut.adapters.identity.scope import CONTEXT_AT_START, watches_of_call
 from cleancut.adapters.identity.watches import hiding_changes
 from participant import BlockingContext, Context, current
 from participant.agents.steps.demand import Limited
@@ -92,10 +92,10 @@ class Work:
 
     def blocking(self, *_: object) -> Any:
         """Call a synchronous `run`."""
-        with hiding_changes(self._watches.values()):
+        with hiding_changes(self._watches.values()), setting(CONTEXT_AT_START, copy_context()):
             return self._run()
 
     async def awaiting(self, *_: object) -> Any:
         """Call `run`, and await its result."""
-        with hiding_changes(self._watches.values()):
+        with hiding_changes(self._watches.values()), setting(CONTEXT_AT_START, copy_context()):
             return await self._run()

@@ -38,7 +38,7 @@ from cleancut.adapters.pinned import input_options
 from cleancut.adapters.recording.shown import asked
 from cleancut.adapters.recording.streams import metered
 from cleancut.adapters.resumable_tools import run_has_ended
-from cleancut.adapters.tools import is_plain
+from cleancut.adapters.tools import RUN_NAME, is_plain
 from cleancut.adapters.turns import setting
 from cleancut.adapters.values import Changes, packed, stay_awake, unpacked
 from cleancut.openai_agents import pinned
@@ -416,7 +416,7 @@ async def _tool_step(
     rule = run.rules.of(tool.name, getattr(tool, "__wrapped__", None), hints=getattr(tool, "mcp_annotations", None))
     in_thread = in_thread or is_plain(getattr(tool, "__wrapped__", None))
     unknown = Outcome(packed(UNKNOWN) or b"", failed=True, changes={})
-    with adapters.calling(call_id, tool.name, arguments) as call:
+    with adapters.calling(call_id, tool.name, arguments) as call, setting(RUN_NAME, run.name):
         outcome = await adapters.tool_step(
             tool.name, call_id, arguments, recorded, cut_off=rule, unknown=unknown, rules=run.rules, in_thread=in_thread
         )

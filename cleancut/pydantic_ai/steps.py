@@ -46,7 +46,7 @@ from cleancut.adapters.models import in_client
 from cleancut.adapters.nested import nested_runs
 from cleancut.adapters.pinned import input_options
 from cleancut.adapters.recording.streams import Meter, complete_streams, metered
-from cleancut.adapters.tools import is_plain, runs_in_steps
+from cleancut.adapters.tools import RUN_NAME, is_plain, runs_in_steps
 from cleancut.adapters.turns import setting
 from cleancut.adapters.values import Changes
 from cleancut.pydantic_ai import pinned
@@ -324,16 +324,17 @@ async def _tool(params: Any, body: Callable[[], Awaitable[Any]]) -> Any:
     rule = rules.of(call.tool_name, function, harmless=pinned.is_marked_harmless(definition))
     unknown = [{"kind": "tool_return", "result": UNKNOWN}, {}]
     try:
-        outcome = await tool_step(
-            call.tool_name,
-            place(ctx, call),
-            call.args_as_dict(),
-            recorded,
-            cut_off=rule,
-            unknown=unknown,
-            rules=rules,
-            in_thread=is_plain(function),
-        )
+        with setting(RUN_NAME, ctx.run_id or ""):
+            outcome = await tool_step(
+                call.tool_name,
+                place(ctx, call),
+                call.args_as_dict(),
+                recorded,
+                cut_off=rule,
+                unknown=unknown,
+                rules=rules,
+                in_thread=is_plain(function),
+            )
     except Exception as error:
         restore_changes(vars(error).get("cleancut_changes", {}), own, replayed=not ran)
         raise

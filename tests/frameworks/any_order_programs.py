@@ -23,7 +23,7 @@ from tests.frameworks.nested_programs import buy, made
 from tests.frameworks.rig import act
 from tests.waiting import until
 
-PAYEE = ContextVar("payee")
+HIDDEN = {"payee": ContextVar("payee")}  # a module-level variable would count as input
 """Reaches a tool without being input of its run."""
 
 
@@ -272,11 +272,11 @@ async def with_one_prompt(folder, how, where, names, together):
     found = {}
 
     async def one(name):
-        PAYEE.set(name)
+        HIDDEN["payee"].set(name)
 
         async def pay() -> str:
             """Pay the customer."""
-            return await buy(PAYEE.get())
+            return await buy(HIDDEN["payee"].get())
 
         clerk, text = made(how, [pay]), "DO pay()"
         context, told = {"object": Customer(name)}.get(where), name if where == "settings" else None
@@ -325,12 +325,12 @@ async def open_invoices(folder, how, where, names):
     answers = {}
 
     async def pay_invoice(name):
-        PAYEE.set(name)
+        HIDDEN["payee"].set(name)
         customer = name if where == "closure" else None
 
         async def pay() -> str:
             """Pay the customer."""
-            return await buy(customer or PAYEE.get())
+            return await buy(customer or HIDDEN["payee"].get())
 
         clerk = clerk_with(how, f"You serve {name}." if where == "system" else "Be brief.", [pay])
         context = httpx.URL(path=f"/{name}") if where == "library" else None

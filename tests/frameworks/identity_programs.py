@@ -5,6 +5,7 @@ import dataclasses
 import secrets
 import threading
 from contextlib import nullcontext
+from contextvars import ContextVar
 from types import SimpleNamespace
 
 import agents
@@ -20,8 +21,12 @@ from cleancut import current
 from tests.frameworks.any_order_programs import desk, run_clerk, without_operator
 from tests.frameworks.nested_programs import buy
 from tests.frameworks.rig import act
+from tests.waiting import until
 
 CLERKS = {}
+TENANT = ContextVar("tenant")
+REQUEST_ID = ContextVar("request_id")
+WORKER = ContextVar("worker")
 PAYING = SimpleNamespace(number=0)
 
 
@@ -62,6 +67,7 @@ class Invoice:
 async def invoices(folder, how, where, numbers, version=1):
     """Pay each invoice. Returns why the turn has parked, and the answers. Another `version` is a deploy."""
     answers = {}
+    WORKER.set(secrets.token_hex())
     CLERKS.update({number: build(how, [pay], f"Version {version}") for number in (1, 2, 3)})
 
     async def work() -> str:
@@ -70,6 +76,9 @@ async def invoices(folder, how, where, numbers, version=1):
         reused = Invoice()
         for number in numbers:
             PAYING.number = reused.number = number
+            REQUEST_ID.set(secrets.token_hex())
+            if where == "variable":
+                TENANT.set(number)
             changed = {
                 "system": {"system": f"You pay invoice {number}."},
                 "list": {"tools": [paying([number])]},
@@ -215,3 +224,22 @@ async def deployed(folder, how, version):
         return await tell()
 
     return await without_operator(folder, desk(how, work))
+
+
+async def parking_reason(folder, how, numbers):
+    """The payments have no arguments that would tell an operator which invoice they are for."""
+
+    async def pay() -> str:
+        """Pay the invoice."""
+        return await act("pay")
+
+    async def work() -> str:
+        """Pay all."""
+        for number in numbers:
+            await run_clerk(how, build(how, [pay]), f"Invoice {number}: DO pay()")
+        return "done"
+
+    async with cleancut.Participant(hosts=[desk(how, work)], folder=folder) as host:
+        await host.ingest("desk/ann", "DO work()", token="1")
+        (parked,) = await until(lambda: host.parked)
+        return parked.reason

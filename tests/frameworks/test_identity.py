@@ -10,7 +10,7 @@ PLACES = ["system", "list", "number", "private", "reused", "large", "deep", "mod
 
 
 @pytest.mark.thorough(but=["graph-list", "pydantic_ai-system", "openai_agents-model"])
-@pytest.mark.parametrize("where", [*PLACES, "declared"])
+@pytest.mark.parametrize("where", [*PLACES, "declared", "variable"])
 @pytest.mark.parametrize("how", FRAMEWORKS)
 def test_a_run_gets_only_its_own_record_even_after_a_deploy(rig, how, where):
     program = PROGRAMS + "invoices", how, where
@@ -52,3 +52,12 @@ def test_a_deploy_may_edit_the_prompts_and_models_that_are_defined_at_startup(ri
     assert rig.run(PROGRAMS + "deployed", how, 2) == ""
     assert set(rig.tool_calls().values()) == {1}
     assert how != "graph" or set(rig.model_calls().values()) == {1}
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("how", ["pydantic_ai", "openai_agents"])
+def test_an_operator_sees_which_run_a_payment_belongs_to(rig, how):
+    rig.kill_at(lambda label: "Invoice 2" in label, PROGRAMS + "parking_reason", how, [1, 2])
+    recorded, wanted = rig.run(PROGRAMS + "parking_reason", how, [2]).split("is left over")
+    assert "Invoice 1" in recorded
+    assert "Invoice 2" in wanted

@@ -2,14 +2,23 @@
 
 import array
 import dataclasses
+import email
 import io
+import re
+import secrets
+import sqlite3
+import sys
+from contextlib import closing
 from datetime import UTC, datetime
 from functools import partial
-from types import SimpleNamespace
+from types import ModuleType, SimpleNamespace
+from xml.etree.ElementTree import Element
 
+import httpx
 import pytest
 
 from cleancut.adapters import pinned
+from cleancut.adapters.identity.definitions import definitions_of
 from cleancut.adapters.identity.digest import Digester
 from cleancut.adapters.identity.scope import Scope
 from cleancut.adapters.identity.watches import hiding_changes
@@ -22,6 +31,26 @@ class Deps:
     client: object = None
 
 
+def database_row(number):
+    with closing(sqlite3.connect(":memory:")) as database:
+        database.row_factory = sqlite3.Row
+        return database.execute("select ?", [number]).fetchone()
+
+
+def tenant_client(number):
+    headers = {"X-Account": str(number), "X-Request-Id": secrets.token_hex()}
+    return httpx.Client(headers=headers, transport=httpx.BaseTransport())
+
+
+def source_file(number):
+    with open([__file__, pinned.__file__][number]) as file:
+        return file
+
+
+def table(number):
+    return [Deps({"tags": {"a", "b"}, "amount": [number * (row == 700)]}) for row in range(1500)]
+
+
 def ring(number):
     items = [number]
     items += [items] * 30
@@ -32,6 +61,16 @@ def ring(number):
     "make",
     [
         ring,
+        database_row,
+        tenant_client,
+        source_file,
+        table,
+        lambda number: [*table(0), ring(number)],
+        lambda number: {"invoice": number}.values(),
+        lambda number: httpx.Response(200, json=number),
+        lambda number: email.message_from_string(f"Subject: invoice\n\n{number}"),
+        lambda number: Element("invoice", number=str(number)),
+        lambda number: re.match(".", str(number)),
         lambda number: Deps(number, object()),
         lambda number: array.array("i", [number]),
         lambda number: io.BytesIO(bytes(number)),
@@ -52,6 +91,27 @@ def test_values_count_and_addresses_do_not(make):
 def test_the_order_of_keys_and_the_current_time_do_not_count():
     first, second = (Input([f"It is {datetime.now(UTC):%T.%f}.", dict.fromkeys(keys)]) for keys in ("ab", "ba"))
     assert first.digest({}).timeless == second.digest({}).timeless
+
+
+def test_a_table_needs_one_watch_which_hides_the_rows_that_steps_add():
+    scope = Scope()
+    watches = {}
+    rows = table(1)
+    first = Digester(scope, watches).deps(rows)
+    assert len(watches) == 1
+    with hiding_changes(watches.values()):
+        rows.append("log")
+    assert Digester(scope, {}).deps(rows) == first == Digester(scope, {}).data(table(1))
+    rows[3].customer["amount"] = 5
+    assert Digester(scope, {}).deps(rows) != first
+
+
+def test_a_lazily_imported_object_counts_by_value_whichever_kind_starts_first(monkeypatch):
+    definitions_of(type("First", (), {})())
+    module = ModuleType("lazy")
+    vars(module).update(__file__="lazy.py", clerk=Deps("ann"))
+    monkeypatch.setitem(sys.modules, "lazy", module)
+    assert id(module.clerk) not in definitions_of(type("Second", (), {})()).objects
 
 
 def test_an_unreadable_input_equals_nothing():

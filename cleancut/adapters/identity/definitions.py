@@ -7,14 +7,17 @@ name counts by value, which can cause a needless mismatch but never a wrong matc
 
 from __future__ import annotations
 
+import re
 import sys
 import threading
 from collections import deque
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
+from contextvars import ContextVar
 from dataclasses import dataclass
+from functools import cache
 from types import FunctionType
-from typing import Any, Final
+from typing import Any, Final, TypeGuard
 
 from cleancut.adapters import pinned
 from cleancut.adapters.identity.parts import Parts, Shape, parts_of, shape_of
@@ -24,6 +27,8 @@ _OBJECTS_MAX: Final = 20_000
 """Bounds the time for which the search holds the event loop."""
 _ENTRIES_MAX: Final = 1_000
 """The entries of a larger container get no names."""
+_TRACING: Final = re.compile(r"(request|correlation|trace|span|run).?id", re.IGNORECASE)
+"""Matches the names of context variables that have a new value in each attempt."""
 _CONTAINERS: Final = (Shape.SEQUENCE, Shape.MAPPING)
 
 
@@ -45,6 +50,8 @@ class Definitions:
     def __init__(self, base: Definitions | None = None) -> None:
         self.objects: dict[int, Definition] = dict(base.objects) if base else {}
         self.strings: dict[str, str] = dict(base.strings) if base else {}
+        self.context_variables: list[ContextVar[Any]] = base.context_variables if base else []
+        """Those in the program's own modules."""
         self._names: set[str] = set()
 
     def add(self, roots: Iterable[tuple[str, object]]) -> None:
@@ -93,8 +100,6 @@ def _has_named_parts(value: Any, shape: Shape, *, in_framework: bool) -> bool:  
 
 
 _LOCK: Final = threading.Lock()
-_OF_MODULES: Final = Definitions()
-_SEEN_MODULES: Final[set[str]] = set()
 _ATTRIBUTE: Final = "__cleancut_definitions__"
 
 
@@ -103,8 +108,7 @@ def definitions_of(agent: object) -> Definitions:
     cls = type(agent)
     with _LOCK:
         if _ATTRIBUTE not in vars(cls):
-            _OF_MODULES.add(_variables_of_new_modules())
-            found = Definitions(_OF_MODULES)
+            found = Definitions(_definitions_of_modules())
             # The closures of its methods lead to what the program has built in a function, such as `main`.
             found.add(_members(cls, "kind"))
             setattr(cls, _ATTRIBUTE, found)
@@ -112,11 +116,22 @@ def definitions_of(agent: object) -> Definitions:
     return definitions
 
 
-def _variables_of_new_modules() -> Iterator[tuple[str, object]]:
+@cache
+def _definitions_of_modules() -> Definitions:
+    """Search only once. Otherwise a module that a turn imports would have names for some kinds, depending on timing."""
+    found = Definitions()
+    variables = list(_module_variables())
+    found.add(variables)
+    found.context_variables = [*dict.fromkeys(value for _, value in variables if _is_input_variable(value))]
+    return found
+
+
+def _is_input_variable(value: object) -> TypeGuard[ContextVar[Any]]:
+    return type(value) is ContextVar and not _TRACING.search(value.name)
+
+
+def _module_variables() -> Iterator[tuple[str, object]]:
     for module_name, module in sorted(sys.modules.copy().items()):
-        if module_name in _SEEN_MODULES:
-            continue
-        _SEEN_MODULES.add(module_name)
         if shape_of(module) is Shape.OPAQUE and pinned.is_user_namespace(object.__getattribute__(module, "__dict__")):
             for name, value in _members(module, module_name):
                 yield name, value

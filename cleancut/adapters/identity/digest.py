@@ -17,6 +17,7 @@ from cleancut.adapters.identity import message_cache
 from cleancut.adapters.identity.definitions import Definition
 from cleancut.adapters.identity.parts import MISSING, Parts, Shape, changed_keys, is_label, parts_of, shape_of
 from cleancut.adapters.identity.scope import Inherited, Scope
+from cleancut.adapters.identity.tables import ROWS_MIN, table_text
 from cleancut.adapters.identity.watches import Watch
 from cleancut.adapters.recording.requests import without_current_time
 from cleancut.adapters.values import is_user_defined, unpacked
@@ -61,6 +62,7 @@ class Digester:
         self._scope = scope
         self._watches = watches
         self._in_deps: set[int] = set()
+        self._tables: dict[Watch, Digest | None] = {}
         self._now = datetime.now().astimezone()
         self._seen: dict[tuple[int, bool, bool], tuple[object, Digest]] = {}
         """The reference to each value keeps its `id` from being reused."""
@@ -80,7 +82,8 @@ class Digester:
             is_inherited = id(part) in self._scope.services or self._as_inherited(part)
             if shape_of(part) in _DATA and not is_inherited and id(part) not in self._in_deps:
                 self._in_deps.add(id(part))
-                pending.extend(self._watch(part).parts().values())
+                if self._watched_table(part) is None:
+                    pending.extend(self._watch(part).parts().values())
         return self.objects(value)
 
     def _digest(self, value: Any, *, as_data: bool, is_prompt: bool = False) -> Digest:
@@ -118,6 +121,10 @@ class Digester:
         return self._text(str(text), f"{type(value).__name__} ")
 
     def _composite(self, value: Any, shape: Shape, *, as_data: bool, is_prompt: bool) -> Digest:
+        if as_data and shape in _CONTAINERS and len(value) >= ROWS_MIN:
+            table = self._table(shape, parts_of(value))
+            if table is not None:
+                return table
         if as_data and shape is Shape.SEQUENCE and len(value) > message_cache.BLOCK_ITEMS:
             return combine("blocks", map(self._block, _blocks(value)))
         if as_data:
@@ -126,6 +133,8 @@ class Digester:
             return self._mapping("inherited", self._changes(inherited))
         elif id(value) not in self._in_deps and (definition := self._scope.definition_of(value)):
             return self._named(definition)
+        elif table := self._watched_table(value):
+            return table
         else:
             digests = self._watched_parts(value, is_prompt=is_prompt)
         if shape is Shape.SEQUENCE:
@@ -133,6 +142,20 @@ class Digester:
             return blocks[0] if len(blocks) == 1 else combine("blocks", blocks)
         label = shape.name if shape in _CONTAINERS else type(value).__name__
         return self._mapping(label, digests)
+
+    def _table(self, shape: Shape, rows: Parts) -> Digest | None:
+        text = table_text(shape, rows)
+        return None if text is None else combine("table", [self._text(text)])
+
+    def _watched_table(self, value: object) -> Digest | None:
+        """Digest a value if it is a table. Rows that steps add or remove are hidden, but edits inside a row are not."""
+        shape = shape_of(value)
+        if shape not in _CONTAINERS:
+            return None
+        watch = self._watch(value)
+        if watch not in self._tables:
+            self._tables[watch] = None if watch.restored else self._table(shape, watch.parts())
+        return self._tables[watch]
 
     def _block(self, items: list[object]) -> Digest:
         if cached := message_cache.lookup(items):

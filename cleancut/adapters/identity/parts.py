@@ -5,9 +5,10 @@
 from __future__ import annotations
 
 import io
+import operator
 import pickle
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Mapping, MappingView, Sequence
 from contextlib import suppress
 from dataclasses import is_dataclass
 from datetime import date, time, timedelta
@@ -33,6 +34,7 @@ from uuid import UUID
 import msgspec
 
 from cleancut.adapters import pinned
+from cleancut.adapters.identity import library_objects
 from cleancut.adapters.values import is_user_defined
 
 Parts: TypeAlias = dict[Any, Any]
@@ -69,7 +71,7 @@ class Shape(Enum):
 
 _BY_BASE: Final[dict[Shape, tuple[type, ...]]] = {
     Shape.SCALAR: (*_SCALARS, GenericAlias, UnionType),
-    Shape.SEQUENCE: (list, tuple, deque),
+    Shape.SEQUENCE: (list, tuple, deque, MappingView),
     Shape.SET: (set, frozenset),
     Shape.MAPPING: (dict, MappingProxyType),
     Shape.CALLABLE: (type, FunctionType, MethodType, BuiltinMethodType, partial),
@@ -129,8 +131,8 @@ def parts_of(value: Any) -> Parts:
         case Shape.BINARY:
             try:
                 parts = {"pickle": pickle.dumps(value, protocol=4)}
-            except Exception:  # noqa: BLE001 - it holds a connection or a lock
-                parts = _handle_parts(value)
+            except Exception:  # noqa: BLE001 - a database row, or it holds a connection or a lock
+                parts = _unpicklable_parts(value)
         case Shape.HANDLE:
             parts = _handle_parts(value)
         case Shape.SCALAR | Shape.OPAQUE:
@@ -156,6 +158,8 @@ def is_same(first: object, second: object) -> bool:
 
 def changed_keys(before: Mapping[Any, Any], after: Mapping[Any, Any]) -> list[Any]:
     """Return the keys of the parts that were added, replaced or removed."""
+    if list(before) == list(after) and all(map(operator.is_, before.values(), after.values())):
+        return []  # the usual case, without a Python call for each entry
     return [key for key in {**before, **after} if not is_same(before.get(key, MISSING), after.get(key, MISSING))]
 
 
@@ -179,8 +183,16 @@ def _layout(cls: type) -> tuple[list[Any], set[str]]:
     return slots, {*_BOOKKEEPING, *(name for name, member in members if type(member) is cached_property)}
 
 
+def _unpicklable_parts(value: object) -> Parts:
+    if isinstance(value, Mapping):
+        return dict(value.items())
+    if isinstance(value, Sequence):
+        return dict(enumerate(value))
+    return _handle_parts(value)
+
+
 def _handle_parts(handle: object) -> Parts:
-    return {
+    return library_objects.contents_of(handle) | {
         name: part
         for name, part in _attributes(handle).items()
         if is_label(handle, name, part) or name in {"_base_url", "url", "__wrapped__"}

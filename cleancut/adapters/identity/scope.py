@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from cleancut.adapters.identity.definitions import Definition, Definitions, definitions_of
-from cleancut.adapters.identity.parts import Parts, Shape, parts_of, shape_of
+from cleancut.adapters.identity.parts import MISSING, Parts, Shape, is_same, parts_of, shape_of
 from cleancut.adapters.identity.watches import Watch, hiding_changes
 from cleancut.adapters.values import Changes
 from participant import Context
@@ -39,6 +39,8 @@ class Scope:
     inherited: Inherited | None = None
     services: dict[int, Definition] = field(default_factory=dict)
     """By `id`: the inherited parts that a replay does not restore, such as clients."""
+    run_labels: dict[str, str] = field(default_factory=dict)
+    """By a nested run's name: its declared key, or else the start of its prompt."""
     _watches: OrderedDict[int, Watch] = field(default_factory=OrderedDict)
     """By `id`, the least recently used first."""
 
@@ -91,6 +93,22 @@ def inherit(deps: object, changes: Changes | None) -> None:
     for key, part in scope.inherited.original.items():
         if shape_of(part) is not Shape.SCALAR and (saved is None or saved.get(key) is None):
             scope.services.setdefault(id(part), Definition(f"{prefix} {key}", part))
+
+
+CONTEXT_AT_START: Final[ContextVar[Mapping[ContextVar[Any], Any] | None]] = ContextVar("cleancut start", default=None)
+"""The context variables as the running node or tool received them."""
+
+
+def assigned_context_variables() -> list[tuple[str, object]]:
+    """Return the program's context variables that the running node or tool has set, such as the current tenant."""
+    at_start = CONTEXT_AT_START.get()
+    if at_start is None:
+        return []
+    return [
+        (variable.name, variable.get(MISSING))
+        for variable in current_scope().definitions.context_variables
+        if not is_same(variable.get(MISSING), at_start.get(variable, MISSING))
+    ]
 
 
 _CALL: Final[ContextVar[tuple[Scope, dict[int, Watch]] | None]] = ContextVar("cleancut nested call", default=None)
