@@ -212,10 +212,11 @@ class Naming:
         """Warn of runs with equal digests. They may differ in state that is not input, such as a global."""
         context: Any = self._context
         with setting(LANE, None):
-            if context.before is not None and context.current_lane().count(digest):
+            # This does not wait for a replay: by then a run may already have taken the wrong record.
+            if context.current_lane().count(digest):
                 warn_once(
-                    f"{plain_name(context.step_name)} runs again, and starts several {self._sort}s whose input looks "
-                    "the same. They are matched by position. Start them in a fixed order, or use "
+                    f"{plain_name(context.step_name)} starts several {self._sort}s whose input looks the same. After "
+                    "a crash they get their records by their order. If they do different things, tell them apart with "
                     "cleancut.adapters.identified_by()"
                 )
 

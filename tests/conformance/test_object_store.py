@@ -25,7 +25,7 @@ def test_a_refused_read_names_the_sizes(store):
     store.put("a", b"12345")
     with pytest.raises(ObjectCorrupt, match="5 bytes; at most 4"):
         store.get("a", size_max=4)
-    with pytest.raises(ObjectCorrupt, match="5 bytes; 2 from 4"):
+    with pytest.raises(ObjectCorrupt, match="5 bytes are stored, too few to read 2 at offset 4"):
         store.get_range("a", 4, 2)
 
 

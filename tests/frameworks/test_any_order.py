@@ -255,11 +255,13 @@ def test_runs_are_distinguished_by_objects_and_settings(rig, how, where, togethe
     assert not any(text in process.output for text in (DECIDED, "It gets that record", "looks the same"))
 
 
-def test_the_log_says_when_runs_differ_in_nothing_that_can_be_read(rig):
-    rig.kill_at("tell", ONE_PROMPT, "graph", "nowhere", "ann bob", True)
+@pytest.mark.parametrize("crash", [False, True])
+def test_the_log_says_when_runs_differ_in_nothing_that_can_be_read(rig, crash):
+    if crash:
+        rig.kill_at("tell", ONE_PROMPT, "graph", "nowhere", "ann bob", True)
     process = rig.start(ONE_PROMPT, "graph", "nowhere", "ann bob", True)
     assert_own(process.result(), "ann bob")
-    assert "node node runs again, and starts several graphs whose input looks the same" in process.output
+    assert "node node starts several graphs whose input looks the same" in process.output
 
 
 def test_a_picture_is_a_part_of_an_input(rig):

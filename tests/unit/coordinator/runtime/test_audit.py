@@ -95,7 +95,7 @@ async def test_an_object_that_the_store_refuses_forever_blocks_no_other(monkeypa
             await audit.order(AuditEntry(kind="order", at_ms=now_ms(), what=what))
         await until(lambda: [each.what for each in read(store).entries] == ["taken"])
         await until(lambda: audit.last_error == "never")
-    assert "1 objects of the audit are lost" in caplog.text
+    assert "1 audit log objects are lost" in caplog.text
 
 
 async def test_a_hanging_store_blocks_no_command_and_overflow_is_counted(monkeypatch, caplog):

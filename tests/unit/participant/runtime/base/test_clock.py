@@ -7,7 +7,7 @@ import pytest
 
 from participant.runtime.base import clock
 from participant.runtime.base.clock import LoopClock
-from protocol.system.uptime import read_clocks
+from protocol.system.uptime import Clocks, read_clocks
 
 HOUR = 3600 * 10**9
 
@@ -54,6 +54,6 @@ def test_a_restart_counts_the_sleep_too(sleep):
 def test_an_uptime_that_was_stored_without_sleep_is_not_compared_with_ours(sleep):
     """A laptop that has slept for a week since its start would fire all timers of the next week at once."""
     now = read_clocks()
-    stored = now._replace(boot=now.boot.removesuffix("+sleep"))
+    stored = Clocks(now.wall, now.uptime, now.boot.removesuffix("+sleep"))
     sleep(168 * HOUR)
     assert read_clocks().since(stored) < HOUR
