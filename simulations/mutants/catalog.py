@@ -1682,6 +1682,13 @@ MUTANTS: Final[dict[str, Mutant]] = {
         faults=(),
         world=_MANY_JOBS,
     ),
+    "new-payment-dismisses-record": Mutant(
+        what="a reworded nested payment runs again after another was declared new",
+        patch=at_replay.new_payment_dismisses_record,
+        **_ANY_ORDER,
+        faults=(),
+        world=_MANY_JOBS,
+    ),
     "retry-keeps-rejected-state": Mutant(
         what="a retried call starts from the state that its rejection committed",
         patch=at_replay.retry_keeps_rejected_state,

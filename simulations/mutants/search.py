@@ -384,6 +384,7 @@ EXPECTED_INVARIANTS: Final = {
     "new-token-loses-record": "I47",
     "settings-ignored": "I47",
     "new-call-dismisses-record": "I47",
+    "new-payment-dismisses-record": "I47",
     "retry-keeps-rejected-state": "I47",
     "retry-point-not-saved": "I47",
     "awake-turn-sleeps": "I62",

@@ -37,6 +37,7 @@ _VARIANTS: Final = (
     "system",  # those who are paid leave the list, and only the system prompt names the person
     "objects",  # a `gather` with one prompt, and configuration for each person
     "tokens",  # a `gather` whose intents change in each run, while the topics stay
+    "direct",  # like "unpaid", but the node pays without asking a model
 )
 
 
@@ -84,7 +85,7 @@ class AnyOrder(Cancels):
     def parked(self, process: ParticipantProcess, turn: Parked) -> None:
         """A request may need an operator only if the requests have changed and a payment was started."""
         is_justified = turn.message.id in self._changed and turn.message.id in self._paying
-        if turn.cause != "diverged" or not turn.step.startswith("model") or not is_justified:
+        if turn.cause != "diverged" or not turn.step.startswith(("model", "transfer")) or not is_justified:
             super().parked(process, turn)
             return
         process.run(self._decide(process, turn), name="operator")
@@ -103,7 +104,8 @@ class AnyOrder(Cancels):
 
     async def book_and_wait(self, ctx: Context, work: Work, run: JobRun) -> None:
         variant = _VARIANTS[ctx.message_id[2] % len(_VARIANTS)]
-        if variant == "unpaid":
+        moves_paid = variant in {"unpaid", "direct"}
+        if moves_paid:
             # It needs a retry and several operator decisions, and few jobs last that long without being cancelled.
             self._undisturbed.add(ctx.self_id)
         job = work.name
@@ -118,7 +120,22 @@ class AnyOrder(Cancels):
             self._paying.add(message_id)
             await current().step(self.tool, f"pay {who}", job, idempotent=True)
 
+        async def transfer(payee: str, token: str) -> list[str]:
+            who = re.findall(r"<(\w+)>", payee)[0]
+            await self.tool(f"pay {who}", job, token)
+            return [who, token]
+
+        async def pay_directly(who: str, *, reworded: bool) -> None:
+            self._paying.add(message_id)
+            payee = f"<{who}>, {_REWORDED}" if reworded else f"<{who}>"
+            paid, token = await current().step(transfer, payee, name="transfer", idempotent=True)
+            expect(paid == who, f"{job} pays {who}, and gets the receipt of {paid}")
+            expect(self._answers.setdefault((job, who), token) == token, f"{job} pays {who} twice")
+
         async def ask_and_pay(who: str, *, reworded: bool = False) -> None:
+            if variant == "direct":
+                await pay_directly(who, reworded=reworded)
+                return
             prompt = f"{who} {self._random.between(0, 10**9)}" if variant in {"ids", "reworded"} else who
             prompt = "pay" if variant in {"objects", "system"} else prompt
             if variant == "reworded" or reworded:
@@ -142,7 +159,7 @@ class AnyOrder(Cancels):
 
         def fail_once() -> None:
             # Crashes seldom hit a node between two payments, so some jobs force that replay.
-            if ctx.attempt == 1 and (variant == "unpaid" or work.waits in {"model", "sleep"}):
+            if ctx.attempt == 1 and (moves_paid or work.waits in {"model", "sleep"}):
                 raise ConnectionError("the node fails halfway")
 
         async def node() -> None:
@@ -152,7 +169,7 @@ class AnyOrder(Cancels):
                 people.append("eve")  # she has no record, and may come first
             if together or variant == "shuffled":
                 people.sort(key=lambda _: self._random.between(0, 10**9))
-            skips_paid = variant in {"unpaid", "system"}
+            skips_paid = moves_paid or variant == "system"
             skipped = []
             # With one prompt for all, the next person must come first, or the changed order alone would park the turn.
             lookahead = 0 if variant == "system" else 1
@@ -166,7 +183,7 @@ class AnyOrder(Cancels):
                 await ask_and_pay(who)
                 if who == "bob":
                     fail_once()
-            for who in skipped if variant == "unpaid" else ():
+            for who in skipped if moves_paid else ():
                 await ask_and_pay(who, reworded=True)
 
         await ctx.step(Part(node).run, job, name="node", repeatable=True, timeout=None)

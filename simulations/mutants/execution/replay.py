@@ -213,6 +213,20 @@ def new_call_dismisses_record(patcher: Patcher) -> None:
     patcher.method(Inputs, "unclaimed", unclaimed)
 
 
+def new_payment_dismisses_record(patcher: Patcher) -> None:
+    """Once an operator has declared one nested payment new, no other payment is compared with that record."""
+
+    def undecided(original: Any) -> Any:
+        return lambda self, call, *, has_acted=True, among=None: original(
+            self,
+            call,
+            has_acted=has_acted,
+            among=among and [record for record in among if not self.inputs.decisions[record.position].different],
+        )
+
+    patcher.method(Matcher, "match_by_position", undecided)
+
+
 def retry_keeps_rejected_state(patcher: Patcher) -> None:
     """A retried call starts from the state that its rejection committed."""
     patcher.method(retry_point, "reverse_changes", lambda _: lambda *_arguments, **_keywords: {})
