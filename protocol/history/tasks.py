@@ -47,6 +47,8 @@ from protocol.history.totals import spreads
 NO_END: Final = 1 << 63
 _LOOKED_UP_MAX: Final = 1_000
 """Above this many tasks, an index lookup would read the whole index and match most blocks anyway."""
+_TYPICAL_BLOCK_BYTES: Final = 16_384
+"""The stored size of a full block of short turns. It only guides read-ahead."""
 _WINDOWS: Final = (2, 8, 32, 128)
 """The window sizes that are tried, in blocks. After that, the whole history is searched."""
 _OVERSAMPLING: Final = 3
@@ -177,7 +179,15 @@ class TaskReader(HistoryReader):
             floor = blocks[size].last if len(blocks) > size else 0
             if not self._unopened or self._unopened[0].last <= floor:
                 return blocks[:size], floor
-            self._open_next(len(self._opened) or 1)
+            # Doubling keeps round trips few among many small segments. A large one probably fills the window alone.
+            count = 0
+            for entry in self._unopened[: len(self._opened) or 1]:
+                if entry.last <= floor:
+                    break
+                count += 1
+                if not floor and entry.size > size * _TYPICAL_BLOCK_BYTES:
+                    break
+            self._open_next(count)
 
     def _matching(
         self,

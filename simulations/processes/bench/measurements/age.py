@@ -29,7 +29,7 @@ async def run(settings: Settings) -> list[Row]:
 
 
 async def _age(settings: Settings) -> list[Row]:
-    calls, cycles = settings.pick((20, 1), (20_000, 3), (20_000, 9))
+    calls, cycles = settings.pick((20, 1), (20_000, 9), (20_000, 15))
     with scratch_folder() as old, scratch_folder() as young:
         (old_memory,) = await _figures("aging", old, 10 * calls)
         (young_memory,) = await _figures("aging", young, calls)

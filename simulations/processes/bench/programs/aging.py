@@ -56,7 +56,7 @@ async def main(folder: str, count: int) -> None:
             await make_calls(host, count)
         else:
             wakes = [await wake_ms(host, f"counter/{number}") for number in range(AGENTS)]
-            pages = [page_ms(host._running().store) for _ in range(5)]  # noqa: SLF001 - the open store
+            pages = [page_ms(host._running().store) for _ in range(51)]  # noqa: SLF001 - the open store
             if await host.call("counter/0", Add(0), token="call-0", timeout=None) != 1:  # noqa: S106 - no secret
                 raise RuntimeError("the oldest call has lost its reply")
             say(f"{statistics.median(wakes)} {statistics.median(pages)}")

@@ -255,3 +255,14 @@ def test_a_token_that_is_used_again_waits_and_a_renamed_agent_ends_its_wait(stor
     renamed = msgspec.structs.replace(of_case(4, 2, COMMITTED, "sale"), first_name="order/2")
     write(store, [of_case(3, 1, "waiting"), renamed])
     assert all_pages(store) == [("t2", "done"), ("t1", "waiting")]
+
+
+def test_small_segments_of_restarts_do_not_make_a_page_open_several_large_ones(store, monkeypatch):
+    keys = [write(store, map(turn, range(start, start + 3000))) for start in (1, 3001, 6001)]
+    keys += [write(store, [turn(number)]) for number in (9001, 9002)]
+    opened = []
+    open_segment = TaskReader._open
+    monkeypatch.setattr(TaskReader, "_open", lambda self, entry: opened.append(entry.key) or open_segment(self, entry))
+    tasks, more = TaskReader(store, list_sizes, {}).page(TaskQuery(limit=50))
+    assert ([task.token for task in tasks], more) == ([f"t{number}" for number in range(9002, 8952, -1)], True)
+    assert set(opened) == set(keys[2:])
