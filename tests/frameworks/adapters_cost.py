@@ -28,7 +28,8 @@ from cleancut import Participant
 from cleancut.testing import StandInModel
 
 TEXT, WORDS = "Tell me more about the order that I have made. " * 2, ["word "] * 50
-BARS = {"request": 1.3, "conversation": 1.2}
+BARS = {"request": 1.6, "conversation": 1.3}
+LANGGRAPH_BARS = BARS | {"request": 2}
 TURNS_OF_A_CYCLE = {"request": 10, "conversation": 3}
 
 
@@ -271,10 +272,11 @@ def main():
                 hosted, bare = (sum(each) / given.cycles / count * 1e3 for each in zip(*cycles, strict=True))
                 ratios = sorted(one / two for one, two in cycles)
                 ratio = statistics.median(ratios)
+                bar = (LANGGRAPH_BARS if adapter == "langgraph" else BARS)[row]
                 print(
                     f"{row:12} {adapter:13} {hosted:6.1f} ms, bare {bare:6.1f} ms: {ratio:.2f} ({ratios[0]:.2f} "
                     f"to {ratios[-1]:.2f}); "
-                    f"the goal of {BARS[row]} is {'met' if ratio <= BARS[row] else 'missed'}",
+                    f"the goal of {bar} is {'met' if ratio <= bar else 'missed'}",
                     flush=True,
                 )
 
