@@ -16,8 +16,8 @@ Theory of operation:
     * The log's index has a *receipt* for each input that the local key table lacks, because it is still being written
       or was forwarded. Receipts let this participant report a duplicate without asking the host. The newest ones are
       appended to the log again before their inputs are deleted.
-    * A participant that leaves the cluster loses its key table, but keeps its log. When it returns, it reads the
-      receipts that the table had replaced from there.
+    * A participant that leaves the cluster loses its key table, but keeps its log. When it returns, it reloads
+      its receipts from the log.
 
 See invariant I14 and threat T14 in the design documents.
 """

@@ -259,7 +259,7 @@ def inputs_of_two_pictures(_folder):
         *map(ImageUrl, ("a.png", "b.png")),
         *(BinaryContent(each, media_type="image/png") for each in (b"a", b"b")),
     ]
-    return len({Input(["What is this?", each]).digest({}) for each in pictures})
+    return len({Input(["What is this?", picture]).digest({}) for picture in pictures})
 
 
 class Customer:

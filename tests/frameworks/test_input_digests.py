@@ -140,7 +140,8 @@ def test_changes_by_the_caller_count_and_changes_by_steps_do_not(at_startup):
 
 @pytest.mark.thorough
 def test_assigning_to_an_agent_from_startup_changes_the_input():
-    agents = pytest.importorskip("agents")
+    import agents
+
     clerk = agents.Agent("clerk")
     scope = Scope()
     scope.definitions.add([("CLERK", clerk)])
@@ -152,8 +153,9 @@ def test_assigning_to_an_agent_from_startup_changes_the_input():
 
 
 def test_old_messages_are_digested_again_only_if_they_were_edited(monkeypatch):
-    message = pytest.importorskip("langchain_core.messages").HumanMessage
-    messages = [message([{"type": "text", "text": "ann"}]) for _ in range(96)]
+    from langchain_core.messages import HumanMessage
+
+    messages = [HumanMessage([{"type": "text", "text": "ann"}]) for _ in range(96)]
     first = Input(messages).digest({})
     read = []
     original = pinned.message_fields

@@ -467,9 +467,9 @@ async def test_steps_and_calls_that_raise_time_out_lose_or_are_retried_are_liste
         "step refuse('[card]') in doubt TIME, ran once: ValueError: no money on [card] \\udc80",
         f"step winner() {undone or 'done TIME'}: null",
     ]
-    failed_calls = [each for each in turn["steps"] if each["state"] != "done"]
-    assert all(each["began_ms"] <= each["ended_ms"] for each in failed_calls)
-    assert {each["ended_ms"] < began_ms for each in failed_calls} == {killed}
+    failed_calls = [step for step in turn["steps"] if step["state"] != "done"]
+    assert all(step["began_ms"] <= step["ended_ms"] for step in failed_calls)
+    assert {step["ended_ms"] < began_ms for step in failed_calls} == {killed}
     assert "4111111111111111" not in stored(folder)
 
 

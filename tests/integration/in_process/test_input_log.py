@@ -15,6 +15,7 @@ import pytest
 
 from participant.logs.inputs import InputsMissing, digests_as_sent, process_message_ids
 from participant.logs.recovery import LogIdentity
+from participant.logs.segment import CorruptLog
 from participant.runtime.api.ingress import input_log
 from participant.runtime.api.ingress.input_log import InputLog
 from participant.runtime.persistence.disk.folder import LocalFolder, WriterId
@@ -750,4 +751,22 @@ async def test_old_receipts_do_not_fill_a_small_log(tmp_path, is_host):
         await asyncio.gather(*(desk.add(0, token=f"{epoch}-{number}") for number in range(100)))
         await _commit(desk, (epoch,))
     assert desk.input_log.size < 192 * KIB
+    await closed(desk)
+
+
+async def test_damaged_old_records_prevent_neither_their_deletion_nor_a_join(
+    tmp_path, host_settings, monkeypatch, caplog
+):
+    def read_damaged(*_):
+        raise CorruptLog("the log", 0, "checksum mismatch")
+
+    monkeypatch.setattr(input_log.InputIndex, "read_receipts", read_damaged)
+    desk = await joined(tmp_path, **host_settings)
+    for number in range(18):
+        await desk.add(bytes(40 * KIB), token=f"t{number}")
+    await _commit(desk, (1, 2, 3))
+    assert desk.input_log.size < 200 * KIB
+    await desk.input_log.restore(WriterId(1, 2), desk.input_log.hold(epoch=None))
+    assert not (await desk.add(1, token="new")).duplicate
+    assert caplog.text.count("Its old tokens are recognized only") == 2
     await closed(desk)

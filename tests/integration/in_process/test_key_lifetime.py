@@ -7,7 +7,7 @@ import msgspec
 import pytest
 
 from participant import Agent, CallFailed, Participant, handler, value
-from participant.runtime.api.ingress import input_log
+from participant.runtime.api.ingress import input_gate, input_log
 from participant.runtime.lifecycle.wiring import Wiring
 from participant.runtime.persistence.epochs import key_upkeep
 from protocol.calls import PENDING
@@ -299,3 +299,13 @@ async def test_neither_a_step_of_the_clock_nor_its_correction_expires_a_key(tmp_
 def test_an_invalid_lifetime_is_refused(tmp_path, setting):
     with pytest.raises(ConfigError, match="keep_tokens"):
         Participant(hosts=[Account], folder=tmp_path, keep_tokens=setting)
+
+
+async def test_a_key_that_could_expire_before_its_receipt_does_not_replace_it(bank, monkeypatch):
+    monkeypatch.setattr(input_gate, "KEYS_DISPLACING", input_gate.TOKENS_KEPT + 1)
+    messages = []
+    for token in "abc":
+        messages.append((await bank.host.ingest(ANN, Pay(), token=token)).id)
+        await bank.epoch()
+    gate = bank.host._running().input
+    assert [gate._replaces_receipt(message) for message in messages] == [False, True, True]

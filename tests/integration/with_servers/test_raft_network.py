@@ -238,9 +238,13 @@ async def test_the_certificate_of_a_removed_coordinator_is_refused_permanently(t
         async with Intruder(running, client_context(folder, "c3")) as peer:
             peer.hello(members=99)
             await peer.answered()
+            transport = running.group._core.transport
+            connection = await until(lambda: running.group.read(lambda: transport._connections.get("c3")))
             await running.group.change("c3", None)
             await until(lambda: peer.send(ALIVE_FRAME) or "c3" not in running.group.members.seats)
-            assert not await running.group.read(lambda: running.group._core.transport.connected("c3"))
+            # The connection is aborted before the removal is visible. asyncio reports its end a few iterations later.
+            assert await running.group.read(lambda: connection._closing)
+            await until(lambda: running.group.read(lambda: not transport.connected("c3")))
         assert await refused(running)
         running.group.compact()
         await until(lambda: running.group.status()["snapshot_at"])

@@ -248,3 +248,12 @@ def test_a_membership_is_noted_for_each_incarnation():
     assert not index.joined_from(4, 1)
     assert not index.joined_from(3, 2)
     assert index_of(JoinRecord(0, 3)).joined_from(3, 2), "an older build's may be of any"
+
+
+def test_old_records_do_not_revive_the_receipt_of_input_that_a_later_restore_skipped():
+    old_records = [taken("kept"), taken("skipped")]
+    restarted = InputIndex()
+    restarted.load(index_of(*old_records, TokensRecord((), lost=(2, 3))).state())
+    logged = restarted.read_receipts(enumerate(old_records, 1), before=3)
+    assert looked_up(logged, "kept").position == 1
+    assert looked_up(logged, "skipped") is None

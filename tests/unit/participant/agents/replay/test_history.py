@@ -63,8 +63,8 @@ def test_an_always_failing_step_writes_few_pages_and_a_lost_page_loses_no_failur
 
 def test_when_the_first_of_a_batch_is_skipped_the_rest_does_not_join_the_batch_before():
     first = fresh()
-    for each in (event(0), event(1), event(2, joins=True)):
-        first.add(each)
+    for observed in (event(0), event(1), event(2, joins=True)):
+        first.add(observed)
     history = fresh(in_ledger=[decode_page(first.for_ledger()[1])])
     history.follow(*history.batch())
     history.skip(history.batch()[:1])
