@@ -6,10 +6,14 @@ import asyncio
 from collections.abc import Callable
 from datetime import datetime
 from heapq import heappop, heappush
-from time import monotonic_ns, time_ns
+from time import time_ns
+from typing import Final
 
 from participant.agents.scheduling.schedules import NS_PER_SECOND
 from protocol.ids import Instant
+
+_STOPWATCH_TICK_NS: Final = 50_000
+"""About the duration of a short turn."""
 
 
 class ManualClock:
@@ -21,6 +25,7 @@ class ManualClock:
         self._ordinal = 0
         self._waiting: list[tuple[int, int, _Call]] = []
         self._stamp = 0
+        self._stopwatch = 0
 
     def now(self) -> Instant:
         """Nanoseconds."""
@@ -35,7 +40,14 @@ class ManualClock:
         self._stamp = max(self._stamp + 1, self.wall())
         return self._stamp
 
-    stopwatch = staticmethod(monotonic_ns)
+    def stopwatch(self) -> int:
+        """Advance by a fixed amount per reading.
+
+        The end of a time slice decides which agent runs next. With real time, a busy machine would reorder the turns.
+        """
+        self._stopwatch += _STOPWATCH_TICK_NS
+        return self._stopwatch
+
     probe_pause_ns_max = 86_400 * NS_PER_SECOND
     """Cap on the backoff between deadlock probes. With a low cap, each simulated hour would take real seconds."""
 

@@ -41,7 +41,7 @@ class Clock(Protocol):
         ...
 
     def stopwatch(self) -> int:
-        """Nanoseconds of real time, even where `now` is virtual. It limits how long one slice of work takes."""
+        """Nanoseconds that measure a slice of work. Unlike a virtual `now`, it advances while that work runs."""
         ...
 
 

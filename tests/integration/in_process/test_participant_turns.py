@@ -13,6 +13,7 @@ import pytest
 from participant import Agent, Context, DeadLetter, Stop, handler, keyed, value
 from participant.state.fields import TURN_CONTEXT
 from participant.testing import Cluster
+from participant.testing.clock import ManualClock
 from protocol.errors import LocalProtocolError, Refused
 from protocol.limits import TURN_SLICE_NS
 
@@ -67,6 +68,12 @@ class Worker(Agent, kind="worker"):
                 await asyncio.sleep(0)
 
 
+def use_a_whole_slice() -> None:
+    until = monotonic_ns() + TURN_SLICE_NS
+    while monotonic_ns() < until:
+        pass
+
+
 class Counter(Agent, kind="counter"):
     """Never awaits: plain, and async without a place to wait."""
 
@@ -82,9 +89,7 @@ class Counter(Agent, kind="counter"):
         self.tasks.append(asyncio.current_task())
         self.count += 1
         if do.what == "busy":
-            until = monotonic_ns() + TURN_SLICE_NS
-            while monotonic_ns() < until:
-                pass
+            use_a_whole_slice()
         if do.what == "stop":
             raise RuntimeError("broken for good")
         if do.count:
@@ -109,8 +114,9 @@ async def test_the_turn_context_does_not_leak_to_the_driver() -> None:
         assert TURN_CONTEXT.get() is None
 
 
-async def test_slow_turns_of_one_agent_leave_the_loop_to_others_between_two_of_them() -> None:
+async def test_slow_turns_of_one_agent_leave_the_loop_to_others_between_two_of_them(monkeypatch) -> None:
     """Each turn here takes a whole slice: a slice ends after one, however many messages the agent has."""
+    monkeypatch.setattr(ManualClock, "stopwatch", staticmethod(monotonic_ns))
     async with Cluster(Counter("main")) as cluster:
         participant = cluster.participant_of("counter/main")
         for _ in range(20):
@@ -121,6 +127,26 @@ async def test_slow_turns_of_one_agent_leave_the_loop_to_others_between_two_of_t
         assert participant._driver.scheduler.turns - before == 1
         await cluster.idle()
         assert cluster["counter/main"].count == 20
+
+
+async def test_the_speed_of_the_machine_does_not_reorder_the_turns_of_a_test_cluster() -> None:
+    async def order_of_turns(work: str) -> list[str]:
+        order: list[str] = []
+
+        class Recorder(Agent, kind="recorder"):
+            @handler
+            def on_do(self, ctx: Context, do: Do) -> None:
+                order.append(self.id)
+                if do.what == "busy":
+                    use_a_whole_slice()
+
+        async with Cluster([Recorder("a"), Recorder("b")]) as cluster:
+            for agent in ["recorder/a"] * 3 + ["recorder/b"] * 3:
+                cluster.participant_of(agent).ingest_nowait(agent, Do(work))
+            await cluster.idle()
+        return order
+
+    assert await order_of_turns("busy") == await order_of_turns("count") == ["recorder/a"] * 3 + ["recorder/b"] * 3
 
 
 async def test_handlers_that_await_run_each_in_a_task_of_its_own() -> None:
