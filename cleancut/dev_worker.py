@@ -93,7 +93,7 @@ def participant_for(app: object, folder: str, http: str) -> Participant:
         else:
             raise ConfigError("MODULE:AGENTS", f"{item!r:.100} is not an agent, an agent class, a sink or a rule")
     if not agents and not hosts:
-        raise ConfigError("MODULE:AGENTS", "it holds no agents: name a list of agents, or of their classes")
+        raise ConfigError("MODULE:AGENTS", "it holds no agents: specify a list of agents, or of their classes")
     # `database=""` ignores CLEANCUT_DATABASE, which may point at production.
     participant = Participant(
         *agents, hosts=hosts, sinks=sinks, rules=rules, folder=folder, database="", http=http, strict_await=True

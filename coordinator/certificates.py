@@ -138,7 +138,7 @@ def add_certificate(
 def _signing(folder: Path) -> Iterator[tuple[x509.Certificate, EllipticCurvePrivateKey, datetime.datetime]]:
     now = datetime.datetime.now(datetime.UTC)  # noqa: TID251 - validity begins at a real time
     if not all(os.path.isfile(folder / name) for name in ("ca.key", "ca.pem")):
-        raise ConfigError("keys", f"{folder} lacks ca.key or ca.pem; name the folder that `keys init` has made")
+        raise ConfigError("keys", f"{folder} lacks ca.key or ca.pem; specify the folder that `keys init` has made")
     try:
         authority, key = _authority(folder, "", now)
     except (OSError, ValueError, TypeError) as error:

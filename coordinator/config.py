@@ -170,7 +170,7 @@ class CoordinatorConfig:
         check_name("id", self.id)
         check_name("cluster", self.cluster)
         if not self.store:
-            raise ConfigError("store", "is empty: name the folder that holds the epochs")
+            raise ConfigError("store", "is empty: specify the folder that holds the epochs")
         if self.timing not in TIMINGS:
             raise ConfigError("timing", f"{self.timing!a} is not one of {', '.join(TIMINGS)}")
         if self.lease_ms != 0:

@@ -243,7 +243,7 @@ def read_idle_after(value: object) -> float | None:
         return None
     if milliseconds := read_duration_ms("idle_after", value, unit="s"):
         return milliseconds / 1000
-    raise ConfigError("idle_after", "is 0: give a time such as '1s', or None for agents that stay in memory")
+    raise ConfigError("idle_after", "is 0: specify a time such as '1s', or None for agents that stay in memory")
 
 
 def _keep_tokens(value: object) -> float | None:
@@ -252,7 +252,7 @@ def _keep_tokens(value: object) -> float | None:
     milliseconds = read_duration_ms("keep_tokens", value, unit="s")
     if milliseconds < 1000:
         raise ConfigError(
-            "keep_tokens", "must be at least 1s: give the longest time for which senders retry, such as '3d'"
+            "keep_tokens", "must be at least 1s: specify the longest time for which senders retry, such as '3d'"
         )
     return milliseconds / 1000
 

@@ -298,7 +298,7 @@ def read_secret(path: str | os.PathLike[str]) -> bytes:
     try:
         status = os.fstat(descriptor)
         if not stat.S_ISREG(status.st_mode):
-            raise ConfigError("secret_file", f"{shown} is not a regular file; name the file that holds the secret")
+            raise ConfigError("secret_file", f"{shown} is not a regular file; specify the file that holds the secret")
         require_private("secret_file", path, status.st_mode)
         text = os.read(descriptor, SECRET_FILE_BYTES_MAX + 1)
         # A file of separate keys has a digest for each epoch of the former secret, perhaps before its other fields.
@@ -342,7 +342,7 @@ def trust(setting: str, path: str | os.PathLike[str]) -> ssl.SSLContext:
 
 def _explain_read_error(error: OSError | ValueError) -> str:
     if not isinstance(error, OSError):
-        return f"{error}; give the path of a file"
+        return f"{error}; specify the path of a file"
     if error.errno == errno.ENOENT:
         return f"no such file; {_HOW_TO_MAKE}"
     if error.errno == errno.EACCES:

@@ -1,4 +1,4 @@
-"""Every bound, with the reason for its value. A queue, buffer, retry or loop without an entry here is a bug."""
+"""The bounds that modules share, each with the reason for its value. An unbounded queue, buffer or retry is a bug."""
 
 from __future__ import annotations
 
@@ -594,7 +594,7 @@ WORKSPACE_DEPTH_MAX: Final = 100
 IGNORE_FILE_BYTES_MAX: Final = MIB
 """One ``.gitignore``. Each new path is compared with all of its lines."""
 DIFF_FILES_MAX: Final = 200
-"""Changed files that a preview or the page names. The others are counted."""
+"""Changed files that a preview or the web UI names. The others are counted."""
 DIFF_CHARS_MAX: Final = 100_000
 """The lines of those files together."""
 DIFF_FILE_BYTES_MAX: Final = 4 * MIB

@@ -151,7 +151,7 @@ class ParticipantKey(SeparateKeys):
 
     def _refuse(self) -> NoReturn:
         raise ConfigError(
-            "secret_file", f"this is the key of participant {self.name}; name the folder of `cleancut keys init`"
+            "secret_file", f"this is the key of participant {self.name}; specify the folder of `cleancut keys init`"
         )
 
 

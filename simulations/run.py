@@ -25,14 +25,14 @@ from simulations.components.edges.transports import carry_frames
 from simulations.faults.injection import Injector
 from simulations.faults.operators.forking import options_of_fork, run_fork
 from simulations.oracles.liveness import (
-    demand_all_members,
-    demand_commits,
-    demand_ends,
-    demand_quiet,
     must_commit_under_load,
+    require_all_members,
+    require_commits,
+    require_ends,
+    require_quiet,
 )
-from simulations.oracles.policies import demand_no_epochs
-from simulations.oracles.refusals import demand_answers
+from simulations.oracles.policies import require_no_epochs
+from simulations.oracles.refusals import require_answers
 from simulations.oracles.stored.corruption import check_corruption
 from simulations.workloads.catalog import workload_of
 from simulations.world.event_queue import StepsExhausted
@@ -210,26 +210,26 @@ def _phases(cluster: SimulatedCluster, injector: Injector, spec: Run) -> None:
     cluster.world.run(spec.options.faults_ns)
     cluster.heal()
     cluster.workload.healed(cluster)
-    demand_all_members(cluster)
+    require_all_members(cluster)
     if cluster.workload.brief:
         cluster.workload.check_liveness(cluster)
         return
-    demand_ends(cluster)
+    require_ends(cluster)
     if must_commit_under_load(cluster):
         # A workload that becomes idle needs only one commit here, because another is required below.
-        demand_commits(cluster, 1 if cluster.workload.becomes_idle else 2)
+        require_commits(cluster, 1 if cluster.workload.becomes_idle else 2)
     if cluster.api is not None:
         cluster.api.check_requests_complete()
     cluster.workload.check_liveness(cluster)
     cluster.workload.switch.on = False
     if cluster.workload.becomes_idle:
         # A participant may be declared lost after the faults end. It must rejoin before its messages can arrive.
-        demand_all_members(cluster)
-        demand_quiet(cluster)
-        demand_commits(cluster, 1)
+        require_all_members(cluster)
+        require_quiet(cluster)
+        require_commits(cluster, 1)
         if spec.options.policy != "periodic":
-            demand_no_epochs(cluster)
-    demand_answers(cluster)
+            require_no_epochs(cluster)
+    require_answers(cluster)
     if cluster.api is not None:
         cluster.api.monitor.check_views()
     cluster.oracles.collection.check_end()

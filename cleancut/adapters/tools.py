@@ -74,7 +74,7 @@ class _DefaultRule(str):  # noqa: SLOT000 - a str can have no slots
 
 def _checked(rule: object) -> CutOff:
     if rule not in get_args(CutOff):
-        raise ValueError(f"cut_off is {rule!r}; it must be doubt, tell or repeat")
+        raise ValueError(f"cut_off= must be 'doubt', 'tell' or 'repeat', got {rule!r}")
     return cast("CutOff", rule)
 
 

@@ -296,7 +296,7 @@ class GraphAgent(Conversation):
         given: object = cls.graph
         if not isinstance(given, Pregel):
             raise TypeError(
-                f"graph is a {type(given).__name__}; give the compiled graph, as builder.compile() returns it"
+                f"graph is a {type(given).__name__}; specify the compiled graph, as builder.compile() returns it"
             )
         watch_model_calls()
         LANGGRAPH.check()

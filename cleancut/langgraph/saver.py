@@ -265,7 +265,7 @@ class Saver(Checkpointer):
 
     async def aprune(self, thread_ids: Sequence[str], *, strategy: str = "keep_latest") -> None:
         if strategy not in {"keep_latest", "delete"}:
-            raise ValueError(f"prune: strategy is {strategy!r}; it must be keep_latest or delete")
+            raise ValueError(f"prune: strategy= must be 'keep_latest' or 'delete', got {strategy!r}")
         for thread in map(str, thread_ids):
             await self.ask(thread, Delete(keep_latest=strategy == "keep_latest", thread=thread))
 

@@ -62,7 +62,7 @@ _BY_CLASS: tuple[tuple[type[errors.SnapshotError], Exit, str], ...] = (
     (errors.UnsupportedVersion, Exit.FAILED, "use a build that knows this version"),
     (errors.WireError, Exit.INCONSISTENT, "the bytes are damaged or not Cleancut's"),
     (errors.UnknownAgent, Exit.NOT_FOUND, "without an agent, `epoch state` lists those of an epoch"),
-    (errors.Unreachable, Exit.UNREACHABLE, "name the coordinators with --coordinators, and check that they run"),
+    (errors.Unreachable, Exit.UNREACHABLE, "specify the coordinators with --coordinators, and check that they run"),
     (errors.Refused, Exit.REFUSED, ""),
     (errors.FencedError, Exit.REFUSED, ""),
     (errors.LimitExceeded, Exit.REFUSED, ""),

@@ -36,7 +36,7 @@ if TYPE_CHECKING:
         ControlTaskCommand,
         ForgetRuleCommand,
         GrantCommand,
-        LetGoCommand,
+        OverruleCommand,
         ReadmitCommand,
         RevokeCommand,
         TaskEndedCommand,
@@ -344,7 +344,7 @@ class CommandRequested(Plain, frozen=True, kw_only=True):
     command: (
         GrantCommand
         | RevokeCommand
-        | LetGoCommand
+        | OverruleCommand
         | ForgetRuleCommand
         | ChangeLimitCommand
         | CloseGapCommand

@@ -174,7 +174,7 @@ class Handovers:
             self._declined.add(pair)
             self.ended(lease.session)
         elif message.failure:
-            cause = sentence(f"{lease.participant} cannot load them: {message.failure}")
+            cause = sentence(f"{lease.participant} cannot load the saved agents: {message.failure}")
             self._failures[pair] = Instant(now + RESUME_RETRY_NS), cause
             self.ended(lease.session)
         else:

@@ -625,7 +625,7 @@ class VerdictCommand(CommandBase, frozen=True, kw_only=True, tag="verdict"):
     says: Sentence = ""
 
 
-class LetGoCommand(CommandBase, frozen=True, kw_only=True, tag="let-go"):
+class OverruleCommand(CommandBase, frozen=True, kw_only=True, tag="let-go"):
     """Release the outputs that a rule is holding back, up to the newest epoch."""
 
     kind: ClassVar[str] = "let-go"
@@ -737,7 +737,7 @@ Command: TypeAlias = (
     | GrantCommand
     | RevokeCommand
     | VerdictCommand
-    | LetGoCommand
+    | OverruleCommand
     | ForgetRuleCommand
     | ControlTaskCommand
     | TaskEndedCommand

@@ -95,8 +95,8 @@ from coordinator.ledger.commands import (
     IdentifyCommand,
     LeadCommand,
     LeaveCommand,
-    LetGoCommand,
     MarkLostCommand,
+    OverruleCommand,
     PinCommand,
     ReadmitCommand,
     RebalanceCommand,
@@ -406,8 +406,8 @@ class Ledger:
                 return self.keys.revoke(command)
             case VerdictCommand():
                 return self.rules.verdict(command)
-            case LetGoCommand():
-                return self.rules.let_go(command)
+            case OverruleCommand():
+                return self.rules.overrule(command)
             case DefineLimitCommand():
                 return define_limit(self.state, command)
             case ChangeLimitCommand():

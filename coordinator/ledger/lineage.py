@@ -63,23 +63,23 @@ class Lineage:
             incarnation=self._state.incarnation,
             through=tuple(through),
             known_from=known_from,
-            named=self._beginnings(),
+            named=self._renames_by_incarnation(),
             identity=self._state.identity,
             replies_unknown=self._state.leap is None and self._state.base < self._state.replies_unknown_before,
             left_out=self._state.left_out,
             last_restore=max(restores, default=0),
         )
 
-    def _beginnings(self) -> tuple[Named, ...]:
+    def _renames_by_incarnation(self) -> tuple[Named, ...]:
         records = self._state.rollbacks.values()
         if not any(record.renames for record in records):
             return ()
-        beginnings = []
+        incarnations = []
         for record in records:
             base = self._state.epochs.get(record.epoch)
             if base is not None or not record.epoch:
-                beginnings.append(Named(record.incarnation, 0 if base is None else base.incarnation, record.renames))
-        return tuple(beginnings)
+                incarnations.append(Named(record.incarnation, 0 if base is None else base.incarnation, record.renames))
+        return tuple(incarnations)
 
     def elsewhere(self, participant: str) -> dict[str, tuple[str, ...]]:
         """Map former hosts to the participant's agents that have run there since this incarnation's base epoch.

@@ -6,6 +6,8 @@
 * An epoch's outputs are released once every blocking rule is satisfied by it or a later epoch, or is overruled.
 
 In a `RuleRecord`, `holds` means that the rule blocks outputs, while `held` is the last epoch that satisfied it.
+`judged` is the last epoch with a verdict, and `let_go` the last one for which an operator has overruled the rule.
+These names are stored.
 
 The *clearance* is the epoch up to which user-defined rules allow outputs to be released.
 """
@@ -22,7 +24,7 @@ from protocol.control.rules import BROKEN, HELD, UNKNOWN, Clearance, VerdictStat
 from protocol.limits import RULE_BACKLOG_MAX, RULE_SPANS_MAX, RULES_MAX
 
 if TYPE_CHECKING:
-    from coordinator.ledger.commands import ForgetRuleCommand, LetGoCommand, RegisterCommand, VerdictCommand
+    from coordinator.ledger.commands import ForgetRuleCommand, OverruleCommand, RegisterCommand, VerdictCommand
     from coordinator.ledger.records import LedgerState
     from coordinator.ledger.savepoints import Savepoints
 
@@ -60,7 +62,7 @@ class Rules:
         records = filter(None, map(self._state.participants.get, rule.hosts))
         return [record.id for record in records if record.live and not record.stands_in]
 
-    def standing(self, rule: RuleRecord) -> tuple[VerdictState, int, str]:
+    def status_of(self, rule: RuleRecord) -> tuple[VerdictState, int, str]:
         """Return a rule's current state, the epoch of its newest verdict, and a message."""
         epoch = rule.spans[-1].last if rule.spans else 0
         if not self.live_hosts(rule):
@@ -136,7 +138,7 @@ class Rules:
             self._savepoints.move(savepoint_of(command.rule), SavepointRecord(epoch=rule.held, pinned_at=command.at))
         return yes(changed=changed)
 
-    def let_go(self, command: LetGoCommand) -> Result:
+    def overrule(self, command: OverruleCommand) -> Result:
         """Overrule a rule for all epochs so far."""
         rule = self._state.rules.get(command.rule)
         if rule is None:

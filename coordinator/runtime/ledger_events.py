@@ -46,7 +46,7 @@ from coordinator.ledger.commands import (
     DefineLimitCommand,
     ForgetRuleCommand,
     GrantCommand,
-    LetGoCommand,
+    OverruleCommand,
     ReadmitCommand,
     RebalanceCommand,
     ReleaseCommand,
@@ -225,7 +225,7 @@ class LedgerEvents:
             case VerdictCommand():
                 if result["changed"]:
                     yield f"rule-{command.state}", {"rule": command.rule, "epoch": command.epoch, "says": command.says}
-            case LetGoCommand():
+            case OverruleCommand():
                 yield "outputs-released", {"rule": command.rule, "epoch": result["through"]}
             case ControlTaskCommand():
                 if result["changed"]:

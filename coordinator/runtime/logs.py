@@ -29,7 +29,7 @@ class Throttle(logging.Filter):
         self._count = self._count + 1 if minute == self._minute else 1
         self._minute = minute
         if self._count == self._lines:
-            record.msg = f"{record.msg} (further refusals of this minute are not logged)"
+            record.msg = f"{record.msg} (similar lines are suppressed for the rest of this minute)"
         return self._count <= self._lines
 
 

@@ -39,7 +39,7 @@ from coordinator.runtime.http import access
 from coordinator.runtime.http.errors import ApiError, as_api_error
 from coordinator.runtime.http.event_stream import EventLog
 from coordinator.runtime.http.leader_client import LeaderClient
-from coordinator.runtime.http.named_tokens import demand_agent
+from coordinator.runtime.http.named_tokens import require_agent
 from coordinator.runtime.participants.connections import ParticipantHub
 from coordinator.runtime.participants.inputs import Inputs
 from coordinator.runtime.participants.requests import ParticipantRequests
@@ -435,7 +435,7 @@ def _errors(all_routes: Iterable[Route]) -> dict[str, dict[str, list[Any]]]:
         as_api_error,
         not_here,
         AtHost.check,
-        demand_agent,
+        require_agent,
         *(member for member in vars(access).values() if inspect.isfunction(member)),
     ]
     errors: dict[str, list[Raised]] = {}

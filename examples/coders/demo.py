@@ -85,7 +85,7 @@ def main() -> None:
     parser.add_argument("--model", help="a real one, with OPENAI_API_KEY. Its commands run here, without a sandbox")
     given = parser.parse_args()
     if given.folder.exists():
-        parser.error(f"{given.folder} exists: name a new folder")
+        parser.error(f"{given.folder} exists: specify a new folder")
     given.folder.mkdir(parents=True)
     os.chdir(given.folder)
     with socket.create_server(("127.0.0.1", 0)) as raft, socket.create_server(("127.0.0.1", 0)) as http:

@@ -244,7 +244,7 @@ class Agent:
             cls.__cleancut_priority__ = priority
         if undo is not None:
             if type(undo) is not int or not 0 <= undo <= UNDO_TURNS_MAX:
-                raise TypeError(f"kind {cls.kind}: undo is {undo!r}; give a number of inputs up to {UNDO_TURNS_MAX}")
+                raise TypeError(f"kind {cls.kind}: undo= must be a count up to {UNDO_TURNS_MAX}, got {undo!r}")
             cls.__cleancut_undo__ = undo
         if cls.__cleancut_undo__ and inspect.iscoroutinefunction(cls.on_undone):
             raise TypeError(

@@ -614,7 +614,7 @@ class Context:
             typed: As for `send`.
             answer: The type of the answer. It is needed only if this process has neither the other agent's class, nor
                 the answer's class in the module of the message or of this agent.
-            timeout: Seconds, a `timedelta`, or a text such as ``"2h"``; None: no limit.
+            timeout: Seconds, a `timedelta`, or a string such as ``"2h"``; None: no limit.
             diverged: What happens if the turn runs again, and has another message or target at this place. ``refuse``
                 fails the turn. ``replay`` takes the answer to the earlier message. ``anew`` sends the new one, too.
 
@@ -634,7 +634,7 @@ class Context:
         assert host.caller is not None, "calls need a scheduler"
         refuse_in_step(host.id, "a call")
         if diverged not in {"refuse", "replay", "anew"}:
-            raise ValueError(f"call: diverged is {diverged!r}; it must be refuse, replay or anew")
+            raise ValueError(f"call: diverged= must be 'refuse', 'replay' or 'anew', got {diverged!r}")
         settings = CallSettings(answer, None if timeout is None else limit_ns(timeout, "call"), diverged)
         if host.check_target is not None:
             host.check_target(host.id, known, message)
@@ -645,7 +645,7 @@ class Context:
         """Send a message to this agent itself, later. The timer is durable: each cut records the time that is left.
 
         Args:
-            seconds: Counted from the end of the turn: a number, a `timedelta`, or a text such as ``"30m"``.
+            seconds: Counted from the end of the turn: a number, a `timedelta`, or a string such as ``"30m"``.
             message: As for `send`.
             key: The timer replaces this agent's timer with the same key, and `cancel_timer` can end it.
 
@@ -828,7 +828,7 @@ class Context:
                 any other one refuses. ``again`` runs a `repeatable` function again, which finds its inner steps.
             timeout: Seconds after which a call of the function or of `resolve` is abandoned with `TimeoutError`. It is
                 then unknown whether the step happened. It is resolved, repeated, or in doubt, as if the function had
-                raised. It may also be a `timedelta`, or a text such as ``"2h"``. Default: 15 minutes; None: no limit.
+                raised. It may also be a `timedelta`, or a string such as ``"2h"``. Default: 15 minutes; None: no limit.
             keywords: More arguments of the function. An argument with the name of a setting above needs
                 `functools.partial`; only ``key``, ``timeout``, ``repeatable`` and a ``codec`` that is no `Codec` are
                 passed on to a function that has such an argument itself, or ``**keywords``. The others are passed on
@@ -963,7 +963,7 @@ class Context:
         """Wait for a duration. The deadline survives restarts. The agent handles nothing else meanwhile.
 
         Args:
-            duration: Seconds, a `timedelta`, or a text such as ``"2h"``.
+            duration: Seconds, a `timedelta`, or a string such as ``"2h"``.
 
         Raises:
             ValueError: The duration is not between 0 seconds and a century.

@@ -65,7 +65,7 @@ class Client(UndoMethods):
     `Participant.client` and `Cluster.client` are clients too, so the same code runs beside the agents and in tests.
 
     Args:
-        folder: The folder of a program that runs alone, or of ``cleancut keys init``. It has all other settings.
+        folder: The folder of a program in folder mode, or of ``cleancut keys init``. It has all other settings.
         database: The workers' PostgreSQL URL; all other settings are read from there. Without `coordinators`, it
             defaults to ``CLEANCUT_DATABASE``, which also overrides a `folder` without data. "" ignores the variable.
         coordinators: ``host:port`` or ``https://host:port`` of each coordinator's API, or the `api` of a program.

@@ -45,10 +45,10 @@ class Discovery:
         knows_secret = folder is not None or self._database is not None
         if not knows_secret and not self._urls:
             raise ConfigError(
-                "folder", "missing: give folder='./shop', database='postgresql://...', or coordinators and token"
+                "folder", "missing: pass folder='./shop', database='postgresql://...', or coordinators and token"
             )
         if (not knows_secret or token) and not (self._token and self._token.isascii() and self._token.isprintable()):
-            raise ConfigError("token", "give the line that `cleancut keys token operator --dir FOLDER` prints")
+            raise ConfigError("token", "specify the line that `cleancut keys token operator --dir FOLDER` prints")
 
     async def find(self) -> Endpoints:
         """Look up the current endpoints."""
@@ -62,7 +62,8 @@ class Discovery:
             return Endpoints(self._urls, self._token, self._tls)
         settings = folder.read()
         if not settings:
-            raise Refused(NOT_REACHED, f"no program has started in {folder.path} yet")
+            detail = "" if folder.path.is_dir() else ": the folder does not exist"
+            raise Refused(NOT_REACHED, f"no program has started in {folder.path} yet{detail}")
         if "grown_into" in settings:
             raise ConfigError("folder", f"{folder.path} was converted to a cluster: name {settings['grown_into']}")
         secret_file = settings.get("secret_file", folder.path / SECRET_NAME)
@@ -85,7 +86,7 @@ def _database_of(given: str | None, folder: NamedFolder | None, urls: tuple[str,
     if not url:
         return None
     if folder is not None and given:
-        raise ConfigError(setting, "cannot be combined with folder=: give one of them")
+        raise ConfigError(setting, "cannot be combined with folder=: specify one of them")
     if folder is not None and has_data(folder.path):
         return None
     from participant.clients.database_discovery import DatabaseDiscovery

@@ -1,7 +1,7 @@
 """The backend of `Participant.client`. Input and calls go straight to the participant, without HTTP.
 
 Questions and the task list concern the whole cluster, so a member of a cluster asks the coordinators for them, with the
-rights of its own key. A program that runs alone asks itself, with the requests that a coordinator would send.
+rights of its own key. A program in folder mode asks itself, with the requests that a coordinator would send.
 """
 
 # ruff: noqa: SLF001 - these members of a participant are private only to keep them out of its public API
@@ -188,7 +188,7 @@ class ParticipantBackend(InProcessBackend):
         return [self._participant]
 
     def _coordinators(self) -> Backend | None:
-        """The HTTP API of the cluster, or None for a program that runs alone."""
+        """The HTTP API of the cluster, or None for a program in folder mode."""
         if self._http is None and self._participant._running().caller.has_coordinators:
             from participant.clients.http_backend import HttpBackend
 

@@ -245,7 +245,7 @@ def came_with_token(source: str, message: bytes) -> bool:
 
     Args:
         source: The sender.
-        message: Its id.
+        message: The message's id.
     """
     return source == OUTSIDE and message[0] & KEY_BIT != 0
 

@@ -38,7 +38,7 @@ class Streams:
 
     Attributes:
         participant: The participant to which the streams belong.
-        session: Its own session; 0: none yet.
+        session: This participant's session, or 0 before it has one.
         incarnation: The incarnation of all streams.
         topology: The topology that has the participant as a member; None: there is none yet.
         logged: Turns are logged. What they send, and acknowledgements of what they received, wait for the log.

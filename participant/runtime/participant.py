@@ -99,14 +99,14 @@ class Participant(Lifecycle, UndoMethods):
 
     Args:
         agents: Hosted here; their ids are unique in the cluster.
-        folder: The only setting that a program needs. A new folder keeps everything of a program that runs alone, with
+        folder: The only setting that a program needs. A new folder keeps everything of a program in folder mode, with
             the coordinator in its own process. A folder of ``cleancut keys init`` has the settings of that cluster.
-            The default `id` is ``main``. The default `durability` is ``turn`` for a program that runs alone.
+            The default `id` is ``main``. The default `durability` is ``turn`` for a program in folder mode.
             Tests may give a `LocalFolder`, which replaces only the folder that `local` names.
         database: ``postgresql://user:password@host:port/database``, in place of `folder`: all processes with this URL
             are one cluster, and need nothing else. Without it: the variable ``CLEANCUT_DATABASE``, which also replaces
             a `folder` without data. "" ignores the variable.
-        http: ``host:port`` where a program that runs alone, or one with a `database`, serves the HTTP API, such as
+        http: ``host:port`` where a program in folder mode, or one with a `database`, serves the HTTP API, such as
             ``127.0.0.1:7400``. Clients on the same machine do not need it.
         http_hosts: Host names that the API accepts, besides ``localhost`` and IP addresses.
         allow_plain_http: Allow `http` beyond loopback. It has no TLS, so access tokens and state travel unencrypted.
@@ -281,12 +281,12 @@ class Participant(Lifecycle, UndoMethods):
         elif not id and not cluster:
             raise ConfigError(
                 "folder",
-                "missing: give folder='./shop', database='postgresql://...', or id, cluster and the other settings",
+                "missing: pass folder='./shop', database='postgresql://...', or id, cluster and the other settings",
             )
         if port is not None and "database" not in settings and not (own_folder and own_folder.alone):
-            raise ConfigError("http", "is for a program that runs alone; in a cluster the coordinators offer the API")
+            raise ConfigError("http", "is for a program in folder mode; in a cluster the coordinators offer the API")
         if log and own_folder is not None and own_folder.alone:
-            raise ConfigError("log", "is for a cluster; a program that runs alone keeps its log in its folder")
+            raise ConfigError("log", "is for a cluster; a program in folder mode keeps its log in its folder")
         config = ParticipantConfig(**settings | {"durability": settings["durability"] or "epoch"})
         if config.database:
             from participant.runtime.lifecycle.database_mode import open_database
@@ -345,7 +345,7 @@ class Participant(Lifecycle, UndoMethods):
     async def __aenter__(self) -> Self:
         """Open the ports and the store, and connect in the background. Agents run once this is a member.
 
-        For a program that runs alone in its `folder`, this returns when the agents have their state. So it does for a
+        For a program in folder mode, this returns when the agents have their state. So it does for a
         worker with `database` that declares agents, although another worker may have them.
 
         If the program has no handler for SIGTERM, that signal makes the participant `leave`, and then ends the process.
@@ -353,7 +353,7 @@ class Participant(Lifecycle, UndoMethods):
         Raises:
             ConfigError: A port or the folder is taken, or the store or the secret cannot be used.
             StoreError: The store does not work.
-            RecoveryError: A program that runs alone cannot load what its folder holds.
+            RecoveryError: A program in folder mode cannot load what its folder holds.
         """
         if self._entered:
             raise ConfigError("participant", "a Participant can be started only once; create a new one")
@@ -815,7 +815,7 @@ class Participant(Lifecycle, UndoMethods):
     def _effect_ledger(self) -> StepRunner:
         steps = self._running().steps
         if steps is None:
-            raise Refused("no-effects", f"{self.id} has no effect ledger: give it local=... or effects=...")
+            raise Refused("no-effects", f"{self.id} has no effect ledger: set local=... or effects=...")
         return steps
 
     # --- dead letters and stopped agents ------------------------------------------------------------------------------
@@ -872,7 +872,7 @@ class Participant(Lifecycle, UndoMethods):
         """Start a stopped agent again, with the message that it stopped at. `timeout` is as for `retry_dead_letters`.
 
         Raises:
-            Refused: The agent is not here, has too many dead letters, or the agents do not run.
+            Refused: The agent is not here, has too many dead letters, or the agents are not running.
         """
         return await self._running().failures.resume(agent, seconds=timeout)
 

@@ -7,8 +7,8 @@ or creates one, even while the store is unavailable.
 Rules:
     * Only records of committed epochs are filed. Writing or merging files therefore changes no agent, and a cut can
       use the files as they are.
-    * An agent that wakes or is deleted is *lifted*. Its old record stays in the file, so each epoch must shadow it with
-      a newer record or a tombstone, until that is filed in turn.
+    * An agent that wakes or is deleted is *superseded*. Its old record stays in the file, so each epoch must shadow
+      it with a newer record or a tombstone, until that is filed in turn.
     * A *purge* merges all files to erase the names of deleted and moved agents from the store.
 """
 
@@ -96,12 +96,12 @@ class FrozenFiles(NamedTuple):
 
 
 class SleeperIndex:
-    """The sleeper files of one participant. An agent is *live* if it is in a local shard and not lifted or deleted."""
+    """The sleeper files of one participant. A *live* agent is in a local shard, and not superseded or deleted."""
 
     def __init__(self) -> None:
         self.views: tuple[View, ...] = ()
         """The oldest first."""
-        self.lifted: dict[str, tuple[int, int]] = {}
+        self.superseded: dict[str, tuple[int, int]] = {}
         """Agent -> bytes of state, and open questions, in its old record."""
         self.questions = 0
         """Number of open questions of live agents."""
@@ -110,7 +110,7 @@ class SleeperIndex:
         self.needs_purge = False
         """Whether the files name deleted or moved agents that no scheduled purge is sure to cover."""
         self.tombstones = 0
-        """Upper bound on the number of lifted agents that were deleted."""
+        """Upper bound on the number of superseded agents that were deleted."""
         self.merging: set[SleeperFile] = set()
         self._records = self._agents = self._state_bytes = 0
         """Records in all files, live agents, and the state size of live agents."""
@@ -142,34 +142,34 @@ class SleeperIndex:
         entry = self._find(agent)
         return None if entry is None else entry.record()
 
-    def lift(self, agent: str) -> AgentSnapshot | None:
+    def take(self, agent: str) -> AgentSnapshot | None:
         """Remove a live agent from the index and return its record, or None."""
         record = self.get(agent)
         if record is not None:
-            self.lifted[agent] = state_bytes_of(record), record.questions_count
+            self.superseded[agent] = state_bytes_of(record), record.questions_count
             self.questions -= record.questions_count
             self._agents -= 1
-            self._state_bytes -= self.lifted[agent][0]
+            self._state_bytes -= self.superseded[agent][0]
         return record
 
     def hide(self, agent: str) -> bool:
         """Delete an agent. Return whether it needs a tombstone."""
-        self.lift(agent)
-        if agent in self.lifted:
+        self.take(agent)
+        if agent in self.superseded:
             self.tombstones += 1
             self.needs_purge = True
-        return agent in self.lifted
+        return agent in self.superseded
 
     def after(self, start: str) -> Iterator[str]:
         """Yield the ids of live agents after `start`, in order."""
         # `due is False` marks a tombstone.
         candidates = entries(self.views, after=start, records=False)
-        return (entry.agent for entry in candidates if entry.due is not False and entry.agent not in self.lifted)
+        return (entry.agent for entry in candidates if entry.due is not False and entry.agent not in self.superseded)
 
     def records(self) -> Iterator[AgentSnapshot]:
         """All records, in order."""
         candidates = entries(self.views)
-        return (entry.record() for entry in candidates if entry.due is not False and entry.agent not in self.lifted)
+        return (entry.record() for entry in candidates if entry.due is not False and entry.agent not in self.superseded)
 
     def records_in(self, view: View) -> Iterator[AgentSnapshot | None]:
         """Yield the current record for each entry of a file, or None if it is not live. Tolerates concurrent merges."""
@@ -190,13 +190,13 @@ class SleeperIndex:
         return FrozenFiles(self.views, chunks, self._state_bytes, self.purge_at)
 
     def _find(self, agent: str) -> FiledAgent | None:
-        return None if agent in self.lifted else find(self.views, agent)
+        return None if agent in self.superseded else find(self.views, agent)
 
     def _set(self, views: Iterable[View]) -> None:
         kept = []
         self._records = 0
-        self._agents, self._state_bytes = -len(self.lifted), -sum(size for size, _ in self.lifted.values())
-        self.questions = -sum(questions for _, questions in self.lifted.values())
+        self._agents, self._state_bytes = -len(self.superseded), -sum(size for size, _ in self.superseded.values())
+        self.questions = -sum(questions for _, questions in self.superseded.values())
         for view in views:
             own, records = view_counts(view)
             self.needs_purge |= sum(counts[0] for counts in own.values()) < records
@@ -238,7 +238,7 @@ class SleeperIndex:
 
     def extend(self, other: SleeperIndex) -> None:
         """Add the agents of newly hosted shards."""
-        self.lifted |= other.lifted
+        self.superseded |= other.superseded
         self.purge_at = min(filter(None, (self.purge_at, other.purge_at)), default=0)
         self.needs_purge |= other.needs_purge
         self._records += other._records
@@ -248,12 +248,12 @@ class SleeperIndex:
         self.views += other.views
 
     def drop(self, gone: Shards) -> list[str]:
-        """Remove shards that moved to another host. Return their lifted agents."""
-        lifted = [agent for agent in self.lifted if agent in gone]
-        for agent in lifted:
-            del self.lifted[agent]
+        """Remove shards that moved to another host. Return their superseded agents."""
+        superseded = [agent for agent in self.superseded if agent in gone]
+        for agent in superseded:
+            del self.superseded[agent]
         self._set(View(file, replace(ref, shards=ref.shards - gone)) for file, ref in self.views)
-        return lifted
+        return superseded
 
     # --- timers -------------------------------------------------------------------------------------------------------
 
@@ -263,7 +263,7 @@ class SleeperIndex:
         return min(dues, default=None)
 
     def take_due(self, now: int) -> list[str]:
-        """Return the agents of one page whose timers are due. Each is returned once, so the caller must lift it."""
+        """Return the agents of one page whose timers are due. Each is returned once, so the caller must take it."""
         for view in self.views:
             file = local(view)
             until = now - view.ref.shift
@@ -282,8 +282,8 @@ class SleeperIndex:
         """Put the records of agents, and tombstones, into a new file."""
         growth: Growth = {}
         for record in records:
-            existed = record.id in self.lifted
-            before = self.lifted.pop(record.id, (0, 0))
+            existed = record.id in self.superseded
+            before = self.superseded.pop(record.id, (0, 0))
             exists = int(not is_tombstone(record))
             size = state_bytes_of(record)
             _grow(
@@ -317,7 +317,7 @@ class SleeperIndex:
             count for count, size in enumerate(accumulate(sizes), 1) if size >= MERGED_AT * sizes[count - 1]
         )
         count = max(mergeable_counts, default=0)
-        mostly_old = self._records > 2 * (self._agents + len(self.lifted))
+        mostly_old = self._records > 2 * (self._agents + len(self.superseded))
         if not self.merging and (purge or mostly_old or (not count and len(free) >= SLEEPER_FILES_MAX)):
             count = len(free)
         self.merging.update(view.file for view in free[:count])

@@ -109,7 +109,7 @@ def form_of(record: AgentSnapshot) -> tuple[object, ...]:
 def waking(host: AgentHost, record: AgentSnapshot) -> AgentHost:
     """Initialize a new host from a sleeping agent's record, without loading its state."""
     host.stored = record
-    host.suspended_turn = host.slept_in = turn_of(record)
+    host.suspended_turn = host.last_suspended_turn = turn_of(record)
     host.set_lineage(record.was or record.id)
     host.add_unreachable_ledgers(record.ledgers)
     return host

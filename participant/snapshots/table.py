@@ -108,7 +108,7 @@ class Table(NamedTuple):
 
         Args:
             changes: Records that differ from those here.
-            epoch: Its number.
+            epoch: The epoch number.
             doubted: An object that may be damaged. Its layer and those above it are written again.
         """
         top = Layer()

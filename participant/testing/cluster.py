@@ -218,7 +218,7 @@ class Cluster(UndoMethods):
         """
         moment = moment if isinstance(moment, Moment) else Moment(moment)
         groups, hosted = moment.placed(agents, hosts)
-        moment.demand_fit(groups, hosted)
+        moment.require_compatible(groups, hosted)
         given = {sink if isinstance(sink, str) else sink.name: sink for sink in (*moment.sinks, *sinks)}
         harmless = [sink if isinstance(sink, MemorySink) else MemorySink(name) for name, sink in given.items()]
         cluster = cls(*groups, hosts=hosted, sinks=harmless, store=None, **{"now": moment.time, **settings})
@@ -565,7 +565,7 @@ class Cluster(UndoMethods):
             passed += step
 
     async def advance(self, seconds: float | str | timedelta) -> None:
-        """Move the clock on: by seconds, a `timedelta`, or a text such as ``"2h"``.
+        """Move the clock on: by seconds, a `timedelta`, or a string such as ``"2h"``.
 
         Timers that become due on the way fire at their own time.
         """
@@ -613,7 +613,7 @@ class Cluster(UndoMethods):
 
     async def release_outputs(self, rule: str) -> None:
         """Release the outputs that a rule withholds, as ``cleancut rules release`` does."""
-        self.coordinator.let_go(rule)
+        self.coordinator.overrule(rule)
         await self.idle()
 
     async def _while_time_passes(self, work: Awaitable[_T]) -> _T:

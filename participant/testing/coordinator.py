@@ -51,7 +51,7 @@ class Coordinator(LocalCoordinator, Protocol):
     async def wait_verdicts(self, number: int) -> None:
         """Wait until the rules have their verdicts on this epoch."""
 
-    def let_go(self, rule: str) -> None:
+    def overrule(self, rule: str) -> None:
         """Release the outputs that a rule withholds."""
 
     async def roll_back(

@@ -50,18 +50,18 @@ class Moment:
 
     Args:
         source: The folder of a program or of ``keys init``, a store or its URL, or a file of ``cleancut epoch export``.
-        epoch: Its number. Default: the newest.
+        epoch: The epoch number. Default: the newest.
         at: In place of `epoch`: the newest one before this time, such as ``"14:01"`` or ``"2h ago"``.
-        cluster: Its name, if the store holds several.
+        cluster: The cluster name, if the store holds several.
         secret_file: Checks the signature, and opens an encrypted store. A folder names its own.
-        trust: Load pickled state although no secret vouches for it. That runs code from the source.
+        trust: Load pickled state without checking its signature. That runs code from the source.
         folder: Where the results of the original's steps are, if `source` is not that folder.
         effects: Where they are if a server has them: the participants' ``log=postgresql://...`` or
             ``effects=redis://...``.
 
     Attributes:
-        epoch: Its number.
-        time: When it was taken.
+        epoch: The epoch number.
+        time: When the epoch was taken.
 
     Raises:
         ConfigError: There is no such source or epoch.
@@ -113,7 +113,7 @@ class Moment:
         pickled = [saved.id for saved in self._saved if any(field[2] == "cloudpickle" for field in saved.fields or ())]
         if pickled and keys is None and not trust:
             raise ConfigError(
-                "trust", f"{pickled[0]} has pickled state, which may hold code: give secret_file, or trust=True"
+                "trust", f"{pickled[0]} has pickled state, which may hold code: pass secret_file, or trust=True"
             )
         parts = [reader.snapshot(name) for name in reader.members]
         names = [part.ledger or unnamed(part.participant, part.session) for part in parts]
@@ -185,7 +185,7 @@ class Moment:
         groups += [made[first::_PARTICIPANTS_MAX] for first in range(min(len(made), _PARTICIPANTS_MAX))]
         return groups, hosted_classes([cls for cls in classes if cls.kind in self._kinds]) | hosted_classes(hosts)
 
-    def demand_fit(self, groups: Iterable[Iterable[Agent]], hosted: Hosted) -> None:
+    def require_compatible(self, groups: Iterable[Iterable[Agent]], hosted: Hosted) -> None:
         """Raise `RecoveryError` if this code cannot take the epoch's agents, as ``epoch restore --check`` says."""
         agents = [agent for group in groups for agent in group]
         codes = [cls.__cleancut_code__() for cls in dict.fromkeys([*(type(agent) for agent in agents), *hosted])]
@@ -202,7 +202,7 @@ def create_agent(cls: type[Agent], agent: str) -> Agent:
         return cls(agent.partition("/")[2])
     except TypeError as error:
         raise ConfigError(
-            "agents", f"{agent} cannot be made from its name ({error}): give a function that makes the agents"
+            "agents", f"{agent} cannot be made from its name ({error}): specify a function that makes the agents"
         ) from None
 
 
@@ -215,14 +215,16 @@ def _opened(url: str, cluster: str | None, secret_file: Path | None) -> ObjectSt
         raise ConfigError("source", f"there is no file or folder {url!a}")
     clusters = [cluster] if cluster else clusters_in(url)
     if len(clusters) != 1:
-        raise ConfigError("cluster", f"the store holds these clusters: {', '.join(clusters[:20]) or 'none'}; name one")
+        raise ConfigError(
+            "cluster", f"the store holds these clusters: {', '.join(clusters[:20]) or 'none'}; specify one"
+        )
     return open_store(url, cluster_name(clusters[0]), writable=False, secret_file=secret_file)
 
 
 def _chosen(store: ObjectStore, epoch: int | None, at: str | datetime | None) -> int:
     if at is not None:
         if epoch is not None:
-            raise ConfigError("at", "give an epoch or a time, and not both")
+            raise ConfigError("at", "specify an epoch or a time, and not both")
         text = at.isoformat(timespec="microseconds") if isinstance(at, datetime) else str(at)
         return epoch_at(epoch_start_times(store), read_time("at", text, datetime.now(UTC)))[0]
     known = committed_epochs(store)

@@ -63,7 +63,7 @@ def at_server(url: str, cluster: str, identity: str) -> Ledger:
         return _in_postgres(url, cluster, identity)
     if url.startswith(("redis://", "rediss://")):
         return _in_redis(url, cluster, identity)
-    raise ConfigError("effects", "give the participants' log=postgresql://... or effects=redis://...")
+    raise ConfigError("effects", "specify the participants' log=postgresql://... or effects=redis://...")
 
 
 def _in_postgres(url: str, cluster: str, identity: str) -> Ledger:
@@ -112,5 +112,6 @@ def _in_redis(url: str, cluster: str, identity: str) -> Ledger:
 
 def _no_ledger(server: str, cluster: str) -> ConfigError:
     return ConfigError(
-        "effects", f"{server} has no effect ledger of this cluster {cluster}: give the URL that its participants have"
+        "effects",
+        f"{server} has no effect ledger of this cluster {cluster}: specify the URL that its participants have",
     )

@@ -141,7 +141,7 @@ class SleeperFile:
     Args:
         read: Returns its bytes from one offset up to another.
         directory: Where its directory begins.
-        size: Its bytes.
+        size: The size in bytes.
         name: What errors call it.
     """
 

@@ -163,7 +163,7 @@ class StoredEpoch:
 
     Args:
         store: Where the epoch is.
-        manifest: Its manifest, or the outline.
+        manifest: The epoch's manifest, or the outline.
         sleepers: See `read_snapshot`.
     """
 

@@ -85,7 +85,7 @@ def kept_with(
 
     Args:
         snapshot: The local snapshot.
-        agents: Its agents that are still suspended; None: nothing of it is.
+        agents: The agents that are still suspended, or None if nothing is.
         shards: Its shards that are still suspended.
     """
     if agents is None:

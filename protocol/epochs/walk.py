@@ -131,7 +131,7 @@ def walk_epoch(
 
     Args:
         store: Where the epoch is.
-        epoch: Its number.
+        epoch: The epoch number.
         expected: Digest of its manifest, if the caller knows it.
         seen: Pass the same to the walks of several epochs. A walk then may skip what an earlier one has yielded.
     """

@@ -46,7 +46,7 @@ def write_archive(
 
     Args:
         store: Where it is.
-        epoch: Its number.
+        epoch: The epoch number.
         keys: Sign a manifest that has only its MAC or is from before the move to separate keys, if it is genuine.
         file: Takes the archive.
         more: Extra objects to include. `Archive.verify` rejects an archive that has them.

@@ -44,7 +44,7 @@ def check_store(
 
     Args:
         store: Only read.
-        sizes: Its listing: key -> bytes.
+        sizes: The store's listing: key -> bytes.
         keys: To check signatures; None: they are not checked.
         deep: Read the packs, too.
         sealed: Epoch -> digest of its manifest, for those that the ledger keeps.

@@ -99,7 +99,7 @@ class EpochReader:
 
         Args:
             store: Where the epoch is.
-            manifest: Its manifest.
+            manifest: The epoch's manifest.
             chunks: Shared by the readers of several epochs, which have most packs in common; default: one of its own.
             samples: Of the agents in sleeper files, the epoch seems to have only some of each form, and those to which
                 a message is in flight. `unread` counts the others.

@@ -61,7 +61,7 @@ def read_time(name: str, text: str, now: datetime) -> datetime:
     try:
         when = _parse_iso_fallback(text, now)
     except (ValueError, OverflowError, OSError):
-        raise ConfigError(name, f"{quoted} is no time: give one such as {examples}") from None
+        raise ConfigError(name, f"{quoted} is no time: specify one such as {examples}") from None
     warn_ambiguous(f"{name}: {quoted} is read as {in_words(when)}; a clear form is one such as {examples}")
     return when
 

@@ -78,7 +78,7 @@ def measure_usage(store: ObjectStore, sizes: Mapping[str, int], *, only: int | N
 
     Args:
         store: Only read.
-        sizes: Its listing: key -> bytes.
+        sizes: The store's listing: key -> bytes.
         only: Count participants and agents in this epoch; None: in all.
         progress: Called between epochs.
 

@@ -80,7 +80,7 @@ def verify_epoch(
 
     Args:
         store: The cluster's store. Only read.
-        epoch: Its number.
+        epoch: The epoch number.
         keys: To check the signature; None: it is reported as not checked.
         deep: Also read every pack and chunk.
         stop_at_first: Stop at the first finding.

@@ -91,8 +91,9 @@ class Connection:
             schema = _quoted(self._schema)
             raise ConfigError(
                 self._setting,
-                f"{self.where} does not give this role the schema {schema}. If there is none: CREATE SCHEMA {schema} "
-                f"AUTHORIZATION {self._role}. Behind a pooler: ALTER ROLE {self._role} SET search_path = {schema}",
+                f"schema {schema} in {self.where} is missing, or not accessible to this role. "
+                f"To create it: CREATE SCHEMA {schema} AUTHORIZATION {self._role}. "
+                f"Behind a pooler: ALTER ROLE {self._role} SET search_path = {schema}",
             )
 
     def execute(self, statement: str, values: dict[str, Any]) -> list[tuple[Any, ...]]:
@@ -168,9 +169,7 @@ def _options_of(text: str, setting: str) -> dict[str, Any]:
         options = None
         unknown = re.search(r'invalid URI query parameter: "(\w+)"', str(error))
         if unknown is not None and "@" not in text.partition("?")[2] and "password=" not in text:
-            raise ConfigError(
-                setting, f"has the option {unknown[1]}, which libpq does not know: leave it out"
-            ) from None
+            raise ConfigError(setting, f"has the option {unknown[1]}, which libpq does not know: omit it") from None
     # With a plain @ or / in the password, a piece of it is taken for the host, the port or the database.
     host, port, database = ((options or {}).get(name, "") for name in _VARIABLES)
     if options is None or (is_url and "@" in host + database) or port.strip("0123456789,"):

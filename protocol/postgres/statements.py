@@ -20,7 +20,7 @@ SETUP_LOCK: Final = "pg_advisory_xact_lock(hashtext('cleancut_logs'))"
 """Held while a schema or tables are created."""
 _OUR_RELATIONS: Final = """relname ^@ 'cleancut_'
   AND relnamespace = (SELECT oid FROM pg_namespace WHERE nspname = current_schema())"""
-STANDBY: Final = "it is a standby, which may lack commits: name the primary"
+STANDBY: Final = "it is a standby, which may lack commits: specify the primary"
 
 
 class FrequentStatement(str):

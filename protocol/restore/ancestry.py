@@ -85,7 +85,7 @@ class Ancestry(msgspec.Struct, frozen=True, kw_only=True):
         """Return an agent's original name, from which its step and message positions derive.
 
         Args:
-            agent: Its name now.
+            agent: The agent's name now.
         """
         begun = {entry.incarnation: entry for entry in self.named}
         for ancestor in _lineage(self.incarnation, begun):
@@ -96,7 +96,7 @@ class Ancestry(msgspec.Struct, frozen=True, kw_only=True):
         """Translate an agent's name from another incarnation to this one. Unchanged if no rename is known.
 
         Args:
-            agent: Its name in the other incarnation.
+            agent: The agent's name in the other incarnation.
             incarnation: The other incarnation.
         """
         begun = {entry.incarnation: entry for entry in self.named}

@@ -264,7 +264,8 @@ class _Tally:
             outcome = self._target.put(key, data)
         except ObjectConflict:
             raise ConfigError(
-                "--store", f"{self._target.url} has another {key}: it holds another cluster or fork; name another store"
+                "--store",
+                f"{self._target.url} has another {key}: it holds another cluster or fork; specify another store",
             ) from None
         if outcome is PutResult.CREATED:
             self.copied += 1
@@ -282,7 +283,7 @@ def _require_empty(target: ObjectStore, epoch: int) -> None:
     if others:
         raise ConfigError(
             "--store",
-            f"{target.url} holds epoch {others[0]} already: a fork needs an empty store; name another cluster",
+            f"{target.url} holds epoch {others[0]} already: a fork needs an empty store; specify another cluster",
         )
 
 

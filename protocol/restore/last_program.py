@@ -1,4 +1,4 @@
-"""Describes the program that ran last in a folder, so that a restore can be checked while it does not run."""
+"""Describes the program that ran last in a folder, so that a restore can be checked while it is stopped."""
 
 from __future__ import annotations
 

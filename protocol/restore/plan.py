@@ -342,13 +342,13 @@ def _downgrade(saved: int, code: int) -> str:
 
 def rename_problem(lost: Iterable[str], added: Iterable[str]) -> str:
     """Explain why a class that both removes and adds fields needs a migration; "" if it does not do both."""
-    lost_names = ", ".join(sorted(set(lost) - {UNDO_FIELD}))
-    added_names = ", ".join(sorted(set(added) - {UNDO_FIELD}))
+    lost_names = ", ".join(map(repr, sorted(set(lost) - {UNDO_FIELD})))
+    added_names = ", ".join(map(repr, sorted(set(added) - {UNDO_FIELD})))
     if not lost_names or not added_names:
         return ""
     return (
-        f"its class has no field {lost_names} that the epoch holds, and has the new field {added_names}. "
-        "That looks like a rename: raise state_version, with a migration"
+        f"its class lacks the saved field {lost_names}, and has the new field {added_names}. "
+        "That looks like a rename: increase state_version, and add a migration"
     )
 
 

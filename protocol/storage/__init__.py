@@ -87,7 +87,7 @@ def ready(store: ObjectStore, cluster: ClusterName, *, writable: bool, secret_fi
         return store
     if keyring is None:
         raise ConfigError(
-            "keyring", f"{store.url} is encrypted: name the cluster's folder or secret file, or set {VARIABLE}"
+            "keyring", f"{store.url} is encrypted: specify the cluster's folder or secret file, or set {VARIABLE}"
         )
     from protocol.storage.encrypted import EncryptedStore
 
@@ -190,7 +190,7 @@ def clusters_in(url: str) -> list[str]:
         return clusters_in_table(url)
     if scheme_of(url) not in BUCKET_EXTRAS:
         check_shared(url)
-        raise ConfigError("--cluster", f"{url} cannot list its clusters; name one")
+        raise ConfigError("--cluster", f"{url} cannot list its clusters; specify one")
     from protocol.storage.bucket import BucketStore, folders_in
     from protocol.storage.bucket_client import BucketClient
 

@@ -160,7 +160,7 @@ class FilesystemStore:
         except OSError as error:
             hint = {
                 errno.ENOENT: f"there is no such folder; create it (mkdir -p {self._root}) or mount it first",
-                errno.ENOTDIR: "this is not a folder; give the folder that holds, or is to hold, the store",
+                errno.ENOTDIR: "this is not a folder; specify the folder that holds, or is to hold, the store",
                 errno.EACCES: "this user may not open it; change its owner or mode",
             }.get(error.errno or 0, error.strerror or str(error))
             raise ConfigError("store", f"{self._root}: {hint}") from None

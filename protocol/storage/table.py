@@ -209,7 +209,7 @@ class TableStore:
         check_key(operation, key)
         if size > TABLE_OBJECT_BYTES_MAX:
             too_large = (
-                f"{size} bytes, and a table takes {TABLE_OBJECT_BYTES_MAX} in one object: name a bucket with store="
+                f"{size} bytes, and a table takes {TABLE_OBJECT_BYTES_MAX} in one object: specify a bucket with store="
             )
             raise StoreError(operation, key, too_large, errno_name="EFBIG")
         with self._pool.writing, self._wrap_errors(operation, key):

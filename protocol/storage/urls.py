@@ -115,7 +115,7 @@ def check_shared(url: str) -> None:
     """
     scheme = scheme_of(url)
     if scheme == "memory":
-        raise ConfigError("store", f"{url[:200]!a} is not a folder or a bucket; name one that all processes reach")
+        raise ConfigError("store", f"{url[:200]!a} is not a folder or a bucket; specify one that all processes reach")
     if scheme in BUCKET_EXTRAS:
         bucket_of(url)
     elif scheme != TABLE_SCHEME and folder_of(url) is None:

@@ -63,7 +63,7 @@ def read_description(setting: str, folder: Path, *, also_moved: bool = False) ->
     except OSError as error:
         raise ConfigError(
             setting,
-            f"{str(path)!a} cannot be read: {error.strerror}; name the folder= of a program that has run, "
+            f"{str(path)!a} cannot be read: {error.strerror}; specify the folder= of a program that has run, "
             "or that of a cluster or demo",
         ) from None
     except (ValueError, RecursionError) as error:
@@ -107,7 +107,7 @@ def initialize_folder(path: Path, cluster: str, participant: str = DEFAULT_ID) -
     """
     taken = [name for name in (STORE_NAME, LOCAL_NAME, COORDINATOR_NAME) if (path / name).exists()]
     if taken:
-        raise ConfigError("folder", f"{path} has {taken[0]}/ but no {DESCRIPTION_NAME}; name a new folder")
+        raise ConfigError("folder", f"{path} has {taken[0]}/ but no {DESCRIPTION_NAME}; specify a new folder")
     if not (path / SECRET_NAME).exists():
         write_durably(path / SECRET_NAME, f"{os.urandom(32).hex()}\n".encode())
     description = {

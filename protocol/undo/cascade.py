@@ -75,7 +75,7 @@ class Cascade:
         if agent not in self._views and agent not in self._unreachable:
             if len(self._views) + len(self._unreachable) >= UNDO_AGENTS_MAX:
                 raise Refused(
-                    "tied", f"this has reached more than {UNDO_AGENTS_MAX} agents: to change only one, give alone=True"
+                    "tied", f"this has reached more than {UNDO_AGENTS_MAX} agents: to change only one, pass alone=True"
                 )
             try:
                 self._views[agent] = read_answer(await self._ask(agent, self._look), View)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from simulations.oracles.stored.corruption import demand_healed
+from simulations.oracles.stored.corruption import require_healed
 from simulations.world.event_queue import SECOND
 from simulations.world.violations import LivenessViolation, Violation
 
@@ -56,7 +56,7 @@ def check_scrub_repairs(cluster: SimulatedCluster) -> None:
     """
     # The store has the only copy of a sleeping agent. Epochs need not commit while agents are never idle.
     if cluster.limits.quick_scrub and cluster.workload.becomes_idle and cluster.workload.idle_after is None:
-        demand_healed(cluster)
+        require_healed(cluster)
 
 
 def _describe_leak(cluster: SimulatedCluster) -> str:

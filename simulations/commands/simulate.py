@@ -219,6 +219,8 @@ def _end(outcome: Outcome, rerun_command: str, *, as_json: bool) -> None:
             click.echo("last events:\n" + "\n".join(line[:200] for line in outcome.last))
             click.echo(f"{outcome.kind}: {outcome.text}")
             click.echo(rerun_command)
+        else:
+            click.echo("passed: all invariants held")
     sys.exit(EXITS[outcome.kind])
 
 

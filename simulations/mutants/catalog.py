@@ -1221,7 +1221,7 @@ MUTANTS: Final[dict[str, Mutant]] = {
     ),
     "strands-go-on": Mutant(
         what="a cancellation reaches only the handler's own task",
-        patch=one_turn.strands_go_on,
+        patch=one_turn.child_tasks_not_cancelled,
         workload="mixed-unchanged",
         faults=(),
         world={"features": ["background", "queues", "cancels"], "faults_ns": 15 * SECOND},
@@ -1235,7 +1235,7 @@ MUTANTS: Final[dict[str, Mutant]] = {
     ),
     "tidying-unknown": Mutant(
         what="a re-executed cancelled turn forgets that it had started its cleanup",
-        patch=one_turn.tidying_unknown,
+        patch=one_turn.started_cleanup_forgotten,
         workload="mixed-unchanged",
     ),
     "errors-kept": Mutant(
@@ -1318,7 +1318,7 @@ MUTANTS: Final[dict[str, Mutant]] = {
     ),
     "put-away-in-tool": Mutant(
         what="a turn is suspended inside a step that must not be interrupted",
-        patch=at_waiting.put_away_in_tool,
+        patch=at_waiting.suspended_inside_a_tool,
         **_WAITERS,
     ),
     "answer-overslept": Mutant(
@@ -1622,11 +1622,11 @@ MUTANTS: Final[dict[str, Mutant]] = {
     ),
     "never-tidied-up": Mutant(
         what="a cancelled message is dropped without cleanup although its turn has run steps",
-        patch=at_cancels.never_tidied_up,
+        patch=at_cancels.cleanup_never_runs,
         **_CANCELS,
     ),
     "calls-go-on": Mutant(
-        what="the calls of a cancelled turn are not cancelled", patch=at_cancels.calls_go_on, **_CANCELS
+        what="the calls of a cancelled turn are not cancelled", patch=at_cancels.calls_not_cancelled, **_CANCELS
     ),
     "questions-stay": Mutant(
         what="the questions of a cancelled turn stay open", patch=at_cancels.questions_stay, **_CANCELS
@@ -1648,7 +1648,7 @@ MUTANTS: Final[dict[str, Mutant]] = {
     ),
     "steps-begin-beside-the-tidying": Mutant(
         what="a tool starts its first step after its turn was cancelled",
-        patch=at_cancels.steps_begin_beside_the_tidying,
+        patch=at_cancels.steps_start_during_cleanup,
         **_SUB_AGENTS,
         faults=(),
         world=_MANY_JOBS,

@@ -11,7 +11,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from protocol.limits import ROLLBACK_PAUSE_NS, ROLLBACK_PAUSE_NS_MAX
-from simulations.oracles.policies import demand_saved
+from simulations.oracles.policies import require_saved
 from simulations.workloads.capacity import LOAD_MAX, captured_ns, drained_ns, load
 from simulations.world.event_queue import SECOND
 from simulations.world.names import first_of
@@ -52,7 +52,7 @@ def _rollback_pause(cluster: SimulatedCluster) -> int:
     return min(ROLLBACK_PAUSE_NS << (repeats - 1), ROLLBACK_PAUSE_NS_MAX) if repeats else 0
 
 
-def demand_all_members(cluster: SimulatedCluster) -> None:
+def require_all_members(cluster: SimulatedCluster) -> None:
     """L3: all participants become members of one topology, in which all their agents have a host.
 
     Raises:
@@ -69,10 +69,10 @@ def demand_all_members(cluster: SimulatedCluster) -> None:
             f"not all are members {bound / 1e9:.0f} s after the last fault: {_describe(cluster)}",
         )
     if options.elsewhere:
-        _demand_hosted(cluster)
+        _require_hosted(cluster)
 
 
-def _demand_hosted(cluster: SimulatedCluster) -> None:
+def _require_hosted(cluster: SimulatedCluster) -> None:
     """L3: every agent that a member's program declares has a host, whether an epoch has it or not."""
     hosted = {host.id for process in cluster.processes.values() if process.member for host in process.hosts}
     names = cluster.workload.names
@@ -94,7 +94,7 @@ def _demand_hosted(cluster: SimulatedCluster) -> None:
                 )
 
 
-def demand_ends(cluster: SimulatedCluster) -> None:
+def require_ends(cluster: SimulatedCluster) -> None:
     """L1: every epoch that is open now ends.
 
     Raises:
@@ -114,7 +114,7 @@ def demand_ends(cluster: SimulatedCluster) -> None:
         raise LivenessViolation("L1", f"epoch {', '.join(open_epochs)} after {bound / 1e9:.0f} s: {_describe(cluster)}")
 
 
-def demand_commits(cluster: SimulatedCluster, count: int) -> None:
+def require_commits(cluster: SimulatedCluster, count: int) -> None:
     """L2: epochs that start from now on commit, each within two intervals and the time of an epoch.
 
     A marker waits behind earlier messages, also those that were kept while a participant was away. This time is added.
@@ -129,7 +129,7 @@ def demand_commits(cluster: SimulatedCluster, count: int) -> None:
     per_epoch_ns = 2 * options.interval_ns + options.pause_ns + options.deadline_ns + 5 * SECOND
     bound = (count + 1) * per_epoch_ns + drained_ns(options, _queued(cluster))
     if options.policy != "periodic":
-        demand_saved(cluster, count, bound)
+        require_saved(cluster, count, bound)
         return
 
     def committed() -> bool:
@@ -148,7 +148,7 @@ def _backlog(cluster: SimulatedCluster) -> int:
     return sum(len(host.unhandled()) for process in cluster.processes.values() for host in process.hosts)
 
 
-def demand_quiet(cluster: SimulatedCluster) -> None:
+def require_quiet(cluster: SimulatedCluster) -> None:
     """Require all in-flight messages to be delivered once agents stop creating work.
 
     Raises:

@@ -26,7 +26,7 @@ def all_is_saved(cluster: SimulatedCluster) -> bool:
     return True
 
 
-def demand_saved(cluster: SimulatedCluster, commits: int, bound_ns: int) -> None:
+def require_saved(cluster: SimulatedCluster, commits: int, bound_ns: int) -> None:
     """Require epochs to continue until `commits` new ones have committed or the newest holds everything.
 
     Raises:
@@ -44,7 +44,7 @@ def demand_saved(cluster: SimulatedCluster, commits: int, bound_ns: int) -> None
         world.run(world.now + SECOND // 4)
 
 
-def demand_no_epochs(cluster: SimulatedCluster) -> None:
+def require_no_epochs(cluster: SimulatedCluster) -> None:
     """Require epochs to stop once no turns run.
 
     A few may still commit: those already open, one that saves the last turns, and one that was requested.

@@ -352,7 +352,7 @@ LISTED: Final[dict[type, dict[str, Callable[[Case], bool]]]] = {
 """Request -> code -> its condition. The manual has them under each route, in ``docs/reference/http-api.md``."""
 
 
-def demand_answers(cluster: SimulatedCluster) -> None:
+def require_answers(cluster: SimulatedCluster) -> None:
     """Require every request to be answered once the faults have ended.
 
     Raises:

@@ -64,7 +64,7 @@ class MomentPlan(HostingPlan):
             )
 
         groups, hosted = moment.placed(agents() if is_factory else agents, hosts)
-        moment.demand_fit(groups, hosted)
+        moment.require_compatible(groups, hosted)
         self.classes = [*hosted, *(type(agent) for group in groups for agent in group)]
         super().__init__(make_agents, hosts=hosted, **others)
         if self.after_loss:
@@ -133,7 +133,7 @@ class MomentPlan(HostingPlan):
         patcher.method(Context, "sleep", timed)
         self.story.watch(patcher)
 
-    def demand_complete(self) -> None:
+    def require_complete(self) -> None:
         if names := sorted(self.unknown_sinks.difference(self.sinks)):
             raise ConfigError("sinks", f"agents emit to undeclared sinks: pass sinks={[*self.sinks, *names]}")
         self.stand_ins.raise_if_incomplete()

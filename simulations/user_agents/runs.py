@@ -148,7 +148,7 @@ def run_plan(
         plan.end_run()
         global_random.setstate(before)
         sys.unraisablehook = hook
-    plan.demand_complete()
+    plan.require_complete()
     return outcome, plan.cuts
 
 

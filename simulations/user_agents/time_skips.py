@@ -13,7 +13,7 @@ from collections import defaultdict
 from typing import TYPE_CHECKING, Final
 
 from protocol.offline.reader import EpochReader
-from simulations.oracles.liveness import demand_all_members, demand_commits
+from simulations.oracles.liveness import require_all_members, require_commits
 from simulations.user_agents.environment import POLL_NS, THINK_NS_MAX
 from simulations.world.event_queue import SECOND
 from simulations.world.prng import stream
@@ -157,6 +157,6 @@ def _is_quiet(process: ParticipantProcess) -> bool:
 def _work(cluster: SimulatedCluster) -> None:
     """Let users and agents do the work that is due, then commit an epoch so that the invariants see it."""
     cluster.world.run(cluster.world.now + POLL_NS + THINK_NS_MAX)
-    demand_all_members(cluster)
+    require_all_members(cluster)
     _wait_until_idle(cluster)
-    demand_commits(cluster, 1)
+    require_commits(cluster, 1)

@@ -25,7 +25,7 @@ from simulations.cluster.hanging import check_turns_finish, running_turns
 from simulations.options import TOPOLOGIES
 from simulations.oracles.cuts.channel_states import cuts_of
 from simulations.oracles.ground_truth import GroundTruth
-from simulations.oracles.liveness import demand_commits, must_commit_under_load
+from simulations.oracles.liveness import must_commit_under_load, require_commits
 from simulations.user_agents.environment import Outside
 from simulations.user_agents.turns import Handlers, watched_turns
 from simulations.workloads.base import Workload
@@ -245,7 +245,7 @@ class UserPlan:
         """Remove the patches that `begin_run` installed."""
         self._watching.close()
 
-    def demand_complete(self) -> None:
+    def require_complete(self) -> None:
         """Raise `ConfigError` if the last run needed something that the test did not provide."""
 
 
@@ -362,10 +362,10 @@ class UserWorkload(Workload):
         """
         plan = self._plan
         world = cluster.world
-        self._demand_turns_end(cluster)
+        self._require_turns_end(cluster)
         if self.begins_with is not None and plan.invariants and must_commit_under_load(cluster):
             # The recorded epoch's open turns are what is being tested, and the last to finish are in no cut yet.
-            demand_commits(cluster, 1)
+            require_commits(cluster, 1)
         if plan.eventually:
             self._awaited = Violation("eventually", "no epoch with all agents has committed")
             if not world.run(world.now + plan.patience_ns, until=lambda: self._awaited is None):
@@ -379,7 +379,7 @@ class UserWorkload(Workload):
             enough = (world.steps + self.options.steps_max) // 2
             world.run(world.now + plan.patience_ns, until=lambda: world.steps >= enough or _is_quiescent(cluster))
 
-    def _demand_turns_end(self, cluster: SimulatedCluster) -> None:
+    def _require_turns_end(self, cluster: SimulatedCluster) -> None:
         running = [
             turn
             for process in cluster.processes.values()

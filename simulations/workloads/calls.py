@@ -291,7 +291,7 @@ class Calls(WorkloadWithoutTotal):
 
     def check_liveness(self, cluster: SimulatedCluster) -> None:
         self.switch.on = False
-        self.oracle.demand_answered(cluster)
+        self.oracle.require_answered(cluster)
 
     def check_final_state(self, cluster: SimulatedCluster) -> None:
         self.oracle.raise_deferred()

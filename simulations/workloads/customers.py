@@ -231,7 +231,7 @@ class Customers(WorkloadWithoutTotal):
 
     def check_liveness(self, cluster: SimulatedCluster) -> None:
         self.switch.on = False
-        self.oracle.demand_settled(cluster)
+        self.oracle.require_settled(cluster)
 
     def check_final_state(self, cluster: SimulatedCluster) -> None:
         self.oracle.raise_deferred()

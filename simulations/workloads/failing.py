@@ -202,7 +202,7 @@ class Failing(WorkloadWithoutTotal):
 
     def check_liveness(self, cluster: SimulatedCluster) -> None:
         self.switch.on = False
-        self.oracle.demand_recovered(cluster)
+        self.oracle.require_recovered(cluster)
 
     def check_final_state(self, cluster: SimulatedCluster) -> None:
         self.oracle.raise_deferred()

@@ -203,7 +203,7 @@ class Growth(Workload):
         Raises:
             Violation: I12.
         """
-        self.chunks.demand_intact(cluster.store.as_written)
+        self.chunks.require_intact(cluster.store.as_written)
 
     def share(self, participant: str) -> int:
         """Return 0: a sent entry counts negatively for its sender, so the total starts and stays at zero."""

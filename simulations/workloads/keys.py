@@ -114,7 +114,7 @@ class Keys(WorkloadWithoutTotal):
         self.key_oracle.check_epoch(cluster, reader.manifest.epoch)
 
     def check_liveness(self, cluster: SimulatedCluster) -> None:
-        self.key_oracle.demand_settled(cluster)
+        self.key_oracle.require_settled(cluster)
 
     def check_final_state(self, cluster: SimulatedCluster) -> None:
         self.key_oracle.raise_deferred()

@@ -20,7 +20,7 @@ from participant.effects.ledger import EffectLedger
 from participant.runtime.api.ingress.input_log import Taken
 from protocol.errors import DryRun, Refused, SnapshotError
 from protocol.ids import MessageId
-from simulations.oracles.delivery.orders import check_orders, demand_orders
+from simulations.oracles.delivery.orders import check_orders, require_orders
 from simulations.workloads.awaited import AwaitedWorkload
 from simulations.workloads.external.bank import ArchiveSink, Outside, Ways
 from simulations.workloads.external.shared_ledger import SharedEffects
@@ -463,7 +463,7 @@ class Orders(AwaitedWorkload):
             Violation: I6, I19, I29.
             LivenessViolation: I30.
         """
-        demand_orders(cluster, self)
+        require_orders(cluster, self)
 
     def external_requests(self) -> list[str]:
         return self.outside.requests

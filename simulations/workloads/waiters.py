@@ -259,4 +259,4 @@ class Waiters(Customers):
         self.oracle.raise_deferred()
 
     def check_liveness(self, cluster: SimulatedCluster) -> None:
-        self.oracle.demand_done(cluster)
+        self.oracle.require_done(cluster)

@@ -1,6 +1,6 @@
 """A shop for the tests of the page: `page_shop.py FOLDER [HOST]`.
 
-Without a host it runs alone. Files in the folder hold it up.
+Without a host it runs in folder mode. Files in the folder hold it up.
 """
 
 import asyncio

@@ -38,7 +38,7 @@ OF_STATE = {
     "v2,raises": (1, "account/a", "KeyError: 'euro'"),
     "v2,odd": (1, "problem: account/a: the migration"),
     "v2,awaits": (6, "not tried: account/a and 2 more: its migration", "the step bill"),
-    "field": (1, "account/a", "no field euros"),
+    "field": (1, "account/a", "lacks the saved field 'euros'"),
     "kind": (1, "problem: ", "account/a"),
     "kind,renamed-from": FITS,
     "no-accounts": (1, "problem: ", "account/a"),

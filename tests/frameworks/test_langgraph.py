@@ -275,7 +275,7 @@ async def test_unsupported_setups_are_refused_by_name(lg):
 
     with pytest.raises(ValueError, match="subgraph inner has checkpointer=True"):
         lg.kind("a", around(checkpointer=True))
-    with pytest.raises(TypeError, match="give the compiled graph"):
+    with pytest.raises(TypeError, match="specify the compiled graph"):
         lg.kind("a", lg.StateGraph(lg.Sums))
     loop = lg.StateGraph(lg.MessagesState).add_node(node).add_edge(lg.START, "node").add_edge("node", "node").compile()
     hosts = [lg.kind("stops", around(interrupt_before=["node"])), lg.kind("typed", lg.chain(node, state=Typed))]

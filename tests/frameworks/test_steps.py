@@ -153,7 +153,7 @@ def test_rules_are_by_name_and_a_tool_made_of_steps_is_repeated():
     rules = ToolRules({"search": "repeat", "*": "tell"})
     assert [rules.of("search"), rules.of("pay"), ToolRules({}).of("pay")] == ["repeat", "tell", "doubt"]
     assert rules.of("ask", as_tool("a/b")) == rules.of("pay", once(lambda: None)) == "repeat"
-    with pytest.raises(ValueError, match="'again'; it must be doubt, tell or repeat"):
+    with pytest.raises(ValueError, match="must be 'doubt', 'tell' or 'repeat', got 'again'"):
         ToolRules({"search": "again"})
     with pytest.raises(ValueError, match="no parameter 'ctx'"):
         once(ignore=("ctx",))(lambda context: None)

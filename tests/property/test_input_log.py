@@ -78,7 +78,7 @@ class World:
         other = self.numbers.setdefault(delivery[0].id, number)
         assert other == number, f"inputs {other} and {number} came under one id"
 
-    def _mint(self) -> MessageId:
+    def _new_message_id(self) -> MessageId:
         self.minted += 1
         return next(process_message_ids(f"life {self.incarnation} {self.minted}"))
 
@@ -97,9 +97,9 @@ class World:
             cluster="shop",
             identity=lambda: "shop",
             participant="p1",
-            enters=self._enter,
-            mint=self._mint,
-            had=lambda _: None,
+            deliver=self._enter,
+            new_message_id=self._new_message_id,
+            received_digest=lambda _: None,
             failed=self._fail,
             bytes_max=4 << 20,
         )

@@ -1,4 +1,4 @@
-"""Sleeper files against a dict: whatever is filed, lifted, forgotten, merged and moved, each reader finds the same
+"""Sleeper files against a dict: whatever is filed, superseded, forgotten, merged and moved, each reader finds the same
 agents.
 """
 
@@ -58,7 +58,7 @@ class Host:
         for agent, due in dues.items():
             field = FieldRef(name="x", shape="value", segments=((chunks[agent].ref(),),))
             record = AgentSnapshot(id=agent, fields=(field,), timers_at=due)
-            self.filed.lift(agent)
+            self.filed.take(agent)
             self.capturer.adopt(record)
             self.agents[agent] = self.waiting[agent] = record
 
@@ -66,7 +66,7 @@ class Host:
         self.capturer.remove(agent)
         self.agents.pop(agent, None)
         self.waiting.pop(agent, None)
-        if agent in self.filed.lifted:
+        if agent in self.filed.superseded:
             self.waiting[agent] = tombstone(agent)
 
     def file(self):
@@ -159,7 +159,7 @@ def test_host_store_walks_and_collector_agree_with_a_dict(seed):
         due = {each for each, record in host.agents.items() if first_timer(record) == now}
         while host.filed.next_due() is not None and host.filed.next_due() <= now:
             for agent in host.filed.take_due(now):
-                due.remove(host.filed.lift(agent).id)
+                due.remove(host.filed.take(agent).id)
         assert not due
 
 

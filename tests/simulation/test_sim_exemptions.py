@@ -21,7 +21,7 @@ from simulations.oracles.delivery import calls, keys
 from simulations.oracles.delivery.cancels import Job
 from simulations.oracles.delivery.mixed import MixedOracle
 from simulations.oracles.delivery.replay import ReplayOracle
-from simulations.oracles.liveness import _holds_within, demand_all_members, demand_commits
+from simulations.oracles.liveness import _holds_within, require_all_members, require_commits
 from simulations.oracles.recovery.placement import IncarnationStart
 from simulations.oracles.recovery.turns import Turns
 from simulations.run import run
@@ -61,23 +61,23 @@ def test_no_operator_ends_a_wait_for_agents_whose_own_host_is_back(monkeypatch):
         return placement if anybody else placement._replace(missing={"p2": ("account/p2-0",)})
 
     with running(recovery=True, elsewhere=True, takeover_ns=PATIENT_NS) as cluster:
-        demand_commits(cluster, 1)
+        require_commits(cluster, 1)
         cluster.heal()
         cluster.have_left["p2"] = None
         monkeypatch.setattr(rollbacks, "place", waits_for_nothing)
         assert cluster.crash_participant("p2", 100 * MS)
         with pytest.raises(Violation, match="not all are members"):
-            demand_all_members(cluster)
+            require_all_members(cluster)
 
 
 def test_a_participant_that_has_left_excuses_only_its_own_agents():
     with running(recovery=True, elsewhere=True) as cluster:
         cluster.have_left["p2"] = None
         cluster.processes["p2"].hosts = []
-        demand_all_members(cluster)
+        require_all_members(cluster)
         cluster.processes["p1"].hosts = []
         with pytest.raises(Violation, match="account/p1-0 runs nowhere"):
-            demand_all_members(cluster)
+            require_all_members(cluster)
 
 
 # --- results of steps -------------------------------------------------------------------------------------------------
@@ -152,19 +152,19 @@ def test_the_log_of_a_process_that_was_overtaken_must_take_nothing(monkeypatch):
 def test_a_damaged_disk_or_segment_excuses_only_the_records_that_were_in_it(monkeypatch, damaged):
     keep = recording.Recorder._buffer
     with running(recovery=True, turns=True, history=True) as cluster:
-        demand_commits(cluster, 1)
+        require_commits(cluster, 1)
         if damaged == "disk":
             assert cluster.crash_participant("p1", 100 * MS)
             assert cluster.disk_of("p1").lose_all()
-            demand_all_members(cluster)
+            require_all_members(cluster)
         else:
             assert cluster.store.spoil(next(cluster.store.now.list("history/")))
-        demand_commits(cluster, 1)
+        require_commits(cluster, 1)
         cluster.oracles.turns.check_end()
         monkeypatch.setattr(
             recording.Recorder, "_buffer", lambda self, *turn: self._core.id == "p1" or keep(self, *turn)
         )
-        demand_commits(cluster, 2)
+        require_commits(cluster, 2)
         with pytest.raises(Violation, match="the history of account/p1-0 lacks the standing turn"):
             cluster.oracles.turns.check_end()
 
@@ -174,12 +174,12 @@ def test_a_crash_may_take_records_only_if_their_epoch_has_waited_for_the_store(m
     if not waits:
         monkeypatch.setattr(recording.Recorder, "wait_stored", lambda *_: asyncio.sleep(0))
     with running(recovery=True, history=True, history_refused=True) as cluster:
-        demand_commits(cluster, 1)
+        require_commits(cluster, 1)
         assert cluster.crash_participant("p1", 100 * MS)
-        demand_all_members(cluster)
+        require_all_members(cluster)
         cluster.options.history_refused = False
         monkeypatch.undo()
-        demand_commits(cluster, 1)
+        require_commits(cluster, 1)
         with nullcontext() if waits else pytest.raises(Violation, match="account/p1-0 lacks the standing turn"):
             cluster.oracles.turns.check_end()
 
@@ -213,7 +213,7 @@ def test_a_saved_run_fails_without_its_exemption(monkeypatch, saved_run, owner, 
 )
 def test_a_reply_may_be_lost_only_if_a_fault_destroyed_its_only_copy(injected, readable, in_memory, excused):
     with running() as cluster:
-        demand_commits(cluster, 1)
+        require_commits(cluster, 1)
         store = cluster.store
         snapshot = EpochReader.open(store.now, cluster.oracles.history.committed).snapshot("p1")
         block, *_ = agent_refs(snapshot.agents[0])  # the exemption does not decode the chunk
@@ -231,12 +231,12 @@ def test_a_reply_may_be_lost_only_if_a_fault_destroyed_its_only_copy(injected, r
 )
 def test_a_rollback_excuses_only_logged_replies_after_its_cut(turns, epoch_has_reply, excused):
     with running(recovery=True, turns=turns) as cluster:
-        demand_commits(cluster, 1)
+        require_commits(cluster, 1)
         oracle = MixedOracle(cluster)
         oracle.cancels.jobs["job"] = Job("account/p1-0", cleans_up=False, commits=False)
         oracle.replied(cluster.processes["p1"], "job", msgspec.msgpack.encode("done"))
         if epoch_has_reply:
-            demand_commits(cluster, 1)
+            require_commits(cluster, 1)
         history = cluster.oracles.history
         cluster.placements.begun[history.incarnation + 1] = IncarnationStart(history.committed, {}, ())
         with nullcontext() if excused else pytest.raises(Violation, match="an answer is undone"):

@@ -30,7 +30,7 @@ def not_in_a_store(name: str) -> Failure:
     return Failure(
         Exit.NOT_FOUND,
         f"{name} looks like a savepoint name, which only the coordinators can resolve",
-        "give the epoch's number; `cleancut epoch show NAME` asks the coordinators for it",
+        "specify the epoch's number; `cleancut epoch show NAME` asks the coordinators for it",
         code="no-savepoint",
     )
 
@@ -67,7 +67,7 @@ class EpochKind(click.ParamType[int | str]):
         try:
             return savepoint_name(text)
         except IllegalName:
-            wanted = "give a positive number, 'latest', or the name of a savepoint"
+            wanted = "specify a positive number, 'latest', or the name of a savepoint"
             return self.fail(f"{text[:60]!a} is not an epoch: {wanted}", param, ctx)
 
 

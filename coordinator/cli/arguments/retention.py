@@ -47,7 +47,7 @@ def given_rules(options: Mapping[str, int | None]) -> dict[str, int]:
     """Return the retention options that were set, rejecting ``--keep-all`` combined with others."""
     given = {name: value for name, value in options.items() if value is not None}
     if "keep_all" in given and len(given) > 1:
-        raise click.UsageError("--keep-all switches the other --keep rules off: give one or the other")
+        raise click.UsageError("--keep-all switches the other --keep rules off: specify one or the other")
     return given
 
 

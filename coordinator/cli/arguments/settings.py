@@ -49,7 +49,7 @@ NOT_FOR_A_DATABASE: Final = {
     "coordinators remove": "each worker is a coordinator: stop one",
     "keys participant": "whoever can read the database has the secret; separate keys need standalone coordinators",
     "keys separate": "whoever can read the database has the secret; separate keys need standalone coordinators",
-    "log move": "its logs are there already; name the folder of another cluster with --dir",
+    "log move": "its logs are there already; specify the folder of another cluster with --dir",
 }
 """Commands that are unavailable in database mode, each with its hint."""
 _CLUSTER_ONLY_FIELDS: Final = frozenset(
@@ -287,7 +287,7 @@ class Session:
 
         Args:
             store: Folder or URL; None: the folder's description, else the environment.
-            cluster: Its name; None: the description, the environment, else the only one in the folder.
+            cluster: The cluster's name. Defaults to the description's, the environment's, or the folder's only one.
 
         Raises:
             ConfigError: No store was named, or no cluster, or it is not there.
@@ -436,5 +436,5 @@ def folder_of_session(session: Session) -> Path:
     if session.given.folder is not None:
         return session.given.folder
     if not session.env.get("CLEANCUT_DIR"):
-        raise click.UsageError("name the folder of the program or cluster with --dir")
+        raise click.UsageError("specify the folder of the program or cluster with --dir")
     return read_path("CLEANCUT_DIR", session.env["CLEANCUT_DIR"])

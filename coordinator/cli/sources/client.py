@@ -400,9 +400,7 @@ def _reason(error: Exception) -> str:
     if isinstance(error, http.client.HTTPException):
         return f"the server does not speak HTTP ({type(error).__name__})"
     if type(error).__name__ == "SSLCertVerificationError":
-        return (
-            f"its certificate is not trusted ({getattr(error, 'verify_message', error)}); name the cluster's with --ca"
-        )
+        return f"its certificate is not trusted ({getattr(error, 'verify_message', error)}); pass the cluster's --ca"
     if type(error).__name__.startswith("SSL"):
         return "it does not speak HTTPS; is it an http:// address?"
     if isinstance(error, OSError) and error.strerror:
@@ -430,7 +428,7 @@ def _error_of(place: ApiAddress, status: int, answer: bytes) -> Failure:
         hint = "a proxy limits the size of a request" if status == 413 else "is this address a coordinator's API?"
         return from_http(status, f"http-{status}", f"{place} answers with HTTP status {status}", hint)
     if status == 401 and not hint:
-        hint = "name the cluster's secret with --secret-file, a token with --token, or a program's folder with --dir"
+        hint = "specify the cluster's secret with --secret-file, a token with --token, or a program's folder with --dir"
     return from_http(status, code, message, hint)
 
 
@@ -447,7 +445,7 @@ def _unreachable(problems: list[NoAnswer]) -> Failure:
         f"no coordinator answers ({tried})",
         folder_nearby()
         or (
-            "name a program's folder with --dir, a database with --database, "
+            "specify a program's folder with --dir, a database with --database, "
             "or running coordinators with --coordinators host:port,..."
         ),
     )

@@ -203,7 +203,7 @@ def _listen(ports: tuple[int, ...]) -> socket.socket:
         if ports[1:]:
             return _listen(ports[1:])
         raise Failure(
-            Exit.FAILED, f"port {ports[0]} cannot be used: {error.strerror}", "name another with --port"
+            Exit.FAILED, f"port {ports[0]} cannot be used: {error.strerror}", "specify another with --port"
         ) from None
 
 
@@ -226,7 +226,7 @@ async def serving(session: Session, ports: tuple[int, ...], *, opens: bool, read
     with contextlib.closing(Source(session, read_only=read_only)) as source:
         if source.token is None:
             hint = (
-                "name a folder with --dir, a database with --database, "
+                "specify a folder with --dir, a database with --database, "
                 "or coordinators with --coordinators and --token or --secret-file"
             )
             raise Failure(Exit.USAGE, "no secret or access token is configured", hint)

@@ -158,7 +158,7 @@ class Source:
 
 
 class _Files:
-    """The folder or database of a program or cluster that does not run, as it was at `stamp`."""
+    """The folder or database of a program or cluster that is not running, as it was at `stamp`."""
 
     def __init__(self, session: Session, stamp: object) -> None:
         self.stamp = stamp

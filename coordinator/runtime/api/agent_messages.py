@@ -124,14 +124,14 @@ class AgentMessages:
         """
         agent = checked_agent(request.match_info["agent"])
         document = await read_object(request, {"token": str})
-        _demand_unicode(document.get("token", ""))
+        _require_unicode(document.get("token", ""))
         if document.get("token") == "":
-            raise ApiError(400, "bad-value", "token is empty", "leave it out to cancel the current turn")
+            raise ApiError(400, "bad-value", "token is empty", "omit it to cancel the current turn")
         if not self._router.reaches(agent):
             seconds = DEPLOY_SECONDS_MAX + ANSWER_SECONDS_MAX + GRACE_SECONDS
             return await self._router.forward.pass_on(request, body=document, seconds_max=seconds)
         cancellation = dict(document, type=CANCEL_TYPE, body=None, headers={ORDERED_BY: caller_of(request)})
-        _, answer = await self.hand_over(request, agent, cancellation, 0)
+        _, answer = await self.submit(request, agent, cancellation, 0)
         return json_answer(
             {
                 "agent": agent,  # its id
@@ -202,7 +202,7 @@ class AgentMessages:
                 request, body=document, seconds_max=seconds, lasting=wait is not None
             )
         began = asyncio.get_running_loop().time()
-        participant, answer = await self.hand_over(request, agent, document, size, call=wait is not None)
+        participant, answer = await self.submit(request, agent, document, size, call=wait is not None)
         if wait is not None or answer.reply:
             return await self.replies.reply(
                 agent,
@@ -227,7 +227,7 @@ class AgentMessages:
             status=200 if answer.duplicate else 201,
         )
 
-    async def hand_over(
+    async def submit(
         self, request: web.Request, agent: AgentId, document: dict[str, Any], size: int, *, call: bool = False
     ) -> tuple[str, Ingested]:
         """Deliver a message to its agent's host. Returns the host's id and its acknowledgement."""
@@ -257,7 +257,7 @@ class AgentMessages:
                 headers=tuple(document["headers"].items()) if "headers" in document else (),
             )
 
-        participant, answer = await self._router.hand_over(request, agent, make, size)
+        participant, answer = await self._router.submit(request, agent, make, size)
         if answer.code:
             status = _STATUS_OF.get(answer.code, 409)
             headers = {"Retry-After": "1"} if status == 429 else {}
@@ -265,7 +265,7 @@ class AgentMessages:
         return participant, answer
 
 
-def _demand_unicode(text: str) -> None:
+def _require_unicode(text: str) -> None:
     """Reject lone surrogates, which JSON allows but control messages cannot encode."""
     try:
         text.encode()
@@ -322,7 +322,7 @@ def _read_input(data: bytes) -> tuple[dict[str, Any], int]:
             raise ApiError(400, "bad-value", f"{key} must be of type {kind.__name__}, not {type(value).__name__}")
     if not document.get("type") or ("body" in document) == ("encoded" in document):
         raise ApiError(400, "bad-value", "type and body are needed: the registered name of the message, and its fields")
-    _demand_unicode(document["type"] + document.get("token", ""))
+    _require_unicode(document["type"] + document.get("token", ""))
     if document["type"].startswith("cleancut."):
         raise ApiError(400, "bad-message", "message types that start with 'cleancut.' are reserved")
     if document.get("when_busy", "wait") not in {"wait", "cancel", "refuse"}:

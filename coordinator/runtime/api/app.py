@@ -248,7 +248,7 @@ class Api:
         Returns:
             A stream. Each event has ``seq``, ``kind``, ``at_ms`` and fields specific to its kind.
         """
-        self._reader.demand_ready()
+        self._reader.require_ready()
         following = asyncio.create_task(self._alerts.follow(request), name="alerts of the leader")
         try:
             return await self._service.events.serve(request)

@@ -119,7 +119,8 @@ class AtHost:
         for middleware in reversed(middlewares):
             self._post = partial(middleware, handler=self._post)
         self._headers = {HOST_HEADER: hosting.id, "X-Content-Type-Options": "nosniff"}
-        self._plain: set[PlainPosts] = set()
+        self._fast_connections: set[PlainPosts] = set()
+        """Connections whose requests are simple posts, which are parsed without aiohttp."""
         app.router.add_get("/metrics", self._metrics)
         self._runner = web.AppRunner(
             app, access_log=None, keepalive_timeout=HTTP_IDLE_SECONDS, shutdown_timeout=_SHUTDOWN_SECONDS
@@ -137,7 +138,7 @@ class AtHost:
         loop = self._loop
         server = self._runner.server
         assert server is not None
-        collect_less_for(clients := self._opening + len(self._plain) + len(server.connections))
+        collect_less_for(clients := self._opening + len(self._fast_connections) + len(server.connections))
         if clients >= self._connections_max:
             DescriptorShortage.of(loop).warn()
             connected.close()
@@ -146,7 +147,7 @@ class AtHost:
         try:
             with suppress(OSError):  # the client has gone, or does not trust us
                 await loop.connect_accepted_socket(
-                    partial(PlainPosts, self._post, self._headers, server, self._plain),
+                    partial(PlainPosts, self._post, self._headers, server, self._fast_connections),
                     connected,
                     ssl=self._tls if tls else None,
                     ssl_handshake_timeout=HTTP_HANDSHAKE_SECONDS if tls else None,
@@ -160,19 +161,19 @@ class AtHost:
         await self._tokens.close()
         if (server := self._runner.server) is not None:
             transports = [connection.transport for connection in server.connections]
-            await asyncio.gather(self._runner.cleanup(), self._end_plain())
-            for transport in transports + [connection.transport for connection in self._plain]:
+            await asyncio.gather(self._runner.cleanup(), self._close_fast_connections())
+            for transport in transports + [connection.transport for connection in self._fast_connections]:
                 if transport is not None:
                     transport.abort()  # a graceful TLS shutdown waits for the client, and could outlive the event loop
             await asyncio.sleep(0)
 
-    async def _end_plain(self) -> None:
-        for connection in self._plain:
+    async def _close_fast_connections(self) -> None:
+        for connection in self._fast_connections:
             if connection.task is None:
                 connection.transport.close()
-        if tasks := {connection.task for connection in self._plain if connection.task is not None}:
+        if tasks := {connection.task for connection in self._fast_connections if connection.task is not None}:
             await asyncio.wait(tasks, timeout=_SHUTDOWN_SECONDS)
-        for connection in self._plain:
+        for connection in self._fast_connections:
             if connection.task is not None:
                 connection.task.cancel()
 
@@ -218,10 +219,10 @@ class AtHost:
     def reaches(self, agent: str = "") -> bool:
         return self._hosting.has(agent)
 
-    def demand_host(self, agent: str) -> None:
+    def require_host(self, agent: str) -> None:
         """Do nothing: the caller has already checked that the agent is hosted here."""
 
-    async def hand_over(
+    async def submit(
         self, _: web.Request, agent: AgentId, make: Callable[[int, int], Ingest], size: int
     ) -> tuple[str, Ingested]:
         seconds = ANSWER_SECONDS_MAX + seconds_for(size)
@@ -230,7 +231,7 @@ class AtHost:
         self._deadlines[task] = self._loop.time() + seconds
         self._expiry_timer = self._expiry_timer or self._loop.call_later(_POLL_SECONDS, self._cancel_expired)
         try:
-            answer = await self._hosting.take(make(0, 0))
+            answer = await self._hosting.take(make(0, 0))  # a local request has no session or request number
         except asyncio.CancelledError:
             # `_cancel_expired` removes a task before cancelling it. Any other cancellation must propagate.
             if task in self._deadlines or task.uncancel():

@@ -25,7 +25,7 @@ from msgspec.structs import replace
 
 from coordinator.leader.events import CollectRequested
 from coordinator.retention import Expiry, expiries
-from coordinator.runtime.api.operations import TURN_NS_MAX, demand
+from coordinator.runtime.api.operations import TURN_NS_MAX, require_accepted
 from coordinator.runtime.api.retention import COLLECT_SECONDS_MAX
 from coordinator.runtime.api.routing import checked_agent
 from coordinator.runtime.collector.erasures import put_reminders
@@ -161,7 +161,7 @@ class AgentErasure:
         """Take an epoch, and return the query with its number once it has committed."""
         service = self._service
         # The reason is stored, so it omits the agent's name.
-        number = int(demand(await service.driver.trigger_epoch("erasure", TURN_NS_MAX))["epoch"])
+        number = int(require_accepted(await service.driver.trigger_epoch("erasure", TURN_NS_MAX))["epoch"])
 
         def ended() -> bool:
             record = service.ledger.epochs.get(number)
@@ -181,7 +181,7 @@ class AgentErasure:
             COLLECT_SECONDS_MAX,
         )
         try:
-            demand(result)
+            require_accepted(result)
         except ApiError as error:
             return [f"the store was not cleaned up: {error.message}"]
         return []

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from coordinator.leader.events import CommandRequested
 from coordinator.ledger.commands import CloseGapCommand
-from coordinator.runtime.api.operations import demand
+from coordinator.runtime.api.operations import require_accepted
 from coordinator.runtime.driver import REQUEST_SECONDS_MAX
 from coordinator.runtime.http.errors import ApiError, json_answer, read_object
 
@@ -53,7 +53,9 @@ class GapRequests:
             hint = f"open: {', '.join(known)}" if known else "no coordinator or running participant reports an open gap"
             raise ApiError(404, "no-gap", f"there is no gap {name[:80]!a}", hint)
         command = CloseGapCommand(gap=name)
-        demand(await driver.ask(lambda asked: CommandRequested(request=asked, command=command), REQUEST_SECONDS_MAX))
+        require_accepted(
+            await driver.ask(lambda asked: CommandRequested(request=asked, command=command), REQUEST_SECONDS_MAX)
+        )
         if driver.flush_ledger_copy is not None:
             await driver.flush_ledger_copy()
         closed = list(service.ledger.state.gaps.closed)

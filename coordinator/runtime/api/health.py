@@ -45,7 +45,7 @@ def check(name: str, ok: bool, detail: str, hint: str) -> dict[str, Any]:  # noq
 
 def cluster_checks(status: dict[str, Any]) -> list[dict[str, Any]]:
     """All checks of the cluster as a whole, causes before their effects."""
-    alone = _runs_alone(status)
+    alone = _is_folder_mode(status)
     recovery = _recovery(status["recovery"], alone=alone)
     epochs = _epochs(status["epochs"])
     checks = [_participants(status), *_replaced(status.get("participants_replaced") or []), recovery]
@@ -74,7 +74,7 @@ def has_quorum(status: dict[str, Any]) -> bool:
     return 2 * sum(bool(voter["up"]) for voter in _voters(status)) > len(_voters(status))
 
 
-def _runs_alone(status: dict[str, Any]) -> bool:
+def _is_folder_mode(status: dict[str, Any]) -> bool:
     return [member["id"] for member in status["coordinators"]] == [COORDINATOR_ID]
 
 
@@ -88,8 +88,8 @@ def group_checks(status: dict[str, Any]) -> list[dict[str, Any]]:
     count = len(status["coordinators"])
     quorum = has_quorum(status)
     down = [member["id"] for member in status["coordinators"] if not member["up"]]
-    if _runs_alone(status):
-        leadership = "the program runs" if leader else "the program does not run"
+    if _is_folder_mode(status):
+        leadership = "the program runs" if leader else "the program is not running"
     elif count == 1 and "raft" not in status["coordinators"][0]:
         leadership = f"{leader} leads in term {status['term']}" if leader else "no worker has the lease in the database"
         return [

@@ -76,7 +76,7 @@ class KeyRequests:
         return Revoked(session=asked.session, asked_at=asked.asked_at, stamp=stamp, names=names)
 
     async def _revoked(self) -> Mapping[str, int]:
-        self._reader.demand_ready()
+        self._reader.require_ready()
         return self._service.ledger.keys.revoked
 
     def _used(self, grant: Grant) -> None:
@@ -148,9 +148,7 @@ class KeyRequests:
         if not self._service.leads:
             return self._with_token(request, await self._service.forward.pass_on(request))
         if body.get("agent") == "" or body.get("kinds") == []:
-            raise ApiError(
-                400, "bad-value", "agent or kinds is empty", "leave it out for a token that reaches all agents"
-            )
+            raise ApiError(400, "bad-value", "agent or kinds is empty", "omit it for a token that reaches all agents")
         name = body.get("name", "")
         lifetime_ms = body.get("life_ms", LIFETIME_MS)
         bound = {key: body[key] for key in ("kinds", "agent") if key in body}

@@ -48,7 +48,7 @@ async def with_later_input(service: RunningCoordinator, plan: RestorePlan, choic
 
     async def ask(record: ParticipantRecord) -> LaterInputs | str:
         if not record.live:
-            return "it does not run"
+            return "it is not running"
         try:
             answer = await hub.asks.ask(
                 hub,

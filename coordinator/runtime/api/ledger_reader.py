@@ -33,7 +33,7 @@ class LedgerReader:
         self._service = service
         self._barrier = SharedBarrier(lambda: service.group.barrier(FRESH_SECONDS_MAX))
 
-    def demand_ready(self) -> None:
+    def require_ready(self) -> None:
         """Refuse to answer from a replica that lacks what was committed before this process started.
 
         Raises:
@@ -54,7 +54,7 @@ class LedgerReader:
         Query:
             fresh: 1: include everything committed before the request, or fail.
         """
-        self.demand_ready()
+        self.require_ready()
         if query_flag(request, "fresh"):
             await self._barrier.passed()
 

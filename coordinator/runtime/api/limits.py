@@ -11,7 +11,7 @@ import msgspec
 from coordinator.leader.events import CommandRequested
 from coordinator.leader.limits.view import LimitStatus, limit_statuses
 from coordinator.ledger.commands import ChangeLimitCommand
-from coordinator.runtime.api.operations import demand
+from coordinator.runtime.api.operations import require_accepted
 from coordinator.runtime.driver import REQUEST_SECONDS_MAX
 from coordinator.runtime.http.errors import ApiError, json_answer, read_object
 from protocol.control.alerts import PAUSED_LIMIT, Alert
@@ -104,7 +104,7 @@ class LimitRequests:
             no-limit: No step has used a limit of this name.
         """
         ask = self._service.driver.ask
-        demand(await ask(lambda asked: CommandRequested(request=asked, command=command), REQUEST_SECONDS_MAX))
+        require_accepted(await ask(lambda asked: CommandRequested(request=asked, command=command), REQUEST_SECONDS_MAX))
         statuses = {status.limit: status for status in current_limits(self._service)}
         return msgspec.to_builtins(statuses[command.limit])
 

@@ -109,7 +109,9 @@ class Operations:
             warnings: list[str] = await save_outside_edits(self._service.driver.hub)
             short = min(TURN_NS_MAX, self._service.ledger.policy.pause_ns + TURN_BEYOND_PAUSE_NS)
             patience = TURN_NS_MAX if wait or "patient" in request.query else short
-            result = demand(await self._service.driver.trigger_epoch(body.get("reason") or "manual", patience))
+            result = require_accepted(
+                await self._service.driver.trigger_epoch(body.get("reason") or "manual", patience)
+            )
             number = int(result["epoch"])
         else:
             # In the query, because an older leader refuses a key of the body that it does not know.
@@ -161,7 +163,9 @@ class Operations:
             return await self._service.forward.pass_on(request)
         body = await read_object(request, {"reason": str})
         record = self._reader.record(request)
-        demand(await self._service.driver.abort_epoch(record.epoch, body.get("reason") or "an operator aborted it"))
+        require_accepted(
+            await self._service.driver.abort_epoch(record.epoch, body.get("reason") or "an operator aborted it")
+        )
         after = self._service.ledger.epochs.get(record.epoch) or record
         return json_answer(views.epoch_full(after, self._service.live))
 
@@ -185,7 +189,7 @@ class Operations:
         if "name" not in body:
             raise ApiError(400, "bad-value", "a savepoint needs a name", '{"name": "before-the-migration"}')
         name = _savepoint_name(body["name"])
-        result = demand(await self._service.driver.pin_epoch(self._reader.record(request).epoch, name))
+        result = require_accepted(await self._service.driver.pin_epoch(self._reader.record(request).epoch, name))
         ledger = self._service.ledger
         if ledger.savepoints.get(name) is None:  # unpinned concurrently
             raise no_savepoint(ledger, name)
@@ -204,7 +208,7 @@ class Operations:
         result = await self._service.driver.unpin_epoch(name)
         if not result["ok"] and result["code"] == "unknown":
             raise no_savepoint(self._service.ledger, name)
-        demand(result)
+        require_accepted(result)
         rest = self._service.ledger.savepoints.names_of(result["epoch"])
         return json_answer({"name": name, "epoch": result["epoch"], "names": list(rest)})
 
@@ -221,7 +225,7 @@ class Operations:
         """
         if not self._service.leads:
             return await self._service.forward.pass_on(request)
-        result = demand(await self._service.driver.forget_participant(request.match_info["participant"]))
+        result = require_accepted(await self._service.driver.forget_participant(request.match_info["participant"]))
         return json_answer({"participant": result["participant"]})
 
     async def restore(self, request: web.Request) -> web.Response:
@@ -270,7 +274,7 @@ class Operations:
             if name == "start" and renames:
                 raise ApiError(400, "bad-map", "map cannot be used with `start`, which has no agents to rename")
             if (command := await self._reader.readmission(request)) is not None:
-                demand(await self._service.driver.readmit(command))
+                require_accepted(await self._service.driver.readmit(command))
             epoch: int | None
             if name == "latest":
                 # The leader's machine resolves it: after a restore of an older epoch, it is not the newest one.
@@ -290,7 +294,7 @@ class Operations:
                     epoch = plan.epoch
                 if problems := (await with_later_input(self._service, plan, choice)).problems():
                     raise ApiError(409, "no-later-input", f"epoch {plan.epoch}: {problems[0]}", UNKNOWN_HINT)
-            result = demand(
+            result = require_accepted(
                 await self._service.driver.restore(
                     epoch,
                     body.get("reason") or "an operator asked for it",
@@ -352,9 +356,9 @@ class Operations:
             text = f"rule {holding[0]} holds outputs back, and with durability turn they do not wait for epochs"
             raise ApiError(409, "rule-holds", text, f"remove it first: `cleancut rules forget {holding[0]}`")
         if rules != before:
-            demand(await self._service.driver.change_retention(rules))
+            require_accepted(await self._service.driver.change_retention(rules))
         if body or not keep:
-            demand(await self._service.driver.change_policy(policy))
+            require_accepted(await self._service.driver.change_policy(policy))
         return json_answer(views.policy(self._service.ledger))
 
 
@@ -392,7 +396,7 @@ def _document(answer: web.Response) -> dict[str, Any]:
     return document
 
 
-def demand(result: Result) -> Result:
+def require_accepted(result: Result) -> Result:
     """Return a successful result, or raise `ApiError` with the ledger's code and message.
 
     Refusals:

@@ -24,7 +24,7 @@ from coordinator.ledger.records import LOST
 from coordinator.runtime.api.routing import checked_agent
 from coordinator.runtime.http.access import caller_of
 from coordinator.runtime.http.errors import ApiError, json_answer, query_flag, query_number, read_large_object
-from coordinator.runtime.http.named_tokens import GRANT_KEY, demand_agent, may_reach
+from coordinator.runtime.http.named_tokens import GRANT_KEY, may_reach, require_agent
 from coordinator.runtime.participants.requests import NotAsked, Unanswered
 from protocol.control.messages import Consult, Consulted
 from protocol.control.operator_requests import (
@@ -220,7 +220,7 @@ class OperatorRequests:
         if not self._service.leads:
             return await self.passed_on(request, body)
         record, row = await self._find_owner(ListQuestions(token=token, limit=1), "questions", token)
-        demand_agent(request, str(row.get("agent")))
+        require_agent(request, str(row.get("agent")))
         command = AnswerQuestion(token=token, answer=exact_json.dumps(body["answer"]), by=caller_of(request))
         answer = await self.ask(record, command)
         return json_answer(document_of(record, answer))
@@ -273,7 +273,7 @@ class OperatorRequests:
             # Other hosts may know some of the agent's steps, too. But to ask all of them would take too long.
             live = [record for record in live if record.holds(agent)]
         if len(live) > CLUSTER_MAX:
-            raise ApiError(400, "too-many", f"cannot query {len(live)} participants at once", "name an agent")
+            raise ApiError(400, "too-many", f"cannot query {len(live)} participants at once", "specify an agent")
         return live, gone
 
     async def ask_all(self, query: ConsultRequest, agent: str = "") -> tuple[list[QueryResult], list[QueryResult]]:

@@ -14,7 +14,7 @@ from urllib.parse import quote
 
 from coordinator.runtime.api.routing import checked_agent
 from coordinator.runtime.http.errors import ApiError, json_answer, query_flag
-from coordinator.runtime.http.named_tokens import demand_agent
+from coordinator.runtime.http.named_tokens import require_agent
 from protocol.calls import ANSWERED, CANCELLED, ELSEWHERE, FAILED, NO_REPLY, NO_REPLY_REASON, PENDING, REJECTED
 from protocol.control.operator_requests import ReadReply
 from protocol.limits import REPLY_WAIT_SECONDS_MAX
@@ -86,7 +86,7 @@ class ReplyRequests:
                 return await self._passed_on(request, seconds)
             end = asyncio.get_running_loop().time() + seconds
             call = await self._router.find(token, end)
-            demand_agent(request, call["agent"])
+            require_agent(request, call["agent"])
             return await self.reply(call["agent"], call["message"], end, token=token)
 
     async def by_message(self, request: web.Request) -> web.Response:
@@ -108,7 +108,7 @@ class ReplyRequests:
         with self.waiting_slot():
             if not self._router.reaches(agent):
                 return await self._passed_on(request, seconds)
-            self._router.demand_host(agent)
+            self._router.require_host(agent)
             end = asyncio.get_running_loop().time() + seconds
             raw = query_flag(request, "raw")
             called = request.query.get("called", "")

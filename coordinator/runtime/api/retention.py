@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final
 
 from coordinator.leader.events import CollectRequested
-from coordinator.runtime.api.operations import RULE_KEYS, demand
+from coordinator.runtime.api.operations import RULE_KEYS, require_accepted
 from coordinator.runtime.http.errors import ApiError, json_answer, read_object
 
 if TYPE_CHECKING:
@@ -65,7 +65,7 @@ class StoreCollection:
             ),
             COLLECT_SECONDS_MAX,
         )
-        return json_answer(demand(result))
+        return json_answer(require_accepted(result))
 
 
 def retention_status(service: RunningCoordinator) -> dict[str, Any]:

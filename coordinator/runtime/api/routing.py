@@ -58,11 +58,11 @@ class AgentRouter(Protocol):
         """Whether requests for this agent, or for any, are answered here."""
         ...
 
-    def demand_host(self, agent: str) -> None:
+    def require_host(self, agent: str) -> None:
         """Raise if it is certain that nobody hosts the agent."""
         ...
 
-    async def hand_over(
+    async def submit(
         self, request: web.Request, agent: AgentId, make: Callable[[int, int], Ingest], size: int
     ) -> tuple[str, Ingested]:
         """Deliver an input, and return the host's id and response. `make(session, request_id)` builds the message."""

@@ -9,8 +9,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from coordinator.leader.events import CommandRequested
-from coordinator.ledger.commands import ForgetRuleCommand, LetGoCommand
-from coordinator.runtime.api.operations import demand
+from coordinator.ledger.commands import ForgetRuleCommand, OverruleCommand
+from coordinator.runtime.api.operations import require_accepted
 from coordinator.runtime.driver import REQUEST_SECONDS_MAX
 from coordinator.runtime.http.errors import ApiError, json_answer
 from protocol.control.alerts import RULE_BROKEN, RULE_UNKNOWN, Alert
@@ -56,7 +56,7 @@ class RuleRequests:
         """
         if not self._service.leads:
             return await self._service.forward.pass_on(request)
-        result = await self._decide(LetGoCommand(rule=_name(request)))
+        result = await self._decide(OverruleCommand(rule=_name(request)))
         return json_answer({"rule": result["rule"], "through": result["through"]})
 
     async def forget(self, request: web.Request) -> web.Response:
@@ -73,9 +73,11 @@ class RuleRequests:
             return await self._service.forward.pass_on(request)
         return json_answer({"rule": (await self._decide(ForgetRuleCommand(rule=_name(request))))["rule"]})
 
-    async def _decide(self, command: LetGoCommand | ForgetRuleCommand) -> dict[str, Any]:
+    async def _decide(self, command: OverruleCommand | ForgetRuleCommand) -> dict[str, Any]:
         ask = self._service.driver.ask
-        return demand(await ask(lambda asked: CommandRequested(request=asked, command=command), REQUEST_SECONDS_MAX))
+        return require_accepted(
+            await ask(lambda asked: CommandRequested(request=asked, command=command), REQUEST_SECONDS_MAX)
+        )
 
 
 def _name(request: web.Request) -> str:
@@ -87,7 +89,7 @@ def _name(request: web.Request) -> str:
 def rule(ledger: Ledger, name: str) -> dict[str, Any]:
     """A rule and its current verdict."""
     record = ledger.state.rules[name]
-    state, epoch, says = ledger.rules.standing(record)
+    state, epoch, says = ledger.rules.status_of(record)
     saved = ledger.savepoints.get(savepoint_of(name))
     return {
         "rule": name,  # its name
@@ -137,7 +139,7 @@ def span(record: VerdictSpan) -> dict[str, Any]:
 def rule_alerts(ledger: Ledger) -> Iterator[tuple[str, Alert]]:
     """Yield (host, alert) for each rule that is broken or unknown."""
     for name, record in sorted(ledger.state.rules.items()):
-        (state, epoch, says) = ledger.rules.standing(record)
+        (state, epoch, says) = ledger.rules.status_of(record)
         hosts = ledger.rules.live_hosts(record)
         if state == HELD or (hosts and not epoch):
             continue

@@ -120,19 +120,19 @@ class StoredEpochs:
                 429, "busy", "too many verifications and large reads are queued", headers={"Retry-After": "5"}
             )
         self._waiting += 1
-        demand_kept = partial(self._demand_kept, job.epoch)
+        require_kept = partial(self._require_kept, job.epoch)
         try:
             async with self._decoding:
                 if large and has_child(job):
-                    return await answer_by_child(request, job, demand_kept)
+                    return await answer_by_child(request, job, require_kept)
                 result = await self._in_thread(job)
             if result.get("ok") is False:
-                demand_kept()
+                require_kept()
             return json_answer(result)
         finally:
             self._waiting -= 1
 
-    def _demand_kept(self, epoch: int) -> None:
+    def _require_kept(self, epoch: int) -> None:
         """Refuse if retention has removed the epoch during its verification, since it then only looks damaged.
 
         An epoch that the ledger no longer lists may still be in the store, so its findings stand.

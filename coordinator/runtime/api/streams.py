@@ -21,7 +21,7 @@ from coordinator.runtime.api.routing import checked_agent
 from coordinator.runtime.http.errors import ApiError, error_answer, json_answer, query_flag
 from coordinator.runtime.http.event_stream import KEEPALIVE_SECONDS, events_response, write_events
 from coordinator.runtime.http.leader_client import was_forwarded
-from coordinator.runtime.http.named_tokens import demand_agent
+from coordinator.runtime.http.named_tokens import require_agent
 from protocol.control.operator_requests import Listener
 from protocol.streams import EVENT_ID, RateLimiter
 
@@ -72,7 +72,7 @@ class StreamRequests:
                 if answer.status != 200:
                     return answer
                 call = document_of(answer)
-        demand_agent(request, call["agent"])
+        require_agent(request, call["agent"])
         return await self.serve(request, call["agent"], call["message"], wait_wanted(request))
 
     async def by_message(self, request: web.Request) -> web.StreamResponse:
@@ -217,7 +217,7 @@ class StreamRequests:
             path = f"/v1/agents/{quote(call.agent, safe='')}/streams/{call.message}"
             query = f"wait={round(seconds * 1000)}ms&after={after}&raw={call.raw:d}"
             return await self._of_leader(request, f"{path}?{query}", seconds)
-        self._router.demand_host(call.agent)
+        self._router.require_host(call.agent)
         listener = Listener(call.agent, bytes.fromhex(call.message), after, call.raw, waits=seconds > 0)
         events = await self._router.read(listener, seconds)
         if events is None:
@@ -244,9 +244,7 @@ def last_id(request: web.Request) -> str:
     """
     event_id = request.headers.get("Last-Event-ID") or request.query.get("after", "")
     if event_id not in {"", _END} and not EVENT_ID.fullmatch(event_id):
-        raise ApiError(
-            400, "bad-value", f"{event_id[:60]!a} is not a valid event id", "leave it out to read from the start"
-        )
+        raise ApiError(400, "bad-value", f"{event_id[:60]!a} is not a valid event id", "omit it to read from the start")
     return event_id
 
 

@@ -13,7 +13,7 @@ import msgspec
 from coordinator.runtime.api.replies import wait_wanted
 from coordinator.runtime.http.access import caller_of
 from coordinator.runtime.http.errors import ApiError, json_answer
-from coordinator.runtime.http.named_tokens import demand_agent, is_scoped, may_reach
+from coordinator.runtime.http.named_tokens import is_scoped, may_reach, require_agent
 from protocol.errors import Refused
 
 if TYPE_CHECKING:
@@ -131,7 +131,7 @@ class TaskRoutes:
 
 def _authorize(request: web.Request, view: TaskView) -> None:
     for agent in view.roots:
-        demand_agent(request, agent)
+        require_agent(request, agent)
     if view.answers.unanswered:
         text = f"cannot check where the task started: {view.answers.unanswered[0]}"
         raise ApiError(503, "not-found-yet", text, "try again", headers={"Retry-After": "1"})

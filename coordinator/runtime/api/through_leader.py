@@ -70,7 +70,7 @@ class LeaderRouter:
         return self._service.events.closed
 
     def cluster(self) -> tuple[str, ClusterKeys, list[Member]]:
-        self._reader.demand_ready()
+        self._reader.require_ready()
         service = self._service
         lost = {member.id for member in service.ledger.participants.lost_members()}
         members = [member for member in service.ledger.state.topology.members if member.id not in lost]
@@ -80,11 +80,11 @@ class LeaderRouter:
         """The leader reaches all agents."""
         return self._service.leads
 
-    def demand_host(self, agent: str) -> None:
+    def require_host(self, agent: str) -> None:
         if not self._session_of(agent) and self._all_hosts_available():
             raise ApiError(404, "no-agent", f"no participant hosts {agent}")
 
-    async def hand_over(
+    async def submit(
         self, request: web.Request, agent: AgentId, make: Callable[[int, int], Ingest], size: int
     ) -> tuple[str, Ingested]:
         hub = self._service.driver.hub
@@ -93,10 +93,10 @@ class LeaderRouter:
         while True:
             member = await self._host(agent, but=leaving, end=end)
             if member is None:
-                hint = "`cleancut participants` lists the hosts" if not was_forwarded(request) else ""
+                hint = "" if was_forwarded(request) else "check the kind; `cleancut participants` lists the hosts"
                 details = {"starting": True} if self._is_starting() else {}
                 raise ApiError(404, "no-agent", f"no participant hosts {agent}", hint, details=details)
-            answer = await hub.ingests.hand_over(hub, member.session, partial(make, member.session), size)
+            answer = await hub.ingests.submit(hub, member.session, partial(make, member.session), size)
             if answer.code != "leaving":
                 return member.id, answer
             leaving = member.session

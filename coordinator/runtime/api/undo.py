@@ -139,7 +139,7 @@ class UndoRequests:
         messages = self._messages
         given = {"type": command.__cleancut_message__[0], "version": 1, "encoded": base64.b64encode(data), **more}
         with messages.replies.waiting_slot():
-            _, accepted = await messages.hand_over(request, checked_agent(agent), given, len(data), call=True)
+            _, accepted = await messages.submit(request, checked_agent(agent), given, len(data), call=True)
             end = asyncio.get_running_loop().time() + COMMAND_SECONDS
             outcome = document_of(
                 await messages.replies.reply(agent, accepted.message, end, raw=True, known=accepted.reply)

@@ -77,7 +77,7 @@ class DirectHub(ParticipantHub):
 
     def admit(self) -> None:
         """Refuse participants that come over the API. They would have no lease, and no way to the program's agents."""
-        text = "this is a program that runs alone, which no participant can join: use a Client, or make a cluster of it"
+        text = "no participant can join a program in folder mode: use a Client, or convert the program to a cluster"
         raise ApiError(403, "runs-alone", text, headers={"Cleancut-Refusal": f"runs-alone: {text}"})
 
     def take(self, connection: DirectConnection, data: bytes) -> None:

@@ -70,7 +70,7 @@ class ClusterConversion:
     def __enter__(self) -> Self:
         source = self._source
         if not read_description("--from", source).get("embedded"):
-            raise ConfigError("--from", f"{source} is a cluster already; name the folder of a program that ran alone")
+            raise ConfigError("--from", f"{source} is a cluster already; specify a folder-mode program")
         if self._target.is_relative_to(source.resolve()):
             raise ConfigError("--from", f"the cluster needs a new folder outside of {source}")
         if not self._lock.acquire():
@@ -93,7 +93,7 @@ class ClusterConversion:
         self.cluster: str = described["cluster"]
         self._ledger = LedgerJournal(self._source, self.cluster, writable=False).ledger
         if not self._ledger.state.session:
-            raise ConfigError("--from", f"no program has run in {self._source} yet; leave --from out")
+            raise ConfigError("--from", f"no program has run in {self._source} yet; omit --from")
         self.description = {"participant": described["participant"], "durability": self._ledger.policy.durability}
 
     @property
@@ -136,7 +136,7 @@ class ClusterConversion:
 
     def _copy_store(self, building: Path, url: str, undo: ExitStack) -> None:
         """Copy all objects byte for byte, including those of an open epoch."""
-        taken = ConfigError("--store", f"{url} holds a cluster {self.cluster} already; name another store")
+        taken = ConfigError("--store", f"{url} holds a cluster {self.cluster} already; specify another store")
         if (folder := folder_of(url)) is not None:
             root = building / folder
             if (root / self.cluster).exists():

@@ -19,7 +19,7 @@ from coordinator.leader.events import AbortRequested, CommandRequested, EpochTri
 from coordinator.leader.limits.meter import NEVER
 from coordinator.leader.members import unfit_log
 from coordinator.ledger import Ledger, RegisterCommand, RollbackCommand, TopologyCommand, encode_command, parse_result
-from coordinator.ledger.commands import LetGoCommand
+from coordinator.ledger.commands import OverruleCommand
 from coordinator.ledger.records import COMMITTED, DONE
 from coordinator.policy import HISTORY_NS, PolicySettings
 from coordinator.runtime.embedded.coordinator import EmbeddedCoordinator
@@ -212,7 +212,7 @@ class InMemoryCoordinator(EmbeddedCoordinator):
 
     def verdicts(self) -> dict[str, tuple[VerdictState, int, str]]:
         """Return (verdict, epoch, explanation) for each rule, by name."""
-        return {name: self.ledger.rules.standing(rule) for name, rule in self.ledger.state.rules.items()}
+        return {name: self.ledger.rules.status_of(rule) for name, rule in self.ledger.state.rules.items()}
 
     async def wait_verdicts(self, number: int) -> None:
         """Wait until all rules that have a host have their verdict on this epoch."""
@@ -220,13 +220,13 @@ class InMemoryCoordinator(EmbeddedCoordinator):
         hosts = self.ledger.rules.live_hosts
         await self._wait(lambda: all(rule.judged >= number or not hosts(rule) for rule in rules.values()))
 
-    def let_go(self, rule: str) -> None:
+    def overrule(self, rule: str) -> None:
         """Release the outputs that a rule withholds.
 
         Raises:
             Refused: There is no such rule, or it only alerts.
         """
-        self._request(lambda request: CommandRequested(request=request, command=LetGoCommand(rule=rule)))
+        self._request(lambda request: CommandRequested(request=request, command=OverruleCommand(rule=rule)))
 
     # --- rollbacks ----------------------------------------------------------------------------------------------------
 

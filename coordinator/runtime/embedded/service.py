@@ -55,8 +55,8 @@ POLICY: Final = PolicySettings(
     rollback_window_ns=100 * MILLISECOND_NS,
     keep_history_ns=HISTORY_NS,
 )
-"""A program that runs alone waits for no other process, and its restarts cost nobody else anything."""
-NOT_RUNNING: Final = "the program of this folder does not run"
+"""A program in folder mode waits for no other process, and its restarts cost nobody else anything."""
+NOT_RUNNING: Final = "the program of this folder is not running"
 
 
 class FolderService:
@@ -122,7 +122,7 @@ class FolderService:
         self.clock = self.coordinator.clock
         self.changes = self.coordinator.changes
         self._copies = None if cleaning else LedgerCopies(self.ledger, self.driver, self.store, self.keys)
-        self.forward: LeaderClient = NoLeader(f"{NOT_RUNNING}, and only it can do this", "start it")
+        self.forward: LeaderClient = NoLeader(f"{NOT_RUNNING}, and this command needs it", "start it")
         self.group = _NoGroupOrListener()
         self.listener: Listener | _NoGroupOrListener = self.group
         self.caught_up = True
@@ -165,7 +165,7 @@ class FolderService:
             raise ConfigError(
                 "http",
                 f"{address} is not on loopback, so tokens would cross the network in the clear: put a proxy with TLS "
-                "before 127.0.0.1, or give allow_plain_http=True on a private network",
+                "before 127.0.0.1, or pass allow_plain_http=True on a private network",
             )
         self.config = replace(self.config, http=address, hosts=port.names, allow_plain_http=True)
         await self.api()

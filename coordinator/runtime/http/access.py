@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Any, Final
 from aiohttp import web
 
 from coordinator.runtime.http.errors import ApiError
-from coordinator.runtime.http.named_tokens import GRANT_KEY, PASSED_TOKEN_KEY, demand_agent
+from coordinator.runtime.http.named_tokens import GRANT_KEY, PASSED_TOKEN_KEY, require_agent
 from coordinator.runtime.http.signed_requests import bearer_token, proved_token
 from protocol.tokens import PREFIX
 
@@ -123,7 +123,7 @@ def access_middleware(
             at_host(request)
         if "Host" in request.headers and not _is_ours(host, names):
             if at_host is not None:
-                raise refuse(403, "foreign-host", f"this participant is not {host[:80]!a}", "give it advertise=...")
+                raise refuse(403, "foreign-host", f"this participant is not {host[:80]!a}", "set advertise=...")
             raise refuse(
                 403, "foreign-host", f"this coordinator is not {host[:80]!a}", "add the name to `hosts` in its settings"
             )
@@ -147,7 +147,7 @@ def access_middleware(
             raise
         # Routes that find their agent by an idempotency key or question id check the scope themselves.
         for agent in filter(None, (request.match_info.get("agent"), request.query.get("agent"))):
-            demand_agent(request, agent)
+            require_agent(request, agent)
         if grant.role == "metrics" and at_host is None:
             request[PASSED_TOKEN_KEY] = keys.token("viewer")  # metrics are made of the leader's status
         if request.path.startswith("/v1/keys"):

@@ -117,6 +117,7 @@ class CommandLog:
             logger = overloads
         elif status in {503, 504} and not denied:
             logger = outages
+            outcome += "; normal during a restart, and clients retry"
         else:
             logger = refusals
         logger.log(level, "%s by %s: %s", what, who, outcome)

@@ -138,7 +138,7 @@ def may_reach(request: web.Request, agent: str) -> bool:
     return grant is None or grant.covers(agent)
 
 
-def demand_agent(request: web.Request, agent: str) -> None:
+def require_agent(request: web.Request, agent: str) -> None:
     """Refuse a request for an agent outside its token's scope, without revealing the agent's id."""
     if not may_reach(request, agent):
         grant = request[GRANT_KEY]

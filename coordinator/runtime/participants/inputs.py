@@ -35,7 +35,7 @@ class Inputs:
         self._following_bytes = 0
         self.counts: dict[str, int] = {"taken": 0, "refused": 0, "unanswered": 0}
 
-    async def hand_over(self, hub: Connections, session: int, make: Callable[[int], Ingest], size: int) -> Ingested:
+    async def submit(self, hub: Connections, session: int, make: Callable[[int], Ingest], size: int) -> Ingested:
         """Give an input to a session, and wait for its answer.
 
         Args:

@@ -77,8 +77,8 @@ class Flows:
 
     def of_turn(self, host: AgentHost) -> Flow:
         """Return the flow of an agent's current turn. ``on_start`` counts towards the message that it precedes."""
-        if host.woken_in is not None:
-            return host.woken_in
+        if host.wake_flow is not None:
+            return host.wake_flow
         for message, _ in islice(host.mailbox, _HOOKS_MAX + 1):
             if not message.type.startswith(RESERVED_PREFIX):
                 return self.of(message)

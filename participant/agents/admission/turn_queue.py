@@ -78,7 +78,7 @@ class TurnQueue:
             host.admitted = False
             return True
         if not message.attempts:  # a timer that keeps failing must keep counting against the other due timers
-            host.woken_in = None
+            host.wake_flow = None
         if self._must_wait(self.flows.of(message)) and not self._is_exempt(host):
             self.add(host)
             return False
@@ -131,7 +131,7 @@ class TurnQueue:
             self._unstall(host)
         # Hooks and ticks succeed even during an outage.
         if not (message.type.startswith(RESERVED_PREFIX) or is_tick(message)):
-            self.breaker.committed(host.woken_in or self.flows.of(message))
+            self.breaker.committed(host.wake_flow or self.flows.of(message))
 
     def probe(self) -> None:
         """See `Breaker.probe`. Also finds the waits that have ended without a commit, such as by a cancellation."""
@@ -247,9 +247,9 @@ class TurnQueue:
         # An exempt agent needs no permission, and must not use one for a later message that is not exempt.
         host.admitted = flow != self.flows.special(host.id, _EXEMPT)
         if flow.group == self.flows.special(host.id, _TIMERS).group:
-            host.woken_in = flow
+            host.wake_flow = flow
         elif not (host.mailbox and host.mailbox[0][0].attempts):
-            host.woken_in = None
+            host.wake_flow = None
 
     def regroup(self) -> None:
         """Rebuild the queue, after the backlog or the way messages are classified has changed."""

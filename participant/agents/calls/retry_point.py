@@ -1,8 +1,9 @@
-"""Lets the same token retry a call that an adapter has rejected for an unclassified error. No I/O.
+"""Lets a caller retry a rejected call with the same idempotency key, without repeating its finished steps. No I/O.
 
-Such a rejection ends its message like any other, and a conversation commits its closed transcript with it. The agent
-also keeps a *retry point*: the failed turn's message and journal, and the changes that revert that commit. A retry is
-the same turn on the same state, so it finds its finished steps.
+An adapter for an agent framework rejects a call if the run fails twice with an error that may or may not be transient.
+That rejection commits like any other outcome, together with the conversation's transcript. The agent also keeps a
+*retry point*: the failed turn's message and finished steps, and the changes that revert that commit. A retry is the
+same turn on the same state, so it finds its finished steps.
 
 An agent has at most one retry point. The next commit that changes its state deletes it, because the recorded steps
 would no longer match that state. It is a row of the reserved field that also holds the undo records.

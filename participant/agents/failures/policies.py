@@ -76,9 +76,9 @@ class Retry(Plain, frozen=True, kw_only=True):
 
     def __post_init__(self) -> None:
         if not 1 <= self.attempts <= ATTEMPTS_MAX:
-            raise ValueError(f"Retry: attempts is {self.attempts}; it must be 1 to {ATTEMPTS_MAX}")
+            raise ValueError(f"Retry: attempts= must be 1 to {ATTEMPTS_MAX}, got {self.attempts}")
         if self.order not in {"agent", "sender"}:
-            raise ValueError(f"Retry: order is {self.order!r}; it must be agent or sender")
+            raise ValueError(f"Retry: order= must be 'agent' or 'sender', got {self.order!r}")
 
 
 DEFAULT_RETRY: Final = Retry(attempts=20, backoff=Backoff(maximum=60.0, jitter=DEFAULT_JITTER), order="sender")

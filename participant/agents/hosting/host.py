@@ -174,6 +174,7 @@ class AgentHost:
         "id_bytes",
         "in_thread",
         "journals",
+        "last_suspended_turn",
         "letters",
         "lineage",
         "mailbox",
@@ -187,7 +188,6 @@ class AgentHost:
         "registry",
         "retries",
         "sinks",
-        "slept_in",
         "state",
         "state_is_logged",
         "steps",
@@ -204,8 +204,8 @@ class AgentHost:
         "unmigrated",
         "unreachable_ledgers",
         "wait_until",
+        "wake_flow",
         "whole",
-        "woken_in",
     )
 
     def __init__(self, agent: Agent, registry: MessageRegistry, clock: CutClock) -> None:
@@ -219,8 +219,8 @@ class AgentHost:
         """Set while it wakes: its state is still in the store (`participant.snapshots.sleepers`)."""
         self.suspended_turn: SleepingTurn | None = None
         """Set while the turn of the message at the head is suspended. No turn starts meanwhile."""
-        self.slept_in: SleepingTurn | None = None
-        """The last value of `away`. It describes the open questions until their turn has asked them again."""
+        self.last_suspended_turn: SleepingTurn | None = None
+        """The last value of `suspended_turn`. It describes the open questions until their turn has asked them again."""
         self.forgotten = False
         """The agent was deleted, and the host only holds its outputs (`participant.agents.persistence.forgetting`)."""
         self.state = agent._cc_state  # noqa: SLF001 - the agent's state is ours
@@ -243,7 +243,7 @@ class AgentHost:
         self.turn: Turn | None = None
         self.admitted = False
         """It has waited for admission, and may start one turn (`participant.agents.admission.turn_queue`)."""
-        self.woken_in: Flow | None = None
+        self.wake_flow: Flow | None = None
         """The flow in which it was admitted for a timer while asleep. That turn's steps count towards it."""
         self.awaited_until: int | None = None
         """The value of `turns` at which its mailbox will have no call left. None: that has to be worked out."""
@@ -730,7 +730,7 @@ class AgentHost:
     @property
     def may_have_slept(self) -> bool:
         """Whether its open turn may have been suspended before, perhaps by another process or by older code."""
-        return self.on_demand and (self.agent.__cleancut_sleeps__ or self.slept_in is not None)
+        return self.on_demand and (self.agent.__cleancut_sleeps__ or self.last_suspended_turn is not None)
 
     @property
     def restoring(self) -> bool:

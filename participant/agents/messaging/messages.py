@@ -358,7 +358,8 @@ class MessageRegistry:
         versions = sorted(known for other, known in self._by_name if other == name)
         if versions:
             return f"message {ascii(name)[:80]} has version {version}; known here: {', '.join(map(str, versions))}"
-        return f"message type {ascii(name)[:80]} is not registered here. Did you forget @handler?"
+        owner = f"agent {agent} has" if agent else "the agents of this participant have"
+        return f"{owner} no handler for {ascii(name)[:80]} (did you forget @handler?)"
 
     def names(self) -> tuple[tuple[str, int], ...]:
         """All names, old ones too, and versions that are registered here, sorted."""

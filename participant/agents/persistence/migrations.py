@@ -149,7 +149,7 @@ def migrate(agent: str, steps: Mapping[int, Step], state: dict[str, Any], *, sav
         agent: For errors.
         steps: The migrations, by the version that they take.
         state: Field names and values. Migrations may change it.
-        saved: Its version.
+        saved: The saved state version.
         code: The version that is wanted.
 
     Raises:

@@ -74,7 +74,7 @@ def moment_ns(when: object, now: int) -> int:
     """Convert the argument of `Context.at` to nanoseconds since 1970. Raises `ValueError`."""
     if not isinstance(when, datetime) or when.utcoffset() is None:
         raise ValueError(
-            f"at({when!r}): give a datetime with a time zone, such as datetime(2030, 1, 1, 9, tzinfo=UTC); "
+            f"at({when!r}): specify a datetime with a time zone, such as datetime(2030, 1, 1, 9, tzinfo=UTC); "
             "the agent may move to a machine in another time zone"
         )
     at = _ns(when)
@@ -87,7 +87,7 @@ def read_schedule(schedule: float | str | timedelta, zone: str | tzinfo) -> Sche
     """The arguments of `Context.every`, as they are saved. Raises `ValueError`."""
     name = "UTC" if zone is UTC else getattr(zone, "key", zone)
     if not isinstance(name, str):
-        raise ValueError(f"every: zone is {zone!r}; give a name such as 'Europe/Berlin', or its ZoneInfo")  # noqa: TRY004
+        raise ValueError(f"every: zone is {zone!r}; specify a name such as 'Europe/Berlin', or its ZoneInfo")  # noqa: TRY004
     _zone(name)
     try:
         period = duration_ns("every", schedule)
@@ -101,11 +101,13 @@ def read_schedule(schedule: float | str | timedelta, zone: str | tzinfo) -> Sche
         period = 0
     if period < _PERIOD_NS_MIN:
         raise ValueError(
-            f"every({schedule!r}): give a duration of 1ms or more, such as '30m', or the five fields of cron (minute, "
+            f"every({schedule!r}): use a duration of 1ms or more, such as '30m', or the five fields of cron (minute, "
             "hour, day, month, day of the week), such as '0 9 * * 1-5'"
         )
     if name != "UTC":
-        warn_ambiguous(f"every({schedule!r}): a period starts now, so the zone {name} does nothing; give a cron line")
+        warn_ambiguous(
+            f"every({schedule!r}): a period starts now, so the zone {name} does nothing; specify a cron line"
+        )
     return period, ""
 
 
@@ -115,7 +117,7 @@ def _cron_warnings(rule: str, zone: str) -> list[str]:
     fields = ["0", *rule.split()][-len(_STEPPED) :]
     _, minute, hour, day, month, weekday = fields
     warnings = [
-        f"the zone {zone} {why}; give the name of a place, such as 'Europe/Berlin'"
+        f"the zone {zone} {why}; specify the name of a place, such as 'Europe/Berlin'"
         for pattern, why in _ODD_ZONES.items()
         if re.fullmatch(pattern, zone)
     ]
@@ -172,7 +174,7 @@ def _zone(name: str) -> tzinfo:
     except (KeyError, ValueError, OSError):
         raise ValueError(
             f"every: this machine has no time zone {name[:80]!a}; "
-            "give a name such as 'Europe/Berlin', or install tzdata"
+            "specify a name such as 'Europe/Berlin', or install tzdata"
         ) from None
 
 

@@ -104,7 +104,7 @@ def encoded_intent(agent: str, step: str, intent: object) -> bytes:
             agent,
             f"arguments of step {step}",
             type_name(intent),
-            f"the arguments cannot be compared on replay ({error}); name the identifying values with intent=(...)",
+            f"the arguments cannot be compared on replay ({error}); specify the identifying values with intent=(...)",
         ) from None
 
 

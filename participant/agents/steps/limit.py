@@ -55,7 +55,7 @@ class Limit:
                 f"digit; got {name!a:.80}"
             )
         if concurrency is None and rate is None and tokens is None:
-            raise ValueError(f"limit {name} limits nothing; give it concurrency=, rate= or tokens=")
+            raise ValueError(f"limit {name} limits nothing; set concurrency=, rate= or tokens=")
         try:
             self._definition = LimitDefinition(
                 name=name,

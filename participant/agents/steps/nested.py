@@ -235,7 +235,7 @@ def without_permits(context: Context, wait: Callable[[], Any]) -> Callable[[], A
     # The outermost step gets its permit back first, as when they started.
     for inner in reversed([*enclosing_steps(context)]):
         if inner.permit is not None:
-            wait = partial(inner.permit.given_up_for, context, wait)
+            wait = partial(inner.permit.released_during, context, wait)
     return wait
 
 

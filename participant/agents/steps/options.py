@@ -150,7 +150,7 @@ def step_call(
     """
     refuse_in_step(agent, "a step")
     if not callable(function):
-        raise TypeError(f"step({function!r}): give a function and its arguments, not what it returned")
+        raise TypeError(f"step({function!r}): specify a function and its arguments, not what it returned")
     signature = _signature(function)
     default_seconds: float | None = STEP_SECONDS if timeout is DEFAULT_LIMIT else None
     if signature.takes:
@@ -177,7 +177,7 @@ def step_call(
         key, timeout, repeatable, codec, name, retry, resolve, idempotent, intent, diverged = for_step
     shown_name = signature.name if name is None else name
     if not shown_name or len(shown_name) > STEP_NAME_CHARS_MAX or not shown_name.isprintable():
-        raise ValueError(f"step: {ascii(shown_name)[:80]} is not a valid name for a step; give one with name=...")
+        raise ValueError(f"step: {ascii(shown_name)[:80]} is not a valid name for a step; specify one with name=...")
     with_steps = None
     if isinstance(resolve, WithSteps):
         with_steps = resolve
@@ -185,8 +185,8 @@ def step_call(
     repeats = repeatable is not NOT_GIVEN and bool(repeatable)
     if diverged not in {"refuse", "replay", "ask"} and not (repeats and diverged == "again"):
         raise ValueError(
-            f"step {shown_name}: diverged is {diverged!r}; "
-            "it must be refuse, replay or ask, or again if it is repeatable"
+            f"step {shown_name}: diverged= must be 'refuse', 'replay' or 'ask', "
+            f"or 'again' for a repeatable step, got {diverged!r}"
         )
     idempotent = idempotent or repeats
     if repeats and diverged is REFUSE and intent is EVERYTHING:
@@ -198,7 +198,7 @@ def step_call(
     result = signature.result if codec is None else _signature(codec.encode).result
     if isinstance(result, str):
         raise TypeError(
-            f"step {shown_name}: what it returns cannot be recorded: {result}; or give codec=Codec(encode, decode)"
+            f"step {shown_name}: what it returns cannot be recorded: {result}; or pass codec=Codec(encode, decode)"
         )
     if retry is not None and retry.attempts > 1 and resolve is None and not idempotent:
         raise ValueError(
@@ -289,7 +289,7 @@ def ask_call(
     refuse_in_step(agent, "a question")
     limit = None if timeout is None else limit_ns(timeout, "ask")
     if diverged not in {"refuse", "replay", "ask"}:
-        raise ValueError(f"ask: diverged is {diverged!r}; it must be refuse, replay or ask")
+        raise ValueError(f"ask: diverged= must be 'refuse', 'replay' or 'ask', got {diverged!r}")
     schema = Schema(answer)
     data = encode_equal(PLAIN, question, agent, "question")
     if len(data) > QUESTION_BYTES_MAX:

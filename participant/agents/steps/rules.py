@@ -226,7 +226,7 @@ class Parking(SnapshotError):
         """Set the error's message. The web page shows only `why`, because it has buttons for the remedy."""
         remedy = remedy or (
             f"Check whether it took effect. If not, run `cleancut steps settle {self.token} --did-not-happen`; "
-            "if it did, give --result with what it returned"
+            "if it did, pass --result with what it returned"
         )
         self.why = why
         self.call = call
@@ -599,7 +599,7 @@ def is_async(function: Callable[..., Any]) -> bool:
 def nanoseconds(timeout: object, label: str) -> int:
     """Validate a timeout in seconds, and convert it to nanoseconds."""
     if not isinstance(timeout, int | float):
-        raise ValueError(f"{label}: the timeout is {timeout!r}; give a number of seconds")  # noqa: TRY004 - one error for all bad limits
+        raise ValueError(f"{label}: the timeout is {timeout!r}; specify a number of seconds")  # noqa: TRY004 - one error for all bad limits
     if not 0 < timeout <= TIMEOUT_SECONDS_MAX:
         raise ValueError(
             f"{label}: the timeout is {timeout!r} seconds; it must be above 0 and at most {TIMEOUT_SECONDS_MAX}"

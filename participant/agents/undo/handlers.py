@@ -111,7 +111,7 @@ class _CommandTurn:
             if delay is None or not all(obstacle.passing for obstacle in obstacles):
                 break
             await self._ctx.sleep(delay)
-        raise Refused("tied", f"nothing has changed: {why}. To change only {self._host.id}, give alone=True")
+        raise Refused("tied", f"nothing has changed: {why}. To change only {self._host.id}, pass alone=True")
 
     async def rewind(self, command: Rewind) -> None:
         """Undo a chat's messages at this agent alone."""

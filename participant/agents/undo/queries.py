@@ -177,5 +177,5 @@ async def _export_state(host: UndoHost, past: UndoStack, copy: Copy) -> Whole:
             unchanged = all(host.files.cells[name].committed == tree for name, tree in exported.trees.items())
             if unchanged and not host.mailbox:  # so only outside edits make the difference
                 exported.trees |= {name: tree for name, tree in present.items() if tree}
-        exported.ticket = await host.files.manager.undo.lend(exported.trees.values())
+        exported.ticket = await host.files.manager.undo.export_trees(exported.trees.values())
     return exported

@@ -443,7 +443,7 @@ class Replay:
         shards = self._shards
         if shards is None or (agent is not None and not agent.host.forgotten):
             return agent
-        if (stored := shards.lift(name)) is not None:
+        if (stored := shards.take(name)) is not None:
             host = waking(shards.make(name), stored)
         elif (begin or name in shards.backlog) and name in shards.held:
             host = shards.begin(name)
@@ -459,7 +459,7 @@ class Replay:
         name = record.agent
         self._keys.forget(name)
         shards.notes.add(RENEWED, Shards.around((name,)))
-        if shards.lift(name) is not None:
+        if shards.take(name) is not None:
             shards.backlog.take(name)
             return
         old = self._agent(name, loaded=False)

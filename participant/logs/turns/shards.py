@@ -36,13 +36,15 @@ class ReplayedShards(msgspec.Struct, kw_only=True):
     filed: SleeperIndex = msgspec.field(default_factory=SleeperIndex)
     """Sleeping agents whose records are on disk instead of in `asleep`."""
     held: Shards = NO_SHARDS
+    """The shards that this participant owns."""
     closed: Shards = NO_SHARDS
     """Shards that are being handed over. Messages to them wait for a route."""
     notes: ShardNotes = msgspec.field(default_factory=ShardNotes)
+    """Facts that a new agent inherits from its shard, such as a former host's effect ledger that cannot be read."""
 
-    def lift(self, agent: str) -> AgentSnapshot | None:
+    def take(self, agent: str) -> AgentSnapshot | None:
         """Remove and return a sleeping agent's record, or None if the agent is not asleep."""
-        return self.asleep.pop(agent, None) or self.filed.lift(agent)
+        return self.asleep.pop(agent, None) or self.filed.take(agent)
 
     def begin(self, agent: str) -> AgentHost:
         """Create a new on-demand agent for a logged message."""

@@ -669,7 +669,7 @@ class Recorder(Part):
         if len(included) < len(blocks):
             missing.append(_NOT_UPLOADED)
         if not self._running:
-            missing.append("its agents do not run at the moment, so tasks that are not done may be shown as done")
+            missing.append("its agents are not running at the moment, so tasks that are not done may be shown as done")
         return {"blocks": included, "missing": [(self._core.id, reason) for reason in missing]}
 
     async def _running_blocks(self) -> tuple[list[Block], bool]:

@@ -237,7 +237,7 @@ class Lifecycle:
             # Programs without local files count on the rollback, and wait for `Restored` at their next start.
             if not self._program.agentless:
                 log.warning(
-                    "%s has no local files, so this stop counts as a crash: call leave() first, or give local=", self.id
+                    "%s has no local files, so this stop counts as a crash: call leave() first, or pass local=", self.id
                 )
         else:
             try:

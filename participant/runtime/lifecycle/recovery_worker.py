@@ -185,8 +185,8 @@ async def _initialize_log(driver: Driver, folder: LocalFolder, new: NewMember) -
     turns = driver.log.turns
     inputs = driver.input.log
     if inputs is not None and await asyncio.to_thread(first_base.lacks_base, folder, turns, new):
-        await inputs.taken_over(first_base.fencing_writer(new))
-        position = inputs.enters_after(None, None, new.ancestry)
+        await inputs.take_over(first_base.fencing_writer(new))
+        position = inputs.replay_position(None, None, new.ancestry)
         await asyncio.to_thread(first_base.write_first_base, folder, turns, new, driver.config.cluster, position)
 
 

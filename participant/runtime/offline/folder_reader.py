@@ -81,7 +81,7 @@ class _Records:
         if self._old is not None:
             yield self.batches()
         end = self.log.extent(self._part).next
-        for first in reversed(self.log.beginnings(self._part)):
+        for first in reversed(self.log.first_record_numbers(self._part)):
             if not before or first < before:
                 yield self.log.read(self._part, first - 1, end)
             end = first

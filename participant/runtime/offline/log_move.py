@@ -166,7 +166,8 @@ async def _move_redis(redis_url: str, database: Database, cluster: str) -> dict[
             raise ConfigError("--redis", f"{source.shown} has no effect ledger of cluster {cluster}")
         if (owners := database.owners()[0]) and identities.keys().isdisjoint(owners):
             raise Refused(
-                "exists", f"{where} belongs to another cluster named {cluster}: name a schema or database of this one"
+                "exists",
+                f"{where} belongs to another cluster named {cluster}: specify a schema or database of this one",
             )
         if (before := max(identities.values())) and SHARED not in database.ledger_names():
             raise Refused("moved", f"the ledger of {source.shown} is in {before}, and {where} does not have it")

@@ -190,7 +190,7 @@ class Program:
         """Create an on-demand agent and return its host.
 
         Args:
-            agent: Its id.
+            agent: The agent's id.
             new: The agent has no saved state. If creating it fails, an `PlaceholderAgent` placeholder is used instead.
 
         Raises:

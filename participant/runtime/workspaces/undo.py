@@ -1,6 +1,7 @@
 """Applies and previews the workspace changes of the undo, redo and copy commands.
 
 A *tree* is the digest of a saved folder, and a *change set* is a (before, after) pair of trees.
+`tracker.copy` is the working copy of one folder. *Shelves* are the stored chunks that hold the trees.
 """
 
 from __future__ import annotations
@@ -57,14 +58,16 @@ class FileUndo:
         conflicts: list[FileConflict] = []
 
         def preview(tracker: ChangeTracker) -> dict[str, Any]:
-            copy = tracker.copy
-            present = copy.scan()
+            working = tracker.copy
+            present = working.scan()
             change_sets = _change_sets(tracker, turns)
-            if copy.tree and not copy.note.idle:
-                change_sets.append((copy.tree, present))
-            target, paths = merge.revert(copy.store, change_sets, present, overwrite=overwrite, shared=copy.shared)
+            if working.tree and not working.note.idle:
+                change_sets.append((working.tree, present))
+            target, paths = merge.revert(
+                working.store, change_sets, present, overwrite=overwrite, shared=working.shared
+            )
             conflicts.extend(FileConflict(tracker.name, as_text(path)) for path in paths)
-            return differences(copy.store.get, Digest(present), Digest(target))
+            return differences(working.store.get, Digest(present), Digest(target))
 
         return await self._folders.for_all(preview), conflicts
 
@@ -89,8 +92,8 @@ class FileUndo:
 
         return await self._folders.for_all(save)
 
-    async def lend(self, trees: Iterable[str]) -> bytes:
-        """Wait until an epoch has these trees. With the result, an agent on any worker can `copy` them."""
+    async def export_trees(self, trees: Iterable[str]) -> bytes:
+        """Wait until an epoch has these trees. Return a handle with which any worker can `copy` them."""
         site = self._folders.site
         wanted = frozenset(trees) - {""}
         stored = self._folders.files.stored
@@ -101,27 +104,27 @@ class FileUndo:
             stored = await request.stored
         return msgspec.msgpack.encode(Files(shelves=stored.shelves))
 
-    async def copy(self, ticket: bytes, trees: dict[str, str]) -> FileResult:
-        """Fill the folders with trees that another agent has lent. Raises `Refused` if one has somebody's files."""
+    async def copy(self, handle: bytes, trees: dict[str, str]) -> FileResult:
+        """Fill the folders with trees that another agent has exported. Raises `Refused` if one has somebody's files."""
         self._check_available()
-        lent = msgspec.msgpack.decode(ticket, type=Files)
-        shelves = Shelves(ChunkReader(self._folders.site.store), lent.shelves)
+        exported = msgspec.msgpack.decode(handle, type=Files)
+        shelves = Shelves(ChunkReader(self._folders.site.store), exported.shelves)
         return _result(await self._folders.for_all(partial(self._copy, trees, shelves.get)))
 
     def _copy(self, trees: dict[str, str], get: Get, tracker: ChangeTracker) -> tuple[ChangeSet, list[bytes]]:
-        copy = tracker.copy
+        working = tracker.copy
         tree = trees.get(tracker.name)
         has_same_folder = "{name}" not in self._folders.field(tracker.name).pattern and not self._folders.site.root()
         if not tree or has_same_folder:
             return tracker.undo([], "a copy", overwrite=False)
         # What the new agent's `on_start` has written into an empty folder may be replaced.
-        own = self._folders.files.cells[tracker.name].committed if copy.note.first == EMPTY else ""
-        if copy.tree not in {EMPTY, own} and not tracker.earlier_undos():
-            why = f"{copy.folder.path} is not empty: choose another name for the copy, or move that folder away"
+        own = self._folders.files.cells[tracker.name].committed if working.note.first == EMPTY else ""
+        if working.tree not in {EMPTY, own} and not tracker.earlier_undos():
+            why = f"{working.folder.path} is not empty: choose another name for the copy, or move that folder away"
             raise Refused("agent-exists", why)
-        copy.store.fetch(tree, get)
-        _refuse_linked_worktrees(copy.store.get, tree)
-        base = own if own and copy.tree != EMPTY else EMPTY
+        working.store.fetch(tree, get)
+        _refuse_linked_worktrees(working.store.get, tree)
+        base = own if own and working.tree != EMPTY else EMPTY
         return tracker.undo([(tree, base)], "a copy", overwrite=False)
 
 

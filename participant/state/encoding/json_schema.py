@@ -18,7 +18,7 @@ _SUCH_AS: Final = {
     "float": "a number such as 1.5",
     "int": "a whole number",
     "bool": "true or false",
-    "str": "a text",
+    "str": "a string",
     "datetime": "a time such as 2030-01-31T14:00:00Z",
     "date": "a date such as 2030-01-31",
     "time": "a time of day such as 14:00:00",

@@ -180,7 +180,7 @@ def app_of(given: object, named: Iterable[str], on_demand: Iterable[str], report
     """
     items = list(_flat(given))
     if not items:
-        raise ConfigError("--app", "it holds no agents: name a list of agents, or of their classes")
+        raise ConfigError("--app", "it holds no agents: specify a list of agents, or of their classes")
     agents = {str(item.id): item for item, _ in items if isinstance(item, Agent)}
     makers = {item: make for item, make in items if _is_class(item)}
     by_kind = {kind: cls for cls in makers for kind in cls.__cleancut_kinds__}
@@ -207,7 +207,7 @@ def _flat(given: object) -> Iterator[tuple[Any, Any]]:
         for item in given:
             yield from _flat(item)
     else:
-        raise ConfigError("--app", f"{given!r:.100} is not an agent: name a list of agents, or of their classes")
+        raise ConfigError("--app", f"{given!r:.100} is not an agent: specify a list of agents, or of their classes")
 
 
 def _is_class(given: object) -> bool:

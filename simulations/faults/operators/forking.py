@@ -21,11 +21,11 @@ from protocol.restore.forks import make_fork
 from protocol.storage import ensure_format
 from simulations.cluster.driver_checks import check_no_leaks
 from simulations.oracles.liveness import (
-    demand_all_members,
-    demand_commits,
-    demand_ends,
-    demand_quiet,
     must_commit_under_load,
+    require_all_members,
+    require_commits,
+    require_ends,
+    require_quiet,
 )
 from simulations.world.event_queue import SECOND
 from simulations.world.storage.object_store import seeded_identity
@@ -140,14 +140,14 @@ def run_fork(cluster: SimulatedCluster) -> None:
     cluster.boot()
     cluster.world.run(AT_WORK_NS)
     cluster.heal()
-    demand_all_members(cluster)
-    demand_ends(cluster)
+    require_all_members(cluster)
+    require_ends(cluster)
     if must_commit_under_load(cluster):
-        demand_commits(cluster, 1)
+        require_commits(cluster, 1)
     cluster.world.run(cluster.world.now + AT_WORK_NS)
     cluster.workload.switch.on = False
-    demand_quiet(cluster)
-    demand_commits(cluster, 1)
+    require_quiet(cluster)
+    require_commits(cluster, 1)
     check_no_leaks(cluster)
     touched = cluster.workload.external_requests()
     if touched:

@@ -15,7 +15,7 @@ from simulations.faults.points import POINTS, SEALED_POINTS
 from simulations.faults.scenarios import checks
 from simulations.faults.scenarios.long_call import long_call_plan
 from simulations.options import Fault, Options, Run
-from simulations.oracles.liveness import demand_all_members, demand_commits, demand_ends, demand_quiet
+from simulations.oracles.liveness import require_all_members, require_commits, require_ends, require_quiet
 from simulations.oracles.stored.corruption import check_corruption
 from simulations.run import deferred_gc
 from simulations.workloads.catalog import workload_of
@@ -68,14 +68,14 @@ def _play(scenario: Scenario, run: Run, cluster: SimulatedCluster, injector: Inj
     cluster.world.run(run.options.faults_ns)
     scenario.check(cluster, injector)
     cluster.heal()
-    demand_all_members(cluster)
-    demand_ends(cluster)
+    require_all_members(cluster)
+    require_ends(cluster)
     if scenario.check is not checks.recording_limit:
-        demand_commits(cluster, 2)
+        require_commits(cluster, 2)
     cluster.workload.switch.on = False
     if cluster.workload.becomes_idle:
-        demand_quiet(cluster)
-        demand_commits(cluster, 1)
+        require_quiet(cluster)
+        require_commits(cluster, 1)
     check_corruption(cluster)
     cluster.workload.check_final_state(cluster)
 

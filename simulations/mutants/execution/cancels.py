@@ -88,12 +88,12 @@ def nothing_held_back(patcher: Patcher) -> None:
     patcher.method(Run, "is_unaware", lambda _: lambda self, wait: False)
 
 
-def never_tidied_up(patcher: Patcher) -> None:
+def cleanup_never_runs(patcher: Patcher) -> None:
     """A cancelled message is dropped without cleanup although its turn has run steps."""
     patcher.method(Canceller, "has_run", lambda _: lambda self, host, message: False)
 
 
-def calls_go_on(patcher: Patcher) -> None:
+def calls_not_cancelled(patcher: Patcher) -> None:
     """The calls of a cancelled turn are not cancelled."""
     patcher.method(CallRunner, "_cancel_calls", lambda _: lambda self, host, entries: None)
 
@@ -129,7 +129,7 @@ def released_step_hides_its_steps(patcher: Patcher) -> None:
     )
 
 
-def steps_begin_beside_the_tidying(patcher: Patcher) -> None:
+def steps_start_during_cleanup(patcher: Patcher) -> None:
     """A tool starts its first step after its turn was cancelled."""
     patcher.method(Run, "waits_for", lambda _: lambda self, call: True)
 

@@ -21,7 +21,7 @@ def objects_equal(patcher: Patcher) -> None:
     patcher.method(undone, "same_objects", lambda _: lambda one, other: True)
 
 
-def strands_go_on(patcher: Patcher) -> None:
+def child_tasks_not_cancelled(patcher: Patcher) -> None:
     """A cancellation reaches only the handler's own task."""
     patcher.method(Children, "cancelled", lambda _: lambda self: None)
 
@@ -31,7 +31,7 @@ def parked_handler_waits(patcher: Patcher) -> None:
     patcher.method(run, "end_parked", lambda _: lambda context, handler: None)
 
 
-def tidying_unknown(patcher: Patcher) -> None:
+def started_cleanup_forgotten(patcher: Patcher) -> None:
     """A re-executed cancelled turn forgets that it had started its cleanup."""
 
     def interrupt(original: Any) -> Any:

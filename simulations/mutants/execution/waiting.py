@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from simulations.world.patcher import Patcher
 
 
-def put_away_in_tool(patcher: Patcher) -> None:
+def suspended_inside_a_tool(patcher: Patcher) -> None:
     """A turn is suspended inside a step that must not be interrupted."""
     patcher.method(suspension, "may_be_interrupted", lambda _: lambda step: True)
 

@@ -88,7 +88,7 @@ def input_by_its_place(patcher: Patcher) -> None:
         del mint
         return lambda self: next(process_message_ids(f"{self._core.id} {self.log._log.next}"))  # noqa: SLF001 - mirrors the patched method
 
-    patcher.method(InputGate, "_mint", make)
+    patcher.method(InputGate, "_new_message_id", make)
 
 
 def identity_is_the_name(patcher: Patcher) -> None:

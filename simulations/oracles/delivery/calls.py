@@ -111,7 +111,7 @@ class CallOracle:
                     actual == expected, f"{where}: a call of {agent} has {actual} messages on the way, not {expected}"
                 )
 
-    def demand_answered(self, cluster: SimulatedCluster) -> None:
+    def require_answered(self, cluster: SimulatedCluster) -> None:
         """Require every turn to finish once the faults have ended.
 
         Raises:

@@ -167,7 +167,7 @@ class FailureOracle:
             if not agent.startswith(self._unordered) and any(numbers != sorted(numbers) for numbers in done.values()):
                 raise Violation("I41", f"{where}: a job has overtaken a failed one of its sender: {done}")
 
-    def demand_recovered(self, cluster: SimulatedCluster) -> None:
+    def require_recovered(self, cluster: SimulatedCluster) -> None:
         """Require retries and the operator to clear all failures once the service is available again.
 
         Raises:

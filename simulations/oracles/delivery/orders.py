@@ -66,7 +66,7 @@ def _may_be_lost(cluster: SimulatedCluster, orders: Orders, token: str, desk: st
     return not gone.isdisjoint(receivers)
 
 
-def demand_orders(cluster: SimulatedCluster, orders: Orders) -> None:
+def require_orders(cluster: SimulatedCluster, orders: Orders) -> None:
     """Wait until the cluster is idle, then check all orders and receipts.
 
     Raises:

@@ -76,7 +76,7 @@ class ShardOracle:
         )
         self.raise_deferred()
 
-    def demand_settled(self, cluster: SimulatedCluster) -> None:
+    def require_settled(self, cluster: SimulatedCluster) -> None:
         """Require all work to finish and the shards to be balanced once the faults have ended.
 
         Raises:

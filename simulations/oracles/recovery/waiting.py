@@ -54,7 +54,7 @@ class WaitingOracle(ShardOracle):
         if self._shared and question.partition(" ")[0] not in self.cancelled:
             self.require(first == value, f"{question} has the answers {first} and {value}, at {process.name}")
 
-    def demand_done(self, cluster: SimulatedCluster) -> None:
+    def require_done(self, cluster: SimulatedCluster) -> None:
         """Require all jobs to finish and no question to stay listed once the faults have ended.
 
         Raises:

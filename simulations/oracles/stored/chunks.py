@@ -65,7 +65,7 @@ class ChunkLedger:
         new = [pack for pack in packs if self._epochs[pack] == epoch]
         return new, [pack for pack in packs if self._epochs[pack] < epoch]
 
-    def demand_intact(self, store: ObjectStore) -> None:
+    def require_intact(self, store: ObjectStore) -> None:
         """Read and verify every recorded chunk.
 
         Raises:

@@ -166,7 +166,7 @@ def _check_not_silent(cluster: SimulatedCluster, epoch: int) -> None:
         raise Violation("I16", f"wrong bytes are read as if they were right: {violation.text}") from violation
 
 
-def demand_healed(cluster: SimulatedCluster) -> None:
+def require_healed(cluster: SimulatedCluster) -> None:
     """Corrupt an object of the newest epoch, and require a later epoch to be intact for all running participants.
 
     Raises:

@@ -220,9 +220,9 @@ class TurnHistory:
         cluster = self._cluster
         epochs = self._cluster.oracles.history
         if cluster.options.history_refused:
-            self._demand_alerts()
+            self._require_alerts()
             return
-        self._demand_caught_up()
+        self._require_caught_up()
         lost_on_exit = {
             id(event)
             for process, puts in self._puts.items()
@@ -318,7 +318,7 @@ class TurnHistory:
         turns = Counter((record.incarnation, record.message.turn_id, reader.line.undone(record)) for record in records)
         return turns, bool(reader.damaged)
 
-    def _demand_caught_up(self) -> None:
+    def _require_caught_up(self) -> None:
         """Require overdue records to be uploaded once the store works again."""
         world = self._cluster.world
         late = {process: puts for process, puts in self._puts.items() if puts.at_risk}
@@ -329,7 +329,7 @@ class TurnHistory:
         if behind() and not world.run(world.now + _CAUGHT_UP_NS, until=lambda: not behind()):
             raise LivenessViolation("I55", f"the store works, and the records of {behind()} do not get there")
 
-    def _demand_alerts(self) -> None:
+    def _require_alerts(self) -> None:
         """With a store that rejects all records, require an alert from each process that knows of a committed turn."""
         for process, lineage in self._lineage_of.items():
             kept = process.truth.base_epoch

@@ -58,7 +58,7 @@ async def test_input_stays_for_an_old_kept_epoch_and_goes_with_it(tmp_path):
         desk.input_log.cut(epoch)
         cut[epoch] = desk.input_log.position
         await desk.add(bytes(3 * KIB))
-        desk.input_log.keeps([], 3 if epoch <= 180 else epoch - 2)
+        desk.input_log.retain([], 3 if epoch <= 180 else epoch - 2)
         desk.input_log.committed(epoch)
         await _until_deleted(desk)
         if epoch == 180:
@@ -78,7 +78,7 @@ async def test_a_start_skips_the_input_of_old_epochs_and_knows_the_newest_tokens
         desk.input_log.cut(epoch)
         cut[epoch] = desk.input_log.position
         await desk.add(bytes(25 * KIB), f"t{epoch}")
-        desk.input_log.keeps([], 1)
+        desk.input_log.retain([], 1)
         desk.input_log.committed(epoch)
         await _until_deleted(desk)
     known = desk.input_log.statistics()["inputs_tokens"]
@@ -90,7 +90,7 @@ async def test_a_start_skips_the_input_of_old_epochs_and_knows_the_newest_tokens
         assert successor.input_log.statistics()["inputs_tokens"] == (known if summary == "whole" else 99)
         await desk.add("after the successor has read the log", "late")
         await closed(desk)
-        await successor.input_log.taken_over()
+        await successor.input_log.take_over()
         await successor.restore(WriterId(2, 2), epoch=2, position=cut[2])
         await successor.add(bytes(25 * KIB), "t50")
         assert len(successor.entered) == 99

@@ -57,7 +57,7 @@ async def test_a_disk_that_fails_as_the_participant_joins_ends_it(tmp_path, monk
         raise StoreError("get", "log", "Input/output error", errno_name="EIO")
 
     with monkeypatch.context() as patch:
-        patch.setattr(InputLog, "taken_over", fail)
+        patch.setattr(InputLog, "take_over", fail)
         with pytest.raises(StoreError, match="EIO"):
             await asyncio.wait_for(add_one(tmp_path), 30)
     assert await add_one(tmp_path) == 1
@@ -102,7 +102,7 @@ async def test_a_file_and_a_folder_of_somebody_else_are_refused(tmp_path):
     (tmp_path / "store").write_text("mine")
     with pytest.raises(ConfigError, match="it is a file"):
         await add_one(tmp_path / "store")
-    with pytest.raises(ConfigError, match="name a new folder"):
+    with pytest.raises(ConfigError, match="specify a new folder"):
         await add_one(tmp_path)
 
 

@@ -181,7 +181,7 @@ async def test_duplicate_input_in_flight_at_the_cut_is_delivered_once(tmp_path):
             name, version, body = one._program.registry.encode(Pay(cents))
             identity = token_message_id(token_hash(cluster.coordinator.identity, token))
             envelope = Envelope(identity, OUTSIDE, AgentId("till/b"), name, version, body)
-            one._driver.input._enters((envelope, encode_envelope(envelope)), 1)
+            one._driver.input._deliver((envelope, encode_envelope(envelope)), 1)
         epoch = await cluster.epoch()
         assert [each.cents for each in epoch.in_flight()] == [5, 6]
         await cluster.idle()

@@ -37,7 +37,7 @@ class Desk:
         self.ids: list[bytes] = []
         self.taken_in: list[int] = []
         self.failures: list[Exception] = []
-        self.had: dict[bytes, bytes] = {}
+        self.received_digest: dict[bytes, bytes] = {}
         self.minted = 0
         folder = LocalFolder(root, "p1")
         self.log = Log(log_files_in(folder, LogIdentity("shop", "p1"), settings.get("bytes_max", INPUT_LOG_BYTES_MAX)))
@@ -47,14 +47,14 @@ class Desk:
             cluster="shop",
             identity=lambda: "shop",
             participant="p1",
-            enters=self._enter,
-            mint=self._mint,
-            had=self.had.get,
+            deliver=self._enter,
+            new_message_id=self._new_message_id,
+            received_digest=self.had.get,
             failed=self.failures.append,
             **settings,
         )
 
-    def _mint(self) -> MessageId:
+    def _new_message_id(self) -> MessageId:
         self.minted += 1
         return next(process_message_ids(f"{id(self):x} {self.minted}"))
 
@@ -316,7 +316,7 @@ async def test_a_process_that_started_beside_the_one_before_finds_what_that_ackn
         await before.add("late", token="t")
         life = WriterId(2, 2)
         after.input_log._folder.take_over(life)
-        await after.input_log.taken_over()
+        await after.input_log.take_over()
         assert await after.restore(life, epoch=0, position=1) == 1
         assert after.entered == ["late"]
         assert (await after.add("late", token="t")).duplicate
@@ -458,7 +458,7 @@ async def test_a_savepoint_can_be_gone_back_to_after_any_number_of_epochs_and_in
         desk.input_log.cut(epoch)
         cut[epoch] = desk.input_log.position
         await desk.add([epoch, blob], token=f"t{epoch}")
-        desk.input_log.keeps([3])
+        desk.input_log.retain([3])
         desk.input_log.committed(epoch)
         await _until_deleted(desk)
     await desk.input_log.check(epoch=3, position=cut[3], ancestry=None)
@@ -473,7 +473,7 @@ async def test_a_savepoint_can_be_gone_back_to_after_any_number_of_epochs_and_in
     for epoch in range(120, 150):
         again.input_log.cut(epoch)
         await again.add([epoch, blob])
-        again.input_log.keeps([3])
+        again.input_log.retain([3])
         again.input_log.committed(epoch)
         await _until_deleted(again)
     with pytest.raises(InputsMissing):
@@ -669,9 +669,9 @@ async def test_another_cluster_s_log_is_refused(tmp_path):
         cluster="another",
         identity=lambda: "another",
         participant="p1",
-        enters=lambda *_: None,
-        mint=lambda: MessageId(bytes(16)),
-        had=lambda _: None,
+        deliver=lambda *_: None,
+        new_message_id=lambda: MessageId(bytes(16)),
+        received_digest=lambda _: None,
         failed=lambda _: None,
     )
     with pytest.raises(StoreError, match="participant p1 in cluster shop"):

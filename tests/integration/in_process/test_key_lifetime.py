@@ -258,7 +258,7 @@ async def test_keys_of_forgotten_agents_move_with_their_empty_shards(world):  # 
 @pytest.mark.usefixtures("_all_keys_are_old")
 async def test_a_returning_host_recognizes_a_key_that_another_host_has_expired(world, monkeypatch):  # noqa: F811 - a fixture
     monkeypatch.setattr(input_log, "LONG_BYTES", 0)
-    monkeypatch.setattr(input_log, "_TIDY_BYTES", 0)
+    monkeypatch.setattr(input_log, "_COMPACTION_INTERVAL_BYTES", 0)
     monkeypatch.setattr(input_log.InputLog, "record_count", 0)
     first = await world.host("a", hosts=[Account])
     original = await first.ingest(ANN, Pay(), token="old")

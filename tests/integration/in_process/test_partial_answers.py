@@ -1,4 +1,4 @@
-"""What commands say of a program that does not run, of an epoch that was undone, and of a fork."""
+"""What commands say of a program that is not running, of an epoch that was undone, and of a fork."""
 
 import asyncio
 import json

@@ -213,7 +213,7 @@ async def test_a_step_settled_as_did_not_happen_runs_again():
         await cluster.settle(parked.token, DidNotHappen())
         await cluster.idle()
         assert bank.charges == ["o1"]
-        with pytest.raises(Refused, match="no turn here waits"):
+        with pytest.raises(Refused, match="no turn is parked"):
             await cluster.settle(parked.token, TakeRecorded())
 
 

@@ -115,7 +115,7 @@ async def test_wait_continues_through_a_restart(folder, cleancut, monkeypatch):
         question = await open_question(participant.client, "document/asking-0")
         await participant.client.answer(question.token, True)
         assert "task job: done" in await waiting
-    assert "does not run" in await cleancut("task", "status", "job", code=6)
+    assert "is not running" in await cleancut("task", "status", "job", code=6)
 
 
 @pytest.mark.parametrize("terminal", [False, True])

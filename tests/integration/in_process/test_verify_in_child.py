@@ -24,12 +24,12 @@ async def test_findings_are_sent_unless_the_epoch_was_removed_meanwhile(tmp_path
     ensure_format(open_store(url, "shop", writable=True), "shop", mint=lambda: "ab" * 16)
     job = Job(store=url, cluster="shop", secret_file=str(secret), epoch=3, manifest="b3:" + "0" * 64, agent=agent)
 
-    def demand_kept():
+    def require_kept():
         if removed:
             raise web.HTTPConflict
 
     app = web.Application()
-    app.router.add_post("/", partial(answer_by_child, job=job, if_damaged=demand_kept))
+    app.router.add_post("/", partial(answer_by_child, job=job, if_damaged=require_kept))
     async with TestClient(TestServer(app)) as client:
         response = await client.post("/")
         assert response.status == status, await response.text()

@@ -124,7 +124,7 @@ async def test_a_client_does_everything_with_a_program_that_starts_after_it(tmp_
             assert await early == Utterance(1, "hi")
             await everything(team, tmp_path / "gate")
         await team.close()
-        with pytest.raises(Refused, match="does not run") as refused:
+        with pytest.raises(Refused, match="is not running") as refused:
             await team.ingest("talker/ann", Say("hi"), timeout=0.1)
         assert refused.value.code == "not-reached"
 
@@ -256,7 +256,7 @@ def test_invalid_settings_are_reported(settings, said):
 def test_participants_and_clients_take_the_same_arguments():
     def arguments(cls, method):
         found = inspect.signature(getattr(cls, method)).parameters.values()
-        # Only a client can wait for a program that does not run, so only it needs a limit everywhere.
+        # Only a client can wait for a program that is not running, so only it needs a limit everywhere.
         unlimited = method in {"ingest", "cancel", "questions", "answer"}
         return [
             (each.name, each.kind, unlimited if each.name == "timeout" and unlimited else each.default)

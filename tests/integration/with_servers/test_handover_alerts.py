@@ -24,7 +24,7 @@ async def test_operators_see_suspended_agents_and_posted_input_waits_for_them(tm
             return [each["detail"] for each in (await made.get("/v1/status"))["alerts"]["listed"]]
 
         async def says_why():
-            return "a cannot load them: agent book/a" in "".join(await alerts())
+            return "a cannot load the saved agents: agent book/a" in "".join(await alerts())
 
         async with host("b", Book("b")) as stays:
             await stays.wait_member()

@@ -49,7 +49,7 @@ async def test_storage_levels_off(site, monkeypatch, keep_tokens):  # noqa: F811
     monkeypatch.setattr(log_files, "SEGMENT_BYTES", 32_000)
     monkeypatch.setattr(archiver, "EFFECTS_RECENT", CALLS)
     monkeypatch.setattr(retention, "EXPIRY_PAUSE_NS", 0)
-    monkeypatch.setattr(input_log, "_TIDY_BYTES", 1)
+    monkeypatch.setattr(input_log, "_COMPACTION_INTERVAL_BYTES", 1)
     monkeypatch.setattr(input_log, "MARKS_KEPT", inputs.MARKS_KEPT_TIGHT)
     monkeypatch.setattr(input_log, "RECENT_RECEIPTS", CALLS)
     connect = Archive._connect

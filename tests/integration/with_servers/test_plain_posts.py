@@ -26,7 +26,7 @@ class Host:
     @property
     def plain(self):
         """The connections that aiohttp does not have."""
-        return self.participant._driver.host_api._server._plain
+        return self.participant._driver.host_api._server._fast_connections
 
     def post(self, path, document, *lines, token=None, host="127.0.0.1"):
         body = document if isinstance(document, bytes) else json.dumps(document).encode()

@@ -86,7 +86,7 @@ def test_a_range_of_a_whole_pack_costs_the_server_a_few_pages(store, url):
 
 
 def test_an_object_that_no_dump_could_hold_is_refused(store):
-    with pytest.raises(StoreError, match="name a bucket"):
+    with pytest.raises(StoreError, match="specify a bucket"):
         store.put("a", bytes(512 * MIB))
 
 

@@ -157,7 +157,7 @@ async def test_a_program_with_one_folder_offers_the_api_on_a_port(tmp_path):
         assert await Client(folder=tmp_path / "a").call("talker/a", Say("hi")) == Utterance(1, "hi")
 
         place = {"cluster": "a", "store": "memory:a", "secret_file": str(tmp_path / "a" / "cluster.secret")}
-        with pytest.raises(Refused, match="runs alone"):
+        with pytest.raises(Refused, match="in folder mode"):
             await Participant(id="other", coordinators=[host.http_address], **place).run()
         with pytest.raises(ConfigError, match="the coordinators offer"):
             Participant(id="other", http="127.0.0.1:0", **place)

@@ -12,7 +12,7 @@ from protocol.epochs.documents import decode_manifest
 from simulations.cluster.cluster import SimulatedCluster
 from simulations.faults.operators.requests import Goal
 from simulations.options import Fault, Options, Run
-from simulations.oracles.liveness import demand_all_members, demand_commits
+from simulations.oracles.liveness import require_all_members, require_commits
 from simulations.run import run
 from simulations.world.event_queue import MS, SECOND
 from simulations.world.trace import Trace
@@ -29,19 +29,19 @@ def running(**changes):
     cluster = SimulatedCluster(options_of(**changes), Trace())
     with cluster.patched_environment():
         cluster.boot()
-        demand_all_members(cluster)
+        require_all_members(cluster)
         yield cluster
 
 
 @pytest.mark.parametrize("refuse", [False, True], ids=["by-the-policy", "by-the-operator"])
 def test_an_epoch_with_a_whole_manifest_and_a_damaged_part_is_skipped(refuse):
     with running(recovery=True, refuse=refuse) as cluster:
-        demand_commits(cluster, 2)
+        require_commits(cluster, 2)
         history = cluster.oracles.history
         *_, older, newest = cluster.operator.restorable_epochs()
         assert cluster.store.spoil(snapshot_key(decode_manifest(history.manifests[newest]).members[0].snapshot))
         assert cluster.crash_participant("p1", 100 * MS)
-        demand_all_members(cluster)
+        require_all_members(cluster)
         assert cluster.log.leader.ledger.state.rollback.epoch == older
 
 
@@ -68,7 +68,7 @@ def test_a_simulation_with_a_pending_leave_is_not_quiescent():
 
 def test_a_map_to_a_name_in_use_counts_as_wrong_only_if_the_epoch_holds_that_name():
     with running(recovery=True, elsewhere=True) as cluster:
-        demand_commits(cluster, 1)
+        require_commits(cluster, 1)
         operator, ledger = cluster.operator, cluster.log.leader.ledger
         name_in_use = Goal(kind="wrong", variant=3)
         assert operator._wrong(name_in_use, ledger)["renames"]

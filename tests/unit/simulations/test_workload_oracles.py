@@ -180,13 +180,13 @@ def test_a_chunk_that_some_epoch_names_and_that_is_gone_or_another_is_a_violatio
     ledger = ChunkLedger()
     refs = (ChunkRef(chunk, name, 200),)
     ledger.name(3, refs)
-    ledger.demand_intact(OneObject(data))
+    ledger.require_intact(OneObject(data))
     with pytest.raises(Violation, match="referenced since epoch 3, is no longer intact") as caught:
-        ledger.demand_intact(OneObject(data[:20] + b"\0" + data[21:]))
+        ledger.require_intact(OneObject(data[:20] + b"\0" + data[21:]))
     assert caught.value.invariant == "I12"
     ledger.name(4, (ChunkRef("b3:" + "0" * 64, name, 7),))
     with pytest.raises(Violation, match="not in this pack"):
-        ledger.demand_intact(OneObject(data))
+        ledger.require_intact(OneObject(data))
 
 
 # --- arrival and memory

@@ -146,7 +146,7 @@ def diff(session: Session, *, since: int | str | None, exit_code: bool, **choice
     from protocol.trees.nodes import find
 
     if [since, choice["before"], choice["after"], choice["tree"]].count(None) != 3:
-        raise click.UsageError("give one of --since EPOCH, --input TOKEN, --before TOKEN and --tree DIGEST")
+        raise click.UsageError("specify one of --since EPOCH, --input TOKEN, --before TOKEN and --tree DIGEST")
     new = _choose(session, choice | {"before": None, "tree": None})
     earlier = {"epoch": since or new.epoch, "before": choice["before"] or choice["after"], "after": None}
     old = _choose(session, choice | earlier | {"field": new.field, "or_empty": True})

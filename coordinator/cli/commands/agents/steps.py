@@ -68,7 +68,7 @@ def list_effects(
         rows = items(document, "effects")
         if rows:
             print_table(
-                ("TOKEN", "AGENT", "TASK", "STEP", "STATE", "CLAIMED", "BY", "ARGUMENTS", "CAME TO"),
+                ("TOKEN", "AGENT", "TASK", "STEP", "STATE", "CLAIMED", "BY", "ARGUMENTS", "OUTCOME"),
                 [
                     (
                         field(step, "token"),

@@ -73,7 +73,7 @@ def list_command(
     query |= {f"{name}_ms": str(value) for name, value in times.items()} | ({"before": before} if before else {})
     for name, equals, value in (label.partition("=") for label in labels):
         if not equals or query.setdefault(f"label.{name.lower()}", value) != value:
-            raise click.UsageError(f"--label {name}: give one value for it, as in --label customer=ann")
+            raise click.UsageError(f"--label {name}: specify one value for it, as in --label customer=ann")
     if (lookup := stopped_lookup(session, "", task=True)) is not None:
         import msgspec
 

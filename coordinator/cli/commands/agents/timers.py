@@ -54,7 +54,7 @@ def list_timers(session: Session, *, agent: AgentId | None, kind: str | None, li
         detail = (
             f"this is epoch {epoch}, without any turns that were logged after it" if epoch else "it has no epoch yet"
         )
-        note(f"the program does not run: {detail}")
+        note(f"the program is not running: {detail}")
     rows = items(document, "timers")
     now = time.time_ns() // 1_000_000
     if session.as_json:
@@ -73,7 +73,7 @@ def list_timers(session: Session, *, agent: AgentId | None, kind: str | None, li
             spare=("SET BY", "IN"),
         )
         if field(document, "more"):
-            note("there are later ones: raise --limit, or give --agent or --kind")
+            note("there are later ones: raise --limit, or pass --agent or --kind")
     else:
-        say("no timer is known")
+        say("no timers found")
     warn_unanswered(document)

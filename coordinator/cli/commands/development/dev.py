@@ -65,7 +65,7 @@ def dev(
     folder = folder or given.folder or DEFAULT_FOLDER
     has_coordinators = (folder / DESCRIPTION_NAME).exists() and not read_description("--dir", folder).get("embedded")
     if has_coordinators or given.database or given.coordinators:
-        raise Failure(Exit.USAGE, "`cleancut dev` cannot join a cluster", "name a new folder with --dir")
+        raise Failure(Exit.USAGE, "`cleancut dev` cannot join a cluster", "specify a new folder with --dir")
     # -P keeps the user's modules from shadowing Cleancut's packages.
     reloader = _Reloader([sys.executable, "-P", "-u", "-m", "cleancut.dev_worker", app, str(folder), http])
     ports = (PORT, 0) if port is None else (port,)

@@ -54,11 +54,13 @@ def new(folder: Path, *, fleet: str, as_json: bool) -> None:
     try:
         folder.mkdir(parents=True, exist_ok=True)
         if taken := sorted({entry.name for entry in folder.iterdir()} - {".git", ".venv"}):
-            raise Failure(Exit.REFUSED, f"{folder} is not empty: it has {taken[0]}", "name a new folder", code="exists")
+            raise Failure(
+                Exit.REFUSED, f"{folder} is not empty: it has {taken[0]}", "specify a new folder", code="exists"
+            )
         for name, text in files.items():
             (folder / name).write_text(text, encoding="utf-8")
     except OSError as error:
-        raise Failure(Exit.FAILED, f"cannot write into {folder}: {error.strerror}", "name another folder") from None
+        raise Failure(Exit.FAILED, f"cannot write into {folder}: {error.strerror}", "specify another folder") from None
     written = sorted(str(folder / name) for name in files)
     if as_json:
         print_json({"folder": str(folder), "files": written})

@@ -240,7 +240,7 @@ def trigger(session: Session, *, reason: str, wait: bool, name: str | None) -> N
 def abort(session: Session, *, number: int | str, reason: str) -> None:
     """Abort an open epoch. A sealed epoch can be aborted only while its commit is blocked."""
     if not isinstance(number, int):
-        raise click.UsageError("`latest` and savepoints are committed epochs; name the number of an open one")
+        raise click.UsageError("`latest` and savepoints are committed epochs; specify the number of an open one")
     document = session.client.call("POST", "epochs", number, "abort", body={"reason": reason})
     if session.as_json:
         print_json(document)
@@ -319,7 +319,7 @@ def restore(
     except LimitExceeded as error:
         raise click.UsageError(str(error)) from None
     if choice and (store or offline):
-        raise click.UsageError("a store does not have the later input: give --dir instead of --store or --offline")
+        raise click.UsageError("a store does not have the later input: pass --dir instead of --store or --offline")
     mapped = dict(renames)
     if len(mapped) < len(renames):
         raise click.UsageError("--map names an agent twice")

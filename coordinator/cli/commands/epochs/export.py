@@ -80,7 +80,7 @@ def export(
     if form in {"archive", "safetensors"} and redact:
         raise click.UsageError("--redact is for the formats jsonl, sqlite and parquet")
     if piped and (form != "jsonl" or session.as_json):
-        raise click.UsageError("only --format jsonl goes to standard output, and without --json")
+        raise click.UsageError("standard output needs --format jsonl and no --json; otherwise pass --out FILE")
     hook = None if redact is None else load("--redact", redact)
     source = session.open_store(store, cluster)
     reader = open_epoch(session, source, number, store)
@@ -149,9 +149,11 @@ def _whole_or_nothing(path: Path, *, force: bool) -> Iterator[tuple[BinaryIO, Pa
     if not path.parent.is_dir():
         raise Failure(Exit.USAGE, f"there is no folder {path.parent}", "make it, or name another file with --out")
     if path.is_symlink() or (path.exists() and not path.is_file()):
-        raise Failure(Exit.USAGE, f"{path} is not a regular file", "name one with --out, or - for standard output")
+        raise Failure(Exit.USAGE, f"{path} is not a regular file", "specify one with --out, or - for standard output")
     if path.exists() and not force:
-        raise Failure(Exit.REFUSED, f"{path} already exists", "name another with --out, or use --force", code="exists")
+        raise Failure(
+            Exit.REFUSED, f"{path} already exists", "specify another with --out, or use --force", code="exists"
+        )
     descriptor, name = tempfile.mkstemp(prefix=".export-", dir=path.parent)
     draft = Path(name)
     try:

@@ -167,7 +167,7 @@ def resolve_target(cluster: str | None, store: str | None, secret_file: Path | N
         raise Failure(
             Exit.USAGE,
             "a fork needs a name and a store of its own",
-            "give --cluster NEW --store STORE, or --into DIR with a folder of `cleancut keys init`",
+            "pass --cluster NEW --store STORE, or --into DIR with a folder of `cleancut keys init`",
         )
     secret = secret_file or description.get("secret_file")
     if secret is None:

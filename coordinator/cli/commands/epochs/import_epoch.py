@@ -21,7 +21,7 @@ from protocol.system.folder import DESCRIPTION_NAME, FolderLock, initialize_fold
     "into",
     type=click.Path(path_type=Path, file_okay=False),
     required=True,
-    help="A folder of `keys init` that has not run yet, or a new one for a program that runs alone.",
+    help="A folder of `keys init` that has not run yet, or a new one for a program in folder mode.",
 )
 @click.option("--key", type=FILE, help="The public key of the cluster that exported it.")
 @click.option("--trust", is_flag=True, help="Import without --key. Integrity is still checked.")
@@ -38,7 +38,7 @@ def import_epoch(*, file: Path, into: Path, key: Path | None, trust: bool, live:
     from protocol.restore.forks import make_fork
 
     if key is None and not trust:
-        raise click.UsageError("give --key with the original's `cleancut keys public`, or --trust: state may hold code")
+        raise click.UsageError("pass --key with the original's `cleancut keys public`, or --trust: state may hold code")
     with verified(file, key) as archive:
         origin = read_outline(archive, archive.epoch).cluster
         _claim_folder(into, origin)
@@ -65,6 +65,6 @@ def _claim_folder(folder: Path, cluster: str) -> None:
     lock = FolderLock(folder)
     click.get_current_context().call_on_close(lock.release)
     if not lock.acquire() or any(folder.glob("coordinator/journal")) or any(folder.glob("data-*/raft")):
-        raise Failure(Exit.REFUSED, f"a cluster has run in {folder} already", "name a new folder", code="exists")
+        raise Failure(Exit.REFUSED, f"a cluster has run in {folder} already", "specify a new folder", code="exists")
     if not (folder / DESCRIPTION_NAME).exists():
         initialize_folder(folder, cluster)

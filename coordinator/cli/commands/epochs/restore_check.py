@@ -57,7 +57,9 @@ def check(
     """
     if number == "start" and not choice:
         raise Failure(
-            Exit.USAGE, "the start has nothing to check: every agent restarts from its initial state", "name an epoch"
+            Exit.USAGE,
+            "the start has nothing to check: every agent restarts from its initial state",
+            "specify an epoch",
         )
     of_folder = not store and not offline and session.home is not None and (app or not session.home.runs)
     if number == "latest" and choice:
@@ -168,7 +170,7 @@ def _load_agents(spec: str) -> list[Any]:
     invalid = [item for item in listed if not hasattr(item, _CODE)]
     if invalid or not listed:
         shown = f"{invalid[0]!r} is not an agent" if invalid else "it holds no agents"
-        raise Failure(Exit.USAGE, f"--app {safe(spec)}: {shown}", "name a list of agents, or of agent classes")
+        raise Failure(Exit.USAGE, f"--app {safe(spec)}: {shown}", "specify a list of agents, or of agent classes")
     return listed
 
 

@@ -108,7 +108,7 @@ def number_of(session: Session, number: int | str, *, cluster: str = "") -> int:
         if failure.exit is not Exit.UNREACHABLE:
             raise
         subject = f"what savepoint {number} is" if is_savepoint_name(number) else "which epoch is the latest"
-        hint = "or give the epoch's number"
+        hint = "or specify the epoch's number"
         raise Failure(
             failure.exit,
             f"only the coordinators know {subject}: {failure.message}",
@@ -119,9 +119,9 @@ def number_of(session: Session, number: int | str, *, cluster: str = "") -> int:
         raise Failure(
             Exit.REFUSED,
             f"the coordinators that were asked for savepoint {number} are of cluster {their_cluster}, not {cluster}",
-            "name the cluster's own with --dir or --coordinators, or give the epoch's number",
+            "specify the cluster's own with --dir or --coordinators, or use the epoch's number",
             code="foreign-cluster",
         )
     if not isinstance(epoch, int):
-        raise Failure(Exit.FAILED, f"the coordinators do not say what epoch {number} is", "give the epoch's number")
+        raise Failure(Exit.FAILED, f"the coordinators do not say what epoch {number} is", "specify the epoch's number")
     return epoch

@@ -36,7 +36,7 @@ def public(session: Session, *, out: Path | None) -> None:
     text = public_pem(session.keys)
     if out is not None:
         if out.exists() and read_small(out) != text.encode():
-            raise Failure(Exit.REFUSED, f"{out} already exists", "name a new file", code="exists")
+            raise Failure(Exit.REFUSED, f"{out} already exists", "specify a new file", code="exists")
         out.write_text(text, encoding="ascii")
     if session.as_json:
         print_json({"key": text, "file": None if out is None else str(out)})

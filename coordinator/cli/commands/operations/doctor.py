@@ -107,7 +107,7 @@ def _checks(session: Session) -> Iterator[Check]:
         yield Check(name="coordinators", ok=False, detail=str(error), hint=as_failure(error).hint)
         return
     if session.offline_logs is not None:
-        yield Check(name="program", ok=False, detail=f"does not run in {places[0]}", hint="start it")
+        yield Check(name="program", ok=False, detail=f"is not running in {places[0]}", hint="start it")
         return
     from coordinator.cli.sources.client import NoAnswer, folder_nearby
 

@@ -91,7 +91,7 @@ def set_limit(
     given = {"concurrency": concurrency, "rate": rate, "tokens": tokens, "reset": reset or None}
     body = {key: value for key, value in given.items() if value is not None}
     if not body:
-        raise click.UsageError("give --concurrency, --rate, --tokens or --reset")
+        raise click.UsageError("pass --concurrency, --rate, --tokens or --reset")
     _print(session, session.client.call("PUT", "limits", name, body=body))
 
 

@@ -65,7 +65,7 @@ def coordinator(
 
     if path is None and name is None and not os.environ.get("CLEANCUT_ID"):
         raise click.UsageError(
-            "no settings: name the file with --config (`cleancut keys init` makes one per coordinator)"
+            "no settings: specify the file with --config (`cleancut keys init` makes one per coordinator)"
         )
     config = load_config(
         path,

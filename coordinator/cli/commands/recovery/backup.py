@@ -63,7 +63,7 @@ def backup(session: Session, *, dest: str) -> None:
     path = _claim_folder(dest, [folder, *stored])
     last = read_index("DEST", path)
     if last is not None and last.cluster != cluster:
-        raise Failure(Exit.REFUSED, f"{path} is a backup of cluster {last.cluster}", "name another folder")
+        raise Failure(Exit.REFUSED, f"{path} is a backup of cluster {last.cluster}", "specify another folder")
     into = open_target(session, store, str(path.absolute() / STORE_NAME), cluster, repair=False)
     pin_name = ""
     warnings: list[str] = []
@@ -159,7 +159,7 @@ def _claim_folder(dest: str, copied: list[Path]) -> Path:
         raise ConfigError("DEST", f"{path} is inside of {inside}, and would be lost with it")
     names = {entry.name for entry in path.iterdir()} - {"lost+found"} if path.exists() else set()
     if names and (LOCK_NAME not in names or DESCRIPTION_NAME in names):
-        raise Failure(Exit.REFUSED, f"{path} is neither empty nor a backup", "name a new folder", code="exists")
+        raise Failure(Exit.REFUSED, f"{path} is neither empty nor a backup", "specify a new folder", code="exists")
     path.mkdir(mode=0o700, parents=True, exist_ok=True)
     lock = FolderLock(path)
     if not lock.acquire():

@@ -70,7 +70,7 @@ def copy_of(original: FolderSource) -> Path | None:
         if written() == before:
             store.rename(copy / names.STORE_NAME)
             return copy if copy in Path(names.read_description("--dir", copy)["store"]).parents else None
-    raise Failure(Exit.FAILED, f"{folder} changes faster than it can be copied", "name an epoch, such as `latest`")
+    raise Failure(Exit.FAILED, f"{folder} changes faster than it can be copied", "specify an epoch, such as `latest`")
 
 
 def _copy_once(source: str, target: str) -> None:

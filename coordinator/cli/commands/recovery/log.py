@@ -57,13 +57,11 @@ def move(session: Session, *, url: str, local: Path | None, redis: str | None, c
     paths = [] if local is None else reader().participants_in(local_root(local.resolve(), cluster_name(name)))
     if not paths and (local is not None or redis is None):
         raise ConfigError(
-            "--local", "name the participants' folder" if local is None else f"{local} has no participant's log"
+            "--local", "specify the participants' folder" if local is None else f"{local} has no participant's log"
         )
     for folder in paths[0].parents if paths else ():
         if (folder / DESCRIPTION_NAME).exists() and read_description("--local", folder).get("embedded"):
-            raise ConfigError(
-                "--local", f"a program that runs alone keeps its log in its folder; {how_to_grow(folder)}"
-            )
+            raise ConfigError("--local", f"a program in folder mode keeps its log in its folder; {how_to_grow(folder)}")
     mover = reader("log_move")
     moved = []
 

@@ -121,7 +121,7 @@ def _lock_source(named: str | None, config: str | None, roots: Sequence[Path]) -
         addresses = {(place.host, place.port) for place in places}
         roots = [*filter(Path.is_dir, [folder / described.get("local", LOCAL_NAME)]), *roots]
     else:
-        raise click.UsageError("name the folder of the program or cluster with --dir")
+        raise click.UsageError("specify the folder of the program or cluster with --dir")
     for coordinator in old.coordinators:
         addresses |= {(peer.http.host, peer.http.port) for peer in map(coordinator.member, coordinator.members)}
     if address := first_listening(sorted(addresses)):

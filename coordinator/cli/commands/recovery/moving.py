@@ -246,5 +246,5 @@ def _key_changes(copy: LedgerCopy) -> int:
 
 def _require_no_cluster(pool: Pool) -> None:
     if (existing := read_cluster(pool)) is not None:
-        hint = "name a schema of its own: CREATE SCHEMA other, and ?schema=other in the URL"
+        hint = "specify a schema of its own: CREATE SCHEMA other, and ?schema=other in the URL"
         raise Failure(Exit.REFUSED, f"{pool.where} has the cluster {existing.name} already", hint, code="exists")

@@ -111,7 +111,7 @@ def recover(
         raise click.UsageError("--lossless needs --database, and cannot be combined with --copy or --roll-back")
     if session.database_url and config is None:
         if backup is not None:
-            raise click.UsageError("--from is for folders: restore a database with pg_restore, then leave --from out")
+            raise click.UsageError("--from is for folders: restore a database with pg_restore, then omit --from")
         _recover_database(
             session, copy=copy, epochs_from=epochs_from, force=force, roll_back=roll_back, lossless=lossless
         )

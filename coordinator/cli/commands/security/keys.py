@@ -130,13 +130,13 @@ def init(
     context = click.get_current_context()
     growth = None
     if source is not None and durability:
-        raise click.UsageError("with --from the cluster keeps the folder's durability: leave --durability out")
+        raise click.UsageError("with --from the cluster keeps the folder's durability: omit --durability")
     if source is not None:
         from coordinator.runtime.embedded.conversion import ClusterConversion
 
         growth = context.with_resource(ClusterConversion(source, folder))
         if name != growth.cluster and context.get_parameter_source("name") is not click.core.ParameterSource.DEFAULT:
-            raise ConfigError("--cluster", f"the epochs in {source} are of cluster {growth.cluster}; leave it out")
+            raise ConfigError("--cluster", f"the epochs in {source} are of cluster {growth.cluster}; omit it")
         name = growth.cluster
     elif listed is None:
         raise click.UsageError("Missing option '--coordinators'.")
@@ -256,7 +256,7 @@ def _check_store(store: str, mode: str) -> None:
     check_kept(store)
     if folder_of(store) is not None and ":" in store and not store.startswith("file:/"):
         raise ConfigError(
-            "--store", f"{store[:200]!a} is not a folder; name one that all processes reach, or file:/path"
+            "--store", f"{store[:200]!a} is not a folder; specify one that all processes reach, or file:/path"
         )
     if mode == "group" and not os.path.isabs(folder_of(store) or ""):
         raise ConfigError(
@@ -275,12 +275,12 @@ def _refuse_taken(folder: Path) -> None:
     except FileNotFoundError:
         return
     except NotADirectoryError:
-        raise Failure(Exit.REFUSED, f"{folder} is not a folder", "name a new one", code="exists") from None
+        raise Failure(Exit.REFUSED, f"{folder} is not a folder", "specify a new one", code="exists") from None
     if taken:
         raise Failure(
             Exit.REFUSED,
             f"{folder} is not empty ({', '.join(taken[:5])}); keys are never overwritten",
-            "name a new folder",
+            "specify a new folder",
             code="exists",
         )
 

@@ -64,7 +64,7 @@ def _delivery(session: Session, out: Path | None) -> Iterator[Callable[[str, dic
     try:
         descriptor = None if out is None else os.open(out, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
     except FileExistsError:
-        raise Failure(Exit.REFUSED, f"{out} already exists", "name a new file", code="exists") from None
+        raise Failure(Exit.REFUSED, f"{out} already exists", "specify a new file", code="exists") from None
 
     def deliver(text: str, about: dict[str, Any]) -> None:
         if descriptor is not None:
@@ -112,20 +112,20 @@ def token(
     as long as that.
 
     \b
-    For a web server, and for the page at http://127.0.0.1:7400/:
+    For a web server, and for the web UI at http://127.0.0.1:7400/:
       cleancut keys token client --name web --kind chat --for 30d --dir ./shop
       cleancut keys token viewer --name ann --dir ./shop
     """  # noqa: D301 - click needs a literal backspace
     if name is None and (role in {"client", "metrics"} or lifetime_ms is not None or kinds or agent is not None):
         raise click.UsageError(
-            "give --name: only a named token has an expiry, a kind, an agent, or the role client or metrics"
+            "pass --name: only a named token has an expiry, a kind, an agent, or the role client or metrics"
         )
     if agent == "":
-        raise click.UsageError("--agent is empty; leave it out for a token that reaches all agents")
+        raise click.UsageError("--agent is empty; omit it for a token that reaches all agents")
     if participant is not None and role != "participant":
         raise click.UsageError(f"--id goes with the role participant, not {role}")
     if participant is not None and name is not None:
-        raise click.UsageError("a participant's named token is for the id that --name gives: leave --id out")
+        raise click.UsageError("--id cannot be combined with --name, which already is the participant's id")
     if name is not None:
         with _delivery(session, out) as deliver:
             deliver(
@@ -153,7 +153,7 @@ def ca(session: Session) -> None:
     elif named := session.description.get("ca"):
         text = Path(named).read_text(encoding="ascii")
     else:
-        raise click.UsageError("name a database with --database, or the folder of a cluster with HTTPS with --dir")
+        raise click.UsageError("specify a database with --database, or the folder of a cluster with HTTPS with --dir")
     print_json({"certificate": text}) if session.as_json else click.echo(text.strip())
 
 

@@ -103,7 +103,7 @@ def participant(session: Session, name: str, *, into: Path, days: int) -> None:
 def _secret(session: Session) -> tuple[ClusterKeys, Path]:
     """The operator's keys, and their file."""
     if session.one_folder is not None:
-        raise ConfigError("--dir", f"this program runs alone; {how_to_grow(session.one_folder.path)}")
+        raise ConfigError("--dir", f"this program is in folder mode; {how_to_grow(session.one_folder.path)}")
     keys = session.keys
     path = session.secret_file
     if keys is None or path is None or not all(map(session.description.get, ("cluster", "coordinators", "store"))):
@@ -123,7 +123,7 @@ def _check_name(name: str) -> None:
     try:
         participant_id(name.removesuffix("*"))
     except IllegalName as error:
-        raise ConfigError("NAME", f"{error}; give an id, or an id prefix and a *, such as 'worker-*'") from None
+        raise ConfigError("NAME", f"{error}; specify an id, or an id prefix and a *, such as 'worker-*'") from None
 
 
 def _description(session: Session, name: str, into: Path) -> dict[str, Any]:
@@ -146,7 +146,7 @@ def _description(session: Session, name: str, into: Path) -> dict[str, Any]:
             problem = (
                 f"{into} is not the folder of {name} in cluster {ours['cluster']}; keys of others are never overwritten"
             )
-            raise Failure(Exit.REFUSED, problem, "name a new folder", code="exists")
+            raise Failure(Exit.REFUSED, problem, "specify a new folder", code="exists")
     # A participant that has run with the cluster's folder must find its logs again.
     local = (session.given.folder or Path(session.env["CLEANCUT_DIR"])).absolute() / LOCAL_NAME
     if not (into / LOCAL_NAME).exists() and any(is_named(path.name, name) for path in local.glob("*")):

@@ -92,7 +92,7 @@ class ExternalCaller(Part):
                     headers=headers,
                 )
                 if not isinstance(taken, Taken):
-                    raise Refused("a-read", f"{agent} handled the message as a read: call it without when_busy")
+                    raise Refused("a-read", f"{agent} has a read-only handler for this message: omit when_busy")
                 return taken
         return await self._gate.take(agent, message, token, call=call, when_busy=when_busy, headers=headers)
 

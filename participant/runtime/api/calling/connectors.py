@@ -74,7 +74,7 @@ class FolderConnector(aiohttp.BaseConnector):
         try:
             connected = self._connect_socket()
         except (FileNotFoundError, ConnectionRefusedError):
-            raise NoProgram("does not run") from None
+            raise NoProgram("is not running") from None
         except OSError as error:
             raise NoProgram(f"does not accept connections: {describe(error)}") from None
         return (await self._loop.create_unix_connection(self._factory, sock=connected))[1]

@@ -12,7 +12,7 @@ from urllib.parse import quote
 from participant.agents.streaming import Event
 from participant.runtime.api.calling.api_link import WAIT_SECONDS
 from participant.runtime.api.calling.retry_queue import new_backoff
-from participant.runtime.api.ingress.input_log import Taken, TakenInVain
+from participant.runtime.api.ingress.input_log import DeadLetterReceipt, Taken
 from participant.runtime.api.ingress.replies import Outcome
 from participant.runtime.base.notifier import Notifier
 from protocol.calls import ANSWERED, CANCELLED, FAILED, FOLLOW_TYPE, NO_REPLY, PENDING, decode_answer
@@ -97,7 +97,7 @@ class Remote:
             return _answered(response["reply"])
         taken = Taken(MessageId(bytes.fromhex(response["message"])), response["position"], response["duplicate"])
         if response["dead_letter"]:
-            taken = TakenInVain(*taken)
+            taken = DeadLetterReceipt(*taken)
             taken.dead_letter = response["dead_letter"]
         return taken
 

@@ -51,7 +51,7 @@ if TYPE_CHECKING:
 
 _ROUTES: Final = "coordinator.runtime.api.at_host"
 """Loaded by name, because the two packages do not import each other."""
-_DOUBT_NS: Final = 1_000_000_000
+_REFUSAL_NS: Final = 1_000_000_000
 """After a failed lease confirmation, requests are refused immediately for this long."""
 _POLL_SECONDS: Final = 1.0
 """How often a waiting stream listener checks whether its agent has moved."""
@@ -75,7 +75,7 @@ class HostApi(Part):
         gate: InputGate,
         replies: Replies,
         streams: Streams,
-        unfit: Callable[[], Awaitable[list[str]]],
+        agent_problems: Callable[[], Awaitable[list[str]]],
     ) -> None:
         self.id: str = core.id
         self.cluster: str = core.cluster
@@ -91,12 +91,12 @@ class HostApi(Part):
         self._gate = gate
         self._replies = replies
         self._streams = streams
-        self._unfit = unfit
+        self._agent_problems = agent_problems
         self._server: HostServer | None = None
         self._loading = asyncio.Lock()
         self._authority = ""
         self._running = False
-        self._doubted_until = 0
+        self._refuse_until = 0
         self._unreported: dict[bytes, None] = {}
         self._report_timer: asyncio.TimerHandle | None = None
         self._counts = dict.fromkeys(("direct_inputs", "direct_replies"), 0)
@@ -104,7 +104,7 @@ class HostApi(Part):
             self._wire.share_port(self._serve)
 
     async def _serve(self, connected: socket.socket, *, tls: bool) -> None:
-        if await answer_probe(connected, self._unready):
+        if await answer_probe(connected, self._reasons_not_ready):
             return
         async with self._loading:
             if self._server is None:
@@ -114,7 +114,7 @@ class HostApi(Part):
                 self._server = routes.AtHost(self, urlsplit(address).hostname, *own)
         await self._server.serve(connected, tls=tls)
 
-    async def _unready(self) -> list[str]:
+    async def _reasons_not_ready(self) -> list[str]:
         """List why this host is not ready. Coordinators are not asked, since agents keep running during elections."""
         core = self._core
         if self._gate.closed or core.machine.leaving or core.machine.suspending or core.lifetime.ended.is_set():
@@ -126,7 +126,7 @@ class HostApi(Part):
                 return ["it cannot commit to the database"]
             if reasons := cast("WorkerControl", self._control).unready:
                 return list(reasons)
-        return await self._unfit() if self._running else ["its agents wait for a rollback to end"]
+        return await self._agent_problems() if self._running else ["its agents wait for a rollback to end"]
 
     @property
     def members(self) -> Sequence[Member]:
@@ -143,7 +143,7 @@ class HostApi(Part):
     def has(self, agent: str) -> bool:
         core = self._core
         running = self._running and core.lifetime.member.is_set() and not core.lifetime.ended.is_set()
-        if not running or core.clock.now() < self._doubted_until:
+        if not running or core.clock.now() < self._refuse_until:
             return False
         topology = core.machine.topology
         me = None if topology is None else topology.member(core.id)
@@ -151,7 +151,7 @@ class HostApi(Part):
 
     async def _is_current(self) -> bool:
         if not (current := await self._lease.confirm()):
-            self._doubted_until = self._core.clock.now() + _DOUBT_NS
+            self._refuse_until = self._core.clock.now() + _REFUSAL_NS
         return current
 
     async def take(self, request: Ingest) -> Ingested | None:
@@ -212,7 +212,7 @@ class HostApi(Part):
 
     def entered(self, effect: EnterTopology) -> None:
         self._running = True
-        self._doubted_until = 0
+        self._refuse_until = 0
 
     def halt(self) -> None:
         self._running = False
@@ -227,12 +227,12 @@ class HostApi(Part):
             await self._server.close()
 
 
-async def answer_probe(connected: socket.socket, unready: Callable[[], Awaitable[list[str]]]) -> bool:
+async def answer_probe(connected: socket.socket, reasons_not_ready: Callable[[], Awaitable[list[str]]]) -> bool:
     """Answer and close the connection if its request is a probe. Otherwise leave it unread, and return False.
 
     Args:
         connected: Its first bytes have arrived.
-        unready: Says why the participant cannot work.
+        reasons_not_ready: Says why the participant cannot work.
 
     Raises:
         OSError: The other end has gone, or is too slow.
@@ -251,7 +251,7 @@ async def answer_probe(connected: socket.socket, unready: Callable[[], Awaitable
                 if not piece or len(head) > _HEAD_BYTES_MAX:
                     return True
             alive = probe[2] == b"livez"
-            reasons = [] if alive else await unready()
+            reasons = [] if alive else await reasons_not_ready()
             body = json.dumps({"alive": True} if alive else {"ready": not reasons, "reasons": reasons})
             answer = (
                 f"HTTP/1.1 {'503 Service Unavailable' if reasons else '200 OK'}\r\nContent-Type: application/json\r\n"

@@ -28,7 +28,7 @@ from participant.logs.inputs import (
     token_message_id,
 )
 from participant.machine.events import MessageIngested
-from participant.runtime.api.ingress.input_log import InputLog, Taken, TakenInVain, refusal_code
+from participant.runtime.api.ingress.input_log import DeadLetterReceipt, InputLog, Taken, refusal_code
 from participant.runtime.persistence.disk.folder import WriterId
 from participant.snapshots.takeover import renamed_delivery
 from protocol.calls import CANCEL_TYPE, SIGNAL, UNDO_PREFIX, encode
@@ -137,9 +137,9 @@ class InputGate:
                 cluster=config.cluster,
                 identity=core.cluster_identity,
                 participant=config.id,
-                enters=self._enters,
-                mint=self._mint,
-                had=self._had,
+                deliver=self._deliver,
+                new_message_id=self._new_message_id,
+                received_digest=self._received_digest,
                 replaces_receipt=self._replaces_receipt,
                 digests=core.machine.digests,
                 failed=core.end,
@@ -193,9 +193,13 @@ class InputGate:
             named = token_message_id(token_hash(core.cluster_identity(), token)) if token else next(iter(here), b"")
             found = named if named in here else b""
             # A cancellation may arrive before the input that it cancels.
-            return [(named, here.get(named, 0))] if found or (token and self._had(MessageId(named)) is None) else []
+            return (
+                [(named, here.get(named, 0))]
+                if found or (token and self._received_digest(MessageId(named)) is None)
+                else []
+            )
 
-        def enters() -> None:
+        def before_delivery() -> None:
             nonlocal found
             if found not in work():
                 found = b""  # The turn ended while the cancellation was being written.
@@ -205,11 +209,11 @@ class InputGate:
         if self.log is None:
             self._cancel_volatile(target, cancels(), by)
         else:
-            await self._logged(self.log.add_cancellation(target, cancels, enters, by))
+            await self._logged(self.log.add_cancellation(target, cancels, before_delivery, by))
         return found
 
     def _coming(self, target: AgentId) -> list[Envelope]:
-        return [] if self.log is None else self.log.coming(target)
+        return [] if self.log is None else self.log.pending_for(target)
 
     def _messages_to_cancel(self, target: AgentId, when_busy: WhenBusy) -> list[CancelTarget]:
         return messages_to_cancel(
@@ -222,7 +226,7 @@ class InputGate:
 
     def has_received(self, token: str) -> bool:
         """Whether an agent here has received an input with this idempotency key."""
-        return self._had(token_message_id(token_hash(self._core.cluster_identity(), token))) is not None
+        return self._received_digest(token_message_id(token_hash(self._core.cluster_identity(), token))) is not None
 
     def encoded(self, message: object) -> tuple[str, int, bytes]:
         """Registered name and version of a message's type, and its body."""
@@ -313,7 +317,7 @@ class InputGate:
             await self._repeated(target, taken.id)
         if taken.duplicate and (description := self._about(target, taken.id)):
             log.warning("input with token %a: %s", token, description)
-            taken = TakenInVain(*taken)
+            taken = DeadLetterReceipt(*taken)
             taken.dead_letter = description
         return taken
 
@@ -347,7 +351,7 @@ class InputGate:
         here = router.routes.get(agent, router) is None
         # Ids in the topology are already validated. Avoid calling `AgentId(...)` on this hot path.
         target: AgentId = agent if here or agent in router.routes else agent_id(agent)  # type: ignore[assignment]
-        identity = self._mint()
+        identity = self._new_message_id()
         envelope = Envelope(
             identity, OUTSIDE, target, name, version, body, core.machine.incarnation, 0, 0, "", None, "", headers
         )
@@ -367,11 +371,11 @@ class InputGate:
             core.lifetime.check()
         return identity
 
-    def _mint(self) -> MessageId:
+    def _new_message_id(self) -> MessageId:
         """Make the id of the message for an input without a token."""
         return next(self._ids)
 
-    def _enters(self, delivery: Delivery, taken_in: int) -> None:
+    def _deliver(self, delivery: Delivery, taken_in: int) -> None:
         """Feed logged input to the state machine, applying any agent renames since it was accepted."""
         ancestry = self._core.machine.ancestry
         if not taken_in or ancestry is None:
@@ -401,7 +405,7 @@ class InputGate:
         if self._relay is not None:
             self._relay.close()
 
-    def _had(self, message: MessageId) -> bytes | None:
+    def _received_digest(self, message: MessageId) -> bytes | None:
         """Digest of an input that an agent here has received; None: no agent here has received it."""
         return self._core.machine.inputs.digest(message)
 

@@ -3,9 +3,12 @@
 An input *enters* when it is fed to the state machine. Its *position* is its record number, and its `token` is the
 sender's idempotency key. Each epoch records a position, and a rollback replays the input after it.
 
+Duplicates are recognized by the *key table* at the agent's host. For input that is not in the local key table, the
+log's index keeps a *receipt*: the hashed key, a digest of the input, and its position.
+
 ::
 
-    inputs = InputLog(folder, log, cluster=..., participant=..., enters=...)
+    inputs = InputLog(folder, log, cluster=..., participant=..., deliver=...)
     await inputs.open()                             # reads the log
     ticket = inputs.hold(epoch=6, position=9)       # in the step in which an incarnation is entered
     await inputs.restore(writer_id, ticket, newest_epoch=7)  # what came after the cut enters again
@@ -90,7 +93,7 @@ WAITING_BYTES_MAX: Final = MESSAGE_BYTES_MAX + 16 * MIB
 """Limit for the bytes of inputs that wait for the disk."""
 LONG_BYTES: Final = 1 << 20
 """Above this log size, a summary of the index is saved so that startup need not read the whole log."""
-_TIDY_BYTES: Final = 16 * MIB
+_COMPACTION_INTERVAL_BYTES: Final = 16 * MIB
 """The most new input between two compactions."""
 _LOG_BYTES_PER_RECEIPT: Final = 512
 """Old receipts must not fill a small log. Each takes about 50 bytes, and the log holds several copies."""
@@ -116,7 +119,7 @@ class Taken(NamedTuple):
         return ""
 
 
-class TakenInVain(Taken):
+class DeadLetterReceipt(Taken):
     """An input that is a dead letter. `Taken` has no field for that, since callers unpack its three."""
 
     dead_letter: str = ""
@@ -134,10 +137,10 @@ class InputLog(Part):
         cluster: The cluster's name.
         identity: Returns the cluster's identity, once the participant is a member.
         participant: The participant's id.
-        enters: Gives a message to the machine. Called on the event loop with the message, and the incarnation in which
+        deliver: Gives a message to the machine. Called on the event loop with the message, and the incarnation in which
             it was taken (0: not known). Meanwhile `position` is the position of this message.
-        mint: Makes the id of the message for an input without a token.
-        had: Digest of an input that an agent here has received, by the id of its message (`KeyTable.digest`).
+        new_message_id: Makes the id of the message for an input without a token.
+        received_digest: Looks up a received input's digest by its message id (`KeyTable.digest`).
         replaces_receipt: Whether the key table will recognize an input for as long as its receipt would.
         digests: Computes the digests by which a repeated input is recognised.
         failed: Called once when nothing can be written any more.
@@ -157,9 +160,9 @@ class InputLog(Part):
         cluster: str,
         identity: Callable[[], ClusterIdentity],
         participant: str,
-        enters: Callable[[Delivery, int], None],
-        mint: Callable[[], MessageId],
-        had: Callable[[MessageId], bytes | None],
+        deliver: Callable[[Delivery, int], None],
+        new_message_id: Callable[[], MessageId],
+        received_digest: Callable[[MessageId], bytes | None],
         replaces_receipt: Callable[[MessageId], bool] = lambda _: False,
         digests: InputDigests = digests_as_sent,
         failed: Callable[[StoreError | FencedError], None],
@@ -197,9 +200,9 @@ class InputLog(Part):
         """Whether this process has written to the log."""
         self.lost = ""
         """A description of any acknowledged input that was found to be lost."""
-        self._enters = enters
-        self._mint = mint
-        self._had = had
+        self._deliver = deliver
+        self._new_message_id = new_message_id
+        self._received_digest = received_digest
         self._table_replaces_receipt = replaces_receipt
         self._digests = digests
         self._allow_lost = allow_lost
@@ -209,9 +212,9 @@ class InputLog(Part):
         self._sizes: deque[tuple[int, int]] = deque()
         """Position and bytes of the inputs that are not durable yet."""
         self._waiting_bytes = 0
-        self._ordering: dict[int, Callable[[], None]] = {}
+        self._before_delivery: dict[int, Callable[[], None]] = {}
         """Callbacks to run just before a cancellation enters, by position."""
-        self._held = True
+        self._paused = True
         """No input enters, because older input may have to enter first."""
         self._entering = False
         """True from `hold` until all older input has entered again."""
@@ -244,7 +247,7 @@ class InputLog(Part):
     @property
     def busy(self) -> bool:
         """Whether the log has input that must still enter."""
-        return not self._closed and (self._entering or (not self._held and bool(self._waiting)))
+        return not self._closed and (self._entering or (not self._paused and bool(self._waiting)))
 
     @property
     def cancellations_pending(self) -> bool:
@@ -281,7 +284,7 @@ class InputLog(Part):
         await self._log.log.open()
         await self._catch_up()
 
-    async def taken_over(self, writer_id: WriterId | None = None) -> None:
+    async def take_over(self, writer_id: WriterId | None = None) -> None:
         """Read what the previous writer appended since `open`. If `writer_id` is given, fence that writer first.
 
         A supervisor may start this process while the previous one is still acknowledging input.
@@ -322,7 +325,7 @@ class InputLog(Part):
 
     def halt(self) -> None:
         """Let nothing enter until `restore`. The agents are halted, so input would belong to neither incarnation."""
-        self._held = True
+        self._paused = True
         self._entering = False
         self._writable.clear()
         self._open.clear()
@@ -357,7 +360,9 @@ class InputLog(Part):
         self._cuts.clear()
         self._cut_records.clear()
         self._index.enter(self._stored_identity())
-        self.position = self.enters_after(epoch, position, ancestry) if began is None or position is None else position
+        self.position = (
+            self.replay_position(epoch, position, ancestry) if began is None or position is None else position
+        )
         self._resumed = began is not None
         self._is_new_member = position is None
         self._left_out = () if ancestry is None else ancestry.left_out
@@ -366,7 +371,7 @@ class InputLog(Part):
         self._entering = True
         return self._ticket
 
-    def enters_after(self, epoch: int | None, position: int | None, ancestry: Ancestry | None) -> int:
+    def replay_position(self, epoch: int | None, position: int | None, ancestry: Ancestry | None) -> int:
         """The position after which to replay, for agents not recovered from a turn log. See `hold` for arguments."""
         if position is None or (epoch is not None and self._index.began_after(epoch)):
             return self._begins_at(epoch, ancestry)
@@ -526,7 +531,7 @@ class InputLog(Part):
     @property
     def takes_input(self) -> bool:
         """Whether all older input has entered, and records can be written."""
-        return not self._held and self._log.log.failure is None
+        return not self._paused and self._log.log.failure is None
 
     def note_passed(self, passed: RelayProgress) -> None:
         """Record how much input has reached its hosts. Losing this record in a crash only causes more resends."""
@@ -541,7 +546,7 @@ class InputLog(Part):
             await asyncio.wait({self._truncating})
         await self._log.wait_durable()
         self._check_ticket(ticket)
-        await self.taken_over(writer_id)
+        await self.take_over(writer_id)
         self._check_ticket(ticket)
         self._index.enter(self._stored_identity())
         self.begun = True
@@ -576,14 +581,14 @@ class InputLog(Part):
 
     def _open_for_input(self, ticket: int) -> None:
         self._check_ticket(ticket)
-        self._held = False
+        self._paused = False
         self._open.set()
         self._admit_waiting()
 
     def stop(self) -> None:
         """Take no more input, and let none enter, because the participant ends."""
         self._closed = True
-        self._held = True
+        self._paused = True
         self._writable.set()
         self._open.set()
 
@@ -632,7 +637,9 @@ class InputLog(Part):
         hashed = token_hash(self._cluster(), token) if token else b""
         identity = token_message_id(hashed) if hashed else None
         now = self._wall_seconds() if token else 0
-        seen_before = identity is not None and (self._has_receipt(hashed, now) or self._had(identity) is not None)
+        seen_before = identity is not None and (
+            self._has_receipt(hashed, now) or self._received_digest(identity) is not None
+        )
         digests = (self._digests if token else digests_as_sent)(target, type_name, version, body, old=seen_before)
         if identity is not None and seen_before:
             known = self._index.look_up(hashed, *digests) or self._known_here(identity, digests)
@@ -641,7 +648,7 @@ class InputLog(Part):
                 await self._log.wait_durable(known.position)
                 self._counts["duplicates"] += 1
                 return Taken(identity, known.position, duplicate=True)
-        identity = identity or self._mint()
+        identity = identity or self._new_message_id()
         taken_in = self._index.taken_in(self._log.next)
         envelope = Envelope(identity, OUTSIDE, target, type_name, version, body, taken_in, token=token, headers=headers)
         data = encode_envelope(envelope)
@@ -657,21 +664,25 @@ class InputLog(Part):
         return Taken(identity, number, duplicate=False)
 
     async def add_cancellation(
-        self, target: AgentId, cancels: Callable[[], list[CancelTarget]], enters: Callable[[], None], by: Headers = ()
+        self,
+        target: AgentId,
+        cancels: Callable[[], list[CancelTarget]],
+        before_delivery: Callable[[], None],
+        by: Headers = (),
     ) -> None:
-        """Log a cancellation. `cancels` is called once the log is writable, and `enters` just before delivery."""
+        """Log a cancellation. `cancels` is called once the log is writable."""
         await self._wait_open()
         if named := cancels():
             self._check_capacity(0)
             number = self._append_cancellation(target, named, by)
-            self._ordering[number] = enters
+            self._before_delivery[number] = before_delivery
             try:
                 self._admit_waiting()
                 await self._log.wait_durable(number)
             finally:
-                del self._ordering[number]
+                del self._before_delivery[number]
 
-    def coming(self, target: AgentId) -> list[Envelope]:
+    def pending_for(self, target: AgentId) -> list[Envelope]:
         """The inputs for an agent that have not entered."""
         return [message for _, _, (message, _) in self._waiting if message.target == target]
 
@@ -681,7 +692,9 @@ class InputLog(Part):
             raise Refused("ended", f"{self._participant} has ended")
 
     def _append_cancellation(self, target: AgentId, named: list[CancelTarget], by: Headers) -> int:
-        cancellation = Envelope(self._mint(), OUTSIDE, target, CANCEL_TYPE, SIGNAL, encode_record(named), headers=by)
+        cancellation = Envelope(
+            self._new_message_id(), OUTSIDE, target, CANCEL_TYPE, SIGNAL, encode_record(named), headers=by
+        )
         return self._append(InputRecord(b"", b"", encode_envelope(cancellation)), cancellation)
 
     def _append(self, record: InputRecord, message: Envelope) -> int:
@@ -753,10 +766,10 @@ class InputLog(Part):
                 await asyncio.sleep(0)
 
     def _known_here(self, identity: MessageId, digests: tuple[bytes, ...]) -> TokenEntry | None:
-        had = self._had(identity)
-        if had is None:
+        digest = self._received_digest(identity)
+        if digest is None:
             return None
-        check_same(had, *digests)
+        check_same(digest, *digests)
         return TokenEntry(digests[0], 0)
 
     def _check_capacity(self, size: int) -> None:
@@ -775,22 +788,22 @@ class InputLog(Part):
     def _durable(self, number: int) -> None:
         while self._sizes and self._sizes[0][0] <= number:
             self._waiting_bytes -= self._sizes.popleft()[1]
-        if not self._held:
+        if not self._paused:
             fp("input.durable")
             self._admit_waiting()
 
     def _admit_waiting(self) -> None:
         waiting = self._waiting
-        while waiting and not self._held and (self._turns_logged or waiting[0][0] <= self._log.durable):
+        while waiting and not self._paused and (self._turns_logged or waiting[0][0] <= self._log.durable):
             self._enter(*waiting.popleft())
 
     def _enter(self, position: int, record: InputRecord, delivery: Delivery) -> None:
         self.position = position
-        if position in self._ordering:
-            self._ordering[position]()
+        if position in self._before_delivery:
+            self._before_delivery[position]()
         if self._input_filter is not None:
             delivery = self._input_filter.marked(position, delivery)
-        self._enters(delivery, self._index.taken_in(position))
+        self._deliver(delivery, self._index.taken_in(position))
         if record.token and self._table_replaces_receipt(MessageId(delivery[0].id)):
             self._redundant.append((position, record.token))
             if len(self._redundant) > RECENT_RECEIPTS + RECENT_RECEIPTS // 4:
@@ -840,7 +853,7 @@ class InputLog(Part):
         """Return the position at the cut of a recently committed epoch, if it is known."""
         return self._index.position_of(epoch)
 
-    def keeps(self, savepoints: Iterable[int], horizon: int | None = None) -> None:
+    def retain(self, savepoints: Iterable[int], horizon: int | None = None) -> None:
         """Set the savepoints and the oldest kept epoch. Input that came after them is kept while there is room."""
         self._index.keep(savepoints, horizon)
 
@@ -876,7 +889,7 @@ class InputLog(Part):
             await asyncio.to_thread(lambda: self._folder.replace(SUMMARY_NAME, encode_summary(through, index)))
 
     async def _delete(self, *, full: bool) -> None:
-        self._truncate_at = self._log.appended_bytes + min(_TIDY_BYTES, self._bytes_max // 32)
+        self._truncate_at = self._log.appended_bytes + min(_COMPACTION_INTERVAL_BYTES, self._bytes_max // 32)
         tight = self.size > self._bytes_max // 2
         keep = MARKS_KEPT_TIGHT if tight else MARKS_KEPT
         if full:

@@ -255,7 +255,7 @@ class CoordinatorLink:
             and message.session == core.machine.session
             and self._input_log is not None
         ):
-            self._input_log.keeps(message.kept, message.horizon)
+            self._input_log.retain(message.kept, message.horizon)
         self._departure.disconnected_since = None
         core.feed(ControlArrived(message=message))
         if isinstance(message, EpochCommitted) and not core.lifetime.closed:

@@ -108,7 +108,7 @@ class FolderCheck(Part):
             found = machine.found
             if machine.folder_lost_data:
                 # The previous process may have kept writing after this one started.
-                await self._input_log.taken_over()
+                await self._input_log.take_over()
                 found = await asyncio.to_thread(self.read)
             replacement = await asyncio.to_thread(self._detect_replacement, found, late=late)
             self._checked = True

@@ -74,7 +74,12 @@ class OnDemand:
             twin = f"{other}/{name}"
             begins = f"{host.id} starts with empty state"
             if twin in roster.by_id or twin in asleep:
-                log.warning("%s, although %s has state. Agents keep their ids: call it %s", begins, twin, twin)
+                log.warning(
+                    "%s, although %s has state. Agents keep their ids when their kind is renamed: call it %s",
+                    begins,
+                    twin,
+                    twin,
+                )
             elif twin not in self._core.machine.router.shards and (kind, other) not in self._searched_aliases:
                 self._searched_aliases.add((kind, other))
                 here = chain(roster.by_id, asleep.recent, (record.id for record in asleep.filed.samples()))

@@ -115,7 +115,7 @@ class Restorer(Part):
         """Agents that came from other participants."""
         self.beginning = InitialState.of(hosts, program.cut_clock)
         """The initial state of the agents that the program declares."""
-        self._beginnings = dict.fromkeys(self._known, self.beginning)
+        self._initial_states = dict.fromkeys(self._known, self.beginning)
         self._allow_cloudpickle = config.allow_cloudpickle
         self.loader = EpochLoader(
             store=store,
@@ -193,7 +193,7 @@ class Restorer(Part):
             if self._input_log is not None:
                 self.input_from = recovered.base.input_from
                 # The previous owner was fenced only just now, and may have acknowledged more input until then.
-                await self._input_log.taken_over()
+                await self._input_log.take_over()
         return recovered
 
     def forget(self) -> None:
@@ -273,7 +273,7 @@ class Restorer(Part):
                 await self._folder_check.check(late=late)
             if self._turns is not None:
                 await self._turns.wait_begun()
-            await self._input_log.taken_over(writer_id)
+            await self._input_log.take_over(writer_id)
         except FencedError as error:
             self._core.end(error)
         except SnapshotError as error:
@@ -300,7 +300,7 @@ class Restorer(Part):
             if self._turns is not None:
                 await self._turns.wait_idle()
                 if command.note and self._input_log is not None:
-                    position = self._input_log.enters_after(command.epoch, loaded.input_position, command.ancestry)
+                    position = self._input_log.replay_position(command.epoch, loaded.input_position, command.ancestry)
                     await self._turns.save_restore_command(command, position)
         except SnapshotError as error:
             self._failed(command, failure_kind(error), str(error))
@@ -355,13 +355,13 @@ class Restorer(Part):
             raise RecoveryError(f"agent {agent} is placed on {self._core.id}, which knows no agents of kind {kind}")
         self._known[host.id] = host
         self._taken[host.id] = None
-        self._beginnings[host.id] = InitialState.of([host], self._program.cut_clock)
+        self._initial_states[host.id] = InitialState.of([host], self._program.cut_clock)
         return host
 
     def _reset_state(self, host: AgentHost, now: int) -> None:
         """Give an agent the state that its ``__init__`` made."""
         allowed = allow_own_pickle() if self._allow_cloudpickle else None
-        self._beginnings[host.id].load(host, now=now, allowed=allowed)
+        self._initial_states[host.id].load(host, now=now, allowed=allowed)
 
     def _start_fresh(self, host: AgentHost, now: int) -> None:
         """Start an agent fresh, because it is not in the epoch."""

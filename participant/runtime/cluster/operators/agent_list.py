@@ -40,7 +40,7 @@ async def list_agents(core: Core, scheduler: TurnScheduler, sleepers: Sleepers, 
     """One page, in the order of the ids.
 
     Raises:
-        Refused: The agents do not run, so it is not known which there are.
+        Refused: The agents are not running, so it is not known which there are.
     """
     if not scheduler.running:
         raise Refused("not-running", f"the agents of {core.id} are not running")
@@ -190,11 +190,11 @@ async def list_timers(core: Core, sleepers: Sleepers, query: ListAgents, offset:
     records += [sleepers.record(agent) for agent in asleep.turns if query.wants(agent, asleep=True)]
     records += [host.stored for host in hosts if host.stored is not None and host.stored.timers_count]
     views = asleep.filed.views
-    lifted = set(asleep.filed.lifted)
+    superseded = set(asleep.filed.superseded)
     chunks = sleepers.chunks()
 
     def read() -> dict[str, Any]:
-        filed = first_filed(views, lambda agent: agent not in lifted and query.wants(agent, asleep=True), count)
+        filed = first_filed(views, lambda agent: agent not in superseded and query.wants(agent, asleep=True), count)
         for record in (*records, *filed):
             start = (record.timers_at or 0) + offset
             timers.extend((start + left, record.id, message) for left, message in timers_in(chunks, record))

@@ -86,7 +86,7 @@ class OperatorAnswers:
         hosts: Hosts of the agents that are here. The list changes with them.
         steps: Runs steps over the effect ledger; None: there is none.
         participant: Id of this participant.
-        folder: Its own folder for local files; None: it has none.
+        folder: The participant's folder for local files, if it has one.
         resume: Lets an agent's parked turn begin again.
         running: Tells whether the agents are loaded and running.
         sleeping: The suspended turns of sleeping agents.
@@ -298,7 +298,7 @@ class OperatorAnswers:
 
         # Until a suspended turn asks again, its record is authoritative: the ledger may have no entry.
         mine = (host for host in self._hosts if query.agent in {"", host.id} and host.stored is None)
-        woken = [(host.id, host.slept_in) for host in mine if host.slept_in is not None]
+        woken = [(host.id, host.last_suspended_turn) for host in mine if host.last_suspended_turn is not None]
         unasked = (
             match
             for match in find_turns(woken, (), bool, name=query.token, before=before)
@@ -409,7 +409,7 @@ class OperatorAnswers:
 
     def _ledger(self) -> StepRunner:
         if self._steps is None:
-            raise Refused("no-effects", f"{self._participant} has no effect ledger: give it local=... or effects=...")
+            raise Refused("no-effects", f"{self._participant} has no effect ledger: set local=... or effects=...")
         return self._steps
 
 

@@ -245,7 +245,7 @@ class Failures(Part):
         """Dead letters here, each agent's oldest first. None for `ids`, and "" for `agent`, mean all.
 
         Raises:
-            Refused: The agents do not run, so their state does not count.
+            Refused: The agents are not running, so their state does not count.
         """
         self._require_running()
         wanted = None if ids is None else frozenset((ids,) if isinstance(ids, str) else ids)

@@ -214,7 +214,7 @@ class Permit:
         self._error = error
 
     def release(self) -> None:
-        """Leave the queue, or free the permit as soon as its function does not run. It is safe to call this twice."""
+        """Leave the queue, or free the permit as soon as its function is not running. It is safe to call this twice."""
         self.released = True
         if self._calling:
             return
@@ -251,7 +251,7 @@ class Permit:
             )
         return self._wanted.tokens
 
-    async def given_up_for(self, context: Context, work: Callable[[], Awaitable[T]]) -> T:
+    async def released_during(self, context: Context, work: Callable[[], Awaitable[T]]) -> T:
         """Await a call or a question without the permit, and then wait for it again."""
         self._waits_outside += 1
         self._end_request()

@@ -1,7 +1,7 @@
 """Spills the records of sleeping agents to sorted files, and merges these in the background, like an LSM tree.
 
 A sleeping agent's state is only in the store, and its *record* says where. A record is *filed* once it is in a file,
-and *lifted* when that copy is superseded because the agent woke or was deleted. Tombstones hide deleted agents.
+and *superseded* when that copy is out of date because the agent woke or was deleted. Tombstones hide deleted agents.
 """
 
 from __future__ import annotations
@@ -130,7 +130,9 @@ class Filing:
         agents = list(islice(asleep.recent, capturer.limits.filed_at))
         records = [record for agent in agents if (record := capturer.record(agent))]
         if asleep.filed.tombstones:
-            deleted = (agent for agent in asleep.filed.lifted if agent not in resident and agent not in asleep.recent)
+            deleted = (
+                agent for agent in asleep.filed.superseded if agent not in resident and agent not in asleep.recent
+            )
             records += map(tombstone, deleted)
             asleep.filed.tombstones = 0
         if records:

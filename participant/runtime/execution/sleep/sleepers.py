@@ -147,7 +147,7 @@ class Sleepers(Part):
                 capturer.adopt(replace(record, id=agent))
                 self._add(agent, first_timer(record), turn_of(record))
                 self._outdated.check(record)
-        for agent in filed.lifted:
+        for agent in filed.superseded:
             if agent not in self._core.roster.by_id and agent not in self.asleep.recent:
                 capturer.remove(agent)
         if backlog:
@@ -183,7 +183,7 @@ class Sleepers(Part):
             # Delivering the messages wakes or creates the agent.
             self._scheduler.deliver(roster.backlog.take(agent), may_defer=False)
             return roster.get(agent)
-        record = self.record(agent) if agent in self.asleep.recent else self.asleep.filed.lift(agent)
+        record = self.record(agent) if agent in self.asleep.recent else self.asleep.filed.take(agent)
         if record is None:
             return None
         host = waking(self._program.make(agent, new=True), record)
@@ -243,7 +243,7 @@ class Sleepers(Part):
         self._may_wait.difference_update(hosts)
         self._leaving.difference_update(hosts)
         for host in hosts:
-            if host.forgotten and host.id in self.asleep.filed.lifted:
+            if host.forgotten and host.id in self.asleep.filed.superseded:
                 self.remove(host.id)
 
     def added(self, hosts: Sequence[AgentHost]) -> None:

@@ -65,7 +65,7 @@ class SleepingTurns(Part, Sleeping):
             turn = self._sleepers.turn_of(agent)
             return find_turns([(agent, turn)] if turn else (), (), bool, name=name, before=before)
         return find_turns(
-            self._unfiled(), asleep.filed.views, set(asleep.filed.lifted).__contains__, name=name, before=before
+            self._unfiled(), asleep.filed.views, set(asleep.filed.superseded).__contains__, name=name, before=before
         )
 
     def all(self) -> Iterator[tuple[str, SleepingTurn]]:

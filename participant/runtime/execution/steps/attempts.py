@@ -495,7 +495,7 @@ class StepCaller:
         if lease is not None and (not lease.holds() or step.elsewhere):
             raise _NotBegun("the participant's lease has run out, or the agent has moved, so the call was not made")
         if step.permit is not None and not step.permit.is_ready():
-            raise _NotBegun("the lease on its permit has expired, so the call was not made")
+            raise _NotBegun("the leader has not renewed the step's Limit permit in time, so the call was not made")
         if (course := step.call.course) is not None:
             course.how = ""
             course.runs = course.runs + 1

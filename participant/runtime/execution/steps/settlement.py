@@ -133,7 +133,7 @@ async def settle(
             response = await steps.settle(token, State.RELEASED, by=by)
         case TakeRecorded():
             if parked is None:
-                raise Refused("not-parked", f"no turn here waits for step {token[:64]!a}")
+                raise Refused("not-parked", f"no turn is parked on step {token[:64]!a}; see `cleancut steps list`")
             return await accept(parked, parked.intent, "its recorded result is taken")
         case _:
             assert_never(settlement)

@@ -76,7 +76,7 @@ class Slot:
                     self._loop.call_soon_threadsafe(self.release_early, context=contextvars.Context())
 
     def release(self) -> None:
-        """Leave the queue, or free the slot as soon as its function does not run. It is safe to call this twice."""
+        """Leave the queue, or free the slot as soon as its function is not running. It is safe to call this twice."""
         self._abandoned = True
         if not self._running:
             self._slots.free(self)

@@ -660,7 +660,7 @@ class TurnScheduler(Part):
             self._threads.abandon(host)
             if host in self._threads.abandoned:
                 self._unschedule([runner])
-            host.suspended_turn = host.slept_in = waits
+            host.suspended_turn = host.last_suspended_turn = waits
             self.admission.stall(host, self._flows.of_turn(host))
             host.touch()
             self.flag(host)
@@ -798,7 +798,7 @@ class TurnScheduler(Part):
         counts = runner.times.counts
         lap = began
         under_load = self._flows.queueing or self._flows.paced or self.pace or self.admission.queue.flows
-        needs_admission = bool(under_load or host.admitted or host.woken_in)
+        needs_admission = bool(under_load or host.admitted or host.wake_flow)
         for _ in _BURST:
             if host.retries.held and host.turn is None:
                 host.retries.keep_order(mailbox, now)

@@ -106,7 +106,7 @@ class OpenDatabase:
         if "durability" in self._named and coordinator.durability not in {"", config.durability}:
             raise ConfigError(
                 "durability",
-                f"the cluster has {coordinator.durability!r}: leave durability= out, or stop all workers and run "
+                f"the cluster has {coordinator.durability!r}: omit durability=, or stop all workers and run "
                 f"`cleancut policy set --durability {config.durability} --database URL`",
             )
         return replace(
@@ -137,13 +137,13 @@ class OpenDatabase:
             raise ConfigError("database", f"{lost}: stop all workers, and restore its dump into an empty database")
         if cluster.is_copy and (config.effects != "" or config.transport != "websocket"):
             shared = "transport" if config.effects == "" else "effects"
-            raise ConfigError(shared, f"{pool.where} is a copy, which would share that with its original: leave it out")
+            raise ConfigError(shared, f"{pool.where} is a copy, which would share that with its original: omit it")
         if "cluster" in self._named and config.cluster != cluster.name:
             has = f"{pool.where} has the cluster {cluster.name}, not {config.cluster}"
-            raise ConfigError("cluster", f"{has}: leave cluster= out. If this is another one, {_OWN_SCHEMA}")
+            raise ConfigError("cluster", f"{has}: omit cluster=. If this is another one, {_OWN_SCHEMA}")
         if store and not is_same_store(store, cluster.store or config.database):
             has = f"the cluster in {pool.where} keeps its epochs in {shown(cluster.store) or 'that database'}"
-            raise ConfigError("store", f"{has}, not in {shown(store)}: leave store= out, or use `cleancut store move`")
+            raise ConfigError("store", f"{has}, not in {shown(store)}: omit store=, or use `cleancut store move`")
         return cluster
 
     def _create_cluster(self, pool: Pool, store: str) -> Cluster:

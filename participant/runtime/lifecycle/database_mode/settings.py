@@ -51,7 +51,7 @@ def complete(
         # Do not quote the value, which may contain a password.
         raise ConfigError(setting, "must have the form postgresql://user:password@host:port/database")
     if folder is not None and database is not None:
-        raise ConfigError("database", "cannot be combined with folder=: give one of them")
+        raise ConfigError("database", "cannot be combined with folder=: specify one of them")
     moved = None if folder is None else _override_folder(NamedFolder(folder, also_moved=True))
     source = f"{VARIABLE}, which is set" if database is None else "database="
     for name, why in _IN_THE_DATABASE.items():

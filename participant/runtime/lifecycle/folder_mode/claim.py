@@ -40,7 +40,7 @@ async def lock(folder: NamedFolder) -> FolderLock:
             return wanted
         await asyncio.sleep(_POLL_SECONDS)
     advice = how_to_grow(folder.path) if folder.alone else "give each further participant a name of its own with id="
-    raise FolderInUse("folder", f"{folder.path} is in use by {wanted.holder}; {advice}. {_WEB_WORKERS}")
+    raise FolderInUse("folder", f"{folder.path} is in use by {wanted.holder}: stop it first; {advice}. {_WEB_WORKERS}")
 
 
 def set_up(folder: NamedFolder, config: ParticipantConfig, program: Program) -> None:

@@ -40,7 +40,7 @@ class OpenFolder:
     Args:
         folder: The configured folder.
         named: The program has given an id, so others may share a cluster's folder with it.
-        port: Where a program that runs alone offers the API; None: only in its folder.
+        port: Where a program in folder mode offers the API; None: only in its folder.
     """
 
     def __init__(self, folder: NamedFolder, *, named: bool, port: ApiPort | None) -> None:
@@ -89,18 +89,18 @@ class OpenFolder:
             raise ConfigError("folder", f"{error.filename or folder.path} cannot be used: {why}") from None
 
     def connections(self, config: ParticipantConfig) -> tuple[LocalControl, MemoryTransport] | None:
-        """A new control connection and transport for a program that runs alone; None: the settings name them."""
+        """A new control connection and transport for a program in folder mode; None: the settings name them."""
         if self._coordinator is None:
             return None
         return LocalControl(self._coordinator), MemoryTransport(config.id, MemoryHub())
 
     @property
     def declared_before(self) -> tuple[str, ...] | None:
-        """The agents that the last process of a program that runs alone had declared; None: it does not run alone."""
+        """The agents that the last process of a program in folder mode had declared, or None in a cluster."""
         return None if self._coordinator is None else self._coordinator.declared_before
 
     async def started(self, driver: Driver, *, wait: bool) -> None:
-        """Schedule the first epoch if running alone. With `wait`, also wait until the agents are loaded.
+        """Schedule the first epoch in folder mode. With `wait`, also wait until the agents are loaded.
 
         Raises:
             SnapshotError: The participant has ended instead.
@@ -115,7 +115,7 @@ class OpenFolder:
             driver.lifetime.check()
 
     async def leave(self, driver: Driver, seconds: float) -> None:
-        """Take a final epoch if running alone, so that changed code can resume from it."""
+        """Take a final epoch in folder mode, so that changed code can resume from it."""
         if self._coordinator is None or driver.lifetime.ended.is_set() or driver.machine.topology is None:
             return
         try:

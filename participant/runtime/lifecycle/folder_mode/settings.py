@@ -24,7 +24,7 @@ _FOR_CLUSTERS: Final = ("coordinators", "ca_file", "advertise", "targets", "stor
 
 
 class NamedFolder:
-    """A folder of ``cleancut keys init``, or one in which a program runs alone. Nothing is written here.
+    """A folder of ``cleancut keys init``, or that of a program in folder mode. Nothing is written here.
 
     Attributes:
         path: The folder, absolute.
@@ -36,7 +36,7 @@ class NamedFolder:
 
     def __init__(self, folder: str | os.PathLike[str], *, also_moved: bool = False) -> None:
         if not os.fspath(folder):
-            raise ConfigError("folder", "is empty: name the folder that keeps everything, such as './shop'")
+            raise ConfigError("folder", "is empty: specify the folder that keeps everything, such as './shop'")
         self.path = read_path("folder", os.path.expanduser(folder)).absolute()
         self._also_moved = also_moved
         self._described = self.read()

@@ -45,7 +45,7 @@ class LoopWatch:
     """Watches the running loop for one participant.
 
     Args:
-        participant: Its id.
+        participant: The participant's id.
         boot_id: Hex digits that name this process.
         coordinators: URLs that the watchdog notifies. If empty, blocking is only logged. The list may change.
         token: Access token with the role ``participant``.

@@ -269,7 +269,7 @@ class LogFiles:
             self._verified = {}
             self._verified_capacity = 0
 
-    def beginnings(self, part: PartName) -> list[int]:
+    def first_record_numbers(self, part: PartName) -> list[int]:
         """The number of a part's first record in each segment that has some."""
         return [span.segment.header.marks[part].first for span in self._holding(part)]
 

@@ -194,8 +194,8 @@ class SourceReader:
             return part, SleeperIndex()
         filed = SleeperIndex.copy_of(part.sleepers, shards, self._store, self._new_scratch)
         for agent in part.agents:
-            filed.lift(agent.id)
-        more = [*filter(None, map(filed.lift, needed))] if self._sleeps else [*filed.records()]
+            filed.take(agent.id)
+        more = [*filter(None, map(filed.take, needed))] if self._sleeps else [*filed.records()]
         agents = (*(agent for agent in part.agents if not is_tombstone(agent)), *more)
         return msgspec.structs.replace(part, agents=agents), filed if self._sleeps else SleeperIndex()
 
@@ -210,7 +210,7 @@ class SourceReader:
             return part, loader.load()
         records = list(part.agents)
         if any(view.file.summary().replies for view in filed.views):
-            records += filter(None, map(filed.lift, [record.id for record in filed.records() if record.replies]))
+            records += filter(None, map(filed.take, [record.id for record in filed.records() if record.replies]))
         with_replies = [record for record in records if record.replies and share.holds(record.id)]
         if not (with_replies or part.input_tokens):
             return part, KeyTable()

@@ -118,7 +118,7 @@ class DatabaseFolder(LocalFolder):
         try:
             self._temporary = Path(tempfile.mkdtemp(prefix="cleancut-"))
         except OSError as error:
-            raise store_error("open", "a temporary folder (set TMPDIR, or give local=)", error) from error
+            raise store_error("open", "a temporary folder (set TMPDIR, or pass local=)", error) from error
         super().__init__(self._temporary, participant)
 
     def files(self, log: str, *, wait: bool = True) -> FolderFiles:

@@ -98,7 +98,7 @@ def test_without_code_every_agent_is_unclaimed_and_it_exits_with_6(cli: Cli, mad
     [
         ("old", "state cannot be downgraded"),
         ("gap", "there is no migration from 2 to 3"),
-        ("same", "orders that the epoch holds, and has the new field purchases"),
+        ("same", "'orders', and has the new field 'purchases'"),
     ],
 )
 def test_incompatible_code_is_reported_and_exits_with_6(

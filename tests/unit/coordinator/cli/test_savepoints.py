@@ -182,7 +182,7 @@ def test_a_store_alone_does_not_know_names_and_the_command_says_so(cli: Cli, mad
         ended = cli("epoch", *command, "--store", made.folder / "store")
         assert (ended.code, ended.out) == (3, ""), command
         assert "only the coordinators can resolve" in ended.err
-        assert "give the epoch's number" in ended.err
+        assert "specify the epoch's number" in ended.err
     assert api.asked == []
 
 
@@ -227,4 +227,4 @@ def test_a_fork_takes_no_name_from_another_clusters_coordinators(cli: Cli, made:
     nobody = fork(cli, made, "--coordinators", "127.0.0.1:1", "--timeout", "2")
     assert nobody.code == 5
     assert "only the coordinators know what savepoint x is" in nobody.err
-    assert "or give the epoch's number" in nobody.err
+    assert "or specify the epoch's number" in nobody.err

@@ -60,4 +60,4 @@ def test_refusals_cannot_fill_the_disk_and_the_log_says_when_it_leaves_some_out(
     records = [logging.makeLogRecord({"msg": "refused", "created": at}) for at in [0] * 1000 + [60]]
     written = list(filter(Throttle().filter, records))
     assert len(written) == REFUSALS_A_MINUTE_MAX + 1
-    assert "not logged" in written[-2].msg
+    assert "suppressed" in written[-2].msg

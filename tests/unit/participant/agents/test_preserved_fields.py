@@ -96,7 +96,7 @@ def test_a_restore_to_before_the_field_discards_it():
 
 
 def test_losing_one_field_and_gaining_another_needs_a_migration():
-    with pytest.raises(RecoveryError, match=r"no field coupon.*new field voucher.*looks like a rename"):
+    with pytest.raises(RecoveryError, match=r"saved field 'coupon'.*new field 'voucher'.*looks like a rename"):
         deploy(AgentWorld(NewCart("a")), OtherCart)
 
 

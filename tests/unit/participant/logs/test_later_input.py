@@ -49,7 +49,7 @@ def test_the_preview_finds_what_is_named_among_more_than_it_lists():
     inputs = choice.preview(plan, {"a": found}).inputs
     assert (inputs.count, inputs.left_out, len(inputs.listed)) == (2001, 2, LEAVE_OUT_TOKENS_MAX)
     assert (*(each.token for each in inputs.listed if each.left_out), *inputs.unknown) == choice.tokens
-    unsure = choice.preview(plan, {"a": found, "b": "it does not run"})
+    unsure = choice.preview(plan, {"a": found, "b": "it is not running"})
     assert (unsure.problems(), "m2000" in unsure.notes[-1]) == ((), True)
 
 
@@ -59,9 +59,9 @@ def test_the_preview_says_when_input_may_come_again_in_another_order():
 
     some, none = LaterInputs(count=2), LaterInputs(count=1, left_out=1)
     assert warns(InputExclusion(), a=some, b=some)
-    assert warns(InputExclusion(), a=none, b="it does not run")
+    assert warns(InputExclusion(), a=none, b="it is not running")
     assert not warns(InputExclusion(), a=some, b=none)
-    assert not warns(InputExclusion(everything=True), a=none, b="it does not run")
+    assert not warns(InputExclusion(everything=True), a=none, b="it is not running")
 
 
 def test_an_order_to_cancel_holds_and_the_largest_input_still_fits_a_channel():

@@ -89,7 +89,7 @@ def test_fields_of_the_same_version_must_keep_their_names_and_shapes(manifest):
     gone = one(saved, AgentCode(kind="x", fields=(("a", "value", "msgpack"),)), manifest)
     assert gone.fate == "matched"
     renamed = AgentCode(kind="x", fields=(("a", "value", "msgpack"), ("c", "keyed", "msgpack")))
-    assert "no field b that the epoch holds" in one(saved, renamed, manifest).reason
+    assert "lacks the saved field 'b'" in one(saved, renamed, manifest).reason
     left_by_a_rollback = SavedAgent(id="x/1", participant="p", fields=saved.fields, preserved=("b",))
     assert one(left_by_a_rollback, renamed, manifest).fate == "matched"
     other = one(saved, AgentCode(kind="x", fields=(("a", "value", "cloudpickle"), ("b", "keyed", "msgpack"))), manifest)

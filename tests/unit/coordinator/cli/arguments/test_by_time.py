@@ -128,7 +128,7 @@ def test_a_month_is_not_taken_for_a_minute_silently(caplog):
     ],
 )
 def test_other_text_is_refused_with_examples(text):
-    with pytest.raises(ConfigError, match=r'is no time: give one such as "14:01"'):
+    with pytest.raises(ConfigError, match=r'is no time: specify one such as "14:01"'):
         read_time("--at", text, NOW)
 
 

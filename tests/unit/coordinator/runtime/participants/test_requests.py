@@ -79,16 +79,16 @@ async def test_input_is_refused_only_while_too_much_waits_and_its_answers_fit_th
     asks = ParticipantRequests()
     inputs = Inputs(asks)
     hub = Hub(asks, answers=False)
-    waiting = [asyncio.ensure_future(inputs.hand_over(hub, 3, question, 10)) for _ in range(WAITING_MAX)]
+    waiting = [asyncio.ensure_future(inputs.submit(hub, 3, question, 10)) for _ in range(WAITING_MAX)]
     await asyncio.sleep(0)
     with pytest.raises(ApiError, match=f"429 overloaded: too many inputs are waiting .* {WAITING_MAX}") as refused:
-        await inputs.hand_over(hub, 3, question, 10)
+        await inputs.submit(hub, 3, question, 10)
     assert refused.value.headers == {"Retry-After": "1"}
     for message in hub.asked:
         asks.answered(Ingested(session=3, request=message.request))
     await asyncio.gather(*waiting)
     hub.answers = True
-    await inputs.hand_over(hub, 3, question, 10)
+    await inputs.submit(hub, 3, question, 10)
     assert inputs.counts == {"taken": WAITING_MAX + 1, "refused": 1, "unanswered": 0}
     assert requests.WAITING_MAX < CONTROL_WAITING_MAX
 
@@ -98,20 +98,20 @@ async def test_inputs_that_wait_are_bounded_in_bytes(monkeypatch):
     asks = ParticipantRequests()
     inputs = Inputs(asks)
     hub = Hub(asks, answers=False)
-    waiting = asyncio.ensure_future(inputs.hand_over(hub, 3, question, 80))
+    waiting = asyncio.ensure_future(inputs.submit(hub, 3, question, 80))
     await asyncio.sleep(0)
     with pytest.raises(ApiError, match="too many inputs are waiting"):
-        await inputs.hand_over(hub, 3, question, 30)
+        await inputs.submit(hub, 3, question, 30)
     asks.answered(Ingested(session=3, request=hub.asked[0].request))
     await waiting
     hub.answers = True
-    assert not (await inputs.hand_over(hub, 3, question, 30)).code
+    assert not (await inputs.submit(hub, 3, question, 30)).code
 
 
 async def test_a_refusal_is_counted_apart():
     asks = ParticipantRequests()
     inputs = Inputs(asks)
-    answer = await inputs.hand_over(Hub(asks, code="overloaded"), 3, question, 1)
+    answer = await inputs.submit(Hub(asks, code="overloaded"), 3, question, 1)
     assert answer.code == "overloaded"
     assert inputs.counts == {"taken": 0, "refused": 1, "unanswered": 0}
 

@@ -84,7 +84,7 @@ def test_an_explicit_policy_holds_all_later_messages_unless_it_says_otherwise():
     put(world, "agent/b", "b1")
     assert len(run_all(world)) == 1
     assert worker.done == []
-    with pytest.raises(ValueError, match="order is 'none'"):
+    with pytest.raises(ValueError, match=r"order= must be .* got 'none'"):
         Retry(order="none")
 
 

@@ -153,7 +153,7 @@ def test_a_stopped_agent_keeps_its_message_and_handles_nothing_more():
 @pytest.mark.parametrize(
     ("name", "version", "body", "reason"),
     [
-        ("Unknown", 1, b"\x80", "'Unknown' is not registered here"),
+        ("Unknown", 1, b"\x80", "no handler for 'Unknown'"),
         ("Do", 2, b"\x80", "has version 2; known here: 1"),
         ("Do", 1, b"\x81\xa1n\xa1x", "cannot be decoded"),
         ("Do", 1, b"\xc1", "cannot be decoded"),
@@ -399,7 +399,7 @@ def test_a_load_takes_state_mailbox_timers_and_whether_it_was_stopped():
 @pytest.mark.parametrize(
     ("fields", "reason"),
     [
-        ({"gone": field(b"\x01")}, "has no field gone"),
+        ({"gone": field(b"\x01")}, "lacks the saved field 'gone'"),
         ({"done": field(b"\xa1x")}, "field done does not fit its declared type"),
         ({"done": field(b"\xc1")}, "field done does not fit"),
         ({"notes": field(b"\x91\x92\xa1k\x01", "keyed")}, "field notes does not fit"),

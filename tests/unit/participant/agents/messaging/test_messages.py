@@ -114,7 +114,7 @@ def test_a_type_that_was_only_sent_gives_its_name_up_to_one_that_is_handled():
 @pytest.mark.parametrize(
     ("name", "version", "body", "reason"),
     [
-        ("Unknown", 1, b"\x80", "'Unknown' is not registered here"),
+        ("Unknown", 1, b"\x80", "no handler for 'Unknown'"),
         ("Order", 9, b"\x80", "has version 9; known here: 1"),
         ("Order", 1, b"\x80", "missing required field `id`"),
         ("Order", 1, b"\x81\xa2id\x01", "Expected `str`"),
@@ -122,7 +122,7 @@ def test_a_type_that_was_only_sent_gives_its_name_up_to_one_that_is_handled():
         ("Order", 1, b"", "cannot be decoded"),
         ("Order", 1, b"\x81\xa2id\xa1\xff", "cannot be decoded"),
         ("Order", 1, b"\x82\xa2id\xa1a\xa1x" + b"\x91" * 200_000 + b"\xc0", "cannot be decoded"),
-        ("x\x1b[31m" * 50, 1, b"", "is not registered here"),
+        ("x\x1b[31m" * 50, 1, b"", "no handler for"),
     ],
 )
 def test_a_decode_failure_reports_the_reason(name, version, body, reason):
@@ -402,7 +402,7 @@ def test_a_subclass_travels_whole_and_is_found_by_who_knows_its_base():
     name, version, body = MessageRegistry([Order]).encode(Urgent("a", 5, "noon", "ann"))
     assert (name, version) == ("Urgent", 1)
     assert MessageRegistry([Order]).decode(name, version, body) == Urgent("a", 5, "noon", "ann")
-    with pytest.raises(UndecodableMessage, match="not registered here"):
+    with pytest.raises(UndecodableMessage, match="no handler for"):
         MessageRegistry([NewOrder]).decode(name, version, body)
 
 

@@ -263,7 +263,7 @@ def test_the_same_version_with_other_fields_says_what_to_do():
         renamed = value(str)
 
     world, snapshot = old_state("a")
-    with pytest.raises(RecoveryError, match=r"no field gone that the epoch holds.*raise state_version"):
+    with pytest.raises(RecoveryError, match=r"saved field 'gone'.*increase state_version"):
         world.restored(Forgot("main"), snapshot)
 
 
@@ -404,7 +404,7 @@ def test_a_json_message_is_checked_against_its_type_and_newest_version():
     for bad in (b"{}", b'{"text": 7}', b"[]", b"nonsense", b""):
         with pytest.raises(UndecodableMessage, match="invalid JSON for message"):
             world.registry.encode_json("Note", 1, bad)
-    with pytest.raises(UndecodableMessage, match="not registered here"):
+    with pytest.raises(UndecodableMessage, match="no handler for"):
         world.registry.encode_json("Other", 0, b"{}")
     with pytest.raises(UndecodableMessage, match="known here: 1"):
         world.registry.encode_json("Note", 2, b"{}")

@@ -68,7 +68,7 @@ def test_an_invalid_duration_is_refused(duration):
         ("0 0 30 2 *", "UTC", "Bad day-of-month"),
         ("0 9 * * *", "Europe/Berlim", "no time zone 'Europe/Berlim'"),
         ("0 9 * * *", "../x", "no time zone"),
-        ("0 9 * * *", timezone(timedelta(hours=1)), "give a name"),
+        ("0 9 * * *", timezone(timedelta(hours=1)), "specify a name"),
     ],
 )
 def test_an_invalid_schedule_is_refused_with_its_fault(schedule, zone, says):

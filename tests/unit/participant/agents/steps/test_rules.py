@@ -144,9 +144,9 @@ def test_options_that_could_duplicate_an_effect_are_refused_up_front():
 
 def test_misuse_is_reported_and_consumes_no_position():
     calls = TurnSteps()
-    with pytest.raises(TypeError, match="give a function"):
+    with pytest.raises(TypeError, match="specify a function"):
         called(5, calls=calls)
-    with pytest.raises(ValueError, match="must be refuse, replay or ask"):
+    with pytest.raises(ValueError, match="must be 'refuse', 'replay' or 'ask'"):
         called(charge, calls=calls, diverged="maybe")
     with pytest.raises(Unsavable, match="intent="):
         called(charge, object(), calls=calls)
