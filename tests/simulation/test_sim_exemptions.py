@@ -193,6 +193,7 @@ def test_a_crash_may_take_records_only_if_their_epoch_has_waited_for_the_store(m
         ("order-in-the-log-of-the-former-host", MixedOracle, "_reply_may_be_undone", "an answer is undone"),
         ("same-token-to-swapped-names", calls, "_shared_a_name", "were handled twice"),
         ("unfit-process-beside-a-stand-in", MixedOracle, "_cancellation_may_be_late", "after its cancellation"),
+        ("cancelled-during-a-handover", MixedOracle, "_cancellation_follows_handover", "after its cancellation"),
         ("damaged-pack-of-old-replies", keys, "_only_copy_is_damaged", "lacks the reply"),
         ("repeated-call-whose-reply-is-damaged", keys, "_only_copy_is_damaged", "is gone"),
     ],
@@ -268,4 +269,16 @@ def test_a_cancellation_may_be_late_only_at_another_host_after_a_rollback(host, 
         oracle.cancellation_acknowledged(first, "job")
         if has_refunded:
             oracle.effect("job/tidy refund", "step id")
+        assert oracle.job_begins(second, "job", 1, "a handler").late != excused
+
+
+@pytest.mark.parametrize(
+    ("host", "in_handover", "excused"), [("p2", True, True), ("p1", True, False), ("p2", False, False)]
+)
+def test_a_cancellation_may_follow_only_an_agent_that_was_being_handed_over(host, in_handover, excused):
+    first, second = (SimpleNamespace(name=name, truth=SimpleNamespace(incarnation=1)) for name in ("p1", host))
+    with running(recovery=True) as cluster:
+        oracle = MixedOracle(cluster)
+        oracle.cancels.jobs["job"] = Job("desk/p1", cleans_up=False, commits=False)
+        oracle.cancellation_acknowledged(first, "job", in_handover=in_handover)
         assert oracle.job_begins(second, "job", 1, "a handler").late != excused

@@ -70,6 +70,8 @@ class MixedOracle(ReplayOracle):
         self._questions: dict[str, str] = {}
         self._cancelled_at: dict[str, tuple[str, int]] = {}
         """Job -> the participant that acknowledged its cancellation, and the incarnation."""
+        self._cancelled_in_handover: set[str] = set()
+        """Jobs whose cancellation was acknowledged by a host that had already stopped their agent to hand it over."""
         self._replies: dict[str, _Reply] = {}
         """The reply that each job's user received."""
         self._serial = 0
@@ -88,7 +90,9 @@ class MixedOracle(ReplayOracle):
         self._handlers[job] = handler
         text = f"a job fails at each attempt, although its services work: {job}, {handler}"
         self.require(attempt <= ATTEMPTS_MAX, "P10", text)
-        if job in self._cancelled_at and self._cancellation_may_be_late(process, job):
+        if job in self._cancelled_at and (
+            self._cancellation_may_be_late(process, job) or self._cancellation_follows_handover(process, job)
+        ):
             self.cancels.jobs[job].hit = False
         return self.cancels.begins(job)
 
@@ -139,8 +143,10 @@ class MixedOracle(ReplayOracle):
 
     # --- users --------------------------------------------------------------------------------------------------------
 
-    def cancellation_acknowledged(self, process: ParticipantProcess, job: str) -> None:
+    def cancellation_acknowledged(self, process: ParticipantProcess, job: str, *, in_handover: bool = False) -> None:
         """Record that an acknowledged cancellation matched this job."""
+        if in_handover:
+            self._cancelled_in_handover.add(job)
         self._cancelled_at[job] = (process.name, process.truth.incarnation)
         self.cancels.hit(job)
 
@@ -154,6 +160,16 @@ class MixedOracle(ReplayOracle):
             return False
         # Cleanup with an external effect proves that the turn itself has recorded the cancellation.
         return not any(what.startswith(f"{job}/tidy ") for what in (*self._paid, *self._questions))
+
+    def _cancellation_follows_handover(self, process: ParticipantProcess, job: str) -> bool:
+        """Whether this is the job's first run at the new host of an agent that was moving when it was cancelled.
+
+        The agent travels in an epoch and a later request on a channel, so the request may arrive second.
+        """
+        if job not in self._cancelled_in_handover or self._cancelled_at[job][0] == process.name:
+            return False
+        self._cancelled_in_handover.remove(job)
+        return True
 
     def question_listed(self, text: str, token: str) -> None:
         """Check that a listed question has kept its id."""

@@ -100,7 +100,7 @@ class Users:
         cancels.jobs[job].targeted = True
         cancels.note("Cancels", job)
         if await driver.input.cancel(desk, job):
-            self._oracle.cancellation_acknowledged(process, job)
+            self._oracle.cancellation_acknowledged(process, job, in_handover=desk in driver.machine.router.closed)
 
     # --- readers ------------------------------------------------------------------------------------------------------
 
