@@ -9,6 +9,7 @@ from cleancut import Agent, Client, Context, InDoubt, Participant, Say, current,
 from coordinator.cli.root import run as cleancut
 from participant.agents.steps.interrupted import HARMLESS, MAY_ACT, is_resumable
 from participant.agents.steps.rules import WithSteps
+from participant.runtime.execution.steps.runner import StepRunner
 from tests.abrupt import AbruptParticipant
 from tests.waiting import until
 
@@ -65,6 +66,41 @@ async def test_steps_that_retry_by_themselves_are_not_in_doubt_whether_stopped_o
         replay.set()
         await until(lambda: len(team.parked) == 3)
         assert await in_doubt() == {"plain", "acting", "unresolved"}
+
+
+@pytest.mark.parametrize("interrupted", [False, True])
+async def test_a_step_that_ends_while_the_ledger_is_read_is_not_in_doubt(tmp_path, monkeypatch, capsys, interrupted):
+    gates = asyncio.Queue()
+
+    async def pay() -> None:
+        gates.put_nowait(gate := asyncio.Event())
+        await gate.wait()
+
+    class Payer(Agent, kind="payer"):
+        @handler
+        async def on_say(self, ctx: Context, say: Say) -> None:
+            await ctx.step(pay)
+
+    if interrupted:
+        async with AbruptParticipant(hosts=[Payer], folder=tmp_path) as team:
+            await team.ingest("payer/crashed", Say(""))
+            await gates.get()
+    async with AbruptParticipant(hosts=[Payer], folder=tmp_path) as team:
+        await until(lambda: len(team.parked) == interrupted)
+        read_entries = StepRunner.entries
+
+        async def read_during_a_step(self, *states):
+            call = asyncio.create_task(team.call("payer/healthy", Say("")))
+            gate = await gates.get()
+            entries = await read_entries(self, *states)
+            gate.set()
+            await call
+            return entries
+
+        with monkeypatch.context() as patch:
+            patch.setattr(StepRunner, "entries", read_during_a_step)
+            await asyncio.to_thread(cleancut, ["steps", "list", "--in-doubt", "--json", f"--dir={tmp_path}"])
+    assert [row["agent"] for row in json.loads(capsys.readouterr().out)["effects"]] == ["payer/crashed"] * interrupted
 
 
 @pytest.mark.parametrize("durability", ["turn", "epoch"])

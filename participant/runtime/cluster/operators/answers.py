@@ -16,7 +16,7 @@ import msgspec
 
 from participant.agents.steps.interrupted import resumable_tools, retries_by_itself
 from participant.agents.steps.rules import DidNotHappen, encode_given
-from participant.effects.documents import cursor, shown_asleep, shown_effect, shown_question, standing
+from participant.effects.documents import UNDER_WAY, cursor, shown_asleep, shown_effect, shown_question, standing
 from participant.effects.entries import Kind, State, is_declined
 from participant.runtime.base.threads import in_thread
 from participant.runtime.cluster.operators.failure_answers import answer_failures
@@ -209,6 +209,14 @@ class OperatorAnswers:
         parked = self._parked()
         before = cursor_of(query.before)
         states = (State.CLAIMED,) if query.in_doubt else tuple(State)
+
+        async def read() -> list[Entry]:
+            if query.token:
+                return await self._one(steps, query.token)
+            if query.in_doubt:
+                return await steps.entries(states)
+            return (await steps.search(lambda view: view.newest_steps(before, query.agent, query.limit)))[::-1]
+
         if query.token:
             entries = [] if requested is None else [requested]
             others = []
@@ -217,11 +225,14 @@ class OperatorAnswers:
             others = [entry for token in parked for entry in await self._one(steps, token)]
             others = [entry for entry in others if entry.kind is not Kind.STEP or entry.state not in states]
             others.sort(key=cursor, reverse=True)
-            if query.in_doubt:
-                entries = await steps.entries(states)
-            else:
-                entries = (await steps.search(lambda view: view.newest_steps(before, query.agent, query.limit)))[::-1]
+            entries = await read()
 
+        # A step that ended during the read looks interrupted: claimed, but not running. A second read shows its end.
+        stopped = {
+            entry.token for entry in entries if standing(entry, self._participant, steps.running, {}) == IN_DOUBT
+        }
+        if stopped - parked.keys():
+            entries = await read()
         resumable = resumable_tools(self._steps_begun(entries))
 
         def rows() -> Iterator[dict[str, Any]]:
@@ -232,6 +243,8 @@ class OperatorAnswers:
                 if entry.kind is not Kind.STEP and not query.token and entry.token not in parked:
                     continue
                 status = standing(entry, self._participant, steps.running, parked)
+                if status == IN_DOUBT and entry.token not in stopped and entry.token not in parked:
+                    status = UNDER_WAY
                 status = "" if entry.token not in parked and steps.needs_no_end(entry) else status
                 if status in {IN_DOUBT, CLAIMED} and entry.token not in parked and retries_by_itself(entry, resumable):
                     status = RETRYING
