@@ -8,7 +8,7 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
-from cleancut import CallTimeout, Client, Say
+from cleancut import Agent, CallTimeout, Client, Participant, Say, handler
 from participant.runtime.api.calling import api_link, connectors
 from participant.runtime.api.calling.api_link import ApiLink, Endpoints
 from participant.runtime.base.backoff import Backoff
@@ -131,3 +131,19 @@ async def test_a_call_to_a_silent_server_ends_at_its_timeout():
         with pytest.raises(CallTimeout):
             async with asyncio.timeout(1.4):
                 await client.call("chat/ann", Say("hello"), timeout=0.5)
+
+
+async def test_a_slow_call_with_none_as_its_token_gets_its_reply(tmp_path, monkeypatch):
+    """`None` is what an absent ``Idempotency-Key`` header gives."""
+    monkeypatch.setattr("participant.clients.http_backend._FIRST_WAIT_SECONDS", 0)
+
+    class Asker(Agent, kind="asker"):
+        @handler
+        async def on_say(self, ctx, say: Say) -> str:
+            return await ctx.ask(say.text, answer=str)
+
+    async with Participant(hosts=[Asker], folder=tmp_path) as host, Client(folder=tmp_path) as client:
+        call = asyncio.create_task(client.call("asker/ann", Say("Refund?"), token=None))
+        (question,) = await until(host.questions)
+        await host.answer(question.token, "yes")
+        assert await call == "yes"

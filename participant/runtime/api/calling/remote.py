@@ -244,8 +244,8 @@ class Feed:
         return outcome
 
 
-def _query(token: str) -> dict[str, str]:
-    return {"raw": "1", "called": token, "once": "0" if token else "1"}
+def _query(token: str | None) -> dict[str, str]:
+    return {"raw": "1", "called": token or "", "once": "0" if token else "1"}
 
 
 def _answered(reply: str) -> Outcome:
