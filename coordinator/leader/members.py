@@ -745,9 +745,8 @@ class Members:
         if not ledger.state.topology.members and not ledger.participants.topology_is_stale:
             return "no participant is a member"
         if ledger.policy.recovery != "off" and ledger.participants.lost_members():
-            return (
-                f"{_listed([member.id for member in ledger.participants.lost_members()])} lost: a rollback comes first"
-            )
+            lost = _listed([member.id for member in ledger.participants.lost_members()])
+            return f"{lost} lost: recovery must finish first"
         if ledger.participants.topology_is_stale:
             joining = [record.id for record in ledger.participants.all() if record.state == JOINING]
             return f"a change of topology waits{f': {_listed(joining)} join' if joining else ''}"

@@ -54,6 +54,7 @@ class _Findings(msgspec.Struct):
     logs: list[str] = []
     folders: dict[str, str] = {}
     """Workspace folder -> why it is protected from deletion, or ""."""
+    has_workspace: bool = False
 
 
 class _Folder(msgspec.Struct):
@@ -119,7 +120,10 @@ class AgentErasure:
         if not dry_run:
             await asyncio.to_thread(put_reminders, service.store, kept, holders)
             problems += await self._collect()
-        searched = set(reached).union(*(findings.logs for findings in reached.values()))
+        searched = set(reached)
+        # A departed worker's log is in the database, but its workspace folders are on its own disk.
+        if not any(findings.has_workspace or findings.counts.get("file_saves") for findings in counted.values()):
+            searched.update(*(findings.logs for findings in reached.values()))
         absent = [record.id for record in service.ledger.participants.listed() if record.id not in searched]
         folders = _folders(reached, deleted)
         epochs = _retained_epochs(service, holders)

@@ -53,6 +53,8 @@ class _Findings:
     """Departed participants whose logs were searched."""
     folders: dict[str, str] = field(default_factory=dict)
     """See `erase_folders`."""
+    has_workspace: bool = False
+    """Whether the agent's kind has one, so that its former hosts may have folders too."""
 
 
 @dataclass(kw_only=True)
@@ -130,6 +132,7 @@ class Erasure:
 
     async def _visit_folders(self, request: EraseAgent, findings: _Findings) -> None:
         if (workspaces := self.workspaces()) is not None:
+            findings.has_workspace = bool(workspaces.fields_of(request.agent))
             findings.folders = await erase_folders(workspaces, request.agent, delete=request.phase == "folders")
 
     async def _visit_files(self, request: EraseAgent, findings: _Findings) -> None:

@@ -156,7 +156,7 @@ async def test_nothing_of_an_erased_agent_remains(site):
     assert site.outside_epochs(PRIVATE) == set()
     (holder,) = (row for row in report["epochs"] if row["epoch"] == epoch)
     assert 80 < holder["after_epochs"] < 100
-    assert report["absent"] == []
+    assert report["absent"] == (["p1"] if site.url else []), "the former worker's disk has the workspace folder"
 
     await site.command(SHORT_RETENTION)
     await team.call(BOB, Say(PUBLIC))

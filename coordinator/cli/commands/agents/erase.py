@@ -50,7 +50,7 @@ def erase(session: Session, *, name: AgentId, dry_run: bool, delete_folders: boo
     if report["file_saves"] and not report["folders"]:
         note("no running participant has found its workspace folder: if that still exists, delete it yourself")
     if report["absent"]:
-        note(f"not running, so any logs on their own disks were not searched: {listed(report['absent'])}")
+        note(f"not running, so logs and workspace folders on their disks may remain: {listed(report['absent'])}")
     if not dry_run:
         note_earlier_versions(session.description.get("store"), "what was erased")
     if report["problems"]:
