@@ -175,7 +175,7 @@ class Participants:
         if not state.incarnation_begun:
             return no("rollback-open", f"incarnation {state.incarnation} has not begun")
         if state.policy_in_force.recovery != "off" and self.lost_members():
-            return no("members-lost", f"{self.lost_members()[0].id} is lost: a rollback comes first")
+            return no("members-lost", f"{self.lost_members()[0].id} is lost: recovery must finish first")
         if command.version != state.topology.version + 1:
             return no("topology-changed", f"the topology has version {state.topology.version}")
         if not self.topology_is_stale:

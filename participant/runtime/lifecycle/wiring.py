@@ -358,6 +358,7 @@ class Wiring(ABC):
                 before_open=self._check_folder,
                 max_steps=self.config.max_steps,
                 strict_await=self.config.strict_await,
+                keep_tokens=self.config.keep_tokens,
             )
             self.steps.extras.follow(lambda: self.machine.topology is not None)
             self.gaps = GapWatch(

@@ -74,6 +74,7 @@ if TYPE_CHECKING:
     from participant.effects.entries import Entry
     from participant.runtime.execution.permits.permit import Permit
     from participant.runtime.execution.steps.attempts import StepCaller
+    from participant.runtime.execution.steps.expired_keys import ExpiredKeys
     from participant.runtime.execution.steps.ledger_client import LedgerClient
     from participant.runtime.execution.steps.questions import Questions
     from participant.runtime.execution.steps.running import Runner, RunningSteps
@@ -118,7 +119,9 @@ class Dispatcher:
         caller: StepCaller,
         questions: Questions,
         cluster: Callable[[], ClusterIdentity],
+        expired_keys: ExpiredKeys,
     ) -> None:
+        self._expired_keys = expired_keys
         self._runner = runner
         self._ledger = ledger
         self._places = places
@@ -269,7 +272,9 @@ class Dispatcher:
         if isinstance(source, str):
             # A slow ledger holds back further turns, or the whole backlog would pile up here.
             with self._gate.queueing(context):
-                facts.entries[source] = await self._entry(source)
+                entry = facts.entries[source] = await self._entry(source)
+            if entry is not None and entry.token == source:
+                self._check_key_reuse(state, entry)
         elif source is Source.TOKEN:
             with self._gate.queueing(context):
                 state.token, facts.unclear = await self._places.token(host, context, call)
@@ -288,6 +293,12 @@ class Dispatcher:
         else:
             await run.hold(state.operation)
             facts.entries.clear()
+
+    def _check_key_reuse(self, state: _CallState, entry: Entry) -> None:
+        """Raise `Rejected` if the entry is that of an earlier input with the same, expired idempotency key."""
+        # A replayed turn may meet its own old entries, and during a gap it may not know that it is a replay.
+        if not (state.run.top.has_records or state.host.beginning or self.gaps.open):
+            self._expired_keys.check(state.context, entry, self._ledger.wall_ns())
 
     async def _reuse(self, state: _CallState) -> Reuse:
         from participant.runtime.execution.steps.reuse import take_undone
@@ -462,6 +473,8 @@ class Dispatcher:
             ):
                 return  # it had nested steps, and was cancelled with the run that started it
             known = step.task.result()
+        if known.entry.closed_after >= 0:
+            self._check_key_reuse(state, known.entry)
         state.claimed = known
         state.token = known.entry.token
         if state.facts is None and (known.entry.intent != call.intent or not known.entry.ended):

@@ -171,6 +171,11 @@ class LedgerClient:
             fence.session,
         )
 
+    @staticmethod
+    def wall_ns() -> int:
+        """The time of day, by the clock that stamps new entries."""
+        return time_ns()
+
     def new_entry(self, agent: str, context: Context, call: Call, token: str) -> Entry:
         """A new entry that claims a step or question now.
 

@@ -30,6 +30,7 @@ from participant.runtime.execution.replay.pending import PendingResult
 from participant.runtime.execution.replay.run import Run, is_busy, run_of
 from participant.runtime.execution.steps.attempts import StepCaller
 from participant.runtime.execution.steps.dispatch import Dispatcher
+from participant.runtime.execution.steps.expired_keys import ExpiredKeys
 from participant.runtime.execution.steps.gate import StepGate
 from participant.runtime.execution.steps.history_pages import HistoryPages
 from participant.runtime.execution.steps.inner import only_waits
@@ -112,6 +113,7 @@ class StepRunner(Part):
         lease: Must be held to start a non-idempotent step. None disables the check.
         input_durable: See `LedgerClient.input_durable`.
         before_open: See `LedgerClient.before_open`.
+        keep_tokens: The lifetime of idempotency keys in seconds, if the program sets one.
     """
 
     def __init__(
@@ -130,6 +132,7 @@ class StepRunner(Part):
         before_open: Callable[[], Awaitable[None]] | None = None,
         max_steps: int = STEPS_MAX,
         strict_await: bool = False,
+        keep_tokens: float | None = None,
     ) -> None:
         self.backend = backend
         self._hosts = hosts
@@ -154,7 +157,15 @@ class StepRunner(Part):
         self.questions = Questions(self._ledger, hosts, clock, self, listener.question_asked)
         self.histories = HistoryPages(self._ledger, self.tokens, cluster, self.spawn, self.gate.flows)
         self.dispatcher = Dispatcher(
-            self, self._ledger, self.tokens, self._running, self.gate, self._caller, self.questions, cluster
+            self,
+            self._ledger,
+            self.tokens,
+            self._running,
+            self.gate,
+            self._caller,
+            self.questions,
+            cluster,
+            ExpiredKeys(keep_tokens),
         )
         self._poller: asyncio.Task[None] | None = None
         self._settled_early: set[str] = set()
