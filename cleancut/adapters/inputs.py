@@ -195,7 +195,7 @@ class Naming:
         if _is_legacy_turn():
             argument = legacy.argument(main, *also)
             intent = legacy.intent((main, *also), settings)
-        self._warn_of_equal_runs(intent)
+        self._warn_of_equal_runs(intent, agent)
         options: dict[str, Any] = {"name": self._step, "repeatable": True, "intent": intent, "diverged": "replay"}
         with setting(LANE, self._lane):
             if blocks:
@@ -208,16 +208,19 @@ class Naming:
             current_scope().run_labels[name] = _shortened(_declared_key()) or _shortened(main)
         return name
 
-    def _warn_of_equal_runs(self, digest: str) -> None:
+    def _warn_of_equal_runs(self, digest: str, agent: object) -> None:
         """Warn of runs with equal digests. They may differ in state that is not input, such as a global."""
         context: Any = self._context
         with setting(LANE, None):
             # This does not wait for a replay: by then a run may already have taken the wrong record.
             if context.current_lane().count(digest):
+                kind = context.self_id.partition("/")[0]
+                name = getattr(agent, "name", None)
+                runs = f"{self._sort}s of {name!r}" if name else f"{self._sort}s"
                 warn_once(
-                    f"{plain_name(context.step_name)} starts several {self._sort}s whose input looks the same. After "
-                    "a crash they get their records by their order. If they do different things, tell them apart with "
-                    "cleancut.adapters.identified_by()"
+                    f"kind {kind}: {plain_name(context.step_name)} starts several {runs} whose input looks the same. "
+                    "After a crash they get their records by their order. If they do different things, tell them "
+                    "apart with cleancut.adapters.identified_by()"
                 )
 
     def _has_unnamed_records(self) -> bool:

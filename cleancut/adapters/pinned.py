@@ -7,8 +7,10 @@ framework, because a code version must not depend on which adapters are loaded.
 
 from __future__ import annotations
 
+import re
 import sys
 import weakref
+from collections.abc import Mapping
 from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import is_dataclass
@@ -35,6 +37,7 @@ _INPUT_ATTRIBUTES: Final = {
     "langchain_core": "afunc",
     "langgraph": "steps writers triggers kwargs config _wrap_tool_call _awrap_tool_call arg",
     "pydantic_ai": (
+        "_name _override_name "
         "_model _model_name _settings models model_settings _output_type _output_validators _root_capability "
         "_dynamic_toolsets _override_deps _override_model _override_toolsets _override_tools _override_instructions "
         "_override_model_settings _override_native_tools _override_root_capability"
@@ -55,10 +58,15 @@ CREDENTIALS: Final = ("api_key", "token", "secret", "password")
 _NOT_INPUT: Final = (
     *CREDENTIALS,
     *("client", "provider", "api_base", "api_url", "base_url", "endpoint", "proxy", "headers", "timeout"),
-    *("run_id", "trace_id", "group_id", "trace_metadata", "conversation_id", "usage", "callbacks", "run_manager"),
+    *("run_id", "trace_id", "group_id", "trace_metadata", "usage", "callbacks", "run_manager"),
     *("profile", "cache"),
 )
 """Suffixes of a framework's attributes and options for connections, tracing and accounting."""
+TRACING: Final = re.compile(r"(request|correlation|trace|span|run).?id", re.IGNORECASE)
+"""Matches the names of context variables and metadata that have a new value in each attempt."""
+_GENERATED_METADATA: Final = ("__", "checkpoint_", "langgraph_", "lc_", "ls_", "versions")
+INFERRED_NAME: Final = "__cleancut_inferred_name__"
+"""The attribute with the name that pydantic-ai has given an agent, which depends on the code that ran it first."""
 _MESSAGE_FIELDS: Final = (
     *("content", "parts", "url", "data", "file_id", "role", "name", "instructions"),
     *("tool_name", "args", "artifact"),
@@ -100,6 +108,11 @@ def is_message_class(cls: type) -> bool:
 def is_document(value: object) -> bool:
     """Whether a value is one of LangChain's documents, which are plain data."""
     return str(type(value).__module__).startswith("langchain_core.documents")
+
+
+def is_secret(value: object) -> bool:
+    """Whether a value is one of pydantic's secrets, such as a ``SecretStr``."""
+    return hasattr(type(value), "get_secret_value")
 
 
 def is_user_namespace(namespace: dict[str, Any]) -> bool:
@@ -152,7 +165,7 @@ def input_entries(entries: dict[Any, Any]) -> dict[Any, Any]:
     if "content" in entries and is_message_dict(entries):
         return {key: value for key, value in entries.items() if key != "id"}
     if type(entries.get("configurable")) is dict and "checkpoint_ns" in entries["configurable"]:
-        return own_configurable(entries["configurable"])
+        return own_config(entries)
     return entries
 
 
@@ -160,6 +173,20 @@ def own_configurable(configurable: dict[str, Any]) -> dict[str, Any]:
     """Return the entries of LangGraph's ``configurable`` that the program has set."""
     generated = ("__", "checkpoint_", "run_id")
     return {key: value for key, value in configurable.items() if not str(key).startswith(generated)}
+
+
+def own_config(config: Mapping[str, Any], outer: Mapping[str, Any] | None = None) -> dict[str, Any]:
+    """Return the ``configurable`` and ``metadata`` that the program has set, without what `outer` has passed on."""
+    metadata = {
+        key: value
+        for key, value in (config.get("metadata") or {}).items()
+        if not (str(key).startswith(_GENERATED_METADATA) or TRACING.search(str(key)))
+    }
+    sections = {"configurable": own_configurable(config.get("configurable") or {}), "metadata": metadata}
+    for name, entries in sections.items():
+        inherited = (outer or {}).get(name) or {}
+        sections[name] = {key: value for key, value in entries.items() if value is not inherited.get(key)}
+    return sections
 
 
 def input_options(options: dict[str, Any], *excluded: str) -> dict[str, Any]:
@@ -188,6 +215,11 @@ def input_fields(value: object, attributes: dict[str, Any]) -> dict[str, Any]:
             or (not name.startswith("_") and (is_record or type(field) in (str, int, float, bool)))
         ):
             fields[name] = field.get(None) if type(field) is ContextVar else field
+    if INFERRED_NAME in attributes and fields.get("_name") == attributes[INFERRED_NAME]:
+        fields["_name"] = None
+    fields = {name: field for name, field in fields.items() if not name.startswith(INFERRED_NAME)}
+    if not is_custom or any(base.__name__ in {"BaseLanguageModel", "Model"} for base in cls.__mro__):
+        fields = {name: field for name, field in fields.items() if not is_secret(field)}  # credentials rotate
     # A LangChain model has its package versions in `metadata`, and a fake one counts its answers in `i`.
     excluded = ("metadata", "i") if hasattr(cls, "_llm_type") else ()
     selected = input_options(fields, *excluded)

@@ -19,15 +19,21 @@ from contextlib import AbstractContextManager, contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
 from importlib import import_module
+from itertools import chain
+from pathlib import PurePath
 from typing import Any, Final, Literal, TypeAlias, TypeVar, cast, get_args, overload
 
 import msgspec
 
+from cleancut.adapters.identity.bound import BoundDigester, bound_parts, bound_scope
+from cleancut.adapters.identity.parts import Parts, parts_of
 from cleancut.adapters.identity.scope import current_scope
+from cleancut.adapters.identity.watches import Watch
 from cleancut.adapters.inputs import Input, stay_awake_in_step
 from cleancut.adapters.limits import tool_limit
 from cleancut.adapters.messages import Say
 from cleancut.adapters.models import noted_failure
+from cleancut.adapters.pinned import is_secret
 from cleancut.adapters.resumable_tools import SafeSection, record, record_blocking
 from cleancut.adapters.tool_code import MADE_OF_STEPS, Analysis, read
 from cleancut.adapters.turns import Work, awaited, in_turn, setting
@@ -37,6 +43,7 @@ from participant.agents.steps.arguments import values_bound_to
 from participant.agents.steps.demand import Limited
 from participant.agents.steps.rules import PLAIN, Parking, WithSteps, is_async
 from participant.effects.entries import shown_arguments
+from participant.state.encoding.models import is_pydantic
 from participant.state.fields import TURN_CONTEXT
 from participant.state.warn_once import warn_once
 from protocol import LocalProtocolError
@@ -356,28 +363,137 @@ def shortened(text: str, most: int = 1000) -> str:
     return f"{start}\n[{len(text) - most} characters are left out here]\n{end}"
 
 
-def _plain(tool: str, parameter: str, value: Any, objects: list[object], earlier: dict[str, str]) -> Any:
-    """Convert an argument to plain data. If that fails, return its class name and append it to `objects`.
+def _all_fields(value: Any) -> Any:
+    """A hook for msgspec that, unlike ``model_dump``, neither omits nor masks anything."""
+    if isinstance(value, PurePath):
+        return str(value)
+    if not is_pydantic(type(value)):
+        raise TypeError(type(value).__name__)
+    fields = parts_of(value)
+    extra = fields.pop("__pydantic_extra__", None) or {}
+    private = fields.pop("__pydantic_private__", None) or {}
+    return fields | extra | private
 
-    `earlier` receives the class name of an argument that release 0.3.0 did not treat as plain data.
-    """
 
-    def convert(part: Any) -> Any:
-        if isinstance(part, str):  # a subclass, such as the text of a LangChain message
-            earlier[parameter] = type(value).__name__
-            return str.__str__(part)
-        return part.model_dump(mode="json")
-
+def _is_complete(dump: object, model: object) -> bool:
+    """Whether a model's dump has all its values."""
     try:
-        return msgspec.to_builtins(value, enc_hook=convert, order="deterministic")
-    except Exception:  # noqa: BLE001 - any object, with any code of its own
-        warn_once(
-            f"tool {tool}: its argument {parameter} is a {type(value).__name__} that is not plain data, so it cannot "
-            "identify a call. On replay, calls that differ only in it are matched by position. Pass an id or a "
-            f"dataclass, or write @once(ignore=({parameter!r},)) if it is a framework's context"
-        )
-        objects.append(value)
-        return type(value).__name__
+        return msgspec.json.encode(dump) == msgspec.json.encode(model, enc_hook=_all_fields)
+    except (TypeError, ValueError, RecursionError):
+        return False
+
+
+class _Arguments:
+    """The arguments of a call of a `once` function."""
+
+    def __init__(self, tool: str, given: dict[str, Any]) -> None:
+        self._tool = tool
+        self.objects: list[object] = []
+        """The arguments that are not plain data."""
+        self.hidden: dict[str, list[object]] = {}
+        """By parameter: the secrets, and the models of which `plain` lacks some values."""
+        self.earlier: dict[str, str] = {}
+        """The class names of the arguments that release 0.3.0 did not treat as plain data."""
+        self.plain = {parameter: self._plain(parameter, value) for parameter, value in given.items()}
+        """Operators see these."""
+
+    def _plain(self, parameter: str, value: Any) -> Any:
+        """Convert an argument to plain data, or else to its class name."""
+        hidden = []
+
+        def convert(part: Any) -> Any:
+            if isinstance(part, str):  # a subclass, such as the text of a LangChain message
+                self.earlier[parameter] = type(value).__name__
+                return str.__str__(part)
+            if is_secret(part):
+                self.earlier[parameter] = type(value).__name__
+                hidden.append(part)
+                return type(part).__name__
+            dump = part.model_dump(mode="json")
+            if not _is_complete(dump, part):
+                hidden.append(part)
+            return dump
+
+        try:
+            plain = msgspec.to_builtins(value, enc_hook=convert, order="deterministic")
+        except Exception:  # noqa: BLE001 - any object, with any code of its own
+            warn_once(
+                f"tool {self._tool}: its argument {parameter} is a {type(value).__name__} that is not plain data, so "
+                "it cannot identify a call. On replay, calls that differ only in it are matched by position. Pass an "
+                f"id or a dataclass, or write @once(ignore=({parameter!r},)) if it is a framework's context"
+            )
+            self.objects.append(value)
+            return type(value).__name__
+        if hidden:
+            self.hidden[parameter] = hidden
+        return plain
+
+
+class _Once:
+    """Turns the calls of a `once` function into steps."""
+
+    def __init__(self, function: Callable[..., Any], cut_off: CutOff, ignore: tuple[str, ...]) -> None:
+        self._function = function
+        self._name = function.__name__
+        self._signature = inspect.signature(function)
+        self._repeats = cut_off == "repeat"
+        self._ignore = ignore
+        self._home = bound_scope()
+        """Watches its closure for as long as the function lives. None if no turn has created the function."""
+        if unknown := set(ignore) - {*self._signature.parameters, *bound_parts(function)}:
+            raise ValueError(f"once: {self._name} has no parameter {min(unknown)!r} to ignore")
+
+    def prepare(self, tool: object, arguments: tuple[Any, ...], keywords: dict[str, Any]) -> tuple[Work, list[object]]:
+        """Return the function and the arguments of a call's step. `tool` is the decorated function."""
+        function = self._function
+        if TURN_CONTEXT.get() is None:
+            warn_once(
+                f"tool {self._name} is called outside of a turn, so it is not recorded. If a handler caused the call, "
+                "a thread has not copied the context variables: start it with contextvars.copy_context().run"
+            )
+        bound = self._signature.bind(*arguments, **keywords).arguments
+        given = {key: value for key, value in bound.items() if key not in self._ignore}
+        owner = {"self": given.pop("self")} if "self" in given else {}
+        call = _Arguments(self._name, given)
+        watches: dict[int, Watch] = {}
+        rest = self._digest(tool, call.hidden | owner, watches)
+        topic = ""
+        if self._repeats:
+            topic = Input([call.plain, *rest] if rest else call.plain).digest({}).literal
+            stay_awake_in_step()
+        objects = (*values_bound_to(function), *owner.values(), *call.objects, *chain(*call.hidden.values()))
+        run = functools.partial(function, *arguments, **keywords)
+        work = Work(run, objects, function, shown_arguments((call.plain,)), topic)
+        work.hide_changes_to(watches)
+        if (limited := getattr(function, "__cleancut_limit__", None)) is not None:
+            work.__cleancut_limit__ = Limited(*limited.demand(function, arguments, keywords))
+        if call.earlier or rest:
+            work.__cleancut_earlier_arguments__ = (call.plain | call.earlier,)
+        if rest:
+            # An undo compares the objects by its own rule, which asks an operator if they may be equal.
+            work.__cleancut_equal_by__ = ((call.plain,), {})
+        return work, [call.plain, *rest]
+
+    def _digest(self, tool: object, parts: Parts, watches: dict[int, Watch]) -> list[str]:
+        """Digest `parts` and what the function holds. The result is empty if there is nothing to compare."""
+        scope = bound_scope()
+        held = bound_parts(self._function, self._ignore)
+        if scope is None or not (parts or held):
+            return []
+        digester = BoundDigester(scope, watches)
+        try:
+            digests = [digester.objects(parts).literal] if parts else []
+            if held and self._home is not None:
+                digests.append(BoundDigester(self._home, watches).objects(held).literal)
+            elif held and (name := digester.name_of(tool)):
+                digests.append(name)
+        except Exception as error:  # noqa: BLE001 - too deep, or an object's own method has failed
+            warn_once(
+                f"tool {self._name}: cannot read its objects ({type(error).__name__}). On replay, calls that differ "
+                "only in them are matched by position. Pass an id as an argument"
+            )
+            return []
+        return digests
 
 
 @overload
@@ -387,54 +503,29 @@ def once(*, cut_off: CutOff = "doubt", ignore: tuple[str, ...] = ()) -> Callable
 def once(function: Any = None, /, *, cut_off: CutOff = "doubt", ignore: tuple[str, ...] = ()) -> Any:
     """Make each call of a tool a step, in any framework. Put it below the framework's own decorator.
 
-    A replay recognizes the call by its arguments, and gets the recorded result. The function may be ``async``; a
-    synchronous one must be called in a thread. Outside a turn it is called directly, and one warning is logged.
+    A replay recognizes the call by its arguments, its ``self`` and its closure, and gets the recorded result. The
+    function may be ``async``; a synchronous one must be called in a thread. Outside a turn it is called directly, and
+    one warning is logged.
 
     Args:
         function: The tool.
         cut_off: See `CutOff`.
-        ignore: Parameters that vary between runs and do not identify the call.
+        ignore: Parameters and closure variables that vary between runs and do not identify the call.
     """
     if function is None:
         return functools.partial(once, cut_off=_checked(cut_off), ignore=ignore)
-    signature = inspect.signature(function)
-    name = function.__name__
-    settings = _settings(name, cut_off, UNKNOWN, None)
-    if unknown := set(ignore) - set(signature.parameters):
-        raise ValueError(f"once: {name} has no parameter {min(unknown)!r} to ignore")
-
-    def prepared(arguments: tuple[Any, ...], keywords: dict[str, Any]) -> tuple[Work, dict[str, Any]]:
-        if TURN_CONTEXT.get() is None:
-            warn_once(
-                f"tool {name} is called outside of a turn, so it is not recorded. If a handler caused the call, a "
-                "thread has not copied the context variables: start it with contextvars.copy_context().run"
-            )
-        given = {
-            key: value for key, value in signature.bind(*arguments, **keywords).arguments.items() if key not in ignore
-        }
-        objects = [*values_bound_to(function), *([given.pop("self")] if "self" in given else ())]
-        earlier: dict[str, str] = {}
-        plain_arguments = {key: _plain(name, key, value, objects, earlier) for key, value in given.items()}
-        topic = ""
-        if cut_off == "repeat":
-            topic = Input(plain_arguments).digest({}).literal
-            stay_awake_in_step()
-        work = Work(functools.partial(function, *arguments, **keywords), tuple(objects), function, topic=topic)
-        if (limited := getattr(function, "__cleancut_limit__", None)) is not None:
-            work.__cleancut_limit__ = Limited(*limited.demand(function, arguments, keywords))
-        if earlier:
-            work.__cleancut_earlier_arguments__ = (plain_arguments | earlier,)
-        return work, plain_arguments
+    calls = _Once(function, cut_off, ignore)
+    settings = _settings(function.__name__, cut_off, UNKNOWN, None)
 
     async def awaiting(*arguments: Any, **keywords: Any) -> Any:
         ctx = in_turn()
-        work, plain_arguments = prepared(arguments, keywords)
-        return await (work.awaiting() if ctx is None else awaited(ctx.step, work.awaiting, plain_arguments, **settings))
+        work, identity = calls.prepare(tool, arguments, keywords)
+        return await (work.awaiting() if ctx is None else awaited(ctx.step, work.awaiting, *identity, **settings))
 
     def blocking(*arguments: Any, **keywords: Any) -> Any:
         ctx = in_turn()
-        work, plain_arguments = prepared(arguments, keywords)
-        return work.blocking() if ctx is None else ctx.blocking.step(work.blocking, plain_arguments, **settings)
+        work, identity = calls.prepare(tool, arguments, keywords)
+        return work.blocking() if ctx is None else ctx.blocking.step(work.blocking, *identity, **settings)
 
     tool = functools.wraps(function)(awaiting if inspect.iscoroutinefunction(function) else blocking)
     setattr(tool, MADE_OF_STEPS, True)

@@ -11,7 +11,7 @@ from contextvars import ContextVar, copy_context
 from typing import Any, TypeVar, cast
 
 from cleancut.adapters.identity.scope import CONTEXT_AT_START, watches_of_call
-from cleancut.adapters.identity.watches import hiding_changes
+from cleancut.adapters.identity.watches import Watch, hiding_changes
 from participant import BlockingContext, Context, current
 from participant.agents.steps.demand import Limited
 from participant.state.fields import TURN_CONTEXT
@@ -68,6 +68,8 @@ class Work:
     """The limit of which the step needs a permit."""
     __cleancut_earlier_arguments__: tuple[object, ...] | None = None
     """The step's arguments as release 0.3.0 recorded them, if they differ."""
+    __cleancut_equal_by__: tuple[object, ...] | None = None
+    """What identifies the step after an undo, in place of its arguments."""
 
     def __init__(
         self,
@@ -83,6 +85,10 @@ class Work:
         self._run = run
         self._objects = (*objects, topic) if topic else objects
         self._function = function
+
+    def hide_changes_to(self, watches: dict[int, Watch]) -> None:
+        """Also hide the changes that the step makes to these objects."""
+        self._watches = watches | {id(watch): watch for watch in self._watches.values()}
 
     def __cleancut_parts__(self) -> tuple[object, ...]:
         return self._objects

@@ -49,7 +49,6 @@ from cleancut.adapters import (
 )
 from cleancut.adapters.inputs import Input, Naming
 from cleancut.adapters.nested import own_transcript
-from cleancut.adapters.patches import patch
 from cleancut.adapters.pinned import input_options
 from cleancut.adapters.resumable_tools import run_has_ended
 from cleancut.adapters.tools import ask_about
@@ -301,9 +300,11 @@ async def _prepare_inner_run(original: Any, agent: Agent[Any, Any], *prompt: Any
         history = options.get("message_history") or ()
         main = [*prompt, options.get("user_prompt"), history[-1:]]
         instructions = [options.get("instructions"), *pinned.prompts_of(agent)]
-        also = agent.name, history, options.get("deps")
+        also = pinned.legacy_name(agent), history, options.get("deps")
         settings = input_options(options, "user_prompt", "message_history", "deps") | {"capabilities": others}
-        given = Input((prompt, options.get("user_prompt"), history, agent.name), (agent, settings), options.get("deps"))
+        if "instructions" in settings:
+            settings["instructions"] = ("system", settings["instructions"])  # a prompt from startup counts by name
+        given = Input((prompt, options.get("user_prompt"), history), (agent, settings), options.get("deps"))
         options["run_id"] = (
             await Naming("run").name(main, *also, given=given, settings=instructions, agent=agent) or None
         )
@@ -317,5 +318,5 @@ async def _run(original: Any, *given: Any, **named: Any) -> Any:
     return result
 
 
-patch(AbstractAgent, "run", _run)
+pinned.wrap_run(_run)
 pinned.wrap_run_start(_prepare_inner_run)

@@ -1,15 +1,18 @@
 """Every private name of pydantic-ai that the adapter uses, and the differences between its versions."""
 
-# ruff: noqa: ANN401 - pydantic-ai's private types
+# ruff: noqa: ANN401, SLF001 - pydantic-ai's private types and methods
 
 from __future__ import annotations
 
+import functools
+import inspect
 from abc import abstractmethod
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any, Final
 from weakref import WeakValueDictionary
 
 from cleancut.adapters.patches import patch
+from cleancut.adapters.pinned import INFERRED_NAME
 from cleancut.adapters.values import is_user_defined
 from cleancut.adapters.versions import Framework
 from participant.state.warn_once import warn_once
@@ -22,6 +25,7 @@ FRAMEWORK: Final = Framework(
     extra="pydantic-ai",
     hooks={
         "pydantic_ai:Agent._prepare_run": ("capabilities", "run_id", "deps", "message_history", "output_type"),
+        "pydantic_ai:Agent._infer_name": ("function_frame",),
         "pydantic_ai.direct:_prepare_model": (),
         "pydantic_ai.durable_exec._capability_operation:collect_capability_operations": (),
         f"{_BASE}._bind_capability_operations": ("agent",),
@@ -35,6 +39,7 @@ FRAMEWORK: Final = Framework(
 
 with FRAMEWORK.importing():
     from pydantic_ai import Agent, ToolDefinition, UserError, direct
+    from pydantic_ai.agent import AbstractAgent, WrapperAgent
     from pydantic_ai.capabilities import AbstractCapability, WrapperCapability
     from pydantic_ai.capabilities.abstract import leaf_capabilities
     from pydantic_ai.durable_exec import BaseDurabilityCapability
@@ -42,11 +47,11 @@ with FRAMEWORK.importing():
     from pydantic_ai.toolsets import AbstractToolset, DynamicToolset
 
 if TYPE_CHECKING:
-    from pydantic_ai.agent import AbstractAgent
     from pydantic_ai.models import Model
 
 UNNAMED: Final = "-at-"
 """Separates the class name from the process-specific suffix in a generated capability id."""
+_NAMED_BY_RUN: Final = f"{INFERRED_NAME}run__"
 _RESPONSE_READERS: Final = frozenset(
     {"_process_response", "_validate_completion", "_process_thinking", "_process_provider_details"}
 )
@@ -56,6 +61,38 @@ _RESPONSE_READERS: Final = frozenset(
 def wrap_run_start(wrapper: Callable[..., Any]) -> None:
     """Patch the method that every way of running an agent calls with the run's arguments."""
     patch(Agent, "_prepare_run", wrapper)
+
+
+def wrap_run(wrapper: Callable[..., Any]) -> None:
+    """Patch ``run``, and keep its inference of an agent's name from the caller's variables."""
+    patch(AbstractAgent, "run", wrapper)
+    patched: Any = AbstractAgent.run
+    infer_name = AbstractAgent._infer_name
+
+    @functools.wraps(patched)
+    async def run(self: AbstractAgent[Any, Any], *arguments: Any, **keywords: Any) -> Any:
+        if keywords.get("infer_name", True) and self.name is None:
+            # The original would search the frames of the patch.
+            self._infer_name(inspect.currentframe())
+            vars(self)[_NAMED_BY_RUN] = self.name
+        return await patched(self, *arguments, **keywords)
+
+    def note_inferred_name(self: AbstractAgent[Any, Any], *arguments: Any, **keywords: Any) -> None:
+        is_unnamed = self.name is None
+        infer_name(self, *arguments, **keywords)
+        owner = self
+        while isinstance(owner, WrapperAgent):
+            owner = owner.wrapped
+        if is_unnamed:
+            vars(owner)[INFERRED_NAME] = self.name
+
+    AbstractAgent.run = run  # type: ignore[method-assign]
+    AbstractAgent._infer_name = note_inferred_name  # type: ignore[method-assign]
+
+
+def legacy_name(agent: Agent[Any, Any]) -> str | None:
+    """An agent's name in the digests of release 0.3.0, in which ``run`` inferred none."""
+    return None if agent.name == vars(agent).get(_NAMED_BY_RUN) else agent.name
 
 
 def wrap_direct_model(wrapper: Callable[..., Any]) -> None:

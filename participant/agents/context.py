@@ -314,6 +314,7 @@ class Context:
         "_message_id",
         "_ordinal",
         "attempt",
+        "bound_scope",
         "calls",
         "carried",
         "closed",
@@ -335,6 +336,8 @@ class Context:
 
     transcript: Any
     """Internal: a conversation's live items (`cleancut.adapters.following`). It is unset in other turns."""
+    bound_scope: Any
+    """Internal: see `cleancut.adapters.identity.bound`. It is unset until that module needs it."""
 
     within = ""
     """The id of the step that owns this context (`participant.agents.steps.nested`), or "" for a handler's context."""

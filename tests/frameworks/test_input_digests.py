@@ -16,6 +16,8 @@ from xml.etree.ElementTree import Element
 
 import httpx
 import pytest
+from pydantic import Secret, SecretBytes, SecretStr
+from starlette import datastructures
 
 from cleancut.adapters import pinned
 from cleancut.adapters.identity.definitions import definitions_of
@@ -80,6 +82,11 @@ def ring(number):
         lambda number: [["a\nb"], ["a", "b"]][number],
         lambda number: [lambda: "ann", lambda: "bob"][number],
         lambda number: SimpleNamespace(_payment_token=str(number)),
+        lambda number: Deps(SecretStr(str(number))),
+        lambda number: SecretBytes(bytes(number)),
+        Secret[int],
+        lambda number: datastructures.Secret(str(number)),
+        lambda number: re.RegexFlag(1024 << number),
     ],
 )
 def test_values_count_and_addresses_do_not(make):

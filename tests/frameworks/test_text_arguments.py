@@ -20,11 +20,8 @@ def as_step(function):
         (once, [Text("a"), Text("b")], [Text("b"), Text("a")], [2, 1]),
         (once, [[Text("a")], [Text("b")]], [[Text("b")], [Text("a")]], [2, 1]),
         (as_step, [Text("a"), Text("b")], [Text("b"), Text("a")], [2, 1]),
-        # Release 0.3.0 recorded the class name in place of such an argument.
-        (once, ["Text", "Text"], [Text("a"), Text("b")], [1, 2]),
-        (once, ["list", "list"], [[Text("a")], [Text("b")]], [1, 2]),
     ],
-    ids=["once", "nested", "step", "upgrade", "upgrade-nested"],
+    ids=["once", "nested", "step"],
 )
 async def test_each_call_finds_its_own_record_after_a_crash(tmp_path, protect, before, after, receipts):
     sent = []

@@ -7,7 +7,6 @@ name counts by value, which can cause a needless mismatch but never a wrong matc
 
 from __future__ import annotations
 
-import re
 import sys
 import threading
 from collections import deque
@@ -27,8 +26,6 @@ _OBJECTS_MAX: Final = 20_000
 """Bounds the time for which the search holds the event loop."""
 _ENTRIES_MAX: Final = 1_000
 """The entries of a larger container get no names."""
-_TRACING: Final = re.compile(r"(request|correlation|trace|span|run).?id", re.IGNORECASE)
-"""Matches the names of context variables that have a new value in each attempt."""
 _CONTAINERS: Final = (Shape.SEQUENCE, Shape.MAPPING)
 
 
@@ -38,6 +35,8 @@ class Definition:
 
     name: str
     value: object
+    depth: int = 0
+    """The number of attributes and keys in its name, after the variable."""
     original: Parts | None = None
     """The parts that a framework's object, or a container in it, had at startup."""
     watch: Watch | None = None
@@ -56,22 +55,24 @@ class Definitions:
 
     def add(self, roots: Iterable[tuple[str, object]]) -> None:
         """Name the roots and everything below them, breadth first."""
-        queue: deque[tuple[str, Any, bool]] = deque((name, root, False) for name, root in roots)
+        queue: deque[tuple[str, Any, int, bool]] = deque((name, root, 0, False) for name, root in roots)
         for _ in range(len(queue) + _OBJECTS_MAX):
             if not queue:
                 break
-            name, value, in_framework = queue.popleft()
+            name, value, depth, in_framework = queue.popleft()
             with suppress(Exception):  # an unreadable global must not fail a turn that never uses it
-                queue.extend(self._define(name, value, in_framework=in_framework))
+                queue.extend(self._define(name, value, depth, in_framework=in_framework))
 
-    def _define(self, name: str, value: object, *, in_framework: bool) -> list[tuple[str, object, bool]]:
+    def _define(
+        self, name: str, value: object, depth: int, *, in_framework: bool
+    ) -> list[tuple[str, object, int, bool]]:
         """Name one value, and return the arguments for naming its parts."""
         shape = shape_of(value)
         if type(value) is str and value not in self.strings:
             self.strings[value] = self._unique(name)
         if shape in {Shape.SCALAR, Shape.OPAQUE} or id(value) in self.objects:
             return []
-        definition = Definition(self._unique(name), value)
+        definition = Definition(self._unique(name), value, depth)
         # Python shares equal tuples between variables.
         if not issubclass(type(value), tuple | frozenset):
             self.objects[id(value)] = definition
@@ -82,7 +83,7 @@ class Definitions:
         if in_framework:
             definition.original = parts
         keys = sorted((key for key in parts if shape_of(key) is Shape.SCALAR), key=repr)
-        return [(f"{definition.name} {key!r}", parts[key], in_framework) for key in keys]
+        return [(f"{definition.name} {key!r}", parts[key], depth + 1, in_framework) for key in keys]
 
     def _unique(self, name: str) -> str:
         while name in self._names:
@@ -127,7 +128,7 @@ def _definitions_of_modules() -> Definitions:
 
 
 def _is_input_variable(value: object) -> TypeGuard[ContextVar[Any]]:
-    return type(value) is ContextVar and not _TRACING.search(value.name)
+    return type(value) is ContextVar and not pinned.TRACING.search(value.name)
 
 
 def _module_variables() -> Iterator[tuple[str, object]]:

@@ -15,7 +15,16 @@ from blake3 import blake3
 from cleancut.adapters import pinned
 from cleancut.adapters.identity import message_cache
 from cleancut.adapters.identity.definitions import Definition
-from cleancut.adapters.identity.parts import MISSING, Parts, Shape, changed_keys, is_label, parts_of, shape_of
+from cleancut.adapters.identity.parts import (
+    MISSING,
+    Parts,
+    Shape,
+    beyond_text,
+    changed_keys,
+    is_label,
+    parts_of,
+    shape_of,
+)
 from cleancut.adapters.identity.scope import Inherited, Scope
 from cleancut.adapters.identity.tables import ROWS_MIN, table_text
 from cleancut.adapters.identity.watches import Watch
@@ -88,8 +97,7 @@ class Digester:
 
     def _digest(self, value: Any, *, as_data: bool, is_prompt: bool = False) -> Digest:
         if type(value) is str:
-            name = self._scope.definitions.strings.get(value) if is_prompt else None
-            return self._text(value) if name is None else combine(f"prompt {name}")
+            return self._prompt(value) if is_prompt else self._text(value)
         shape = shape_of(value)
         if shape is Shape.SCALAR:
             return self._scalar(value)
@@ -99,6 +107,14 @@ class Digester:
             self._seen[key] = value, Digest("cycle", "cycle")
             self._seen[key] = value, self._composite(value, shape, as_data=as_data, is_prompt=is_prompt)
         return self._seen[key][1]
+
+    def _prompt(self, text: str) -> Digest:
+        if name := self._scope.definitions.strings.get(text):
+            return combine(f"prompt {name}")
+        if source := self._scope.rendered.get(text):
+            template, variables = source
+            return combine("rendered", [self.objects(template), self.data(variables)])
+        return self._text(text)
 
     def _text(self, text: str, label: str = "") -> Digest:
         literal = f"{label}{len(text)}:{text}"
@@ -115,9 +131,9 @@ class Digester:
         elif type(value) is int:
             text = hex(value)  # `str` refuses very large integers
         elif isinstance(value, Enum):
-            text = value.name
+            text = value.name if type(value).__members__.get(value.name) is value else repr(value.value)
         else:
-            text = _ADDRESS.sub("", str(value))
+            text = _ADDRESS.sub("", str(value)) + beyond_text(value)
         return self._text(str(text), f"{type(value).__name__} ")
 
     def _composite(self, value: Any, shape: Shape, *, as_data: bool, is_prompt: bool) -> Digest:

@@ -45,6 +45,10 @@ def _file(file: Any) -> dict[str, object]:
     return {} if isinstance(name, int) else {"name": name}  # a descriptor differs in each process
 
 
+def _secret(secret: Any) -> dict[str, object]:
+    return {"value": str(secret)}
+
+
 _READERS: Final[dict[str, Callable[[Any], dict[str, object]]]] = {
     "httpx.BaseClient": _http_client,
     "httpx2.BaseClient": _http_client,
@@ -56,6 +60,7 @@ _READERS: Final[dict[str, Callable[[Any], dict[str, object]]]] = {
     "email.Message": _mail,
     "xml.Element": _xml,
     "re.Match": _match,
+    "starlette.Secret": _secret,
     "_io._IOBase": _file,
 }
 """By the package and the name of a base class."""

@@ -7,6 +7,7 @@ from __future__ import annotations
 import io
 import operator
 import pickle
+import sys
 from collections import deque
 from collections.abc import Mapping, MappingView, Sequence
 from contextlib import suppress
@@ -32,6 +33,7 @@ from typing import Any, Final, TypeAlias
 from uuid import UUID
 
 import msgspec
+from blake3 import blake3
 
 from cleancut.adapters import pinned
 from cleancut.adapters.identity import library_objects
@@ -138,6 +140,19 @@ def parts_of(value: Any) -> Parts:
         case Shape.SCALAR | Shape.OPAQUE:
             pass
     return parts
+
+
+def beyond_text(scalar: Any) -> str:
+    """Digest what a scalar's `str` hides, as that of a secret does. Returns "" if it can be rebuilt from its text."""
+    cls = type(scalar)
+    if cls.__module__.partition(".")[0] in sys.stdlib_module_names:
+        return ""
+    with suppress(Exception):  # any constructor
+        if not is_user_defined(cls) and cls(str(scalar)) == scalar:
+            return ""
+    with suppress(Exception):  # it cannot be pickled
+        return blake3(pickle.dumps(scalar, protocol=4)).hexdigest()
+    return ""
 
 
 def is_label(owner: object, key: object, part: object) -> bool:

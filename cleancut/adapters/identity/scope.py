@@ -41,6 +41,10 @@ class Scope:
     """By `id`: the inherited parts that a replay does not restore, such as clients."""
     run_labels: dict[str, str] = field(default_factory=dict)
     """By a nested run's name: its declared key, or else the start of its prompt."""
+    rendered: dict[str, tuple[object, dict[str, object]]] = field(default_factory=dict)
+    """By a system prompt's text: the template from startup that has rendered it, and its variables."""
+    shows_labels: bool = True
+    """See `Watch`."""
     _watches: OrderedDict[int, Watch] = field(default_factory=OrderedDict)
     """By `id`, the least recently used first."""
 
@@ -50,7 +54,9 @@ class Scope:
         if definition is not None and (self.inherited is None or value is not self.inherited.value):
             definition.watch = definition.watch or Watch(value)
             return definition.watch
-        watch = self._watches.get(id(value)) or self._watches.setdefault(id(value), Watch(value))
+        watch = self._watches.get(id(value)) or self._watches.setdefault(
+            id(value), Watch(value, shows_labels=self.shows_labels)
+        )
         self._watches.move_to_end(id(value))
         if len(self._watches) > _WATCHES_MAX:
             self._watches.popitem(last=False)

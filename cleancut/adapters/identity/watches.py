@@ -14,9 +14,10 @@ from cleancut.adapters.identity.parts import Parts, Shape, changed_keys, is_labe
 
 
 class Watch:
-    """Tracks the direct parts of one mutable object."""
+    """Tracks the direct parts of one mutable object. With `shows_labels`, a label that a step sets is not hidden."""
 
-    def __init__(self, value: object) -> None:
+    def __init__(self, value: object, *, shows_labels: bool = True) -> None:
+        self._shows_labels = shows_labels
         self._value = value
         self._lock = threading.Lock()
         self._actual = parts_of(value)
@@ -42,7 +43,7 @@ class Watch:
         changed = changed_keys(self._actual, actual)
         if self.running_steps:
             # A tool that sets a label, such as the customer, decides what the next call is about.
-            changed = [key for key in changed if is_label(self._value, key, actual.get(key))]
+            changed = [key for key in changed if self._shows_labels and is_label(self._value, key, actual.get(key))]
         elif changed and shape_of(self._value) is Shape.SEQUENCE:
             # Hidden items shift the indices. So appended items go to the visible end, and other edits reveal all.
             if min(changed) >= len(self._actual):

@@ -21,6 +21,7 @@ from cleancut.adapters import show_results
 from cleancut.adapters.turns import setting
 from cleancut.langgraph import pinned, shown
 from cleancut.langgraph.pools import follow_pools, warn_of_a_stray_thread, watching_threads
+from cleancut.langgraph.prompts import follow_templates
 from cleancut.langgraph.running import RUNNING, running
 from cleancut.langgraph.saver import Local, run_without_loop
 from cleancut.langgraph.steps.caller import Caller
@@ -99,6 +100,7 @@ def install() -> None:
         if decisions is not None:
             _wrap(decisions.BaseDecisionModel, f"{prefix}invoke", decide)
     follow_pools()
+    follow_templates()
     pinned.before_each_run(_before_run)
     pinned.after_each_task_call(_mark_task)
     show_results("node ", shown.node)

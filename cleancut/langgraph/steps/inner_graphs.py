@@ -12,7 +12,7 @@ from contextvars import ContextVar
 from typing import Any, Final
 
 from cleancut.adapters.inputs import Input, Naming
-from cleancut.adapters.pinned import own_configurable
+from cleancut.adapters.pinned import own_config, own_configurable
 from cleancut.langgraph import pinned
 from cleancut.langgraph.inner_streams import tap_streams
 from cleancut.langgraph.message_ids import new_ids, restore_ids
@@ -32,10 +32,10 @@ def _settings_of(task: Any) -> tuple[object, dict[str, object]]:
     return context, own_configurable(conf)
 
 
-def _own_configurable(task: Any, outer: Any) -> dict[str, object]:
-    """The ``configurable`` that a graph was called with. What it inherits is the same for all graphs of its node."""
-    inherited = {} if outer is None else _settings_of(outer)[1]
-    return {key: value for key, value in _settings_of(task)[1].items() if value is not inherited.get(key)}
+def config_of_call(config: Any) -> dict[str, object]:
+    """The config that a graph or a tool was called with. What it inherits is the same for all calls of its node."""
+    outer = ENCLOSING_TASK.get()
+    return own_config(config, None if outer is None else outer.config)
 
 
 class _InnerGraph:
@@ -65,7 +65,7 @@ class _InnerGraph:
         given = Input((task.name, run.part.answers, task.input))
         if not is_node:
             context, _ = _settings_of(task)
-            given = Input(given.data, (loop.nodes, _own_configurable(task, outer)), context)
+            given = Input(given.data, (loop.nodes, config_of_call(task.config)), context)
         saved = run.saved_messages()
         self._naming.memo = new_ids(task.writes, saved)
         name = await self._naming.name(

@@ -31,6 +31,7 @@ from cleancut.langgraph.memory import (
 )
 from cleancut.langgraph.pinned import keys, patch_configurable
 from cleancut.langgraph.steps.caller import Caller
+from cleancut.langgraph.steps.inner_graphs import config_of_call
 from cleancut.langgraph.steps.interrupts import QUESTIONS, Interrupts, outcome_of
 from cleancut.langgraph.values import Values
 from cleancut.langgraph.writes import attach, decode_value, detached, encode_value, packed, unpacked
@@ -63,7 +64,7 @@ async def run_tool(
             await Naming("call").name(
                 [tool.name, arguments],
                 run.part.answers,
-                given=Input((tool.name, arguments, run.part.answers), tool),
+                given=Input((tool.name, tool_input, run.part.answers), (tool, config_of_call(config))),
                 blocks=caller.blocks,
                 secret=run.may_encrypt,
             )

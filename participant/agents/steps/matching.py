@@ -204,12 +204,13 @@ class Matcher:
 
     def _adopt_earlier_digest(self, call: Call) -> None:
         """Give a call the digest under which an earlier release recorded it, so that it finds its record."""
-        declared = call.declared_earlier or without_empty_parts(call.declared)
-        if declared == call.declared:
-            return
-        intent = intent_digest(declared)
-        if self._first((str(call.kind), call.name, intent, bool(call.key))) is not None:
-            call.intent = intent
+        declared = call.declared_earlier or call.declared
+        for form in {declared, without_empty_parts(declared)} - {call.declared}:
+            intent = intent_digest(form)
+            recorded = self._first((str(call.kind), call.name, intent, bool(call.key)))
+            # A record with a code version is of this release, so the less exact digest is that of another call.
+            if recorded is not None and not (call.declared_earlier and recorded.traits.code):
+                call.intent = intent
 
     def _by_key(self, call: Call) -> None:
         first = self._keyed.setdefault(call.position, call.owner)

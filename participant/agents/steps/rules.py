@@ -259,8 +259,14 @@ class StepDiverged(Parking):
         self.recorded = recorded
         self.wanted = wanted
         super().__init__(agent, step, token, intent, result)
+        why = f"step {step} was done with {recorded}, but the replay now wants {wanted}"
+        if recorded == wanted:
+            why += (
+                ". The inputs differ in a part that is not shown, such as a secret, self or a closure, or a request's "
+                "earlier messages, model, tools or deps"
+            )
         self.saying(
-            f"step {step} was done with {recorded}, but the replay now wants {wanted}",
+            why,
             f"Take the recorded result (`cleancut steps settle {token} --take-recorded`), "
             "or omit the arguments that may differ from intent=...",
             shown_call(step, wanted),

@@ -486,10 +486,7 @@ def _diverged(agent: str, call: Call, token: str, recorded: str) -> StepDiverged
             f"If both inputs mean the same, run `cleancut steps settle {token} --take-recorded`. "
             "If this is a different call, use --did-not-happen"
         )
-        why = error.why
-        if recorded == call.shown:
-            why += ". The inputs differ in a part that is not shown, such as deps, the model or a tool's closure"
-        error.saying(why, remedy, error.call)
+        error.saying(error.why, remedy, error.call)
     return error
 
 

@@ -164,6 +164,7 @@ class StepHooks:
             if (declared := replace_text(call.declared, str(path), f"<workspace {name}>")) is not call.declared:
                 call.declared = declared
                 call.intent = intent_digest(declared)
+                call.declared_earlier = replace_text(call.declared_earlier, str(path), f"<workspace {name}>")
 
     def _may_write(self, call: StepCall) -> bool:
         asks_a_model = hasattr(getattr(call.function, "__self__", call.function), "__cleancut_no_files__")
