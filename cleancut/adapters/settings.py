@@ -6,7 +6,11 @@ import inspect
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from typing import Any, TypeAlias
 
+from cleancut.adapters.identity.digest import Digester, combine
+from cleancut.adapters.identity.parts import changed_keys, parts_of
+from cleancut.adapters.identity.scope import Scope
 from cleancut.adapters.messages import Say, SayWith
+from cleancut.adapters.values import Changes
 from participant import Context, Rejected
 
 Configure: TypeAlias = Callable[[Context, dict[str, Any]], Mapping[str, Any] | Awaitable[Mapping[str, Any]]]
@@ -42,3 +46,26 @@ async def options_for(
     if unknown:
         raise TypeError(f"configure= returned the unknown option {min(unknown)!r}. Use {', '.join(sorted(allowed))}.")
     return dict(options)
+
+
+def forget_overridden(deps: object, changed: Any, configured: Any) -> None:  # noqa: ANN401 - state fields
+    """Drop the saved change of each part that this message's settings have given another value than the last one's.
+
+    Args:
+        deps: The message's new ``deps`` or context.
+        changed: What the conversation's earlier runs have changed.
+        configured: The digests of the previous message's parts, which this function updates.
+    """
+    digester = Digester(Scope(), {})
+    saved = Changes(deps, shared=True).before
+    digests = {
+        key: combine(key, [digester.data(part)]).literal for key, part in parts_of(deps).items() if saved.get(key)
+    }
+    before = dict(configured.items())
+    for key in changed_keys(before, digests):
+        if key not in digests:
+            del configured[key]
+            continue
+        configured[key] = digests[key]
+        if before and key in changed:  # the message that introduces `configure` has nothing to compare with
+            del changed[key]

@@ -17,7 +17,7 @@ from cleancut.adapters.limits import with_limits
 from cleancut.adapters.models import noted_failure
 from cleancut.adapters.pinned import program_of
 from cleancut.adapters.recording.clients import watch_model_calls
-from cleancut.adapters.settings import Configure, options_for
+from cleancut.adapters.settings import Configure, forget_overridden, options_for
 from cleancut.adapters.turns import setting
 from cleancut.adapters.values import Changes
 from cleancut.openai_agents.items import message_of, output_for, waits
@@ -171,6 +171,8 @@ def kind(
         speaker = value(str, default="")
         changed = keyed(str, bytes)
         """The encoded attributes of the SDK context that runs have changed."""
+        configured = keyed(str, str)
+        """With ``configure=``: the digests of the attributes of the last message's context, before any change."""
 
         def __cleancut_program__(self) -> tuple[object, ...]:
             return type(self), *program_of(agent)
@@ -194,6 +196,8 @@ def kind(
             if "context" not in settings:
                 settings["context"] = context(ctx) if context else None
             sdk_context = settings["context"]
+            if configure is not None:
+                forget_overridden(sdk_context, self.changed, self.configured)
             Changes.apply(dict(self.changed.items()), sdk_context)
             watch = Changes(sdk_context)
             user_item = message_of(say)

@@ -17,7 +17,7 @@ from cleancut.adapters import NOT_MADE, Answer, Attachment, Conversation, CutOff
 from cleancut.adapters.limits import with_limits
 from cleancut.adapters.pinned import program_of
 from cleancut.adapters.recording.clients import watch_model_calls
-from cleancut.adapters.settings import Configure, options_for
+from cleancut.adapters.settings import Configure, forget_overridden, options_for
 from cleancut.adapters.turns import setting
 from cleancut.adapters.values import Changes
 from cleancut.pydantic_ai.capability import Cleancut, outputs_of
@@ -140,6 +140,8 @@ def kind(
         """The model's messages as pydantic-ai's JSON. A history processor may have shortened the list."""
         changed = keyed(str, bytes)
         """What tools have changed in the conversation's own ``deps``."""
+        configured = keyed(str, str)
+        """With ``configure=``: the digests of the parts of the last message's ``deps``, before any change."""
         _streams = (own or durability[0])._streams  # noqa: SLF001 - this adapter's class
         _memory: Memory | None = None
         """A cache of the decoded `messages`, kept between turns."""
@@ -154,7 +156,8 @@ def kind(
 
         @handler
         async def on_say(self, ctx: Context, say: Say) -> Any:
-            options = run | await options_for(ctx, say, configure, allowed)
+            # pydantic-ai would name the agent after this function's variable.
+            options = {"infer_name": False} | run | await options_for(ctx, say, configure, allowed)
             options["capabilities"] = [*(options.get("capabilities") or ()), *durability]
             model = options.get("model") or agent.model
             if "deps" in options:
@@ -163,6 +166,8 @@ def kind(
                 run_deps = deps(ctx) if inspect.isroutine(deps) or isinstance(deps, partial) else deps
             run_deps = await run_deps if inspect.iscoroutine(run_deps) else run_deps
             private = None if run_deps is deps else run_deps
+            if configure is not None:
+                forget_overridden(private, self.changed, self.configured)
             Changes.apply(dict(self.changed.items()), private)
             watch = Changes(private, "deps")
             # A failed run may have mutated the cached messages, so only `keep` restores the cache.

@@ -90,3 +90,32 @@ async def test_an_approval_of_the_sdk_says_where_the_tool_comes_from(rig):
         await cluster.send("desk/1", "Go.")
         await until(cluster.questions)
         assert cluster.questions()[0].question["metadata"]["agent_name"] == "Billing"
+
+
+@pytest.mark.parametrize("adapter", ["pydantic_ai", "openai_agents"])
+async def test_a_new_setting_replaces_what_an_earlier_run_has_changed(rig, adapter):
+    def spend(wallet):
+        wallet["limit"] -= 10
+        wallet["calls"] += 1
+        return f"{wallet['limit']}/{wallet['calls']}"
+
+    async def with_deps(ctx: pydantic_ai.RunContext) -> str:
+        return spend(ctx.deps)
+
+    async def with_context(ctx: agents.RunContextWrapper) -> str:
+        return spend(ctx.context)
+
+    def configure(ctx, settings):
+        return {"deps" if adapter == "pydantic_ai" else "context": {"limit": settings["limit"], "calls": 0}}
+
+    if adapter == "pydantic_ai":
+        agent = pydantic_ai.Agent("openai-chat:m", tools=[pydantic_ai.Tool(with_deps, name="spend")])
+        kind = pydantic_adapter.kind("desk", agent, configure=configure)
+    else:
+        agent = agents.Agent("desk", model="m", tools=[agents.function_tool(with_context, name_override="spend")])
+        kind = openai_agents.kind("desk", agent, configure=configure)
+    async with Cluster(hosts=[kind]) as cluster:
+        for limit in (1000, 1000, 50):
+            await cluster.call("desk/1", SayWith("DO spend()", settings={"limit": limit}))
+    assert [call.results[-1] for call in rig.model.calls[1::2]] == ["990/1", "980/2", "40/3"]
+    assert adapter != "pydantic_ai" or agent.name is None
