@@ -432,8 +432,11 @@ class _Arguments:
 class _Once:
     """Turns the calls of a `once` function into steps."""
 
-    def __init__(self, function: Callable[..., Any], cut_off: CutOff, ignore: tuple[str, ...]) -> None:
+    def __init__(
+        self, function: Callable[..., Any], cut_off: CutOff, ignore: tuple[str, ...], *, compare_objects: bool
+    ) -> None:
         self._function = function
+        self._compare_objects = compare_objects
         self._name = function.__name__
         self._signature = inspect.signature(function)
         self._repeats = cut_off == "repeat"
@@ -456,7 +459,7 @@ class _Once:
         owner = {"self": given.pop("self")} if "self" in given else {}
         call = _Arguments(self._name, given)
         watches: dict[int, Watch] = {}
-        rest = self._digest(tool, call.hidden | owner, watches)
+        rest = self._digest(tool, call.hidden | (owner if self._compare_objects else {}), watches)
         topic = ""
         if self._repeats:
             topic = Input([call.plain, *rest] if rest else call.plain).digest({}).literal
@@ -477,7 +480,7 @@ class _Once:
     def _digest(self, tool: object, parts: Parts, watches: dict[int, Watch]) -> list[str]:
         """Digest `parts` and what the function holds. The result is empty if there is nothing to compare."""
         scope = bound_scope()
-        held = bound_parts(self._function, self._ignore)
+        held = bound_parts(self._function, self._ignore) if self._compare_objects else {}
         if scope is None or not (parts or held):
             return []
         digester = BoundDigester(scope, watches)
@@ -499,22 +502,26 @@ class _Once:
 @overload
 def once(function: F, /) -> F: ...
 @overload
-def once(*, cut_off: CutOff = "doubt", ignore: tuple[str, ...] = ()) -> Callable[[F], F]: ...
-def once(function: Any = None, /, *, cut_off: CutOff = "doubt", ignore: tuple[str, ...] = ()) -> Any:
+def once(
+    *, cut_off: CutOff = "doubt", ignore: tuple[str, ...] = (), compare_objects: bool = False
+) -> Callable[[F], F]: ...
+def once(
+    function: Any = None, /, *, cut_off: CutOff = "doubt", ignore: tuple[str, ...] = (), compare_objects: bool = False
+) -> Any:
     """Make each call of a tool a step, in any framework. Put it below the framework's own decorator.
 
-    A replay recognizes the call by its arguments, its ``self`` and its closure, and gets the recorded result. The
-    function may be ``async``; a synchronous one must be called in a thread. Outside a turn it is called directly, and
-    one warning is logged.
+    A replay recognizes the call by its arguments, and gets the recorded result. The function may be ``async``; a
+    synchronous one must be called in a thread. Outside a turn it is called directly, and one warning is logged.
 
     Args:
         function: The tool.
         cut_off: See `CutOff`.
         ignore: Parameters and closure variables that vary between runs and do not identify the call.
+        compare_objects: Its ``self`` and its closure identify the call too, as in ``invoice.pay()``.
     """
     if function is None:
-        return functools.partial(once, cut_off=_checked(cut_off), ignore=ignore)
-    calls = _Once(function, cut_off, ignore)
+        return functools.partial(once, cut_off=_checked(cut_off), ignore=ignore, compare_objects=compare_objects)
+    calls = _Once(function, cut_off, ignore, compare_objects=compare_objects)
     settings = _settings(function.__name__, cut_off, UNKNOWN, None)
 
     async def awaiting(*arguments: Any, **keywords: Any) -> Any:

@@ -12,6 +12,7 @@ from pydantic import BaseModel, Field, PrivateAttr, SecretBytes, SecretStr, fiel
 from cleancut import Agent, Context, Say, current, handler, once
 from cleancut.testing import Cluster
 from participant.runtime.execution.replay import run
+from participant.state.warn_once import warn_once
 
 PAID = []
 
@@ -51,7 +52,7 @@ class Job:
     def __init__(self, number):
         self._number = number
 
-    @once
+    @once(compare_objects=True)
     async def pay(self) -> str:
         return bank(self._number)
 
@@ -63,7 +64,7 @@ class Order:
     calls: int = 0
     lock: object = None
 
-    @once
+    @once(compare_objects=True)
     async def pay(self) -> str:
         self.status = "paid"
         self.calls += 1
@@ -88,7 +89,7 @@ async def plain(number) -> str:
 
 
 def by_closure(number):
-    @once
+    @once(compare_objects=True)
     async def pay() -> str:
         return bank(number)
 
@@ -96,7 +97,7 @@ def by_closure(number):
 
 
 def by_default(number):
-    @once
+    @once(compare_objects=True)
     async def pay(number=number) -> str:
         return bank(number)
 
@@ -106,7 +107,7 @@ def by_default(number):
 def by_partial(number):
     pay = functools.partial(plain, number)
     pay.__name__ = "pay"
-    return once(pay)()
+    return once(compare_objects=True)(pay)()
 
 
 DIFFERENT = {
@@ -179,6 +180,48 @@ async def test_another_call_does_not_get_the_record(tmp_path, how):
     assert not any(b"hunter" in file.read_bytes() for file in tmp_path.rglob("*") if file.is_file())
 
 
+@dataclasses.dataclass
+class Invoice:
+    number: str
+
+    @once
+    async def pay(self) -> str:
+        return bank(self.number)
+
+    async def plain_pay(self) -> str:
+        return bank(self.number)
+
+
+@pytest.mark.parametrize(
+    "pay", [lambda number: Invoice(number).pay(), lambda number: current().step(Invoice(number).plain_pay)]
+)
+@pytest.mark.parametrize("replayed_number", ["A", "B"])
+async def test_by_default_another_object_gets_the_record_with_a_warning(tmp_path, caplog, pay, replayed_number):
+    warn_once.cache_clear()
+    assert await replayed(tmp_path, pay, "A", replayed_number) == ["receipt A"]
+    assert ("whose self or closure had other values" in caplog.text) == (replayed_number == "B")
+
+
+async def test_arguments_outside_a_declared_intent_cause_no_warning(tmp_path, caplog):
+    warn_once.cache_clear()
+    assert await replayed(tmp_path, lambda number: current().step(plain, number, intent=1), "A", "B") == ["receipt A"]
+    assert "had other values" not in caplog.text
+
+
+async def test_by_default_a_random_value_in_a_closure_needs_no_operator(tmp_path):
+    def traced(number):
+        request = secrets.token_hex()
+
+        @once
+        async def pay(number) -> str:
+            return request and bank(number)
+
+        return pay(number)
+
+    assert await replayed(tmp_path, traced, "AB", "AB") == ["receipt A", "receipt B"]
+    assert PAID == ["A", "B"]
+
+
 class Client:
     def __init__(self):
         self.lock = threading.Lock()
@@ -190,7 +233,7 @@ class Client:
         self.cache[secrets.token_hex()] = number
         return await self.charge(number)
 
-    @once
+    @once(compare_objects=True)
     async def charge(self, number) -> str:
         self.last = number
         return bank(number)
@@ -205,7 +248,7 @@ def counting():
     calls = 0
     log = []
 
-    @once
+    @once(compare_objects=True)
     async def pay(number) -> str:
         nonlocal calls
         calls += 1
@@ -230,7 +273,7 @@ async def paid_twice(number):
 def ignoring(number):
     request = secrets.token_hex()
 
-    @once(ignore=("request",))
+    @once(ignore=("request",), compare_objects=True)
     async def pay() -> str:
         return request and bank(number)
 

@@ -1,4 +1,6 @@
-"""Digests what the plain arguments of a `cleancut.once` call leave out: ``self``, a closure, and hidden fields.
+"""Digests what the plain arguments of a `cleancut.once` call leave out.
+
+That is a model's hidden fields and, with ``compare_objects=True``, the function's ``self`` and closure.
 
 Such a function often holds a client, a counter or a cache, and a replay restores nothing that it changes. So less
 counts here than for a nested run (`cleancut.adapters.identity.digest`):

@@ -247,6 +247,7 @@ def step_call(
         timeout_ns=limit,
         default_seconds=default_seconds,
         intent=intent_digest(declared),
+        declares_intent=intent is not EVERYTHING,
         declared=declared,
         declared_earlier=encoded_intent(agent, shown_name, (earlier, {})) if type(earlier) is tuple else b"",
         compared=digests.arguments,

@@ -464,6 +464,8 @@ class StepCall(Call, kw_only=True):
     """Time limit of one call of the function."""
     default_seconds: float | None
     """The time limit if the author has set none for the step."""
+    declares_intent: bool = False
+    """It has ``intent=``, so its author has said that nothing else identifies it."""
     inside: str = ""
     """The token with which the names of its own steps end (`participant.agents.steps.nested`)."""
     claim: bytes = b""

@@ -38,7 +38,7 @@ from participant.agents.steps.rules import (
     StepFailed,
     TurnSteps,
 )
-from participant.effects.entries import Kind, State, in_step, plain_name, step_around
+from participant.effects.entries import Kind, State, in_step, plain_name, same_objects, step_around
 from participant.runtime.execution.replay import failure_records
 from participant.runtime.execution.replay.attempt import Attempt
 from participant.runtime.execution.replay.cancellation import Cancellation
@@ -688,6 +688,8 @@ class Run:
             code=self._versions[call.named or call.owner] if earlier is None else earlier.traits.code,
             recovers=isinstance(call, StepCall) and (call.idempotent or call.resolve is not None),
         )
+        if earlier is not None and isinstance(call, StepCall):
+            _warn_of_other_objects(call, earlier)
         if earlier is not None and call.borrows:
             history.calls.append(self.matcher.inputs.disputed(earlier))
         else:
@@ -1152,3 +1154,18 @@ def _is_replayable(error: Exception) -> bool:
     if isinstance(error, StepFailed | QuestionExpired):
         return False
     return isinstance(error, CallFailed) or not isinstance(error, SnapshotError)
+
+
+def _warn_of_other_objects(call: StepCall, record: RecordedCall) -> None:
+    """Warn if a step gets the record of a call with equal arguments on a different object.
+
+    The turn continues, because the difference may be harmless, such as a timestamp in a closure.
+    """
+    if call.repeatable or call.declares_intent or record.intent != call.intent:
+        return
+    if record.traits.holds != call.holds or same_objects(record.traits.objects, call.objects) is False:
+        warn_once(
+            f"in a replay, step {plain_name(call.name)} gets the result of a call whose self or closure had other "
+            "values, and does not run. If such calls do different things, pass an id as an argument, or use "
+            "@once(compare_objects=True)"
+        )
