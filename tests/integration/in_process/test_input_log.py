@@ -37,7 +37,7 @@ class Desk:
         self.ids: list[bytes] = []
         self.taken_in: list[int] = []
         self.failures: list[Exception] = []
-        self.received_digest: dict[bytes, bytes] = {}
+        self.received: dict[bytes, bytes] = {}
         self.minted = 0
         folder = LocalFolder(root, "p1")
         self.log = Log(log_files_in(folder, LogIdentity("shop", "p1"), settings.get("bytes_max", INPUT_LOG_BYTES_MAX)))
@@ -49,7 +49,7 @@ class Desk:
             participant="p1",
             deliver=self._enter,
             new_message_id=self._new_message_id,
-            received_digest=self.had.get,
+            received_digest=self.received.get,
             failed=self.failures.append,
             **settings,
         )
@@ -683,7 +683,7 @@ async def test_another_cluster_s_log_is_refused(tmp_path):
 async def test_a_receipt_stays_if_its_key_came_back_with_a_moved_agent(tmp_path, forwarded):
     desk = await joined(tmp_path, replaces_receipt=lambda _: not forwarded)
     taken = await desk.add(1, token="t")
-    desk.had[taken.id] = bytes(16)
+    desk.received[taken.id] = bytes(16)
     desk.input_log._recovered = desk.input_log._index.hashes()
     await desk.input_log._drop_recovered_receipts()
     assert desk.input_log.statistics()["inputs_tokens"] == int(forwarded)

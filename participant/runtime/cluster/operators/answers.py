@@ -16,7 +16,7 @@ import msgspec
 
 from participant.agents.steps.interrupted import resumable_tools, retries_by_itself
 from participant.agents.steps.rules import DidNotHappen, encode_given
-from participant.effects.documents import UNDER_WAY, cursor, shown_asleep, shown_effect, shown_question, standing
+from participant.effects.documents import cursor, shown_asleep, shown_effect, shown_question, standing
 from participant.effects.entries import Kind, State, is_declined
 from participant.runtime.base.threads import in_thread
 from participant.runtime.cluster.operators.failure_answers import answer_failures
@@ -33,6 +33,7 @@ from protocol.control.operator_requests import (
     IN_DOUBT,
     RETRYING,
     TAKE_RECORDED,
+    UNDER_WAY,
     AnswerQuestion,
     Cursor,
     DecideLetters,
