@@ -19,6 +19,7 @@ from participant.logs.parts import WriterId
 from participant.runtime.execution.steps import ledger_client
 from participant.runtime.persistence.ledgers import postgres_ledger
 from participant.runtime.persistence.postgres import database, folder
+from participant.runtime.workspaces import claims, pages, tree_store
 from simulations.cluster.lockstep import Lockstep
 from simulations.world.event_queue import MS, SECOND, US
 from simulations.world.prng import log_uniform, stream
@@ -75,12 +76,15 @@ class Server:
             token_hex=lambda size: random.randbytes(size).hex(), randbits=random.getrandbits, urandom=random.randbytes
         )
 
+        locks = SimpleNamespace(RLock=_Lock, Lock=_Lock)
+
         def wall() -> int:
             return cluster.wall("" if cluster.acting is None else cluster.acting.place)
 
         for module, name, value in (
             (database, "connection_to", self._connect),
-            (database, "threading", SimpleNamespace(RLock=_Lock)),
+            # These hold locks across statements. A real lock would block the simulator while its holder is paused.
+            *((owner, "threading", locks) for owner in (database, claims, pages, tree_store)),
             (database, "time", SimpleNamespace(monotonic=lambda: cluster.world.now / SECOND, sleep=self._sleep)),
             (folder, "_refuse_own_log", lambda _: None),
             (folder.DatabaseFolder, "_make", _without_local_files),
