@@ -77,6 +77,17 @@ async def test_a_reused_key_is_rejected_and_its_agent_continues(on_day, agent, c
     assert charges == [5, 2]
 
 
+async def test_a_reused_key_is_rejected_also_at_an_agent_from_a_lost_host(on_day):
+    async with on_day(0, keep_tokens="3d") as host:
+        await host.call(ANN, Pay(5), token="rent")
+    async with on_day(4, keep_tokens="3d") as host:
+        await host.call(ANN, Pay(2), token="tea")
+        host._running().roster.get(ANN).add_unreachable_ledgers(["lost"])
+        with pytest.raises(Rejected, match="was used for an earlier input"):
+            await host.call(ANN, Pay(5), token="rent", timeout=30)
+    assert charges == [5, 2]
+
+
 async def test_by_default_a_very_late_retry_pays_nothing_and_is_reported(on_day, monkeypatch, caplog):
     async with on_day(0) as host:
         await host.call(ANN, Pay(5), token="rent")
