@@ -128,8 +128,10 @@ class ParticipantConfig:
     """Bytes of outside input that are kept in `local`. Beyond it more is refused."""
     max_steps: int = STEPS_MAX
     """Steps that may run here at the same time. Further work waits as messages."""
+    strict: bool = False
+    """Turn on the checks that would stop some programs of earlier releases. Set it in every new program."""
     strict_await: bool = False
-    """Fail a turn that uses a step, call or question as a condition, and runs another before awaiting it."""
+    """Part of `strict`: fail a turn that uses a step, call or question as a condition, and runs another first."""
     idle_after: float | None = IDLE_AFTER_SECONDS
     """Idle time after which on-demand agents are evicted from memory: seconds, or a duration such as ``10m``. None or
     ``never`` disables eviction."""

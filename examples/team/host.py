@@ -16,7 +16,7 @@ async def main(kind: str) -> None:
     # Reviewers are made on demand, one for each order. Of the other kinds there is one agent.
     agents, hosts = ([], [Reviewer]) if kind == "reviewer" else ([TEAM[kind]("main")], [])
     async with Participant(
-        *agents, hosts=hosts, id=kind, folder=settings.FOLDER, sinks=sinks, strict_await=True
+        *agents, hosts=hosts, id=kind, folder=settings.FOLDER, sinks=sinks, strict=True
     ) as participant:
         await participant.wait_member()
         print(f"{kind} works in process {os.getpid()}", flush=True)

@@ -61,6 +61,8 @@ class AsyncContext(Protocol):
     @property
     def cancelled(self) -> bool: ...
     @property
+    def strict(self) -> bool: ...
+    @property
     def random(self) -> Random: ...
     @property
     def step(self) -> Callable[..., Awaitable[Any]]: ...
@@ -164,6 +166,11 @@ class BlockingContext:
     def commit(self) -> None:
         """As `Context.commit`."""
         self._wait(self._context.commit)
+
+    @property
+    def strict(self) -> bool:
+        """Internal: whether the participant has ``strict=True``."""
+        return self._context.strict
 
     @property
     def closed(self) -> bool:

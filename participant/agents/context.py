@@ -152,8 +152,9 @@ class Caller(Protocol):
 class Steps(Protocol):
     """What a context needs of its participant to make steps and questions."""
 
+    strict: bool
     strict_await: bool
-    """The participant's setting of this name."""
+    """The participant's settings of these names."""
 
     @property
     def histories(self) -> object:
@@ -426,6 +427,12 @@ class Context:
     def outlived(self) -> bool:
         """Internal: whether the turn has committed, and started tasks that may still be running."""
         return self.closed and self.run is not None and not self.run.undone
+
+    @property
+    def strict(self) -> bool:
+        """Internal: whether the participant has ``strict=True``."""
+        steps = self.host.steps
+        return steps is not None and steps.strict
 
     @property
     def self_id(self) -> AgentId:

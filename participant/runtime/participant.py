@@ -157,8 +157,9 @@ class Participant(Lifecycle, UndoMethods):
         in_flight_bytes_max: Bytes in mailboxes and outgoing channels.
         input_log_bytes_max: Bytes of outside input that are kept in `local`.
         max_steps: Steps that may run here at the same time. Further work waits as messages.
-        strict_await: Fail a turn that uses a step, call or question as a condition, and runs another
-            before awaiting it.
+        strict: Turn on the checks that would stop some programs of earlier releases. Set it in every new program.
+        strict_await: Part of `strict`: fail a turn that uses a step, call or question as a condition, and runs
+            another first.
         idle_after: Idle time after which on-demand agents are evicted from memory: seconds, or a duration such as
             ``10m``. None or ``never`` disables eviction.
         own_checkpoints: With durability ``turn``: request an epoch when the turn log has grown by this size, such as
@@ -204,6 +205,7 @@ class Participant(Lifecycle, UndoMethods):
         in_flight_bytes_max: int = IN_FLIGHT_BYTES_MAX,
         input_log_bytes_max: int = INPUT_LOG_BYTES_MAX,
         max_steps: int = STEPS_MAX,
+        strict: bool = False,
         strict_await: bool = False,
         idle_after: float | str | timedelta | None = IDLE_AFTER_SECONDS,
         own_checkpoints: int | str | bool | None = OWN_CHECKPOINT_BYTES,
@@ -257,6 +259,7 @@ class Participant(Lifecycle, UndoMethods):
             "in_flight_bytes_max": in_flight_bytes_max,
             "input_log_bytes_max": input_log_bytes_max,
             "max_steps": max_steps,
+            "strict": strict,
             "strict_await": strict_await,
             "idle_after": idle_after,
             "own_checkpoints": own_checkpoints,

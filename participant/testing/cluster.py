@@ -136,6 +136,7 @@ class Cluster(UndoMethods):
         raise_errors: Raise a handler's error from the `call`, `idle` or `advance` that is waiting, or else at the end
             of the cluster. Its failure policy still applies. Without this, the error is only logged.
             It also turns on the participants' ``strict_await``.
+        strict: As for `Participant`.
     """
 
     def __init__(
@@ -155,6 +156,7 @@ class Cluster(UndoMethods):
         now: datetime | None = None,
         raise_errors: bool = False,
         history: bool | None = None,
+        strict: bool = False,
     ) -> None:
         self._hosted = hosted_classes(hosts)
         if not agents and not self._hosted:
@@ -166,6 +168,7 @@ class Cluster(UndoMethods):
         self._rules = listed_rules(rules)
         self._stand_ins: StandIns | None = None
         self._raise_errors = raise_errors
+        self._strict = strict
         self._handler_error: BaseException | None = None
         """The first error since the last one was raised. Later ones are often its consequences, and are only logged."""
         self._has_started = False
@@ -273,6 +276,7 @@ class Cluster(UndoMethods):
             hosts=self._hosted,
             idle_after=self._idle_after,
             max_steps=self._max_steps,
+            strict=self._strict,
             strict_await=self._raise_errors,
             sinks=self._sinks,
             hooks=self._hooks,

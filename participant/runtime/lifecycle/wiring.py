@@ -357,6 +357,7 @@ class Wiring(ABC):
                 input_durable=self.log.inputs.wait_durable if self.log is not None and waits else None,
                 before_open=self._check_folder,
                 max_steps=self.config.max_steps,
+                strict=self.config.strict,
                 strict_await=self.config.strict_await,
                 keep_tokens=self.config.keep_tokens,
             )

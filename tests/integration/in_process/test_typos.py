@@ -308,7 +308,7 @@ async def test_by_default_a_tested_variable_may_be_awaited_after_another_step(ca
     async with cluster_running(script, raise_errors=False) as cluster:
         await run_turn(cluster)
         assert (PUBLISHED, cluster["editor/1"].turns) == (["a", "b"], 1)
-    assert "strict_await=True" in caplog.text
+    assert "strict=True" in caplog.text
 
 
 @pytest.mark.parametrize("mistake", [then_a_step, then_a_send, then_a_prepared_step, with_the_error_caught])

@@ -134,7 +134,7 @@ def _fail_or_warn(context: Context, calls: TurnSteps, suspects: list[TruthTest])
     kind = context.self_id.partition("/")[0]
     warn_once(
         f"kind {kind}: {suspects[0].description} was used as a condition without `await`, and counted as true. "
-        "Await it first, or test `is not None`. Participant(strict_await=True) makes this an error"
+        "Await it first, or test `is not None`. Participant(strict=True) makes this an error"
     )
 
 

@@ -131,6 +131,7 @@ class StepRunner(Part):
         input_durable: Callable[[], Awaitable[None]] | None = None,
         before_open: Callable[[], Awaitable[None]] | None = None,
         max_steps: int = STEPS_MAX,
+        strict: bool = False,
         strict_await: bool = False,
         keep_tokens: float | None = None,
     ) -> None:
@@ -150,7 +151,8 @@ class StepRunner(Part):
         self.tokens = TokenLookup(self._ledger, hosts)
         self._running = RunningSteps(self._ledger, self, StepSlots(max_steps))
         self.stay = self._running.stay
-        self.strict_await = strict_await
+        self.strict = strict
+        self.strict_await = strict or strict_await
         self.gate = StepGate(self._running, self, max_steps)
         self._caller = StepCaller(self._ledger, self.tokens, self.gate, self._running, hooks, lease)
         self.times = self._caller.times

@@ -114,6 +114,7 @@ def test_each_setting_reaches_the_configuration() -> None:
         "expire_keys": True,
         "keep_tokens": 60,
         "max_steps": 13,
+        "strict": True,
         "strict_await": True,
         "log": "postgresql://db:5432/shop",
     }

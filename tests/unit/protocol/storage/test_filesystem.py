@@ -488,7 +488,7 @@ def test_a_folder_may_be_written_in_these_ways(tmp_path, form):
     assert store.url == f"file:{tmp_path}"
     identity = ensure_format(store, "demo")
     written = (tmp_path / "demo" / "format.json").read_bytes()
-    assert written == b'{"cluster":"demo","format":5,"identity":"%b"}' % identity.encode()
+    assert written == b'{"cluster":"demo","format":6,"identity":"%b"}' % identity.encode()
 
 
 def test_each_store_is_made_with_an_identity_and_keeps_it(tmp_path):
