@@ -132,8 +132,6 @@ def _shortened(value: object) -> str:
 
 
 class _Name(Work):
-    __cleancut_no_files__ = True
-
     async def drawn(self, _exact: str, token: str) -> str:
         return f"{uuid5(NAMESPACE_OID, token)} {self.blocking()}".rstrip()
 
@@ -190,7 +188,9 @@ class Naming:
         digest = given.digest(self._watches)
         memo = json.dumps(self.memo) if self.memo else ""
         shown = "()" if secret else _preview(main, given, agent)
-        function = _Name(lambda: memo, shown=shown, topic=digest.literal).drawn
+        work = _Name(lambda: memo, shown=shown, topic=digest.literal)
+        work.spec.no_files = True
+        function = work.drawn
         argument = intent = digest.timeless
         if _is_legacy_turn():
             argument = legacy.argument(main, *also)

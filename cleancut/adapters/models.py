@@ -76,13 +76,11 @@ def refusal(error: BaseException) -> Rejected | None:
 class _Request(Work):
     """The function of a model step. It restricts the step's retries to outages, since every attempt costs money."""
 
-    __cleancut_no_files__ = True
-    """Workspace changes during the request are external edits."""
-
     def __init__(
         self, run: Callable[[], Any], name: str, codec: Codec | None, retry: Retry | None, asked: str, about: object
     ) -> None:
         super().__init__(run, shown=shown_request(asked), topic=about.literal if isinstance(about, Digest) else "")
+        self.spec.no_files = True
         self._given = retry
         self._attempts = 0
         # The step reads its policy after each error, so `_plan` can adjust this private copy.
@@ -202,7 +200,7 @@ async def model_step(
     """
     ctx = current()
     work = _Request(request, name, codec, retry, asked, about)
-    work.__cleancut_limit__ = None if limit is None else limited_by(limit, tokens)
+    work.spec.limit = None if limit is None else limited_by(limit, tokens)
     with work.own_errors():
         return cast("T", await awaited(ctx.step, work.awaiting, _about(ctx, about), **work.settings))
 
@@ -221,6 +219,6 @@ def model_step_blocking(
     """`model_step` for a thread and a plain function."""
     ctx = current()
     work = _Request(request, name, codec, retry, asked, about)
-    work.__cleancut_limit__ = None if limit is None else limited_by(limit, tokens)
+    work.spec.limit = None if limit is None else limited_by(limit, tokens)
     with work.own_errors():
         return cast("T", ctx.blocking.step(work.blocking, _about(ctx, about), **work.settings))

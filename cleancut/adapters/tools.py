@@ -186,17 +186,15 @@ def _shown(arguments: object) -> str:
 class _Call(Work):
     """The function of a tool's step."""
 
-    __cleancut_needs_thread__ = False
-
     def __init__(
         self, name: str, arguments: object, run: Callable[[], Any], cut_off: CutOff, rules: ToolRules | None
     ) -> None:
         super().__init__(run, shown=_shown(arguments))
-        self.__cleancut_equal_by__ = (_parsed(arguments), *ANSWERS.get())
+        self.spec.equal_by = (_parsed(arguments), *ANSWERS.get())
         self._name = name
         self._cut_off = cut_off
         self._rules = rules or _RULES.get() or ToolRules()
-        self.__cleancut_limit__ = tool_limit(name, self._rules.limited.get(name))
+        self.spec.limit = tool_limit(name, self._rules.limited.get(name))
         self._stretch = SafeSection(name, getattr(cut_off, "reading", None))
         _load_adapters()
 
@@ -286,7 +284,7 @@ async def tool_step(
     """
     ctx = current()
     call = _Call(name, arguments, run, cut_off, rules)
-    call.__cleancut_needs_thread__ = in_thread
+    call.spec.needs_thread = in_thread
     with ctx.lane(call_id), call.around():
         return cast("T", await awaited(ctx.step, call.awaiting, arguments, call_id, **call.settings(unknown, codec)))
 
@@ -469,12 +467,12 @@ class _Once:
         work = Work(run, objects, function, shown_arguments((call.plain,)), topic)
         work.hide_changes_to(watches)
         if (limited := getattr(function, "__cleancut_limit__", None)) is not None:
-            work.__cleancut_limit__ = Limited(*limited.demand(function, arguments, keywords))
+            work.spec.limit = Limited(*limited.demand(function, arguments, keywords))
         if call.earlier or rest:
-            work.__cleancut_earlier_arguments__ = (call.plain | call.earlier,)
+            work.spec.earlier_arguments = (call.plain | call.earlier,)
         if rest:
             # An undo compares the objects by its own rule, which asks an operator if they may be equal.
-            work.__cleancut_equal_by__ = ((call.plain,), {})
+            work.spec.equal_by = ((call.plain,), {})
         return work, [call.plain, *rest]
 
     def _digest(self, tool: object, parts: Parts, watches: dict[int, Watch]) -> list[str]:

@@ -13,7 +13,7 @@ from typing import Any, TypeVar, cast
 from cleancut.adapters.identity.scope import CONTEXT_AT_START, watches_of_call
 from cleancut.adapters.identity.watches import Watch, hiding_changes
 from participant import BlockingContext, Context, current
-from participant.agents.steps.demand import Limited
+from participant.agents.steps.spec import StepSpec
 from participant.state.fields import TURN_CONTEXT
 
 T = TypeVar("T")
@@ -62,15 +62,6 @@ class Work:
         topic: The topic digest of a repeatable step that is matched by its input (`cleancut.adapters.inputs`).
     """
 
-    __cleancut_catches_up__ = True
-    """See `participant.runtime.execution.replay.cancellation`."""
-    __cleancut_limit__: Limited | None = None
-    """The limit of which the step needs a permit."""
-    __cleancut_earlier_arguments__: tuple[object, ...] | None = None
-    """The step's arguments as release 0.3.0 recorded them, if they differ."""
-    __cleancut_equal_by__: tuple[object, ...] | None = None
-    """What identifies the step after an undo, in place of its arguments."""
-
     def __init__(
         self,
         run: Callable[[], Any],
@@ -80,11 +71,10 @@ class Work:
         topic: str = "",
     ) -> None:
         self._watches = watches_of_call()
-        self.__cleancut_by_input__ = bool(topic)
-        self.__cleancut_shown__ = shown
+        self.spec = StepSpec(shown=shown, function=function, by_input=bool(topic), catches_up=True)
+        self.__cleancut_step__ = self.spec
         self._run = run
         self._objects = (*objects, topic) if topic else objects
-        self._function = function
 
     def hide_changes_to(self, watches: dict[int, Watch]) -> None:
         """Also hide the changes that the step makes to these objects."""
@@ -92,9 +82,6 @@ class Work:
 
     def __cleancut_parts__(self) -> tuple[object, ...]:
         return self._objects
-
-    def __cleancut_function__(self) -> Callable[..., Any] | None:
-        return self._function
 
     def blocking(self, *_: object) -> Any:
         """Call a synchronous `run`."""

@@ -12,6 +12,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
 from participant import DidNotHappen, TakeRecorded, current
+from participant.agents.steps.spec import StepSpec
 from protocol.errors import SnapshotError
 from simulations.workloads.cancels import Cancels
 from simulations.workloads.sub_agents import Part
@@ -42,10 +43,8 @@ _VARIANTS: Final = (
 
 
 class _Request:
-    __cleancut_by_input__ = True
-
     def __init__(self, topic: str, who: str, seconds: float, begins: Callable[[], None]) -> None:
-        self.__cleancut_shown__ = f"(<{who}>)"
+        self.__cleancut_step__ = StepSpec(shown=f"(<{who}>)", by_input=True)
         self._topic = topic
         self._who = who
         self._seconds = seconds

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 from participant import DidNotHappen, current
 from participant.agents.steps.rules import WithSteps
+from participant.agents.steps.spec import StepSpec
 from protocol.errors import SnapshotError
 from simulations.oracles.delivery.cancels import Booking
 from simulations.workloads.cancels import Cancels
@@ -36,7 +37,7 @@ _NESTINGS = (("node",), ("tool",), ("node", "tool"), ("tool", "node", "tool"), (
 class Part:
     """Wraps the body of an outer step, as `cleancut.adapters.turns.Work` does."""
 
-    __cleancut_catches_up__ = True
+    __cleancut_step__ = StepSpec(catches_up=True)
 
     def __init__(self, inside: Callable[[], Awaitable[None]]) -> None:
         self._inside = inside

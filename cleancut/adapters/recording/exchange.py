@@ -32,6 +32,7 @@ from participant.agents.persistence.history import show_results
 from participant.agents.replay.lanes import LANE
 from participant.agents.steps.limit import Limit, limited_by
 from participant.agents.steps.rules import INNER
+from participant.agents.steps.spec import StepSpec
 from participant.state.fields import TURN_CONTEXT
 from participant.state.warn_once import warn_once
 
@@ -115,10 +116,10 @@ class Exchange:
     def step(self, function: object) -> Iterator[dict[str, Any]]:
         """Yield the step's options, inside a named lane, since frameworks start their tasks in varying order."""
         self._steps += 1
-        vars(function)["__cleancut_shown__"] = shown_request(without_keys(self._request.asked, self._keys))
-        vars(function)["__cleancut_no_files__"] = True
-        limit = limit_of_kind(MODEL) or self.limit
-        vars(function)["__cleancut_limit__"] = None if limit is None else limited_by(limit, self._request.tokens)
+        spec = StepSpec(shown=shown_request(without_keys(self._request.asked, self._keys)), no_files=True)
+        if (limit := limit_of_kind(MODEL) or self.limit) is not None:
+            spec.limit = limited_by(limit, self._request.tokens)
+        vars(function)["__cleancut_step__"] = spec
         try:
             with self._ctx.lane(_LANE):
                 yield {"name": self._name, "repeatable": True, "digest": self._request.timeless}

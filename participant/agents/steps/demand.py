@@ -21,7 +21,7 @@ class Demand(NamedTuple):
 
 
 class Limited(NamedTuple):
-    """The ``__cleancut_limit__`` attribute of a step's function, or of the object whose method it is."""
+    """The ``__cleancut_limit__`` attribute of a step's function, or a `StepSpec.limit`."""
 
     limit: LimitDefinition
     tokens: float | Callable[..., float]

@@ -43,6 +43,7 @@ from participant.agents.steps.rules import (
     nanoseconds,
     refuse_in_step,
 )
+from participant.agents.steps.spec import NO_SPEC, StepSpec, spec_of
 from participant.effects.entries import Kind, intent_digest, shown_arguments
 from participant.state.encoding.lenient import encode_equal
 from participant.state.encoding.schema import Schema, type_name
@@ -211,21 +212,17 @@ def step_call(
     declared = encoded_intent(agent, shown_name, intent_values)
     digests = compared(function, arguments, keywords, declared=intent is not EVERYTHING, fixtures=fixtures)
     wants_token = signature.wants_token and "token" not in keywords
-    # Framework adapters describe their named steps through `__cleancut_*__` attributes of the callable or its object.
-    holder = None if name is None else getattr(function, "__self__", function)
-    shown = None if holder is None else getattr(holder, "__cleancut_shown__", None)
-    if type(shown) is not str:
+    spec = NO_SPEC if name is None else spec_of(function)
+    shown = spec.shown
+    if shown is None:
         shown = shown_arguments((*arguments, *keywords.values()) if intent is EVERYTHING else intent)
-    earlier = getattr(holder, "__cleancut_earlier_arguments__", None)
+    earlier = spec.earlier_arguments
     equal_by = b""
-    if not repeats and (holder is not None or intent is not EVERYTHING):
-        parts = getattr(holder, "__cleancut_equal_by__", None)
-        if type(parts) is tuple:
-            equal_by = intent_digest(encoded_intent(agent, shown_name, parts))
-        elif intent is not EVERYTHING and is_distinctive(declared):
-            equal_by = intent_digest(declared)
-    by_input = repeats and getattr(holder, "__cleancut_by_input__", False) is True
-    limited = signature.limited if holder is None else getattr(holder, "__cleancut_limit__", signature.limited)
+    if not repeats and spec.equal_by is not None:
+        equal_by = intent_digest(encoded_intent(agent, shown_name, spec.equal_by))
+    elif not repeats and intent is not EVERYTHING and is_distinctive(declared):
+        equal_by = intent_digest(declared)
+    limited = spec.limit or signature.limited
     demand = None if limited is None else limited.demand(function, arguments, keywords)
     return StepCall(
         name=shown_name,
@@ -241,7 +238,7 @@ def step_call(
         retry=retry or _ONCE,
         resolve=resolve,
         with_steps=with_steps,
-        needs_thread=not signature.is_async or getattr(holder, "__cleancut_needs_thread__", False) is True,
+        needs_thread=not signature.is_async or spec.needs_thread,
         demand=demand,
         idempotent=idempotent,
         timeout_ns=limit,
@@ -249,12 +246,12 @@ def step_call(
         intent=intent_digest(declared),
         declares_intent=intent is not EVERYTHING,
         declared=declared,
-        declared_earlier=encoded_intent(agent, shown_name, (earlier, {})) if type(earlier) is tuple else b"",
+        declared_earlier=encoded_intent(agent, shown_name, (earlier, {})) if earlier else b"",
         compared=digests.arguments,
         holds=digests.arguments + digests.defaults,
         objects=digests.objects,
         owner=signature.owner if name is None else "",
-        named="" if name is None else _function_behind(function, signature),
+        named="" if name is None else _function_behind(spec, signature),
         equal_by=equal_by,
         repeatable=repeats,
         harmless=repeats or (idempotent and not wants_token),
@@ -262,7 +259,7 @@ def step_call(
         shown=shown,
         diverged="replay" if diverged == "again" else diverged,
         again=diverged == "again",
-        by_input=by_input,
+        by_input=repeats and spec.by_input,
     )
 
 
@@ -346,12 +343,10 @@ class _Signature(NamedTuple):
     limited: Limited | None
 
 
-def _function_behind(function: Callable[..., Any], signature: _Signature) -> str:
-    """The value of `Traits.named`. A wrapper object may name the real function with ``__cleancut_function__``."""
-    holder = getattr(function, "__self__", None)
-    behind = getattr(type(holder), "__cleancut_function__", None)
-    if behind is not None and (real := behind(holder)) is not None:
-        signature = _signature(real)
+def _function_behind(spec: StepSpec, signature: _Signature) -> str:
+    """The value of `Traits.named`."""
+    if spec.function is not None:
+        signature = _signature(spec.function)
     return f"{signature.name} {signature.owner}"
 
 

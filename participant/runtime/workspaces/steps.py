@@ -20,6 +20,7 @@ from blake3 import blake3
 from participant.agents.steps.arguments import replace_text
 from participant.agents.steps.nested import InnerContext, top_of
 from participant.agents.steps.rules import NotDone, StepCall, finished_of
+from participant.agents.steps.spec import spec_of
 from participant.effects.entries import intent_digest, plain_name
 from participant.runtime.base.threads import in_thread
 from participant.runtime.execution.replay.run import run_of
@@ -167,7 +168,7 @@ class StepHooks:
                 call.declared_earlier = replace_text(call.declared_earlier, str(path), f"<workspace {name}>")
 
     def _may_write(self, call: StepCall) -> bool:
-        asks_a_model = hasattr(getattr(call.function, "__self__", call.function), "__cleancut_no_files__")
+        asks_a_model = spec_of(call.function).no_files
         return not (asks_a_model or self._folders.files.host.migrating)
 
     def claims(self, call: StepCall) -> None:

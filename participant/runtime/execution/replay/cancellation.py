@@ -6,7 +6,7 @@ call without a recorded outcome is blocked. After that, only the child tasks and
 blocked (`participant.runtime.execution.replay.children`).
 
 Blocking an unfinished step also hides its nested steps, but an adapter's cleanup must know about a sub-agent's payment.
-So a step that is a method of an object with ``__cleancut_catches_up__`` is replayed too, if it is safe to call again.
+So a step with `StepSpec.catches_up` is replayed too, if it is safe to call again.
 This also applies to a finished step if the handler received the cancellation instead of its outcome.
 """
 

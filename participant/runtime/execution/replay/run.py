@@ -38,6 +38,7 @@ from participant.agents.steps.rules import (
     StepFailed,
     TurnSteps,
 )
+from participant.agents.steps.spec import spec_of
 from participant.effects.entries import Kind, State, in_step, plain_name, same_objects, step_around
 from participant.runtime.execution.replay import failure_records
 from participant.runtime.execution.replay.attempt import Attempt
@@ -405,7 +406,7 @@ class Run:
         cancellation = self.top.cancellation
         if cancellation is None or cancellation.seen or not isinstance(call, StepCall):
             return False
-        return hasattr(getattr(call.function, "__self__", None), "__cleancut_catches_up__")
+        return spec_of(call.function).catches_up
 
     def _catches_up(self, call: Call | None) -> bool:
         """Whether a step is called again before a pending cancellation, to replay the results of its nested steps."""

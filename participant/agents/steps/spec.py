@@ -1,0 +1,46 @@
+"""What a framework adapter tells the runtime about a step, beyond the options of `Context.step`. No I/O."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+
+if TYPE_CHECKING:
+    from collections.abc import Callable  # noqa: TC004 - never decoded
+
+    from participant.agents.steps.demand import Limited  # noqa: TC004 - few programs use limits
+
+
+class StepSpec(msgspec.Struct, kw_only=True):
+    """The ``__cleancut_step__`` attribute of a named step's function, or of the object whose method it is."""
+
+    shown: str | None = None
+    """The text to display instead of the step's arguments."""
+    function: Callable[..., Any] | None = None
+    """The user's function behind the adapter's wrapper. Its module is part of the step's code version."""
+    limit: Limited | None = None
+    """The limit of which each attempt needs a permit."""
+    needs_thread: bool = False
+    """The async wrapper calls a plain function, so a thread is reserved before the step is claimed."""
+    by_input: bool = False
+    """The repeatable step gets only a record with the same input (`participant.agents.steps.inputs`)."""
+    equal_by: tuple[object, ...] | None = None
+    """What identifies the step after an undo, in place of its arguments."""
+    earlier_arguments: tuple[object, ...] | None = None
+    """The step's arguments as release 0.3.0 recorded them, if they differ."""
+    catches_up: bool = False
+    """The function is replayed before a pending cancellation (`participant.runtime.execution.replay.cancellation`)."""
+    no_files: bool = False
+    """The step writes no files, so changes to a workspace during it are external edits."""
+
+
+NO_SPEC: Final = StepSpec()
+"""Shared by all steps that no adapter has made. Never modify it."""
+
+
+def spec_of(function: Callable[..., Any]) -> StepSpec:
+    """Return the spec of a step's function, or `NO_SPEC`."""
+    spec = getattr(getattr(function, "__self__", function), "__cleancut_step__", None)
+    # A mock or a proxy has every attribute.
+    return spec if type(spec) is StepSpec else NO_SPEC
