@@ -249,5 +249,5 @@ def content(world: World) -> dict[str, Any]:
             else:
                 fields[name] = load(cell.committed if hasattr(cell, "committed") else cell.stored)
         timers = sorted((due, data) for due, _, _, data in host.timers)
-        found[agent] = (fields, [data for _, data in host.mailbox], timers, host.dead)
+        found[agent] = (fields, [data for _, data in host.mailbox], timers, host.stopped)
     return found

@@ -21,7 +21,6 @@ import msgspec
 from blake3 import blake3
 
 from participant.agents.blocking import BlockingContext, SendOptions
-from participant.agents.failures.policies import Retry
 from participant.agents.messaging.messages import encode_envelope, encode_payload, too_long
 from participant.agents.messaging.typed import AsyncHandler, M, PlainHandler, Target, addressed
 from participant.agents.persistence.code_digest import start_digest
@@ -53,7 +52,6 @@ from participant.agents.steps.rules import (
 from participant.agents.steps.signatures import with_checked_arguments
 from participant.state.encoding.message_id import PrintedId
 from participant.state.warn_once import warn_once
-from protocol.control.tasks import TaskStatus
 from protocol.envelope import BY_HANDLER, BY_START, START_TYPE, Envelope, Timer
 from protocol.errors import ConfigError, LimitExceeded, LocalProtocolError, Overloaded
 from protocol.headers import CLEANUP, TRACE, Headers, checked_headers
@@ -64,12 +62,14 @@ from protocol.outputs.output import output_id
 if TYPE_CHECKING:
     from collections.abc import Collection, Container
 
+    from participant.agents.failures.policies import Retry
     from participant.agents.messaging.messages import MessageRegistry
     from participant.agents.replay.history import RecordedCall
     from participant.agents.steps.objects import Fixtures
     from participant.agents.steps.rules import Call
     from participant.agents.streaming import Streamer, TurnSource
     from participant.state.in_step import HandlerActivity
+    from protocol.control.tasks import TaskStatus
     from protocol.epochs.journal import Position
     from protocol.history.records import Step
 
@@ -243,7 +243,7 @@ class ContextHost(Protocol):
     id_bytes: bytes
     registry: MessageRegistry
     hasher: blake3
-    targets: dict[str, AgentId]
+    checked_targets: dict[str, AgentId]
     check_target: Callable[[AgentId, AgentId, object], bool] | None
     """Takes sender, target and message. It raises `NoHost`, or returns whether later messages need no check."""
     caller: Caller | None
@@ -252,7 +252,7 @@ class ContextHost(Protocol):
     fixtures: Fixtures | None
     sinks: Container[str]
     """Names of the sinks that the participant has."""
-    emits_refused: str
+    emit_refusal: str
     """The reason why outputs are currently refused, or "" if they are accepted."""
 
     @property
@@ -491,7 +491,7 @@ class Context:
             target, message = addressed(target, message, typed)
         host = self.host
         try:
-            known = host.targets.get(target)
+            known = host.checked_targets.get(target)
         except TypeError:
             raise TypeError('the agent comes first, and then the message: ctx.send("kind/name", message)') from None
         if known is None:
@@ -499,9 +499,9 @@ class Context:
             self.check_open()
             check = host.check_target
             if check is None or check(host.id, known, message):
-                if len(host.targets) >= TARGETS_REMEMBERED_MAX:
-                    host.targets.clear()
-                host.targets[target] = known
+                if len(host.checked_targets) >= TARGETS_REMEMBERED_MAX:
+                    host.checked_targets.clear()
+                host.checked_targets[target] = known
         if task is False and labels is None and headers is None:
             self.sends.append(self._envelope(known, host.registry.encode(message, host.id)))
             return None
@@ -762,8 +762,8 @@ class Context:
                 "sinks",
                 f"agent {host.id} emits to {name[:80]!a}, and its participant has no such sink: add it to sinks=[...]",
             )
-        if host.emits_refused:
-            raise Overloaded(f"agent {host.id} cannot emit to {name!r} now: {host.emits_refused}")
+        if host.emit_refusal:
+            raise Overloaded(f"agent {host.id} cannot emit to {name!r} now: {host.emit_refusal}")
         data = encode_payload(payload, host.id)
         if len(data) > MESSAGE_BYTES_MAX:
             raise LimitExceeded(f"output of {len(data)} bytes to {name!r} exceeds the limit of {MESSAGE_BYTES_MAX}")

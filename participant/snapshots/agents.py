@@ -88,25 +88,31 @@ IDLE: Final = FrozenAgent()
 
 def freeze_agent(host: AgentHost, origin: int) -> FrozenAgent:
     """Capture an agent at the cut. Messages are immutable and not copied; a running turn's is still in the mailbox."""
-    waiting = host.mailbox or host.retries or host.timers or host.outputs or host.journals or host.carried
-    if not (waiting or host.dead or host.letters or host.unreachable_ledgers or host.stored or host.files):
-        return FrozenAgent(past=host.past, unknown=host.state.unknown) if host.past or host.state.unknown else IDLE
+    waiting = host.mailbox or host.retries or host.timers or host.outputs or host.journals or host.carried_state
+    if not (
+        waiting or host.stopped or host.dead_letters or host.unreachable_ledgers or host.stored_snapshot or host.files
+    ):
+        return (
+            FrozenAgent(past=host.history_digest, unknown=host.state.unknown)
+            if host.history_digest or host.state.unknown
+            else IDLE
+        )
     return FrozenAgent(
         tuple(host.unhandled()),
         tuple(host.timers),
         host.turn is not None or host.suspended_turn is not None,
-        host.dead,
+        host.stopped,
         tuple(host.outputs.values()),
         *host.frozen_journal(origin),
-        host.letters.all(),
+        host.dead_letters.all(),
         host.stop_cause,
         tuple(sorted(host.unreachable_ledgers)),
         origin if host.timers or host.questions or host.suspended_turn else None,
-        host.stored,
-        host.past,
+        host.stored_snapshot,
+        host.history_digest,
         host.suspended_turn and turn_at_cut(host, origin),
-        None if host.files is None or host.stored else host.files.freeze(),
-        host.carried,
+        None if host.files is None or host.stored_snapshot else host.files.freeze(),
+        host.carried_state,
         host.state.unknown,
     )
 

@@ -1,8 +1,8 @@
 """Helpers for sleeping (passivated) agents, of which a participant keeps only the snapshot record. No I/O.
 
 The record references chunks of a committed epoch. A message or timer immediately creates a *host*, the agent's runtime
-object, with the record in `AgentHost.stored`. The agent is then *waking*: it queues messages but runs no turn until
-`load_stored` has loaded the chunks.
+object, with the record in `AgentHost.stored_snapshot`. The agent is then *waking*: it queues messages but runs no turn
+until `load_stored` has loaded the chunks.
 
 An agent can also sleep during a suspended turn (`AgentHost.suspended_turn`). Its mailbox and journal are then in the
 chunks. New messages go after the stored ones, and answers wait in the mailbox until it is loaded.
@@ -39,13 +39,13 @@ def is_forgotten(record: AgentSnapshot) -> bool:
 def is_quiet(host: AgentHost) -> bool:
     """Whether the agent may sleep: only timers and a suspended turn are pending. Other work must stay visible."""
     has_work = (host.mailbox or host.questions) and not _stays_suspended(host)
-    waits = has_work or host.retries or host.outputs or host.letters or host.dead
-    return not waits and not host.forgotten and host.stored is None
+    waits = has_work or host.retries or host.outputs or host.dead_letters or host.stopped
+    return not waits and not host.forgotten and host.stored_snapshot is None
 
 
 def _stays_suspended(host: AgentHost) -> bool:
     return host.suspended_turn is not None and len(host.mailbox) <= (
-        SLEEPING_MESSAGES_MAX if host.stored is None else 0
+        SLEEPING_MESSAGES_MAX if host.stored_snapshot is None else 0
     )
 
 
@@ -63,8 +63,8 @@ def turn_at_cut(host: AgentHost, origin: int) -> SleepingTurn | None:
     ):
         return None
     return (
-        host.stored.waits
-        if host.stored
+        host.stored_snapshot.waits
+        if host.stored_snapshot
         else replace(host.suspended_turn, messages=without_bodies(host)).shifted(-origin)
     )
 
@@ -108,7 +108,7 @@ def form_of(record: AgentSnapshot) -> tuple[object, ...]:
 
 def waking(host: AgentHost, record: AgentSnapshot) -> AgentHost:
     """Initialize a new host from a sleeping agent's record, without loading its state."""
-    host.stored = record
+    host.stored_snapshot = record
     host.suspended_turn = host.last_suspended_turn = turn_of(record)
     host.set_lineage(record.was or record.id)
     host.add_unreachable_ledgers(record.ledgers)
@@ -121,7 +121,7 @@ def load_stored(host: AgentHost, saved: SavedAgent, allowed: PickleAllowed | Non
     Raises:
         RecoveryError: The state is incompatible with the class. The agent remains in the waking state.
     """
-    record = host.stored
+    record = host.stored_snapshot
     assert record is not None, "the agent is already awake"
     if isinstance(host.agent, PlaceholderAgent):
         raise RecoveryError(host.agent.why)
@@ -132,9 +132,9 @@ def load_stored(host: AgentHost, saved: SavedAgent, allowed: PickleAllowed | Non
         questions=saved.questions,
         timers=saved.timers,
         journal=[*saved.journal, *host.frozen_journal(0)[0]],
-        dead=host.dead,
+        dead=host.stopped,
         stop_cause=host.stop_cause,
-        letters=host.letters.all(),
+        letters=host.dead_letters.all(),
         files=record.files,
         past=record.past,
         now=record.timers_at or 0,
@@ -145,5 +145,5 @@ def load_stored(host: AgentHost, saved: SavedAgent, allowed: PickleAllowed | Non
         question = host.questions[stored_question.token]
         question.at = question.at + stored_question.at
         question.asked_at = stored_question.asked_at
-    host.stored = None
+    host.stored_snapshot = None
     host.touch()

@@ -49,7 +49,7 @@ class StandIns:
         recorded = recorded if recorded is not None and recorded.intent == call.intent else None
         key = self._key(function, name if function is call.function else getattr(function, "__name__", ""))
         # The recorded result of a step that may run again, such as a node, would hide the code of today.
-        if key is not None and self._given[key] is RUN and (recorded is None or call.again):
+        if key is not None and self._given[key] is RUN and (recorded is None or call.reruns_if_outdated):
             return function
 
         async def step(*arguments: object, **keywords: object) -> object:

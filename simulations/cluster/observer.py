@@ -295,7 +295,7 @@ class ParticipantObserver:
         if recovered is None:
             details: tuple[Any, ...] = None, number, {}, (), hosts
         else:
-            waking = (host.stored for host in recovered.hosts if host.stored is not None)
+            waking = (host.stored_snapshot for host in recovered.hosts if host.stored_snapshot is not None)
             self._process.truth.sleep.adopted(
                 (*recovered.shards.asleep.values(), *recovered.shards.filed.records(), *waking)
             )

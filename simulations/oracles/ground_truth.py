@@ -478,7 +478,9 @@ class ProcessRecord:
         workload = self._process.cluster.workload
         self.opening_share = sum(workload.carried_bytes(data) for _, data in self.unrouted)
         for host in loaded.hosts:
-            self.opening_share += workload.held(carried_fields(host) if host.carried else agent_fields(host.agent))
+            self.opening_share += workload.held(
+                carried_fields(host) if host.carried_state else agent_fields(host.agent)
+            )
             self.opening_share += sum(workload.carried_bytes(data) for _, data in host.unhandled())
         self.base_epoch = command.epoch
 

@@ -172,15 +172,15 @@ class Failing(WorkloadWithoutTotal):
 
     def _poll(self, process: ParticipantProcess) -> None:
         for host in process.hosts if process.member else ():
-            if host.dead or host.letters:
+            if host.stopped or host.dead_letters:
                 process.run(self._decide(process, host), name="operator")
         process.later(1 + self._random.below(2 * self._look_ns), self._poll, process)
 
     async def _decide(self, process: ParticipantProcess, host: AgentHost) -> None:
-        if host.dead:
+        if host.stopped:
             await self.oracle.decided(process, ResumeAgent(agent=host.id), ())
             return
-        chosen = [letter for letter in host.letters.all() if not self.switch.on or self._random.chance(2, 3)]
+        chosen = [letter for letter in host.dead_letters.all() if not self.switch.on or self._random.chance(2, 3)]
         ids = tuple(letter.message.id.hex() for letter in chosen)
         request = DecideLetters(retry=bool(self._random.chance(3, 4)), ids=ids, agent=host.id)
         await self.oracle.decided(process, request, chosen)

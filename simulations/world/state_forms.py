@@ -30,7 +30,7 @@ class StateForms:
 
     def at_cut(self, host: AgentHost) -> bytes:
         """Encode an agent's current state. Empty bytes mean that it is unknown."""
-        if host.carried is not None:
+        if host.carried_state is not None:
             return self.stored(carried_fields(host))
         return _encode(agent_fields(host.agent))
 
@@ -46,10 +46,10 @@ class StateForms:
 
 def carried_fields(host: AgentHost) -> dict[str, Any]:
     """Decode the fields of an agent whose host lacks a compatible class, as an epoch reader would."""
-    assert host.carried is not None
+    assert host.carried_state is not None
     return {
         name: plain_field(host.id, name, field, None)
-        for name, field in host.carried.fields.items()
+        for name, field in host.carried_state.fields.items()
         if name != UNDO_FIELD and (field.segments or field.shape == "keyed")
     }
 
@@ -99,7 +99,7 @@ class AwaitingForms(StateForms):
             TurnScheduler.commit_so_far = commit  # type: ignore[method-assign]
 
     def at_cut(self, host: AgentHost) -> bytes:
-        if host.carried is not None:
+        if host.carried_state is not None:
             return self.stored(carried_fields(host))
         if host.turn is not None:
             return self.before.get(host, b"")

@@ -319,7 +319,9 @@ class Text(str):
 async def test_a_record_of_release_0_3_still_matches(tmp_path, monkeypatch, name, arguments, pay):
     """That release recorded only these arguments, and no code version."""
     traits = run.Traits
-    monkeypatch.setattr(run, "Traits", lambda *given, **named: msgspec.structs.replace(traits(*given, **named), code=0))
+    monkeypatch.setattr(
+        run, "Traits", lambda *given, **named: msgspec.structs.replace(traits(*given, **named), code_version=0)
+    )
 
     def pay_in_both(number):
         if run.Traits is traits:

@@ -72,7 +72,7 @@ class TurnQueue:
     def allows(self, host: AgentHost) -> bool:
         """Whether an agent may start its next turn now. If not, it is queued."""
         message = host.mailbox[0][0]
-        if host.beginning or is_tick(message):
+        if host.in_lifecycle_turn or is_tick(message):
             return True
         if host.admitted:
             host.admitted = False
@@ -90,7 +90,7 @@ class TurnQueue:
     def add(self, host: AgentHost) -> None:
         """Queue an agent that is in memory. It keeps its position if it already waits in the same flow."""
         first = False
-        if not host.mailbox or host.beginning or self._is_exempt(host):
+        if not host.mailbox or host.in_lifecycle_turn or self._is_exempt(host):
             flow = self.flows.special(host.id, _EXEMPT)
         else:
             flow = self.flows.of(host.mailbox[0][0])
@@ -110,10 +110,10 @@ class TurnQueue:
         if resumes or (self.controls is not None and self.controls.mode_of(message) == CANCELLED):
             return True
         # The search is cached, because repeating it for each message of a long mailbox would be quadratic.
-        if host.awaited_until is None:
+        if host.calls_end_at_turn is None:
             awaited = (index + 1 for index, (queued, _) in enumerate(host.mailbox) if _is_awaited(queued, index))
-            host.awaited_until = host.turns + max(awaited, default=0)
-        return host.turns < host.awaited_until
+            host.calls_end_at_turn = host.turns + max(awaited, default=0)
+        return host.turns < host.calls_end_at_turn
 
     # --- stalled agents -----------------------------------------------------------------------------------------------
 
@@ -285,7 +285,7 @@ def _is_stalled(host: AgentHost) -> bool:
     """Whether an agent waits for a retry, which may be due already, or has a suspended turn."""
     if host.suspended_turn is not None or host.next_retry() is not None:
         return True
-    can_start = host.turn is None and host.parked is None and not host.dead
+    can_start = host.turn is None and host.parked is None and not host.stopped
     return can_start and bool(host.mailbox) and host.mailbox[0][0].attempts > 0
 
 

@@ -130,8 +130,8 @@ def apply_signal(host: AgentHost, message: Envelope) -> Answer | None:
             journal[position] = _answered(journal[position], answer)
             return answer
     # The calling turn may have become a dead letter. Its retry needs the answer.
-    letter = host.letters.find_by_request(answer.request)
+    letter = host.dead_letters.find_by_request(answer.request)
     if letter is not None:
         steps = tuple(_answered(step, answer) if step.position == position else step for step in letter.steps)
-        host.letters.replace(msgspec.structs.replace(letter, steps=steps))
+        host.dead_letters.replace(msgspec.structs.replace(letter, steps=steps))
     return answer

@@ -30,8 +30,8 @@ if TYPE_CHECKING:
     class DeadLetterHost(TimerHost, Protocol):
         """The members of `AgentHost` that dead letters use."""
 
-        letters: DeadLetterQueue
-        dead: bool
+        dead_letters: DeadLetterQueue
+        stopped: bool
         stop_cause: StopCause | None
 
 
@@ -118,22 +118,22 @@ def with_own_id(message: Envelope) -> Envelope:
 
 def store_dead_letter(host: DeadLetterHost, letter: Letter) -> None:
     """Store a dead letter, and stop the agent if that reaches the limit."""
-    earlier = host.letters.get(letter.message.id)
+    earlier = host.dead_letters.get(letter.message.id)
     if earlier is not None and earlier.message.body != letter.message.body:
         # The idempotency key expired and was reused for another input. Keep both.
         message = with_own_id(earlier.message)
         steps = tuple(msgspec.structs.replace(step, message_id=message.turn_id) for step in earlier.steps)
-        host.letters.add(msgspec.structs.replace(earlier, message=message, steps=steps))
-    host.letters.add(letter)
+        host.dead_letters.add(msgspec.structs.replace(earlier, message=message, steps=steps))
+    host.dead_letters.add(letter)
     host.touch()
-    if host.letters.full and not host.dead:
+    if host.dead_letters.full and not host.stopped:
         stop(host, FULL)
 
 
 def drop(host: DeadLetterHost, identity: bytes) -> Letter | None:
     """Remove and return a dead letter, if it exists. An agent that had stopped for lack of capacity resumes."""
-    letter = host.letters.pop(identity)
-    if host.stop_cause is not None and host.stop_cause.full and not host.letters.full:
+    letter = host.dead_letters.pop(identity)
+    if host.stop_cause is not None and host.stop_cause.full and not host.dead_letters.full:
         resume(host)
     return letter
 
@@ -165,7 +165,7 @@ def set_journal(host: DeadLetterHost, identity: bytes, steps: tuple[FinishedStep
 
 def stop(host: DeadLetterHost, cause: StopCause | None) -> None:
     """Prevent an agent from starting turns."""
-    host.dead = True
+    host.stopped = True
     host.stop_cause = cause
 
 
@@ -174,7 +174,7 @@ def resume(host: DeadLetterHost) -> None:
     if host.mailbox and not (host.stop_cause is not None and host.stop_cause.full):
         turn = host.mailbox[0][0].turn_id
         set_journal(host, turn, tuple(map(_as_recorded, host.journals.get(turn, {}).values())))
-    host.dead = False
+    host.stopped = False
     host.stop_cause = None
 
 

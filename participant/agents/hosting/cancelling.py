@@ -114,7 +114,7 @@ def is_due(host: MailboxHost, message: Envelope) -> bool:
 
 def later_turns(host: MailboxHost, message: Envelope) -> Iterator[bytes]:
     """Ids of later turns that the message may have reached before a rollback, unknown to the cancellation request."""
-    for more in range(1, CANCEL_COMMITS_MAX + 1) if host.undone is not None else ():
+    for more in range(1, CANCEL_COMMITS_MAX + 1) if host.undone_effects is not None else ():
         yield msgspec.structs.replace(message, commits=message.commits + more).turn_id
 
 

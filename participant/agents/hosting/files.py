@@ -29,8 +29,8 @@ if TYPE_CHECKING:
     class WorkspaceHost(TurnHost, Protocol):
         """The members of `AgentHost` that workspaces use."""
 
-        letters: DeadLetterQueue
-        carried: CarriedState | None
+        dead_letters: DeadLetterQueue
+        carried_state: CarriedState | None
         on_demand: bool
 
         @property
@@ -154,13 +154,13 @@ class AgentFiles:
         if host.migrating:  # the old fields are in that turn's message
             others.update(digest.decode() for digest in re.findall(rb"b3:[0-9a-f]{64}", host.mailbox[0][0].body))
         messages = [message.id for message, _ in host.unhandled()]
-        messages += [letter.message.id for letter in host.letters.all()]
+        messages += [letter.message.id for letter in host.dead_letters.all()]
         if any(cast("WorkspaceField", cell.spec).shared for cell in self.cells.values()):
             messages += uncommitted
         trees = {name: cell.committed for name, cell in self.cells.items() if cell.committed}
-        if host.carried is not None:
+        if host.carried_state is not None:
             # The cells hold no state. Keep every tree that the carried bytes may name.
-            digests = host.carried.digests()
+            digests = host.carried_state.digests()
             others.update(self.stored.kept, *digests.values())
             trees = {name: digests[name][0] for name in self.stored.trees if name in digests}
         wanted = RequiredFiles(

@@ -63,7 +63,6 @@ from participant.agents.scheduling import class_schedules, start_schedules
 from participant.agents.scheduling import timers as timing
 from participant.agents.steps.objects import Fixtures
 from participant.effects.coverage import added
-from participant.effects.parked import Parked
 from protocol.calls import UNDO_PREFIX
 from protocol.envelope import MIGRATION_TYPE, Envelope
 from protocol.envelope import START_TYPE as START_TYPE  # noqa: PLC0414 - others take it from here
@@ -84,6 +83,7 @@ if TYPE_CHECKING:
     from participant.agents.persistence.migrations import SavedField
     from participant.agents.undo.manager import UndoManager
     from participant.agents.versions.policy import Hold
+    from participant.effects.parked import Parked
     from participant.effects.undone import UndoneEffects
     from participant.state.encoding.schema import Schema
     from participant.state.encoding.serializers import PickleAllowed
@@ -155,27 +155,27 @@ class AgentHost:
         "_wants_restored",
         "admitted",
         "agent",
-        "asked",
-        "awaited_until",
         "caller",
-        "carried",
+        "calls_end_at_turn",
+        "capture_cell",
+        "carried_state",
         "check_target",
-        "dead",
-        "emits_refused",
+        "checked_targets",
+        "dead_letters",
+        "emit_refusal",
         "failed_transcript",
         "failure",
         "files",
         "fixtures",
         "forgotten",
         "hasher",
-        "held",
         "history",
+        "history_digest",
         "id",
         "id_bytes",
         "in_thread",
         "journals",
         "last_suspended_turn",
-        "letters",
         "lineage",
         "mailbox",
         "may_carry",
@@ -183,29 +183,29 @@ class AgentHost:
         "on_demand",
         "outputs",
         "parked",
-        "past",
         "questions",
         "registry",
+        "resolver_failures",
         "retries",
         "sinks",
         "state",
         "state_is_logged",
         "steps",
         "stop_cause",
-        "stored",
+        "stopped",
+        "stored_snapshot",
         "suspended_turn",
-        "targets",
         "timer_keys",
         "timers",
         "turn",
         "turns",
         "undo",
-        "undone",
-        "unmigrated",
+        "undone_effects",
+        "unmigrated_state",
         "unreachable_ledgers",
+        "version_hold",
         "wait_until",
         "wake_flow",
-        "whole",
     )
 
     def __init__(self, agent: Agent, registry: MessageRegistry, clock: CutClock) -> None:
@@ -215,7 +215,7 @@ class AgentHost:
         self.id: AgentId = agent.id
         self.on_demand = False
         """The agent was created by its first message, and is placed by shard rather than by name."""
-        self.stored: AgentSnapshot | None = None
+        self.stored_snapshot: AgentSnapshot | None = None
         """Set while it wakes: its state is still in the store (`participant.snapshots.sleepers`)."""
         self.suspended_turn: SleepingTurn | None = None
         """Set while the turn of the message at the head is suspended. No turn starts meanwhile."""
@@ -228,13 +228,13 @@ class AgentHost:
         self.state.known_defaults = registry.state_defaults
         self.state_is_logged = False
         """Log replay can rebuild this state without this code (`participant.agents.persistence.logged_state`)."""
-        self.unmigrated: OldState | None = None
+        self.unmigrated_state: OldState | None = None
         """Only during a replay: its saved state, if that has another version than its class."""
         self.may_carry = isinstance(agent, MissingKind)
         """Whether state of a newer version than the class is carried. Otherwise loading it fails."""
-        self.carried: CarriedState | None = None
+        self.carried_state: CarriedState | None = None
         """The agent's real state, if its class cannot read it (`participant.agents.persistence.carried`)."""
-        self.whole = self.state.cells.get("capture") if agent.__cleancut_captures__ else None
+        self.capture_cell = self.state.cells.get("capture") if agent.__cleancut_captures__ else None
         self.mailbox: deque[tuple[Envelope, bytes]] = deque()
         """The next message to handle comes first. That of a running turn stays the first until the turn commits."""
         self.timers: list[timing.Pending] = []
@@ -245,12 +245,12 @@ class AgentHost:
         """It has waited for admission, and may start one turn (`participant.agents.admission.turn_queue`)."""
         self.wake_flow: Flow | None = None
         """The flow in which it was admitted for a timer while asleep. That turn's steps count towards it."""
-        self.awaited_until: int | None = None
+        self.calls_end_at_turn: int | None = None
         """The value of `turns` at which its mailbox will have no call left. None: that has to be worked out."""
-        self.dead = False
+        self.stopped = False
         """Stopped by its failure policy."""
         self.stop_cause: StopCause | None = None
-        self.letters = DeadLetterQueue()
+        self.dead_letters = DeadLetterQueue()
         """The dead letters. The driver adds them, because it has the wall clock."""
         self.wait_until = 0
         """Instant before which no turn begins: the message at the head has failed, and all others wait behind it."""
@@ -273,13 +273,13 @@ class AgentHost:
         self.id_bytes = self.id.encode()
         self.unreachable_ledgers: dict[str, None] = {}
         """Names of unreachable effect ledgers that may have records of this agent's steps (`effects.reach`)."""
-        self.undone: UndoneEffects | None = None
+        self.undone_effects: UndoneEffects | None = None
         """Steps from rolled-back turns that the agent has not reached again, if any."""
         self.outputs: dict[int, Output] = {}
         """Outputs that may not have reached their sink yet, by the number that the outbox gave them, ascending."""
         self.sinks: Container[str] = ()
         """Names of the participant's sinks."""
-        self.emits_refused = ""
+        self.emit_refusal = ""
         """The reason why outputs are currently refused, or "" if they are accepted."""
         self.steps: Steps | None = None
         """Makes the steps of turns; the participant sets it."""
@@ -287,25 +287,24 @@ class AgentHost:
         """Makes the calls of turns; the participant sets it."""
         self.history: TurnRecorder | None = None
         """Keeps a record of each turn; the participant sets it. None: there is no history."""
-        """Its answers to calls from outside; None: it has had none."""
         self.parked: Parked | None = None
         """Set while the message at the head waits for a decision from outside."""
-        self.held: Hold | None = None
+        self.version_hold: Hold | None = None
         """The message that was last held for another version of the code. It counts while it is at the head."""
-        self.asked = "", 0
+        self.resolver_failures = "", 0
         """The id of the step on which a turn was last parked, and how many times in a row its resolver has raised."""
         self.journals: dict[bytes, dict[Position, FinishedStep]] = {}
         """By message id: finished steps of messages whose turn has not committed, in the order in which they ended."""
         self.questions: dict[str, WaitingQuestion] = {}
         """By token: open questions of messages whose turn has not committed."""
-        self.targets: dict[str, AgentId] = {}
+        self.checked_targets: dict[str, AgentId] = {}
         """Agent ids to which messages were sent. They were checked and need no second check."""
         self.check_target: Callable[[AgentId, AgentId, object], bool] | None = None
         """See `ContextHost.check_target`; the participant sets it."""
-        self.past = 0
+        self.history_digest = 0
         """Digest of the messages that used the state (`participant.agents.replay.history.next_history_digest`)."""
         self.may_step = any(entry.may_await or entry.blocking for entry in agent.__cleancut_handlers__.values())
-        """Whether any handler can take steps. `past` is maintained only if so."""
+        """Whether any handler can take steps. `history_digest` is maintained only if so."""
         self.fixtures: Fixtures | None = None
         """The objects that the agent held before its first message, used to compare steps. Set only if `may_step`."""
         self.files: AgentFiles | None = None
@@ -397,7 +396,7 @@ class AgentHost:
         kept = (delivery for delivery in self.mailbox if delivery[0].type != RESTORED_TYPE)
         self.mailbox = deque(map(as_timer, kept) if self._keeps_order else kept)
         self.mailbox.extend(flying)
-        if self.stored is not None or self.lacks_code:
+        if self.stored_snapshot is not None or self.lacks_code:
             return
         start_schedules.warn_if_outdated(self)
         if self._wants_restored or class_schedules.is_behind(self) or (self.files is not None and not self.mailbox):
@@ -437,10 +436,10 @@ class AgentHost:
         return (
             bool(self.mailbox)
             and self.turn is None
-            and not self.dead
+            and not self.stopped
             and self.parked is None
             and self.suspended_turn is None
-            and self.carried is None
+            and self.carried_state is None
             and self.wait_until <= now
         )
 
@@ -456,7 +455,7 @@ class AgentHost:
 
     def next_retry(self) -> int | None:
         """Instant of the next attempt at a message that has failed; None: no message waits for time alone."""
-        if self.dead:
+        if self.stopped:
             return None
         if self.parked is not None:
             return self.parked.again_at or None
@@ -556,7 +555,7 @@ class AgentHost:
         except Exception as error:  # noqa: BLE001 - a message class's own __post_init__ or validation may raise anything
             reason = f"message {envelope.type!r} version {abs(envelope.version)} cannot be decoded: {describe(error)}"
             return self._unhandled(reason, envelope, data, now)
-        if self.fixtures is None and self.may_step and not self.beginning:
+        if self.fixtures is None and self.may_step and not self.in_lifecycle_turn:
             self.fixtures = Fixtures(self.agent)
         self.wait_until = 0
         self.failed_transcript = None
@@ -612,10 +611,10 @@ class AgentHost:
             stop_cause: Why it was stopped.
             letters: Its dead letters, oldest first.
             files: Its workspaces.
-            past: See `past`.
+            past: See `history_digest`.
             now: Driver time from which timers run on.
             allowed: The right to unpickle, where a field was saved with cloudpickle.
-            migrate: False: fields of another version wait in `unmigrated`, since logged turns come first.
+            migrate: False: fields of another version wait in `unmigrated_state`, since logged turns come first.
 
         Raises:
             RecoveryError: A field is incompatible with this agent's class. No part of that field was loaded.
@@ -629,7 +628,7 @@ class AgentHost:
         elif migrate or version in {NO_STATE, self.agent.state_version} or self.migrating:
             self._take_or_carry(fields, version, allowed)
         else:
-            self.unmigrated = OldState(version, dict(fields))
+            self.unmigrated_state = OldState(version, dict(fields))
         self.timers = []
         self.timer_keys = None
         for envelope, _ in self.mailbox:
@@ -638,13 +637,13 @@ class AgentHost:
             self.set_timer(now + left, decode_envelope(data), data)
         self.outputs = dict(enumerate(outputs))
         self.parked = None
-        self.past = past
+        self.history_digest = past
         if self.files is not None:
             self.files.load(files)
         self._load_journal(journal, questions, now, unconfirmed=unconfirmed)
-        self.dead = dead
+        self.stopped = dead
         self.stop_cause = stop_cause
-        self.letters = DeadLetterQueue(letters)
+        self.dead_letters = DeadLetterQueue(letters)
         self.wait_until = 0
         self.retries = Retries()
 
@@ -658,7 +657,7 @@ class AgentHost:
 
     def take_state(self, fields: Mapping[str, SavedField], version: int, allowed: PickleAllowed | None) -> None:
         """Make saved fields the agent's state, now or by a migration as its next turn. Raises as `load`."""
-        self.unmigrated = None
+        self.unmigrated_state = None
         if version != NO_STATE and not self.migrating and not load_at_once(self.agent, fields, version, allowed):
             self.mailbox.appendleft(migration_message(self.id, self.lineage, version, fields))
         if self.migrating:
@@ -686,15 +685,15 @@ class AgentHost:
 
     def carry(self, state: CarriedState) -> None:
         """Keep state that the class cannot read. The agent runs no turn in this process."""
-        self.carried = state
+        self.carried_state = state
         self.state.unknown = ()
-        self.unmigrated = None
+        self.unmigrated_state = None
         self.track_files()
 
     def stop_carrying(self) -> None:
         """Drop any carried state, because another state replaces it."""
-        if self.carried is not None:
-            self.carried = None
+        if self.carried_state is not None:
+            self.carried_state = None
             if not self.lacks_code and not hasattr(self.agent, "__cleancut_files__"):
                 self.files = None
 
@@ -708,24 +707,26 @@ class AgentHost:
     @property
     def lacks_code(self) -> bool:
         """Whether this process cannot run the agent, because its class is missing or incompatible."""
-        return self.carried is not None or isinstance(self.agent, MissingKind)
+        return self.carried_state is not None or isinstance(self.agent, MissingKind)
 
     @property
-    def beginning(self) -> bool:
+    def in_lifecycle_turn(self) -> bool:
         """Whether the turn that runs or comes next is `on_start`, `on_restored` or a migration."""
         return bool(self.mailbox) and self.mailbox[0][0].type.startswith(RESERVED_PREFIX)
 
     @property
     def hold_reason(self) -> str:
         """Why the next message waits for another version of the code; empty if it does not."""
-        if self.held is None or not self.mailbox or self.mailbox[0][0] is not self.held.message:
+        if self.version_hold is None or not self.mailbox or self.mailbox[0][0] is not self.version_hold.message:
             return ""
-        return self.held.mismatch.reason
+        return self.version_hold.mismatch.reason
 
     @property
     def must_succeed(self) -> bool:
         """Whether the message at the head is tried until it succeeds, before any other."""
-        return self.beginning or self.state.would_lose_fields or (self.undo is not None and self.undo.is_bound())
+        return (
+            self.in_lifecycle_turn or self.state.would_lose_fields or (self.undo is not None and self.undo.is_bound())
+        )
 
     @property
     def may_have_slept(self) -> bool:
@@ -807,15 +808,15 @@ class AgentHost:
         """Dead-letter the message at the head without a turn, or stop the agent if it must not skip that message."""
         envelope, data = self.mailbox[0]
         policy = self.agent.failure
-        if self.beginning or isinstance(policy.then if isinstance(policy, Retry) else policy, Stop):
-            self.dead = True
+        if self.in_lifecycle_turn or isinstance(policy.then if isinstance(policy, Retry) else policy, Stop):
+            self.stopped = True
             return Stopped(agent=self.id, message=envelope, reason=reason, attempts=attempts, at=now)
         return msgspec.structs.replace(self._unhandled(reason, envelope, data, now), attempts=attempts)
 
     def _unhandled(self, reason: str, envelope: Envelope, data: bytes, now: int) -> DeadLettered:
         self.mailbox.popleft()
-        if self.undone is not None:
-            self.undone.turn_over(envelope.turn_id)
+        if self.undone_effects is not None:
+            self.undone_effects.turn_over(envelope.turn_id)
         steps = tuple(self.journals.get(envelope.turn_id, {}).values())
         if self.journals or self.questions:
             self.forget_journal(envelope.turn_id)

@@ -31,7 +31,7 @@ class MailboxHost(Protocol):
     retries: Retries
     parked: Parked | None
     journals: dict[bytes, dict[Position, FinishedStep]]
-    undone: UndoneEffects | None
+    undone_effects: UndoneEffects | None
 
     def unhandled(self) -> Sequence[tuple[Envelope, bytes]]: ...
     def forget_journal(self, message_id: bytes) -> None: ...

@@ -61,20 +61,20 @@ if TYPE_CHECKING:
 
         state: AgentState
         state_is_logged: bool
-        whole: Any
+        capture_cell: Any
         turn: Turn | None
         turns: int
-        past: int
+        history_digest: int
         may_step: bool
-        dead: bool
-        asked: tuple[str, int]
+        stopped: bool
+        resolver_failures: tuple[str, int]
         failed_transcript: tuple[bytes, Any] | None
         history: TurnRecorder | None
 
         @property
         def undo(self) -> CommitObserver | None: ...
         @property
-        def beginning(self) -> bool: ...
+        def in_lifecycle_turn(self) -> bool: ...
         @property
         def migrating(self) -> bool: ...
         @property
@@ -104,7 +104,7 @@ class TurnResult(Plain, frozen=True):
     steps: Sequence[FinishedStep] = ()
     """Finished steps, in the order in which they ended; empty unless turns are logged or recorded."""
     past: int = 0
-    """The agent's `AgentHost.past` after the turn; 0 unless turns are logged."""
+    """The agent's `AgentHost.history_digest` after the turn; 0 unless turns are logged."""
     freed: int = 0
     """Bytes of the messages of cancelled timers that have left the mailbox."""
     only_sends: bool = False
@@ -165,8 +165,8 @@ class Turn(msgspec.Struct, eq=False):
             Exception: Whatever the handler raises. Pass it to `rollback`.
         """
         host = self._host
-        if host.whole is not None:
-            host.whole.capture_before_turn()
+        if host.capture_cell is not None:
+            host.capture_cell.capture_before_turn()
         handler = self._handler
         function = handler.function  # called as an attribute, it would be looked for as a method first
         result = function(host.agent, self.context, self.message)
@@ -203,8 +203,8 @@ class Turn(msgspec.Struct, eq=False):
             context.closed = True
             host.turn = None
             host.mailbox.popleft()
-            if host.undone is not None:
-                host.undone.turn_over(context.turn_id)
+            if host.undone_effects is not None:
+                host.undone_effects.turn_over(context.turn_id)
             host.turns += 1
             if context.outputs or context.epoch_requests or context.forgets:
                 return TurnResult(context.sends, None, context.epoch_requests, context.outputs)
@@ -237,12 +237,12 @@ class Turn(msgspec.Struct, eq=False):
             host.end_calls(context, done=True)
         # `on_restored` runs again after each crash, so it must not change the history digest.
         if used_state and not self.envelope.type.startswith(RESERVED_PREFIX):
-            host.past = next_history_digest(host.past, self.envelope)
+            host.history_digest = next_history_digest(host.history_digest, self.envelope)
         if not so_far:
             host.turn = None
             host.mailbox.popleft()
-        if host.undone is not None:
-            host.undone.turn_over(context.turn_id)
+        if host.undone_effects is not None:
+            host.undone_effects.turn_over(context.turn_id)
         host.turns += 1
         timers, freed = timing.commit(host, context, now) if context.timers else ((), 0)
         if host.undo is not None:
@@ -257,7 +257,17 @@ class Turn(msgspec.Struct, eq=False):
         changes = state.changes
         version = host.agent.state_version
         return TurnResult(
-            sends, due, requests, outputs, timers, changes, steps, host.past, freed, version=version, state=base_state
+            sends,
+            due,
+            requests,
+            outputs,
+            timers,
+            changes,
+            steps,
+            host.history_digest,
+            freed,
+            version=version,
+            state=base_state,
         )
 
     def steps_for_log(self) -> tuple[FinishedStep, ...]:
@@ -287,7 +297,7 @@ class Turn(msgspec.Struct, eq=False):
             host.end_calls(self.context, done=False)
             host.state.abandon()
             host.turn = None
-            host.dead = True
+            host.stopped = True
             reason = f"{describe(error)}; then its restore() failed: {describe(broken)}"
             return Stopped(agent=host.id, message=self.envelope, reason=reason, attempts=self.context.attempt, at=now)
         self.context.closed = True
@@ -319,7 +329,7 @@ class Turn(msgspec.Struct, eq=False):
             run.failed(error, permanent=type(outcome) is not RetryAfter)
             run.write()
         journal = host.journals.get(self.envelope.turn_id)
-        if journal and (type(outcome) is not RetryAfter or host.beginning):
+        if journal and (type(outcome) is not RetryAfter or host.in_lifecycle_turn):
             reset_failed_steps(journal, error)
             if type(outcome) is DeadLettered:
                 outcome = msgspec.structs.replace(outcome, steps=tuple(journal.values()))
@@ -329,10 +339,10 @@ class Turn(msgspec.Struct, eq=False):
             host.hold(outcome)
         elif type(outcome) is DeadLettered:
             host.mailbox.popleft()
-            if host.undone is not None:
-                host.undone.turn_over(self.envelope.turn_id)
+            if host.undone_effects is not None:
+                host.undone_effects.turn_over(self.envelope.turn_id)
         else:
-            host.dead = True
+            host.stopped = True
             # Reset the count, so that the message gets all its attempts when the agent is resumed.
             self._count(0)
         return outcome
@@ -355,14 +365,14 @@ class Turn(msgspec.Struct, eq=False):
 
     def _park(self, parking: Parking, now: int) -> Parked:
         host = self._host
-        token, resolver_failures = host.asked
+        token, resolver_failures = host.resolver_failures
         if not parking.passing:
             resolver_failures = 0
         elif token == parking.token:
             resolver_failures += 1
         else:
             resolver_failures = 1
-        host.asked = parking.token, resolver_failures
+        host.resolver_failures = parking.token, resolver_failures
         host.parked = Parked(
             agent=host.id,
             message=self.envelope,
@@ -410,6 +420,6 @@ def begin_next(host: TurnHost, turn: Turn, *, progress: bool) -> None:
     turn.failed_before = 0 if progress else turn.failed_before + turn.context.attempt - 1
     turn.envelope, turn.data = count_commit(host)
     turn.context.begin_after_commit(turn.envelope)
-    if host.whole is not None:
-        host.whole.capture_before_turn()
+    if host.capture_cell is not None:
+        host.capture_cell.capture_before_turn()
     host.touch()

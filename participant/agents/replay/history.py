@@ -57,31 +57,31 @@ def next_history_digest(past: int, message: Envelope) -> int:
 class Traits(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_defaults=True):
     """Distinguishes a step or question from others with the same name and arguments, and identifies its run."""
 
-    holds: bytes
+    bound_values_digest: bytes
     """Digest of what its function holds, as a closure or a `functools.partial` does."""
     owner: str
     """Where its function is defined (`participant.agents.steps.owners`)."""
     lane: str
     repeatable: bool
-    failures: int
+    failed_attempts: int
     """Attempts of the turn that had failed before."""
-    past: int
+    history_digest: int
     """The agent's history digest (`next_history_digest`)."""
-    heard: int
+    input_digest: int
     """Digest of the turn's message, and of the answers to calls that it had got by then."""
     harmless: bool = False
     """It may be done again under any token: it is repeatable, or idempotent without asking for one."""
-    objects: bytes = b""
+    objects_digest: bytes = b""
     """Digest of the objects that it acts on (`participant.agents.steps.objects`)."""
-    named: str = ""
+    named_function: str = ""
     """For a step with ``name=``: the name of its function, a space, and that function's owner."""
-    slot: int | None = None
+    original_ordinal: int | None = None
     """The ordinal of the first call whose place it has taken over (`participant.agents.steps.inputs`)."""
-    code: int = 0
+    code_version: int = 0
     """The code version that first made this call (`participant.agents.persistence.code_digest`), or 0 if unknown."""
-    recovers: bool = False
+    recovers_automatically: bool = False
     """After an interruption its turn repeats it or asks its resolver, without a person."""
-    equal_by: bytes = b""
+    undo_identity: bytes = b""
     """Digest of what was declared to identify it after an undo: ``intent=``, or a tool call without its id."""
     disputed: bool = False
     """It has ended, and a call with another input waits for an operator's decision about that result."""
@@ -153,7 +153,7 @@ def owner_in(traits: bytes) -> str:
 
 def objects_in(traits: bytes) -> bytes:
     """The digest of the objects in an entry's encoded traits, or empty."""
-    return decode_traits(traits).objects if traits else b""
+    return decode_traits(traits).objects_digest if traits else b""
 
 
 def is_dormant(entry: Entry) -> bool:

@@ -205,6 +205,6 @@ def _drop(host: TimerHost, messages: Container[bytes], handled: bytes) -> int:
             continue
         freed += len(delivery[1])
         host.forget_journal(delivery[0].turn_id)
-        if host.undone is not None:
-            host.undone.turn_over(delivery[0].turn_id)
+        if host.undone_effects is not None:
+            host.undone_effects.turn_over(delivery[0].turn_id)
     return freed

@@ -6,8 +6,8 @@ still open. So a call's position does not prove that it is the same as an earlie
 Terms:
     * A *record* is a call of an earlier run of the turn. It is *unclaimed* until a call of this run is matched to it.
     * A *lane* is the task or thread that makes a call.
-    * A call's *topic* (`Traits.objects`) digests its whole input. Its *intent* omits the current time, so it changes
-      when a timestamp in the input stops being current.
+    * A call's *topic* (`Traits.objects_digest`) digests its whole input. Its *intent* omits the current time, so it
+      changes when a timestamp in the input stops being current.
 
 Rules:
     1. A call takes a record with the same topic.
@@ -35,11 +35,11 @@ if TYPE_CHECKING:
 
 
 def _slot(record: RecordedCall) -> int:
-    return record.position[2] if record.traits.slot is None else record.traits.slot
+    return record.position[2] if record.traits.original_ordinal is None else record.traits.original_ordinal
 
 
 def _is_alike(call: Call, record: RecordedCall) -> bool:
-    return bool(call.holds) and call.holds == record.traits.holds
+    return bool(call.bound_values_digest) and call.bound_values_digest == record.traits.bound_values_digest
 
 
 class Inputs:
@@ -63,10 +63,13 @@ class Inputs:
         for (name, slot), record in sorted(newest.items()):
             self._ahead[name, record.traits.lane][slot] = record
         self._alike: defaultdict[tuple[str, bytes], dict[Position, RecordedCall]] = defaultdict(dict)
-        """By name and `Traits.holds`: the unclaimed records, except those that were replaced before they finished."""
+        """By name and `Traits.bound_values_digest`: the unclaimed records, except those that were replaced before they
+        finished."""
         for position, record in sorted(earlier.items()):
-            if record.traits.holds and (position in ends or newest.get((position[1], _slot(record))) is record):
-                self._alike[position[1], record.traits.holds][position] = record
+            if record.traits.bound_values_digest and (
+                position in ends or newest.get((position[1], _slot(record))) is record
+            ):
+                self._alike[position[1], record.traits.bound_values_digest][position] = record
         self._replaced = earlier.keys() - {record.position for record in newest.values()}
         self._spare_slot = min([0, *map(_slot, earlier.values())])
         """Counts down, so that it collides with no ordinal."""
@@ -87,7 +90,7 @@ class Inputs:
 
     def alike(self, call: Call) -> RecordedCall | None:
         """Return a record that differs only in objects or settings, preferably from the call's lane."""
-        records = self._alike[call.name, call.holds].values()
+        records = self._alike[call.name, call.bound_values_digest].values()
         return min(records, key=lambda record: record.traits.lane != call.lane, default=None)
 
     def unclaimed(self, call: Call) -> list[RecordedCall]:
@@ -95,12 +98,12 @@ class Inputs:
         records = [*self._ahead[call.name, call.lane].values()]
         for (name, lane), ahead in self._ahead.items():
             if name == call.name and lane != call.lane:
-                records += [record for record in ahead.values() if record.traits.objects]
+                records += [record for record in ahead.values() if record.traits.objects_digest]
 
         def distance(record: RecordedCall) -> tuple[bool, ...]:
             return (
                 self.decisions[record.position].same != call.intent,
-                record.traits.objects not in {call.objects, b""},
+                record.traits.objects_digest not in {call.objects_digest, b""},
                 not _is_alike(call, record),
             )
 
@@ -110,21 +113,21 @@ class Inputs:
     def contested(self, call: Call, *, has_acted: bool) -> list[RecordedCall]:
         """Return the records that an operator must compare with this call (rule 2), the most likely first."""
         records = self.unclaimed(call) if has_acted else []
-        if not records or not records[0].traits.objects or self._is_same(call, records[0], has_acted=has_acted):
+        if not records or not records[0].traits.objects_digest or self._is_same(call, records[0], has_acted=has_acted):
             return []
         return [record for record in records if record.position not in self._unfinished]
 
     def choose(self, call: Call, *, has_acted: bool) -> RecordedCall | None:
-        """Return the record for a call without an exact match, or None if it is new. Rule 2 sets `Call.borrows`."""
+        """Return the record for a call without an exact match, or None if it is new. Rule 2 marks it as borrowed."""
         contested = self.contested(call, has_acted=has_acted)
         if contested:
-            call.borrows = True
+            call.has_borrowed_record = True
             return contested[0]
         records = self.unclaimed(call)
         if not records:
             return None
         nearest = records[0]
-        if not nearest.traits.objects:  # releases before 0.3.0 recorded no topic
+        if not nearest.traits.objects_digest:  # releases before 0.3.0 recorded no topic
             return nearest
         with_steps = [record for record in records if record.position in self._ends]
         if self._is_same(call, nearest, has_acted=has_acted):
@@ -136,16 +139,16 @@ class Inputs:
             return with_steps[0]
         elif nearest.traits.lane != call.lane:
             return None
-        call.slot = _slot(nearest)
+        call.original_ordinal = _slot(nearest)
         self._claim(nearest)
         self._replaced.add(nearest.position)
         return None
 
     def _is_same(self, call: Call, record: RecordedCall, *, has_acted: bool) -> bool:
         """Whether the call may take the record without an operator (rule 1)."""
-        if record.traits.objects == call.objects:
+        if record.traits.objects_digest == call.objects_digest:
             return True
-        if record.traits.code:
+        if record.traits.code_version:
             return False
         # Release 0.3.0 computed topics differently, so the turns that it started follow its rule.
         # Of two equal calls, the first may have taken the second's record without having moved.
@@ -154,25 +157,25 @@ class Inputs:
 
     def takes(self, call: Call, record: RecordedCall) -> None:
         """Register that a call was matched to a record."""
-        if call.by_input and self.is_guess(call, record):
+        if call.matches_by_input and self.is_guess(call, record):
             self._lent.add((call.name, self._ends[record.position]))
             accepted = self.decisions[record.position].same
             if accepted and accepted != call.intent:
                 self._lent.add((call.name, accepted))
-        elif call.by_input and record.intent == call.intent:
+        elif call.matches_by_input and record.intent == call.intent:
             self._found.add((call.name, call.intent))
             if self.at_place(call) is not record:
                 self._moved.add(call.name)
-        call.slot = record.traits.slot
-        if call.by_input and record.position in self._replaced:
+        call.original_ordinal = record.traits.original_ordinal
+        if call.matches_by_input and record.position in self._replaced:
             # A payment may depend on it from now on, so later runs must see it as well as its replacement.
             self._spare_slot -= 1
-            call.slot = self._spare_slot
+            call.original_ordinal = self._spare_slot
         self._claim(record)
 
     def _claim(self, record: RecordedCall) -> None:
         name = record.position[1]
-        self._alike[name, record.traits.holds].pop(record.position, None)
+        self._alike[name, record.traits.bound_values_digest].pop(record.position, None)
         if record.position not in self._replaced:
             self._ahead[name, record.traits.lane].pop(_slot(record), None)
 
@@ -183,7 +186,7 @@ class Inputs:
 
     def is_guess(self, call: Call, record: RecordedCall) -> bool:
         """Whether the record holds the outcome of a different input."""
-        return bool(record.traits.objects) and self._ends.get(record.position, call.intent) != call.intent
+        return bool(record.traits.objects_digest) and self._ends.get(record.position, call.intent) != call.intent
 
     def was_lent(self, call: Call) -> bool:
         """Whether this call's record was given to another call, which proves that match wrong."""

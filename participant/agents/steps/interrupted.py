@@ -47,4 +47,4 @@ def retries_by_itself(entry: Entry, resumable: set[str]) -> bool:
         return False
     traits = decode_traits(entry.traits)
     # Records of data format 4 and older lack `recovers`.
-    return traits.recovers or traits.harmless or traits.repeatable or entry.token in resumable
+    return traits.recovers_automatically or traits.harmless or traits.repeatable or entry.token in resumable

@@ -42,13 +42,13 @@ def differs_only_in_name(recorded: RecordedCall, other: RecordedCall | Call) -> 
     """Whether two steps with ``name=`` certainly differ only in that name."""
     ours = recorded.traits
     theirs = other.traits
-    if theirs is None or not ours.named or other.position[1] == recorded.position[1]:
+    if theirs is None or not ours.named_function or other.position[1] == recorded.position[1]:
         return False
-    return (other.intent, theirs.named, theirs.holds, theirs.objects) == (
+    return (other.intent, theirs.named_function, theirs.bound_values_digest, theirs.objects_digest) == (
         recorded.intent,
-        ours.named,
-        ours.holds,
-        ours.objects,
+        ours.named_function,
+        ours.bound_values_digest,
+        ours.objects_digest,
     )
 
 
@@ -96,7 +96,7 @@ class Matcher:
         """Owners of the calls with a key."""
         for (kind, name, _, key), recorded in sorted(self.earlier.items()):
             traits = recorded.traits
-            equal = kind, name, recorded.intent, traits.holds, traits.owner
+            equal = kind, name, recorded.intent, traits.bound_values_digest, traits.owner
             self._add(recorded, (kind, name, recorded.intent, bool(key)))
             if key:
                 self._keyed[recorded.position] = traits.owner
@@ -151,8 +151,8 @@ class Matcher:
         while (kind, name, free, b"") in self.earlier:
             free += 1
         candidates = self.candidates(call) if among is None else iter(among)
-        recorded = self.inputs.choose(call, has_acted=has_acted) if call.by_input else next(candidates, None)
-        has_topic = call.by_input and recorded is not None and bool(recorded.traits.objects)
+        recorded = self.inputs.choose(call, has_acted=has_acted) if call.matches_by_input else next(candidates, None)
+        has_topic = call.matches_by_input and recorded is not None and bool(recorded.traits.objects_digest)
         # An unused lower ordinal belonged to a call that has no record here. That call came first.
         if recorded is not None and (recorded.position[2] < free or has_topic) and recorded.position in self.unmatched:
             self._take(call, recorded)
@@ -172,9 +172,11 @@ class Matcher:
         if has_begun and recorded.position not in self._ends and (call.repeatable or call.intent == recorded.intent):
             return None  # nothing has kept its function from running under that token
         recorded = replace(recorded, intent=self._ends.get(recorded.position, recorded.intent))
-        identity = recorded.intent, recorded.traits.holds, recorded.traits.owner
+        identity = recorded.intent, recorded.traits.bound_values_digest, recorded.traits.owner
         equal = call.kind, call.name, *identity
-        if identity == (call.intent, call.holds, call.owner) or recorded in self.released_guesses.get(equal, ()):
+        if identity == (call.intent, call.bound_values_digest, call.owner) or recorded in self.released_guesses.get(
+            equal, ()
+        ):
             return None
         self.released_guesses.setdefault(equal, []).append(recorded)
         return recorded
@@ -204,12 +206,12 @@ class Matcher:
 
     def _adopt_earlier_digest(self, call: Call) -> None:
         """Give a call the digest under which an earlier release recorded it, so that it finds its record."""
-        declared = call.declared_earlier or call.declared
-        for form in {declared, without_empty_parts(declared)} - {call.declared}:
+        declared = call.legacy_encoded_intent or call.encoded_intent
+        for form in {declared, without_empty_parts(declared)} - {call.encoded_intent}:
             intent = intent_digest(form)
             recorded = self._first((str(call.kind), call.name, intent, bool(call.key)))
             # A record with a code version is of this release, so the less exact digest is that of another call.
-            if recorded is not None and not (call.declared_earlier and recorded.traits.code):
+            if recorded is not None and not (call.legacy_encoded_intent and recorded.traits.code_version):
                 call.intent = intent
 
     def _by_key(self, call: Call) -> None:
@@ -232,7 +234,7 @@ class Matcher:
             del self.unmatched[recorded.position]
 
     def _equal(self, call: Call, *lane: str) -> RecordedCall | None:
-        equal = call.kind, call.name, call.intent, call.holds, call.owner
+        equal = call.kind, call.name, call.intent, call.bound_values_digest, call.owner
         for recorded in self.released_guesses.get(equal, ()):
             if not lane or recorded.traits.lane in lane:
                 self.released_guesses[equal].remove(recorded)

@@ -13,7 +13,6 @@ import functools
 import inspect
 import logging
 import typing
-from collections.abc import Callable
 from datetime import timedelta
 from inspect import Parameter
 from types import MappingProxyType, MethodType
@@ -51,7 +50,7 @@ from protocol.errors import LimitExceeded
 from protocol.limits import QUESTION_BYTES_MAX, STEP_SECONDS
 
 if TYPE_CHECKING:
-    from collections.abc import Container, Mapping
+    from collections.abc import Callable, Container, Mapping
 
     from participant.agents.steps.demand import Limited
     from participant.agents.steps.objects import Fixtures
@@ -245,21 +244,21 @@ def step_call(
         default_seconds=default_seconds,
         intent=intent_digest(declared),
         declares_intent=intent is not EVERYTHING,
-        declared=declared,
-        declared_earlier=encoded_intent(agent, shown_name, (earlier, {})) if earlier else b"",
-        compared=digests.arguments,
-        holds=digests.arguments + digests.defaults,
-        objects=digests.objects,
+        encoded_intent=declared,
+        legacy_encoded_intent=encoded_intent(agent, shown_name, (earlier, {})) if earlier else b"",
+        arguments_digest=digests.arguments,
+        bound_values_digest=digests.arguments + digests.defaults,
+        objects_digest=digests.objects,
         owner=signature.owner if name is None else "",
-        named="" if name is None else _function_behind(spec, signature),
-        equal_by=equal_by,
+        named_function="" if name is None else _function_behind(spec, signature),
+        undo_identity=equal_by,
         repeatable=repeats,
         harmless=repeats or (idempotent and not wants_token),
-        tells=bool(arguments or keywords) if intent is EVERYTHING else is_distinctive(declared),
+        has_distinct_arguments=bool(arguments or keywords) if intent is EVERYTHING else is_distinctive(declared),
         shown=shown,
         diverged="replay" if diverged == "again" else diverged,
-        again=diverged == "again",
-        by_input=repeats and spec.by_input,
+        reruns_if_outdated=diverged == "again",
+        matches_by_input=repeats and spec.by_input,
     )
 
 
@@ -303,10 +302,10 @@ def ask_call(
         result=schema,
         timeout_ns=limit,
         intent=intent_digest(declared),
-        declared=declared,
-        compared=b"" if intent is EVERYTHING else intent_digest(data),
-        holds=b"" if intent is EVERYTHING else intent_digest(data),
-        tells=True,
+        encoded_intent=declared,
+        arguments_digest=b"" if intent is EVERYTHING else intent_digest(data),
+        bound_values_digest=b"" if intent is EVERYTHING else intent_digest(data),
+        has_distinct_arguments=True,
         diverged=diverged,
     )
 
@@ -344,7 +343,7 @@ class _Signature(NamedTuple):
 
 
 def _function_behind(spec: StepSpec, signature: _Signature) -> str:
-    """The value of `Traits.named`."""
+    """Return `Traits.named_function`."""
     if spec.function is not None:
         signature = _signature(spec.function)
     return f"{signature.name} {signature.owner}"

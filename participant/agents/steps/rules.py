@@ -397,37 +397,37 @@ class Call(msgspec.Struct, kw_only=True):
     key: bytes
     """Encoded; empty: the author gave none."""
     intent: bytes
-    declared: bytes
+    encoded_intent: bytes
     """The encoded arguments of which `intent` is the digest."""
-    compared: bytes
+    arguments_digest: bytes
     """The digest of all arguments (`Entry.arguments`)."""
-    tells: bool
+    has_distinct_arguments: bool
     """The intent is not empty, so it can tell this call from others of the same name."""
     shown: str
     diverged: OnDiverged
     result: Schema
     """The schema of the recorded value: the answer, the result, or the codec's output."""
-    place: str = ""
+    position_id: str = ""
     """The id derived from its position. This and the next two fields are set when the call starts."""
     turn_id: bytes = b""
     """Its turn's id, kept because an abandoned step may continue after a commit."""
-    begun_by: FencingToken | None = None
+    fencing_token: FencingToken | None = None
     """The fencing token under which its turn ran, kept because a step may also continue after a rollback."""
-    holds: bytes = b""
+    bound_values_digest: bytes = b""
     """This and the next eight: see `Traits`."""
     owner: str = ""
     lane: str = ""
     repeatable: bool = False
-    objects: bytes = b""
-    named: str = ""
+    objects_digest: bytes = b""
+    named_function: str = ""
     harmless: bool = False
-    slot: int | None = None
-    equal_by: bytes = b""
-    borrows: bool = False
+    original_ordinal: int | None = None
+    undo_identity: bytes = b""
+    has_borrowed_record: bool = False
     """It was matched with the record of another input, which it gets only if an operator agrees."""
-    declared_earlier: bytes = b""
-    """`declared` as release 0.3.0 encoded it, if that differs."""
-    by_input: bool = False
+    legacy_encoded_intent: bytes = b""
+    """`encoded_intent` as release 0.3.0 encoded it, if that differs."""
+    matches_by_input: bool = False
     """See `participant.agents.steps.inputs`."""
     traits: Traits | None = None
     """Set once it has been matched to a position."""
@@ -443,7 +443,7 @@ class Call(msgspec.Struct, kw_only=True):
 class StepCall(Call, kw_only=True):
     """One step as it was called."""
 
-    again: bool = False
+    reruns_if_outdated: bool = False
     """If the recorded outcome is out of date, the function runs again, and its new result is used."""
     kind = Kind.STEP
     function: Callable[..., Any]
@@ -466,7 +466,7 @@ class StepCall(Call, kw_only=True):
     """The time limit if the author has set none for the step."""
     declares_intent: bool = False
     """It has ``intent=``, so its author has said that nothing else identifies it."""
-    inside: str = ""
+    nesting_id: str = ""
     """The token with which the names of its own steps end (`participant.agents.steps.nested`)."""
     claim: bytes = b""
     """The claim id under which its function was last called."""

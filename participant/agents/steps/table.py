@@ -246,7 +246,7 @@ Verdict: TypeAlias = Recorded | Raised | Do | Resolve | Park | Copy | Move | Nee
 def decide(call: Call, facts: Facts | Known | None) -> Verdict:
     """Evaluate the table. A call that certainly never ran needs no `Facts`: pass None, and after `Do` its outcome."""
     if facts is None:
-        return Do(call.place)
+        return Do(call.position_id)
     if isinstance(facts, Known):
         return Recorded(finished_of(facts.entry))
     try:
@@ -305,14 +305,14 @@ def _blocks_startup(call: Call, facts: Facts) -> Verdict | None:
     if not facts.beginning or not isinstance(call, StepCall):
         return None
     end = facts.journal.get(call.position)
-    if end is None and (entry := facts.was_begun(call.place)) is not None:
+    if end is None and (entry := facts.was_begun(call.position_id)) is not None:
         end = _as_if_done(entry)
     return Move(call.name, call.key, end) if end is not None and blocks_startup(end, call) else None
 
 
 def _in_the_journal(call: Call, facts: Facts) -> Verdict | None:
     end = facts.journal.get(call.position)
-    return None if end is None or facts.shares_position else _with_outcome(call, facts, end, call.place)
+    return None if end is None or facts.shares_position else _with_outcome(call, facts, end, call.position_id)
 
 
 def _cancelled(call: Call, facts: Facts) -> Verdict | None:
@@ -481,7 +481,7 @@ def _why_in_doubt(claim: Entry) -> str:
 
 def _diverged(agent: str, call: Call, token: str, recorded: str) -> StepDiverged:
     error = StepDiverged(agent, name_of(call), token, call.intent, call.result, recorded=recorded, wanted=call.shown)
-    if call.borrows:
+    if call.has_borrowed_record:
         remedy = (
             f"If both inputs mean the same, run `cleancut steps settle {token} --take-recorded`. "
             "If this is a different call, use --did-not-happen"

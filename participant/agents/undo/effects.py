@@ -35,8 +35,16 @@ def effect_of(call: RecordedCall, token: str) -> Effect:
     """A step in the form in which it is compared, without its result."""
     traits = call.traits
     name = plain_name(call.position[1])
-    intent = traits.equal_by or call.intent
-    return Effect(token, name, intent, traits.owner, traits.holds, traits.objects, declared=bool(traits.equal_by))
+    intent = traits.undo_identity or call.intent
+    return Effect(
+        token,
+        name,
+        intent,
+        traits.owner,
+        traits.bound_values_digest,
+        traits.objects_digest,
+        declared=bool(traits.undo_identity),
+    )
 
 
 def is_effect(call: RecordedCall) -> bool:

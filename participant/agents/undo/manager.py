@@ -43,7 +43,7 @@ if TYPE_CHECKING:
     class UndoHost(TurnHost, Protocol):
         """The members of `AgentHost` that undo, redo and copy use."""
 
-        letters: DeadLetterQueue
+        dead_letters: DeadLetterQueue
         files: AgentFiles | None
         caller: Caller | None
         steps: Steps | None
@@ -130,7 +130,7 @@ class UndoManager:
         """Open a draft of the undo stack. Dead letters commit nothing, so their records are added here first."""
         host = self._host
         past = UndoStack(host.state, host.agent.__cleancut_undo__)
-        for letter in [letter for letter in host.letters.all() if letter.at > past.head.letter]:
+        for letter in [letter for letter in host.dead_letters.all() if letter.at > past.head.letter]:
             past.head.letter = max(past.head.letter, letter.at)
             if letter.message.target == host.id and not past.is_new:
                 self.add_unfinished(past, letter.message, letter.steps)

@@ -298,7 +298,7 @@ class Replay:
     def _turn(self, record: TurnRecord) -> None:
         name = record.agent
         agent = self._hosts.get(name)
-        if agent is None or agent.host.stored is not None:
+        if agent is None or agent.host.stored_snapshot is not None:
             agent = self._agent(name)
         mailbox = agent.mailbox
         source = record.source
@@ -332,7 +332,7 @@ class Replay:
         if record.steps:
             self._stepped.add((self._session, turn))
         host.turns += 1
-        host.past = record.past
+        host.history_digest = record.past
         if host.journals or host.questions:
             host.forget_journal(turn)
         self._turns += 1
@@ -607,7 +607,7 @@ class Replay:
 
     def _signals(self, record: SignalsRecord) -> None:
         host = self._agent(record.agent, loaded=False).host
-        if host.stored is not None and host.stored.waits is not None:
+        if host.stored_snapshot is not None and host.stored_snapshot.waits is not None:
             self._agent(record.agent)  # it was still in memory after its epoch, and these belong to its journal
         signals = call_journal.pop_signals(host, record.count)
         if missing := record.count - len(signals):
@@ -692,7 +692,7 @@ class Replay:
         agent = self._find(name)
         if agent is None:
             raise BrokenLog(f"the log holds turns of agent {name}, which is not hosted by this participant")
-        if loaded and agent.host.stored is not None and self._shards is not None:
+        if loaded and agent.host.stored_snapshot is not None and self._shards is not None:
             self._shards.load(agent.host)
             agent.mailbox = agent.host.mailbox
             agent.host.suspended_turn = None  # the log does not record whether its suspended turn has resumed

@@ -48,7 +48,7 @@ class ReplayedState:
     """The state of one agent during a replay.
 
     Args:
-        host: The agent's runtime object, which may have `AgentHost.unmigrated` state.
+        host: The agent's runtime object, which may have `AgentHost.unmigrated_state` state.
         allowed: Permission to unpickle.
     """
 
@@ -59,7 +59,7 @@ class ReplayedState:
         self._allowed = allowed
         self._version = host.agent.state_version
         self._old: OldFields | None = None
-        """`AgentHost.unmigrated`, once a turn has changed it."""
+        """`AgentHost.unmigrated_state`, once a turn has changed it."""
         self._unknown: OldFields | None = None
         """The fields that the class lacks, once a turn has changed one of them."""
         self._loaded = False
@@ -79,14 +79,14 @@ class ReplayedState:
             RecoveryError: The code is incompatible with the logged state.
         """
         host = self._host
-        if host.carried is not None and host.unmigrated is None:
-            host.unmigrated = OldState(host.carried.version, dict(host.carried.fields))
-        if record.state or record.version != self._version or host.unmigrated is not None or not record.version:
+        if host.carried_state is not None and host.unmigrated_state is None:
+            host.unmigrated_state = OldState(host.carried_state.version, dict(host.carried_state.fields))
+        if record.state or record.version != self._version or host.unmigrated_state is not None or not record.version:
             self._choose(record, noted)
         field = ""
         try:
-            if host.unmigrated is not None:
-                old = self._old = self._old or OldFields(host.unmigrated)
+            if host.unmigrated_state is not None:
+                old = self._old = self._old or OldFields(host.unmigrated_state)
                 for change in record.changes:
                     field = change[0]
                     old.apply(change)
@@ -116,10 +116,10 @@ class ReplayedState:
             self._begin_with(record.state)
         if record.state or (record.version and not record.changes and not in_migration):
             return
-        current_version = self._version if host.unmigrated is None else host.unmigrated.version
+        current_version = self._version if host.unmigrated_state is None else host.unmigrated_state.version
         logged_version = record.version or noted or current_version
         migration_continues = in_migration and type(record) is CommitRecord
-        if host.carried is not None and record.version == current_version and not in_migration:
+        if host.carried_state is not None and record.version == current_version and not in_migration:
             return
         if logged_version == self._version or (migration_continues and logged_version < self._version):
             self._migrate()
@@ -141,24 +141,24 @@ class ReplayedState:
         self._loaded = state.version == self._version
         if state.version <= self._version:
             host.stop_carrying()
-        host.unmigrated = None if self._loaded else state
+        host.unmigrated_state = None if self._loaded else state
         if self._loaded:
             # The agent's own `restore` gets only the state after the last turn.
-            if host.whole is not None:
-                host.whole.restores_on_load = False
+            if host.capture_cell is not None:
+                host.capture_cell.restores_on_load = False
             try:
                 load_fields(host.agent, state.fields, None, self._allowed)
             finally:
-                if host.whole is not None:
-                    host.whole.restores_on_load = True
+                if host.capture_cell is not None:
+                    host.capture_cell.restores_on_load = True
             host.state_is_logged = state.fields.keys() == host.state.field_names()
 
     def _migrate(self) -> LoadResult | None:
         """Migrate the old state and return the outcome, or None if there is none to migrate."""
         host = self._host
-        if host.unmigrated is None:
+        if host.unmigrated_state is None:
             return None
-        old = host.unmigrated if self._old is None else self._old.state()
+        old = host.unmigrated_state if self._old is None else self._old.state()
         self._old = None
         if old.version > self._version:
             raise RecoveryError(version_needed(host.id, old.version, self._version))
@@ -175,15 +175,17 @@ class ReplayedState:
     def finish(self) -> LoadResult | None:
         """Load the final state into the agent. Return the outcome of its migration, or None if it needs none."""
         host = self._host
-        if host.unmigrated is not None and (host.carried is not None or host.must_carry(host.unmigrated.version)):
-            state = host.unmigrated if self._old is None else self._old.state()
-            problem = host.carried.problem if host.carried and state.version == self._version else ""
+        if host.unmigrated_state is not None and (
+            host.carried_state is not None or host.must_carry(host.unmigrated_state.version)
+        ):
+            state = host.unmigrated_state if self._old is None else self._old.state()
+            problem = host.carried_state.problem if host.carried_state and state.version == self._version else ""
             host.carry(CarriedState(state.version, state.fields, problem))
-        if host.carried is not None:
+        if host.carried_state is not None:
             return None
-        if isinstance(host.agent, MissingKind) and host.stored is None and not host.beginning:
+        if isinstance(host.agent, MissingKind) and host.stored_snapshot is None and not host.in_lifecycle_turn:
             raise RecoveryError(f"agent {host.id}: neither an epoch nor the log has its state, so its class is needed")
-        if host.unmigrated is not None:
+        if host.unmigrated_state is not None:
             return self._migrate()
         if self._unknown is not None:
             host.state.unknown = preserved_fields(host.agent, self._unknown.state().fields, self._allowed)
@@ -191,9 +193,9 @@ class ReplayedState:
         try:
             for field, payload in self._latest.items():
                 host.state.cells[field].replay(payload, NOTHING, self._allowed)
-            if host.whole is not None and (self._latest or self._loaded):
-                field = host.whole.name
-                host.whole.restore_agent()
+            if host.capture_cell is not None and (self._latest or self._loaded):
+                field = host.capture_cell.name
+                host.capture_cell.restore_agent()
         except Exception as error:
             raise self._incompatible_field(field, error) from error
         for field, cell in host.state.cells.items():
@@ -215,10 +217,10 @@ class ReplayedState:
 
     def _incompatible_field(self, field: str, error: Exception) -> RecoveryError:
         host = self._host
-        if host.unmigrated is not None:
+        if host.unmigrated_state is not None:
             return RecoveryError(
                 f"agent {host.id}: the logged value of field {field} "
-                f"needs code with state_version {host.unmigrated.version}"
+                f"needs code with state_version {host.unmigrated_state.version}"
             )
         if field not in self._apply:
             return RecoveryError(f"agent {host.id}: its class has no field {field}, but the log contains it")

@@ -257,7 +257,7 @@ class OutputDelivery(Part):
     def added(self, hosts: Sequence[AgentHost]) -> None:
         for host in hosts:
             host.sinks = self._sinks
-            host.emits_refused = self._emits_refused
+            host.emit_refusal = self._emits_refused
 
     def release(self, hosts: Iterable[AgentHost], *, epoch: int) -> None:
         """Release the outputs that these agents have brought from a committed epoch."""
@@ -361,7 +361,7 @@ class OutputDelivery(Part):
             case RefuseEmits():
                 self._emits_refused = effect.reason
                 for host in self._hosts.values():
-                    host.emits_refused = effect.reason
+                    host.emit_refusal = effect.reason
             case SetOutboxTimer():
                 if self._timer is not None:
                     self._timer.cancel()

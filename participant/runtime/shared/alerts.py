@@ -115,8 +115,8 @@ def disk_alerts(space: DiskSpace) -> Iterator[Alert]:
 def carried_alerts(hosts: Sequence[AgentHost]) -> Iterator[Alert]:
     """Yield alerts for carried agents: those whose state this process holds but whose class is missing or too old."""
     for host in hosts:
-        if host.carried is not None:
-            detail = host.carried.problem or f"it needs code with state_version {host.carried.version}"
+        if host.carried_state is not None:
+            detail = host.carried_state.problem or f"it needs code with state_version {host.carried_state.version}"
             yield Alert(kind=MISSING_CODE, agent=host.id, detail=one_line(detail))
 
 
@@ -129,7 +129,7 @@ def retry_alerts(hosts: Sequence[AgentHost]) -> Iterator[Alert]:
         # Keep the alert up while the next attempt runs, which can take a full timeout. The exception is an attempt that
         # waits for a person's answer: that can take days, and is listed with the questions.
         head = host.mailbox[0][0] if host.mailbox else None
-        if head is not None and head.attempts and not host.wait_until and not host.dead:
+        if head is not None and head.attempts and not host.wait_until and not host.stopped:
             has_question = any(question.message_id == head.turn_id for question in host.questions.values())
             if not has_question:
                 failed.append((head, "the next attempt is running"))

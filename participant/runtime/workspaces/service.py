@@ -12,7 +12,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import shutil
-from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -35,7 +34,6 @@ from participant.snapshots.packing import ChunkWriter
 from participant.snapshots.shelving import ShelfPool
 from participant.state.workspace import WorkspaceField
 from protocol.control.alerts import UNSAVED_FILES, Alert
-from protocol.epochs.manifest import Shelf
 from protocol.epochs.packs import ChunkReader
 from protocol.epochs.shelves import Shelves
 from protocol.errors import FencedError, Refused, SnapshotError, describe
@@ -45,7 +43,7 @@ from protocol.system.files import FolderFiles
 from protocol.system.folder import FORKS_FOLDER, LOCK_NAME, WORKSPACES_NAME
 
 if TYPE_CHECKING:
-    from collections.abc import Container, Iterator, Sequence
+    from collections.abc import Callable, Container, Iterator, Sequence
 
     from participant.agents.hosting.files import FilesAtCut
     from participant.agents.hosting.host import AgentHost
@@ -59,6 +57,7 @@ if TYPE_CHECKING:
     from participant.runtime.shared.resources import Resources
     from participant.runtime.workspaces.pages import Page
     from participant.snapshots.packing import Pack
+    from protocol.epochs.manifest import Shelf
     from protocol.system.files import Files as FolderOfFiles
 
 log = logging.getLogger("cleancut.participant.files")
@@ -231,7 +230,7 @@ class WorkspaceService(WorkspaceEnvironment, Part):
         if agent in self._sleepers.asleep:
             self._sleepers.wake(agent)
         async with asyncio.timeout(_WAKE_SECONDS):
-            while (host := roster.get(agent)) and host.stored is not None:  # noqa: ASYNC110 - waking has no event
+            while (host := roster.get(agent)) and host.stored_snapshot is not None:  # noqa: ASYNC110 - waking has no event
                 await asyncio.sleep(_WAKE_POLL_SECONDS)
         if host is None or host.files is None:
             return

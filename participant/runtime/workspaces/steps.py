@@ -60,7 +60,7 @@ class StepHooks:
         """False in turns that do not use the folders, such as a migration."""
         self._threads: set[threading.Event] = set()
         self._calling: dict[Step, str] = {}
-        """Steps whose functions run, each with its `StepCall.inside`."""
+        """Steps whose functions run, each with its `StepCall.nesting_id`."""
         self._overlapped: set[Step] = set()
         """The running steps that have overlapped with another step."""
         self._waits: dict[bytes, tuple[bytes, ...]] = {}
@@ -162,10 +162,12 @@ class StepHooks:
     def respell(self, call: Call) -> None:
         """Make the arguments of a step or question compare equal wherever the folders are."""
         for name, path in self._folders.paths.items():
-            if (declared := replace_text(call.declared, str(path), f"<workspace {name}>")) is not call.declared:
-                call.declared = declared
+            if (
+                declared := replace_text(call.encoded_intent, str(path), f"<workspace {name}>")
+            ) is not call.encoded_intent:
+                call.encoded_intent = declared
                 call.intent = intent_digest(declared)
-                call.declared_earlier = replace_text(call.declared_earlier, str(path), f"<workspace {name}>")
+                call.legacy_encoded_intent = replace_text(call.legacy_encoded_intent, str(path), f"<workspace {name}>")
 
     def _may_write(self, call: StepCall) -> bool:
         asks_a_model = spec_of(call.function).no_files
@@ -212,7 +214,7 @@ class StepHooks:
         concurrent = [other for other in self._calling if other.place not in step.around]
         if concurrent:
             self._overlapped.update([step, *concurrent])
-        self._calling[step] = call.inside
+        self._calling[step] = call.nesting_id
         before: dict[str, str] = {}
         try:
             try:

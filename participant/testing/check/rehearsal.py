@@ -123,7 +123,7 @@ class Rehearsal:
         self._scheduler.forget_agent = self._pass
         for host in hosts:
             host.sinks = _AnySink()
-            host.emits_refused = ""
+            host.emit_refusal = ""
             host.check_target = None
             host.history = None
 
@@ -149,7 +149,7 @@ class Rehearsal:
                     next_idle = idle_polls + 1 if idle else 0
                     next_extra = 0 if unseen else extra_polls + 1
                     pending[host] = next_idle, next_extra
-                    if host.dead or not any(message.id in self._attempts for message, _ in host.unhandled()):
+                    if host.stopped or not any(message.id in self._attempts for message, _ in host.unhandled()):
                         del pending[host]
                     elif late or (idle and idle_polls >= _IDLE_POLLS) or (not unseen and extra_polls >= _EXTRA_POLLS):
                         self._report_blocked(host, unseen, seconds if late else 0)
@@ -165,7 +165,7 @@ class Rehearsal:
         """Describe what is still unchecked for an agent, or return "" if its turn has reached all its records."""
         if host.turn is None:
             return "its open turn"
-        if host.beginning and host.migrating:
+        if host.in_lifecycle_turn and host.migrating:
             return "its migration"
         others = (
             message for message, _ in host.unhandled() if message.id != host.turn.envelope.id and not _is_own(message)
@@ -173,22 +173,24 @@ class Rehearsal:
         behind = (
             "an open turn that comes after this one" if any(message.id in self._attempts for message in others) else ""
         )
-        return behind if host.beginning else self._unseen_records(host, host.turn.context) or behind
+        return behind if host.in_lifecycle_turn else self._unseen_records(host, host.turn.context) or behind
 
     def _unseen_records(self, host: AgentHost, context: Context) -> str:
         run = cast("Run | None", context.run)
         if run is None or run.sequencer.history is None:
-            recorded = host.journals.get(context.turn_id) or (host.undone and host.undone.of_turn(context.turn_id))
+            recorded = host.journals.get(context.turn_id) or (
+                host.undone_effects and host.undone_effects.of_turn(context.turn_id)
+            )
             return "the records of its open turn" if recorded else ""
         for call in self._no_steps.reached.get(host.id, ()):
-            if call.again or call.inside in run.have_run:
+            if call.reruns_if_outdated or call.nesting_id in run.have_run:
                 return f"what is recorded inside of the step {plain_name(call.name)}"
         for kind, name, *_ in run.matcher.unmatched:
             return f"its open turn has not reached the recorded {kind} {plain_name(name)}"
         return "the rest of its open turn's records" if run.is_behind() else ""
 
     def _report_blocked(self, host: AgentHost, unseen: str, seconds: float) -> None:
-        host.dead = True
+        host.stopped = True
         reached = self._no_steps.reached.get(host.id)
         if reached and not unseen and host.id in self._unread:
             what = f"what is recorded of the step {plain_name(reached[-1].name)}"
@@ -208,8 +210,8 @@ class Rehearsal:
     def _ended(self, agent: str, message: Envelope) -> bool:
         """Stop an agent whose turn did not commit, and return whether to report that."""
         host = self._hosts[cast("Any", agent)]
-        counts = message.id in self._attempts and not host.dead
-        host.dead = True
+        counts = message.id in self._attempts and not host.stopped
+        host.stopped = True
         return counts
 
     def _raised(self, agent: str, message: Envelope, reason: str) -> None:

@@ -68,7 +68,7 @@ def inner_steps_repeated(patcher: Patcher) -> None:
     def inside(original: Any) -> Any:
         def begin(self: Any, way: Any, call: Any, *args: Any) -> Any:
             begun = original(self, way, call, *args)
-            call.inside = f"{self._ledger.now():016x}{call.inside[16:]}"
+            call.nesting_id = f"{self._ledger.now():016x}{call.nesting_id[16:]}"
             return begun
 
         return begin

@@ -163,7 +163,7 @@ def borrows_without_decision(patcher: Patcher) -> None:
     def choose(original: Any) -> Any:
         def without_decision(self: Inputs, call: Any, *, has_acted: bool) -> Any:
             made = original(self, call, has_acted=has_acted)
-            call.borrows = False
+            call.has_borrowed_record = False
             return made
 
         return without_decision
@@ -177,11 +177,11 @@ def new_token_loses_record(patcher: Patcher) -> None:
     def unclaimed(original: Any) -> Any:
         def in_own_lane(self: Inputs, call: Any) -> Any:
             records = original(self, call)
-            if call.holds:
+            if call.bound_values_digest:
                 return [
                     record
                     for record in records
-                    if (record.traits.lane, record.traits.objects) == (call.lane, call.objects)
+                    if (record.traits.lane, record.traits.objects_digest) == (call.lane, call.objects_digest)
                 ]
             return records
 
@@ -195,7 +195,7 @@ def settings_ignored(patcher: Patcher) -> None:
 
     def is_same(original: Any) -> Any:
         return lambda self, call, record, *, has_acted: (
-            (bool(call.holds) and call.holds == record.traits.holds)
+            (bool(call.bound_values_digest) and call.bound_values_digest == record.traits.bound_values_digest)
             or original(self, call, record, has_acted=has_acted)
         )
 

@@ -52,10 +52,10 @@ def answer_before_journal(patcher: Patcher) -> None:
 
     def early(take: Any) -> Any:  # noqa: ANN401 - mirrors the patched method
         def taken(self: Any, host: Any, count: int) -> Any:  # noqa: ANN401 - mirrors the patched method
-            stored = host.stored
-            host.stored = None
+            stored = host.stored_snapshot
+            host.stored_snapshot = None
             size = take(self, host, count)
-            host.stored = stored
+            host.stored_snapshot = stored
             return size
 
         return taken

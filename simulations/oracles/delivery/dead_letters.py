@@ -40,7 +40,7 @@ class FailureState(NamedTuple):
     @classmethod
     def of(cls, host: AgentHost) -> FailureState:
         """Capture an agent's current dead letters and stopped flag."""
-        return cls(host.letters.all(), host.dead)
+        return cls(host.dead_letters.all(), host.stopped)
 
     def renamed(self, renames: Mapping[str, str]) -> FailureState:
         """Return the expected value after a rollback that renames agents."""
@@ -138,7 +138,7 @@ class FailureOracle:
 
     def begins(self, process: ParticipantProcess) -> None:
         """When agents start, check that no dead letter has returned after a durable decision in this incarnation."""
-        for letter in (letter for host in process.hosts for letter in host.letters.all()):
+        for letter in (letter for host in process.hosts for letter in host.dead_letters.all()):
             process.cluster.probes.hit("letter.came_back")
             if (process.truth.incarnation, letter) in self._promised:
                 self._deferred.append(
@@ -176,7 +176,7 @@ class FailureOracle:
 
         def troubled() -> list[str]:
             hosts = (host for process in cluster.processes.values() if process.alive for host in process.hosts)
-            return [host.id for host in hosts if host.dead or host.letters or host.mailbox or host.retries]
+            return [host.id for host in hosts if host.stopped or host.dead_letters or host.mailbox or host.retries]
 
         if not cluster.world.run(cluster.world.now + RECOVERED_NS, until=lambda: not troubled()):
             raise LivenessViolation("I41", f"the service is back, and {troubled()} do not get through their jobs")

@@ -56,12 +56,12 @@ class SleepOracle:
         hosts = dict(self.asleep)
         for host in self._process.hosts if in_memory is None else in_memory:
             # A waking agent has no state yet, but may already have new messages.
-            if host.stored is not None:
+            if host.stored_snapshot is not None:
                 if host.id not in hosts:
                     raise Violation("I51", f"{self._process.name} wakes {host.id}, which does not sleep there")
                 waking = hosts[host.id] = copy(hosts[host.id])
                 waking.mailbox = deque((*waking.mailbox, *host.mailbox))
-                waking.letters = host.letters
+                waking.dead_letters = host.dead_letters
             elif host.id in hosts:
                 raise Violation("I51", f"{self._process.name} has another {host.id} beside the one that sleeps")
             elif not host.forgotten:

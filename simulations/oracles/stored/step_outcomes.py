@@ -88,8 +88,8 @@ class StepOutcomes:
             yield
             truth.resolver_answered = True
             return
-        assert call.begun_by is not None, "it has begun"
-        made = (call.begun_by.incarnation, call.turn_id)
+        assert call.fencing_token is not None, "it has begun"
+        made = (call.fencing_token.incarnation, call.turn_id)
         doubtful = False
         truth.calls.append(made)
         try:

@@ -231,7 +231,7 @@ async def test_a_step_at_a_host_in_between_is_not_repeated_after_a_rollback_to_b
 async def test_a_stopped_agent_starts_again_with_fixed_code(world):
     broken = await world.start("c", Broken("c"))
     await broken.ingest("book/c", Note(5))
-    await until(lambda: broken._driver.roster.hosts[0].dead)
+    await until(lambda: broken._driver.roster.hosts[0].stopped)
     await world.leave("c")
     await world.start("c", Book("c"))
     await world.has("c", 5)

@@ -103,11 +103,13 @@ class Backpressure:
         work = len(held) + len(core.roster.hosts)
         for host in core.roster.hosts:
             failed_before = host.mailbox and host.mailbox[0][0].attempts
-            waits = host.turn is not None or host.parked is not None or host.stored is not None or host.wait_until
+            waits = (
+                host.turn is not None or host.parked is not None or host.stored_snapshot is not None or host.wait_until
+            )
             if (
                 failed_before
                 or waits
-                or host.dead
+                or host.stopped
                 or host.lacks_code
                 or host.hold_reason
                 or host.retries

@@ -136,7 +136,7 @@ class Reads(Part):
 
     def class_of(self, agent: str) -> type[Agent] | None:
         """The class of an agent that is here, or would begin here."""
-        if (host := self._core.roster.get(agent)) is not None and host.stored is None:
+        if (host := self._core.roster.get(agent)) is not None and host.stored_snapshot is None:
             return type(host.agent)
         return self._hosted.get(agent.partition("/")[0]) if agent in self._core.machine.router.shards else None
 
@@ -214,7 +214,7 @@ class Reads(Part):
         core = self._core
         agent = request.target
         to = "" if request.source == OUTSIDE else request.type
-        if (host := core.roster.get(agent)) is not None and host.beginning and host.turn is None:
+        if (host := core.roster.get(agent)) is not None and host.in_lifecycle_turn and host.turn is None:
             await asyncio.sleep(_PAUSE_SECONDS)  # its `on_start` or `on_restored` is about to run
         began = core.clock.now() if request.type == FOLLOW_TYPE else 0
         while not core.lifetime.ended.is_set():
@@ -262,7 +262,7 @@ class Reads(Part):
 
         keeps = (self.class_of(agent) or Agent).__cleancut_undo__
         host = (self._core.roster.get(agent) or self._sleepers.wake(agent)) if keeps else None
-        if host is not None and (host.stored is not None or host.beginning or host.lacks_code):
+        if host is not None and (host.stored_snapshot is not None or host.in_lifecycle_turn or host.lacks_code):
             return None
         return await queries.answer(agent, keeps, host, msgspec.msgpack.decode(body, type=Look))
 
@@ -278,7 +278,7 @@ class Reads(Part):
                 host = self._core.roster.get(agent.id) or self._sleepers.wake(agent.id)
                 if host is None or host.files is None:
                     raise
-            if host.stored is None and not host.migrating:
+            if host.stored_snapshot is None and not host.migrating:
                 agent = host.agent
                 await host.files.manager.fetch()
             await asyncio.sleep(_PAUSE_SECONDS)
@@ -350,7 +350,7 @@ class Reads(Part):
         if agent in self._sleepers.asleep:
             return self._sleepers.record(agent)
         host = self._core.roster.get(agent)
-        return None if host is None else host.stored
+        return None if host is None else host.stored_snapshot
 
     # --- from outside -------------------------------------------------------------------------------------------------
 

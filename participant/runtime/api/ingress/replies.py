@@ -250,7 +250,7 @@ class Replies(Part):
             return f"its last attempt has failed with {self._failing[request]}"
         if host is None:
             return ""
-        if host.dead and host.stop_cause is not None:
+        if host.stopped and host.stop_cause is not None:
             return f"the agent has stopped after {host.stop_cause.reason}"
         ahead = (retry for retry in host.retrying() if host.wait_until or retry.message.source == OUTSIDE)
         return next((f"an earlier {retry.message.type} has failed with {retry.reason}" for retry in ahead), "")
@@ -284,12 +284,12 @@ class Replies(Part):
                 return Outcome(NO_REPLY, reason=NO_REPLY_REASON)
         if host is None:
             return Outcome(PENDING if agent in core.machine.router.shards else ELSEWHERE)
-        if host.stored is not None:
+        if host.stored_snapshot is not None:
             self._waking.setdefault(agent, {})[request] = None
             return Outcome(PENDING)
         if (kept := self._kept_outcome(agent, request)) is not None:
             return kept
-        if letter := host.letters.get(request):
+        if letter := host.dead_letters.get(request):
             return Outcome(FAILED, reason=failure_message(agent, request, letter.reason))
         if new or core.machine.inputs.digest(request) is None or _waits_at(host, request):
             return Outcome(PENDING)
@@ -359,7 +359,7 @@ class Replies(Part):
         for host in core.roster.hosts:
             # A stored reply has its agent's name at that time, which a restore may since have changed.
             has_replied = location is not None and not host.on_demand and owner_of(host.id) == owner
-            if has_replied or host.letters.get(request) or _waits_at(host, request):
+            if has_replied or host.dead_letters.get(request) or _waits_at(host, request):
                 return {"state": PENDING, "agent": host.id, "message": request.hex()}
         for message in chain(
             (message for message, _ in core.machine.router.unrouted), core.roster.backlog.find(request)

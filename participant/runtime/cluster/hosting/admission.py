@@ -75,9 +75,9 @@ class Admission(Part):
             RecoveryError: There is such an agent.
         """
         newer = [
-            (str(host.id), host.carried.version, host.agent.state_version)
+            (str(host.id), host.carried_state.version, host.agent.state_version)
             for host in loaded.hosts
-            if host.carried and not host.carried.problem
+            if host.carried_state and not host.carried_state.problem
         ]
         for record in chain(loaded.asleep.values(), loaded.filed.samples()):
             own = self._versions.get(record.id.partition("/")[0], record.state_version)
@@ -182,7 +182,7 @@ class Admission(Part):
 def _unloadable(loaded: Loaded) -> dict[str, str]:
     """The agents that are carried although their state version fits, each with the cause."""
     hosts = chain(loaded.hosts, loaded.carried_samples)
-    return {host.id: host.carried.problem for host in hosts if host.carried and host.carried.problem}
+    return {host.id: host.carried_state.problem for host in hosts if host.carried_state and host.carried_state.problem}
 
 
 def _probe_message(kind: str) -> str:

@@ -187,7 +187,9 @@ class Departure:
 
     def _agents_with_files_are_awake(self) -> bool:
         # If the class here declares no workspace, only the saved record shows that a waking agent has one.
-        return not any(host.stored and (host.files or host.stored.files) for host in self._core.roster.hosts)
+        return not any(
+            host.stored_snapshot and (host.files or host.stored_snapshot.files) for host in self._core.roster.hosts
+        )
 
     def _should_give_up(self) -> bool:
         """Whether to give up: the process is exiting, its turns are done, and no coordinator is reachable."""
@@ -307,7 +309,7 @@ class Departure:
         agents.difference_update(portable)
         ignored = {token for tokens in portable.values() for token in tokens}
         agents.update(await steps.search(lambda view: view.unspent_agents(ignored)))
-        agents.update(host.id for host in hosts if host.letters or (host.id in portable and host.questions))
+        agents.update(host.id for host in hosts if host.dead_letters or (host.id in portable and host.questions))
         return tuple(sorted(agents))
 
     def _suspend(self, need_ledger: tuple[str, ...] | None) -> None:

@@ -62,8 +62,8 @@ class Forgetting(Part):
     def after_turn(self, host: AgentHost) -> None:
         """Delete an agent whose `ctx.forget` turn has committed. Its waiting messages go to a fresh agent."""
         waiting = inherited_messages(host)
-        if host.letters:
-            log.warning("agent %s was forgotten, which discarded its %d dead letters", host.id, len(host.letters))
+        if host.dead_letters:
+            log.warning("agent %s was forgotten, which discarded its %d dead letters", host.id, len(host.dead_letters))
         self._replies.forgotten(host, ())
         self._end(host.id, host, dropped=None)
         self._scheduler.deliver(waiting, may_defer=False)

@@ -102,11 +102,11 @@ class ShardRelease(Part):
 
     def _runs_elsewhere(self, host: AgentHost) -> bool:
         """Whether an on-demand agent is carried here, although another member may be able to run it."""
-        if host.carried is None or not host.on_demand:
+        if host.carried_state is None or not host.on_demand:
             return False
         machine = self._core.machine
-        if not host.carried.problem:
-            return machine.router.has_code_for(host.id, host.carried.version)
+        if not host.carried_state.problem:
+            return machine.router.has_code_for(host.id, host.carried_state.version)
         if host.id in self._offered or machine.topology is None:
             return False
         kind = host.id.partition("/")[0]
@@ -207,7 +207,9 @@ class ShardRelease(Part):
         if chosen:
             log.info("%s hands %s over to other hosts", self._core.id, chosen)
             self._pause = self._pause and next_pause(pause, released=True)  # 0: the hosts have changed meanwhile
-            self._offered.update(host.id for host in self._core.roster.hosts if host.carried and host.id in chosen)
+            self._offered.update(
+                host.id for host in self._core.roster.hosts if host.carried_state and host.id in chosen
+            )
             self._gone.clear()
             self._core.feed(ReleaseRequested(shards=chosen, shared_ledger=not self._departure.has_own_ledger))
             await self._gone.wait()

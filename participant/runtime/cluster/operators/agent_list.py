@@ -65,7 +65,7 @@ async def list_agents(core: Core, scheduler: TurnScheduler, sleepers: Sleepers, 
     elif query.asleep is not False:
         asleep = islice(sleepers.asleep.after(start), query.limit + 1)
     wanted = {
-        *(host.id for host in hosts if query.wants(host.id, asleep=host.stored is not None)),
+        *(host.id for host in hosts if query.wants(host.id, asleep=host.stored_snapshot is not None)),
         *(agent for agent in asleep if query.wants(agent, asleep=True)),
     }
     page = page_of(
@@ -116,12 +116,12 @@ def _row(agent: str, host: AgentHost | None, sleepers: Sleepers, calls: CallRunn
         return quiet_row(agent, record.state_version) | sleeping_turn_row(record.waits)
     turn = host.parked
     message = _current(host)
-    return quiet_row(agent, (host.stored or host.agent).state_version) | {
-        "asleep": host.stored is not None,
+    return quiet_row(agent, (host.stored_snapshot or host.agent).state_version) | {
+        "asleep": host.stored_snapshot is not None,
         "waiting": None if turn is None else {"step": turn.step, "token": turn.token, "cause": turn.cause},
         "waits_for": _waits_for(host, calls),
-        "stopped": host.dead,
-        "dead_letters": len(host.letters),
+        "stopped": host.stopped,
+        "dead_letters": len(host.dead_letters),
         **({} if message is None else {"turn": _turn(message)}),
         **sleeping_turn_row(host.suspended_turn),
     }
@@ -188,7 +188,9 @@ async def list_timers(core: Core, sleepers: Sleepers, query: ListAgents, offset:
     )
     records = [sleepers.record(agent) for _, agent in nsmallest(count, recent)]
     records += [sleepers.record(agent) for agent in asleep.turns if query.wants(agent, asleep=True)]
-    records += [host.stored for host in hosts if host.stored is not None and host.stored.timers_count]
+    records += [
+        host.stored_snapshot for host in hosts if host.stored_snapshot is not None and host.stored_snapshot.timers_count
+    ]
     views = asleep.filed.views
     superseded = set(asleep.filed.superseded)
     chunks = sleepers.chunks()

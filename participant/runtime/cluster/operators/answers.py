@@ -267,8 +267,8 @@ class OperatorAnswers:
                 continue
             host = hosts[agent]
             yield from (step.name for step in host.journals.get(turn, {}).values())
-            if host.undone is not None:
-                yield from (entry.name for entry in host.undone.of_turn(turn))
+            if host.undone_effects is not None:
+                yield from (entry.name for entry in host.undone_effects.of_turn(turn))
 
     async def _questions(self, query: ListQuestions) -> dict[str, Any]:
         steps = self._steps
@@ -311,7 +311,7 @@ class OperatorAnswers:
             return shown_question(entry, waits=question is not None, expires_in=left, input_token=token, schema=wanted)
 
         # Until a suspended turn asks again, its record is authoritative: the ledger may have no entry.
-        mine = (host for host in self._hosts if query.agent in {"", host.id} and host.stored is None)
+        mine = (host for host in self._hosts if query.agent in {"", host.id} and host.stored_snapshot is None)
         woken = [(host.id, host.last_suspended_turn) for host in mine if host.last_suspended_turn is not None]
         unasked = (
             match

@@ -101,11 +101,13 @@ class Failures(Part):
         if not self._running:
             return  # The turn log is not ready yet. `begin` calls this again.
         for host in hosts:
-            if host.letters and not host.lacks_code:
-                readable = [letter.message.id for letter in host.letters.all() if self._versions.should_retry(letter)]
+            if host.dead_letters and not host.lacks_code:
+                readable = [
+                    letter.message.id for letter in host.dead_letters.all() if self._versions.should_retry(letter)
+                ]
                 if readable:
                     self._apply(host, readable, retry=True, by="")
-            if not host.dead or host.lacks_code:
+            if not host.stopped or host.lacks_code:
                 continue
             cause = host.stop_cause
             if cause is None or not (cause.full or cause.code == _code_of(host)):
@@ -177,7 +179,7 @@ class Failures(Part):
         self._keep(host, letter)
 
     def _keep(self, host: AgentHost, letter: Letter) -> None:
-        was_stopped = host.dead
+        was_stopped = host.stopped
         dead_letters.store_dead_letter(host, letter)
         self._scheduler.flag(host)
         self.count += 1
@@ -192,9 +194,9 @@ class Failures(Part):
                 event.id,
             )
         self._events.publish(event)
-        if len(host.letters) == 1:
+        if len(host.dead_letters) == 1:
             self._report_soon()
-        if host.dead and not was_stopped:
+        if host.stopped and not was_stopped:
             reason = stop_reason(host)
             self._report_stopped(
                 host, Stopped(agent=host.id, message=event.message, reason=reason, attempts=0, at=event.at)
@@ -220,12 +222,12 @@ class Failures(Part):
     def alerts(self) -> Iterator[Alert]:
         scheduler = self._scheduler
         for host in scheduler.needing_attention() if scheduler.running else self._core.roster.hosts:
-            if host.dead:
+            if host.stopped:
                 yield Alert(kind=STOPPED, agent=host.id, detail=stop_reason(host))
-            if host.letters:
-                newest = host.letters.newest
+            if host.dead_letters:
+                newest = host.dead_letters.newest
                 detail = f"{newest.message.type} from {newest.message.source}: {newest.reason}"
-                yield Alert(kind=DEAD_LETTERS, agent=host.id, count=len(host.letters), detail=detail)
+                yield Alert(kind=DEAD_LETTERS, agent=host.id, count=len(host.dead_letters), detail=detail)
 
     def statistics(self) -> dict[str, int]:
         return {"dead_letters": self.count}
@@ -233,7 +235,7 @@ class Failures(Part):
     def describe_dead_letter(self, agent: str, message: bytes) -> str:
         """Explain to a sender that its repeated input is a dead letter. Returns "" if it is not one."""
         host = self._core.roster.get(agent)
-        letter = None if host is None else host.letters.get(message)
+        letter = None if host is None else host.dead_letters.get(message)
         if letter is None:
             return ""
         return (
@@ -253,7 +255,7 @@ class Failures(Part):
             (host, letter)
             for host in self._core.roster.hosts
             if not agent or host.id == agent
-            for letter in host.letters.all()
+            for letter in host.dead_letters.all()
             if wanted is None or letter.message.id.hex() in wanted
         ]
 
@@ -278,23 +280,23 @@ class Failures(Part):
         self._require_not_moving(host.id)
         # Replay stores the letter of this record in place of the one with the same id, as is done here.
         self._log(UndeliveredRecord(host.id, letter))
-        host.letters.add(letter)
+        host.dead_letters.add(letter)
         host.touch()
 
     def _apply(self, host: AgentHost, identities: list[bytes], *, retry: bool, by: str) -> None:
-        was_stopped = host.dead
+        was_stopped = host.stopped
         event = DeadLettersRetried if retry else DeadLettersDropped
         self._events.publish(event(agent=host.id, ids=tuple(identity.hex() for identity in identities)))
         log.info("agent %s: %d dead letters are %s", host.id, len(identities), "retried" if retry else "dropped")
         for identity in identities:
             self._log(DecidedRecord(host.id, identity, retry))
-            if host.history is not None and (letter := host.letters.get(identity)) is not None:
+            if host.history is not None and (letter := host.dead_letters.get(identity)) is not None:
                 host.history.decided(host, letter.message, RETRIED if retry else DROPPED, by)
             if retry:
                 self._retry(host, identity)
             else:
                 dead_letters.drop(host, identity)
-        if was_stopped and not host.dead:
+        if was_stopped and not host.stopped:
             self._announce_resumed(host, "it has room for dead letters again")
 
     def _retry(self, host: AgentHost, identity: bytes) -> None:
@@ -336,14 +338,14 @@ class Failures(Part):
         if host is None:
             raise Refused("no-agent", f"{self._core.id} does not host {agent[:200]!a}")
         self._require_not_moving(agent)
-        if not host.dead:
+        if not host.stopped:
             return Decided(count=0, durable=True)
-        if host.letters.full:
+        if host.dead_letters.full:
             raise Refused("cannot-resume", f"{agent} stays stopped: {dead_letters.FULL.reason}")
-        if host.whole is not None:
+        if host.capture_cell is not None:
             # It may have stopped because its restore() failed. Then it still has the changes of the failed turn.
             try:
-                host.whole.restore_agent()
+                host.capture_cell.restore_agent()
             except Exception as error:
                 problem = f"{agent} stays stopped: its restore() failed: {one_line(describe(error))}"
                 raise Refused("cannot-resume", problem) from error

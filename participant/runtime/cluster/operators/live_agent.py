@@ -32,7 +32,7 @@ async def agent_now(host: AgentHost | None, query: ReadAgent, now: int) -> dict[
     Raises:
         Refused: It is not in memory, or has no such field.
     """
-    if host is None or host.stored is not None or host.forgotten:
+    if host is None or host.stored_snapshot is not None or host.forgotten:
         raise Refused("not-in-memory", f"{query.agent} is asleep or has not been created")
     if host.lacks_code:
         raise Refused("not-in-memory", f"{query.agent} waits for code that can read its state")
@@ -47,7 +47,7 @@ async def agent_now(host: AgentHost | None, query: ReadAgent, now: int) -> dict[
     mailbox = [] if query.field else pager.part([message for message, _ in islice(unhandled, end)])
     timers = [] if query.field else pager.part(nsmallest(end, host.timers))
     running = host.turn is not None
-    dead = host.dead
+    dead = host.stopped
     cause = host.stop_cause
     counts = len(unhandled), len(host.timers)
     # Committed values are immutable, so a thread can decode them while turns continue.

@@ -134,7 +134,7 @@ class LocalTasks:
         self._wake(query.wake, cancelled)
         tally.add_messages(message for message, _ in self._core.machine.router.unrouted)
         hosts = [
-            host for host in self._core.roster.hosts if host.mailbox or host.timers or host.retries or host.letters
+            host for host in self._core.roster.hosts if host.mailbox or host.timers or host.retries or host.dead_letters
         ]
         # The backlog is frozen together with that list, so an agent that is admitted meanwhile is counted once.
         backlog = self._core.roster.backlog.candidates(query.tokens)
@@ -179,7 +179,7 @@ class LocalTasks:
         """Whether an agent is loaded, and is not being handed over. Its last cut may already have been taken then."""
         is_here = self._scheduler.running and self._core.roster.get(host.id) is host
         is_leaving = self._scheduler.paused or host.id in self._scheduler.held
-        return is_here and host.stored is None and not host.lacks_code and not is_leaving
+        return is_here and host.stored_snapshot is None and not host.lacks_code and not is_leaving
 
     def _sweep(self, host: AgentHost) -> None:
         controls = self._controls

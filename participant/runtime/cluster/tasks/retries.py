@@ -72,4 +72,6 @@ def _is_stopped_in(host: AgentHost, token: str) -> bool:
     if culprit is None:
         return False
     # A failed `on_start` holds up the task too, although that message belongs to no task.
-    return culprit.origin == token or (host.beginning and any(task_of(queued) == token for queued, _ in host.mailbox))
+    return culprit.origin == token or (
+        host.in_lifecycle_turn and any(task_of(queued) == token for queued, _ in host.mailbox)
+    )

@@ -29,7 +29,7 @@ _REASON_CHARS_MAX: Final = 500
 
 def stopped_by(host: AgentHost) -> Envelope | None:
     """Return the message whose failure has stopped an agent, if any."""
-    if not (host.dead and host.mailbox) or (host.stop_cause is not None and host.stop_cause.full):
+    if not (host.stopped and host.mailbox) or (host.stop_cause is not None and host.stop_cause.full):
         return None
     return host.mailbox[0][0]
 
@@ -47,7 +47,7 @@ class Tally:
     def add_agent(self, host: AgentHost) -> None:
         """Count the messages, timers and dead letters of an agent in memory."""
         # The open turn of an agent that is still waking is in the store, and is counted as a sleeping turn.
-        in_turn = host.stored is None and bool(host.turn or host.suspended_turn or host.parked)
+        in_turn = host.stored_snapshot is None and bool(host.turn or host.suspended_turn or host.parked)
         current = host.mailbox[0][0] if in_turn and host.mailbox else None
         self.add_messages((message for message, _ in host.unhandled()), current)
         for _, _, message, _ in host.timers:
@@ -62,7 +62,7 @@ class Tally:
             for question in host.questions.values():
                 if question.message_id == current.turn_id and not question.unconfirmed:
                     _add_question(work, host.id, question.token, question.question)
-        for letter in host.letters.all():
+        for letter in host.dead_letters.all():
             self._add_failure(host, letter.message, letter.reason)
         if (culprit := stopped_by(host)) is not None:
             self._add_failure(host, culprit, stop_reason(host))

@@ -84,7 +84,7 @@ def read_earlier(
             by_order = by_order or position not in known
             continue
         record = claims[position] = RecordedCall(position, entry.intent, decode_traits(entry.traits))
-        history.failures = max(history.failures, record.traits.failures)
+        history.failures = max(history.failures, record.traits.failed_attempts)
         if position not in known:
             known[position] = record
             history.calls.append(record)

@@ -50,12 +50,12 @@ def place_by_input(context: Context, call: Call) -> Rejected | None:
         if _token_of(context, record) in run.top.have_run:
             matcher.inputs.has_steps(record)
     match = matcher.match_by_position(call, has_acted=bool(records) and _may_have_acted(context))
-    if call.borrows:
+    if call.has_borrowed_record:
         call.diverged = "refuse"
         # An acceptance stays valid if the input changes again, or a prompt with a random id could never continue.
         decisions = matcher.inputs.decisions[call.position]
         call.intent = InputDecisions(decisions.same or call.intent, decisions.different).encode()
-    elif match is not None and match.traits.objects == call.objects:
+    elif match is not None and match.traits.objects_digest == call.objects_digest:
         return None
     elif records and matcher.inputs.is_guess(call, match or records[0]):
         kind = context.self_id.partition("/")[0]
@@ -143,7 +143,7 @@ class Disputes:
         try:
             if ahead:
                 await asyncio.wait(ahead)
-            if operation.call.by_input:
+            if operation.call.matches_by_input:
                 await self._match_by_input(operation.call)
             else:
                 await self._match_step(operation.call)
@@ -152,7 +152,7 @@ class Disputes:
         except BaseException:
             release()
             raise
-        if operation.call.borrows:
+        if operation.call.has_borrowed_record:
             return work_then_release
         release()
         return work
@@ -185,7 +185,7 @@ class Disputes:
         matcher.match_by_position(call, among=accepted or possible)
         entry = entries.get(call.position)
         if entry is not None and entry.ended and call.intent not in {entry.intent, entry.accepted}:
-            call.borrows = True
+            call.has_borrowed_record = True
             call.intent = InputDecisions(call.intent, decisions[call.position].different).encode()
 
     async def _match_by_input(self, call: Call) -> None:

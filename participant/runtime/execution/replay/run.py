@@ -165,10 +165,10 @@ class Run:
         """Recorded positions that a new step has borrowed -> that step and its original position."""
         self._versions: _CodeVersions = self.top._versions if context.within else _CodeVersions(host)  # noqa: SLF001 - a run, too
         self._input_digests: dict[int, None] = {}
-        """Successive checksums of the message and the replies received in this run (`Traits.heard`)."""
+        """Successive checksums of the message and the replies received in this run (`Traits.input_digest`)."""
         self._swallowed = 0
         self._reads_later = self._over = False
-        self._history_digest = host.past
+        self._history_digest = host.history_digest
         self.follows = False
         """Whether this run continues from a commit, rather than from the start of the handler."""
         self.has_threads = False
@@ -185,7 +185,7 @@ class Run:
         """Create the run that follows `Context.commit`. It inherits the sequencer, with its tasks and timers."""
         host = self._host
         # The committed state depends on the replies received, so fold them into the agent's history digest.
-        host.past = crc32(next(reversed(self._input_digests)).to_bytes(4, "big"), host.past)
+        host.history_digest = crc32(next(reversed(self._input_digests)).to_bytes(4, "big"), host.history_digest)
         run = self._context.run = Run(self._context)
         run.follows = True
         run.has_threads = self.has_threads
@@ -253,7 +253,8 @@ class Run:
             self.tokens = self.earlier.tokens
             self.began = self.earlier.began
             self.sequencer.waits_indefinitely = any(
-                (record.traits.past, record.traits.failures) == (self._history_digest, history.failures)
+                (record.traits.history_digest, record.traits.failed_attempts)
+                == (self._history_digest, history.failures)
                 for record in history.calls
             )
             self.sequencer.unreached = self.matcher.unmatched
@@ -300,12 +301,12 @@ class Run:
             if other is not None and other.call is not call and self.sequencer.calls.get(other.position) is other:
                 return False
             traits = record.traits
-            same_input = traits.past == self._history_digest and traits.heard in self._input_digests
+            same_input = traits.history_digest == self._history_digest and traits.input_digest in self._input_digests
             changed = not self.is_current(traits) or (call is not None and differs_only_in_name(record, call))
             succeeded = (
                 after_failures and record.position in self.earlier.ranks and record.position not in self.earlier.failed
             )
-            if traits.failures != history.failures and not succeeded:
+            if traits.failed_attempts != history.failures and not succeeded:
                 # Nested steps get new ids when their enclosing step runs again, so they would be repeated.
                 harmless = traits.harmless and not self.top.have_run - {""}
                 return changed and not harmless
@@ -316,11 +317,11 @@ class Run:
 
     def has_unversioned_records(self) -> bool:
         """Whether a release before 0.4.0 recorded some of the earlier calls."""
-        return any(not record.traits.code for record in self.matcher.earlier.values())
+        return any(not record.traits.code_version for record in self.matcher.earlier.values())
 
     def is_current(self, traits: Traits) -> bool:
         """Whether the running code version first made a call. A record without a version counts as changed."""
-        return traits.code == self._versions[traits.named or traits.owner]
+        return traits.code_version == self._versions[traits.named_function or traits.owner]
 
     # --- cancelling ---------------------------------------------------------------------------------------------------
 
@@ -353,7 +354,9 @@ class Run:
     def _unseen(self) -> set[Position]:
         """Return the recorded positions that replay must reach before the cancellation is delivered."""
         history = self.history
-        unreached = (record for record in self.matcher.unmatched.values() if record.traits.failures == history.failures)
+        unreached = (
+            record for record in self.matcher.unmatched.values() if record.traits.failed_attempts == history.failures
+        )
         unseen = {record.position for record in unreached if record.position in self.tokens}
         if self.earlier.ended:
             unseen |= self.earlier.ended.difference(event.of for event in history.events[: history.at])
@@ -410,11 +413,11 @@ class Run:
 
     def _catches_up(self, call: Call | None) -> bool:
         """Whether a step is called again before a pending cancellation, to replay the results of its nested steps."""
-        if not self._stands_for_handler(call) or call.place not in self.top.have_run:
+        if not self._stands_for_handler(call) or call.position_id not in self.top.have_run:
             return False
         if call.idempotent or call.has_steps:
             return True
-        return call.with_steps is not None and call.with_steps.again(self.begun_inside(call.place)) is True
+        return call.with_steps is not None and call.with_steps.again(self.begun_inside(call.position_id)) is True
 
     def is_cancelled_in(self, operation: Operation) -> bool:
         """Whether a finished step must be replayed, because the history has the cancellation instead of its outcome."""
@@ -462,7 +465,7 @@ class Run:
     def waits_for(self, call: Call) -> bool:
         """Whether a step is awaited. Thread-safe."""
         waits = cast("list[Operation]", [*self.sequencer.calls.values()])
-        return any(wait.call is not None and wait.call.place == call.place for wait in waits)
+        return any(wait.call is not None and wait.call.position_id == call.position_id for wait in waits)
 
     def has_ended(self, operation: Operation) -> bool:
         """Whether a call has a recorded outcome."""
@@ -585,7 +588,9 @@ class Run:
         return matched
 
     def _match_similar(self, operation: Operation) -> bool:
-        if matched := bool(operation.call and operation.call.by_input and self.matcher.inputs.alike(operation.call)):
+        if matched := bool(
+            operation.call and operation.call.matches_by_input and self.matcher.inputs.alike(operation.call)
+        ):
             self._match_fallback(operation)
         return matched
 
@@ -599,14 +604,18 @@ class Run:
         )
 
         contested_step = is_contested_step(self._context, operation.call, self._disputes)
-        if (operation.call.by_input or contested_step) and operation.placed is not None and not operation.placed.done():
+        if (
+            (operation.call.matches_by_input or contested_step)
+            and operation.placed is not None
+            and not operation.placed.done()
+        ):
             self._disputes = self._disputes or Disputes(self._context, self._matched)
             if contested_step or self._disputes.queue or is_contested(self._context, operation.call):
                 self._disputes.deferred.append(operation)
                 operation.placed.set_result(None)
                 return
 
-        if not operation.call.by_input:
+        if not operation.call.matches_by_input:
             self.matcher.match_by_position(operation.call)
         elif (error := place_by_input(self._context, operation.call)) is not None:
             if operation.placed is not None and not operation.placed.done():
@@ -674,24 +683,26 @@ class Run:
         input_digest = next(reversed(self._input_digests))
         earlier = self.matcher.earlier.get(call.position) if self.has_records else None
         call.traits = Traits(
-            holds=call.holds,
+            bound_values_digest=call.bound_values_digest,
             owner=call.owner,
             lane=call.lane,
             repeatable=call.repeatable,
-            failures=history.failures,
-            past=self._history_digest,
-            heard=input_digest,
+            failed_attempts=history.failures,
+            history_digest=self._history_digest,
+            input_digest=input_digest,
             harmless=call.harmless,
-            objects=call.objects,
-            named=call.named,
-            slot=call.slot,
-            equal_by=call.equal_by,
-            code=self._versions[call.named or call.owner] if earlier is None else earlier.traits.code,
-            recovers=isinstance(call, StepCall) and (call.idempotent or call.resolve is not None),
+            objects_digest=call.objects_digest,
+            named_function=call.named_function,
+            original_ordinal=call.original_ordinal,
+            undo_identity=call.undo_identity,
+            code_version=self._versions[call.named_function or call.owner]
+            if earlier is None
+            else earlier.traits.code_version,
+            recovers_automatically=isinstance(call, StepCall) and (call.idempotent or call.resolve is not None),
         )
         if earlier is not None and isinstance(call, StepCall):
             _warn_of_other_objects(call, earlier)
-        if earlier is not None and call.borrows:
+        if earlier is not None and call.has_borrowed_record:
             history.calls.append(self.matcher.inputs.disputed(earlier))
         else:
             history.calls.append(RecordedCall(call.position, call.intent, call.traits))
@@ -830,7 +841,7 @@ class Run:
     def _note_effect(self, operation: Operation, error: Exception | None) -> None:
         """Record whether the next attempt may omit a call that produced no step or question result."""
         if isinstance(call := operation.call, StepCall):
-            call.has_steps = call.has_steps or call.place in self.top.have_run
+            call.has_steps = call.has_steps or call.position_id in self.top.have_run
             self._attempt.record_no_result(call, operation.position, operation.number, error)
         elif call is not None or operation.request is not None:  # not a sleep
             self._attempt.pin(operation.number)
@@ -962,7 +973,7 @@ class Run:
         The receiver may act on the message, so this turn may have something to undo. After a rollback only the ledger
         shows that. Without an entry, a cancellation would drop the turn's message without running its cleanup.
         """
-        if self._ledger is None or self._context.within or self._host.beginning:
+        if self._ledger is None or self._context.within or self._host.in_lifecycle_turn:
             return
         await self._wait_until_read()
         if not self.calls.tokens:
@@ -1164,7 +1175,10 @@ def _warn_of_other_objects(call: StepCall, record: RecordedCall) -> None:
     """
     if call.repeatable or call.declares_intent or record.intent != call.intent:
         return
-    if record.traits.holds != call.holds or same_objects(record.traits.objects, call.objects) is False:
+    if (
+        record.traits.bound_values_digest != call.bound_values_digest
+        or same_objects(record.traits.objects_digest, call.objects_digest) is False
+    ):
         warn_once(
             f"in a replay, step {plain_name(call.name)} gets the result of a call whose self or closure had other "
             "values, and does not run. If such calls do different things, pass an id as an argument, or use "

@@ -168,7 +168,7 @@ class Sleepers(Part):
         if agent in self.asleep.recent:
             return self.asleep.turns.get(agent)
         host = self._core.roster.get(agent)
-        record = self.asleep.filed.get(agent) if host is None else host.stored
+        record = self.asleep.filed.get(agent) if host is None else host.stored_snapshot
         return None if record is None else turn_of(record)
 
     def messages_of(self, agent: str) -> tuple[Envelope, ...]:

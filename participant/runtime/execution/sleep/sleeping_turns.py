@@ -75,7 +75,7 @@ class SleepingTurns(Part, Sleeping):
         return chain(self._unfiled(), ((record.id, turn) for record in records if (turn := turn_of(record))))
 
     def _unfiled(self) -> list[tuple[str, SleepingTurn]]:
-        records = filter(None, [host.stored for host in list(self._waking)])
+        records = filter(None, [host.stored_snapshot for host in list(self._waking)])
         return [
             *self._sleepers.asleep.turns.items(),
             *((record.id, turn) for record in records if (turn := turn_of(record))),
@@ -92,7 +92,7 @@ class SleepingTurns(Part, Sleeping):
 
     def _record(self, agent: str) -> AgentSnapshot | None:
         host = self._core.roster.get(agent)
-        return self._sleepers.record(agent) if host is None else host.stored
+        return self._sleepers.record(agent) if host is None else host.stored_snapshot
 
     def count(self) -> int:
         """Count the open questions of agents that are not in memory."""
@@ -106,7 +106,9 @@ class SleepingTurns(Part, Sleeping):
     def of(self, agent: str) -> SleepingTurn | None:
         """Return an agent's suspended turn, whether or not the agent is in memory."""
         host = self._core.roster.get(agent)
-        return host.suspended_turn if host is not None and host.stored is None else self._sleepers.turn_of(agent)
+        return (
+            host.suspended_turn if host is not None and host.stored_snapshot is None else self._sleepers.turn_of(agent)
+        )
 
     def is_here(self, agent: str) -> bool:
         return self._core.roster.get(agent) is not None or agent in self._core.machine.router.shards
@@ -142,7 +144,7 @@ class SleepingTurns(Part, Sleeping):
         question = None if host is None else host.questions.get(token)
         if host is None or question is None or question.answer is not None or not host.may_have_slept:
             return False
-        if host.dead or host.parked is not None or host.next_retry() is not None:
+        if host.stopped or host.parked is not None or host.next_retry() is not None:
             return False
         return bool(host.mailbox)
 
@@ -165,7 +167,9 @@ class SleepingTurns(Part, Sleeping):
             self._steps.wake_answered_turns()
 
     def added(self, hosts: Sequence[AgentHost]) -> None:
-        self._waking.update((host, None) for host in hosts if host.stored is not None and host.stored.waits)
+        self._waking.update(
+            (host, None) for host in hosts if host.stored_snapshot is not None and host.stored_snapshot.waits
+        )
 
     def removed(self, hosts: Sequence[AgentHost]) -> None:
         for host in hosts if self._waking else ():

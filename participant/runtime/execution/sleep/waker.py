@@ -109,7 +109,7 @@ class Waker(Part):
         """Resume loading the agents that turn log replay left in the waking state."""
         del effect
         for host in self._core.roster.hosts:
-            if host.stored is not None:
+            if host.stored_snapshot is not None:
                 self.add(host)
 
     def statistics(self) -> dict[str, int]:
@@ -155,7 +155,11 @@ class Waker(Part):
         try:
             while queue:
                 taken = (queue.popleft() for _ in range(min(_BATCH, -(-len(queue) // self.reading))))
-                batch = {host: host.stored for host in taken if host in self._waits and host.stored is not None}
+                batch = {
+                    host: host.stored_snapshot
+                    for host in taken
+                    if host in self._waits and host.stored_snapshot is not None
+                }
                 for host, saved in zip(batch, await in_thread(_read_all, [*batch.values()], reader), strict=True):
                     # An agent that is being handed over must not change after its last cut.
                     if host in self._waits and self._scheduler.running:

@@ -505,10 +505,10 @@ class StepCaller:
     def _update_course(call: StepCall, how: str, claim_id: bytes, notes: str = "") -> str:
         """Record a claim's result in the attempt summary. Return the notes to store with the outcome."""
         course = call.course
-        if course is None or call.begun_by is None:
+        if course is None or call.fencing_token is None:
             return notes
         course.how = how
-        course.incarnation = call.begun_by.incarnation
+        course.incarnation = call.fencing_token.incarnation
         course.claim = claim_id
         return course.after(notes)
 
@@ -613,7 +613,7 @@ class StepCaller:
     async def _resolve(self, agent: str, context: Context, call: StepCall, token: str, cause: str) -> object:
         if call.with_steps is not None:
             claimed = await self._ledger.ask(lambda: self._ledger.backend.entries((State.CLAIMED,)))
-            again = call.with_steps.again(run_of(context).begun_inside(call.inside, claimed))
+            again = call.with_steps.again(run_of(context).begun_inside(call.nesting_id, claimed))
             if isinstance(again, InDoubt):
                 raise self._undecided(agent, call, token, cause, again.reason)
             if again:

@@ -140,16 +140,16 @@ class Dispatcher:
         state = _CallState(host, context, calls, run, operation, call)
         position = call.position
         call.turn_id = context.turn_id
-        call.begun_by = self._ledger.fence()
+        call.fencing_token = self._ledger.fence()
         may_be_held = run.cancellation or (context.within and run.top.cancellation)
         if host.undo is not None:
             state.undone = host.undo.undone_step(call)
-        may_be_known = run.has_records or call.key or host.undone or host.unreachable_ledgers or state.undone
-        if may_be_known or may_be_held or host.beginning or self.gaps.open:
+        may_be_known = run.has_records or call.key or host.undone_effects or host.unreachable_ledgers or state.undone
+        if may_be_known or may_be_held or host.in_lifecycle_turn or self.gaps.open:
             self._enter(state)
         else:
-            state.token = call.place = self.token_at(host, context, position, 0)
-            calls.tokens[call.place] = None
+            state.token = call.position_id = self.token_at(host, context, position, 0)
+            calls.tokens[call.position_id] = None
         calls.asked.add(position)
         calls.running += 1
         if calls.waiting:
@@ -174,11 +174,11 @@ class Dispatcher:
                 verdict.end if state.claimed is None else self._with_course(state, state.claimed.entry, verdict.end)
             )
             again = None
-            if isinstance(call, StepCall) and (outcome.reason or call.again or run.cancellation):
+            if isinstance(call, StepCall) and (outcome.reason or call.reruns_if_outdated or run.cancellation):
                 again = self._rerun_if_needed(state, call, outcome)
             if again and isinstance(call, StepCall):
                 result = await _in_own_task(again)
-                if call.again:
+                if call.reruns_if_outdated:
                     return result
                 if (course := outcome.course) is not None:
                     now = self._ledger.fence().incarnation
@@ -216,20 +216,20 @@ class Dispatcher:
         context = state.context
         call = state.call
         number = round_of(host.journals.get(context.turn_id, _NO_JOURNAL), call.position)
-        state.token = call.place = self.token_at(host, context, call.position, number)
-        state.calls.tokens[call.place] = None
+        state.token = call.position_id = self.token_at(host, context, call.position, number)
+        state.calls.tokens[call.position_id] = None
         state.facts = self._new_facts(state)
         state.claimed = None
         # Earlier releases encoded some names, keys and arguments differently. The table also looks for those forms.
         key = without_empty_parts(call.key)
-        declared = without_empty_parts(call.declared)
-        if key != call.key or declared != call.declared:
+        declared = without_empty_parts(call.encoded_intent)
+        if key != call.key or declared != call.encoded_intent:
             state.facts.spelling = LegacyEncoding(call.name, key, intent_digest(declared))
-        elif (printed := context.message_id.hex()) in call.name or printed.encode() in call.key + call.declared:
+        elif (printed := context.message_id.hex()) in call.name or printed.encode() in call.key + call.encoded_intent:
             name = call.name.replace(printed, repr(bytes(context.message_id)))
             spelled = with_legacy_message_id
             key = spelled(call.key, context.message_id)
-            declared = spelled(call.declared, context.message_id)
+            declared = spelled(call.encoded_intent, context.message_id)
             state.facts.spelling = LegacyEncoding(name, key, intent_digest(declared))
         self._facts(state)
 
@@ -238,7 +238,7 @@ class Dispatcher:
         return Facts(
             agent=host.id,
             token_at=partial(self.token_at, host, state.context),
-            beginning=host.beginning,
+            beginning=host.in_lifecycle_turn,
             unheard=[name for name in host.unreachable_ledgers if name not in self.gaps.closed],
             gap=self.gaps.open,
             undone="" if state.undone is None else state.undone[0].token,
@@ -278,7 +278,7 @@ class Dispatcher:
         elif source is Source.TOKEN:
             with self._gate.queueing(context):
                 state.token, facts.unclear = await self._places.token(host, context, call)
-            state.calls.record_token(call.place, state.token)
+            state.calls.record_token(call.position_id, state.token)
             facts.token = state.token
             facts.alike = run.keyed_otherwise(call)
         elif source is Source.UNDONE:
@@ -297,7 +297,7 @@ class Dispatcher:
     def _check_key_reuse(self, state: _CallState, entry: Entry) -> None:
         """Raise `Rejected` if the entry is that of an earlier input with the same, expired idempotency key."""
         # A replayed turn may meet its own old entries, and during a gap it may not know that it is a replay.
-        if not (state.run.top.has_records or state.host.beginning or self.gaps.open):
+        if not (state.run.top.has_records or state.host.in_lifecycle_turn or self.gaps.open):
             self._expired_keys.check(state.context, entry, self._ledger.wall_ns())
 
     async def _reuse(self, state: _CallState) -> Reuse:
@@ -511,7 +511,7 @@ class Dispatcher:
             existing.late = False
             return existing, running.join(existing, state.context, state.calls)
         step = RunningStep(agent, do.token, call, slot, permit)
-        call.inside = do.token if state.facts is None else self._inside(state, do.token)
+        call.nesting_id = do.token if state.facts is None else self._inside(state, do.token)
         ended = running.join(step, state.context, state.calls)
         if existing is not None and existing.unwanted:
             running.stop(existing)  # the handler abandoned it and is retrying on its own
@@ -527,7 +527,7 @@ class Dispatcher:
         host = state.host
         context = state.context
         call = state.call
-        if token == call.place and round_of(host.journals.get(context.turn_id, _NO_JOURNAL), call.position):
+        if token == call.position_id and round_of(host.journals.get(context.turn_id, _NO_JOURNAL), call.position):
             return self.token_at(host, context, call.position, 0)
         return token
 
@@ -641,11 +641,17 @@ class Dispatcher:
         It runs again to produce a new result, to repeat agent calls that a rollback undid, or to replay its nested
         steps before a cancellation.
         """
-        undone = outcome.reason and misses_calls(state.context, outcome, taken_over=state.token != call.place)
-        if not (undone or state.run.is_cancelled_in(state.operation) or (call.again and outcome.intent != call.intent)):
+        undone = outcome.reason and misses_calls(state.context, outcome, taken_over=state.token != call.position_id)
+        if not (
+            undone
+            or state.run.is_cancelled_in(state.operation)
+            or (call.reruns_if_outdated and outcome.intent != call.intent)
+        ):
             return None
-        call.inside = self._inside(state, state.token)
-        return (self._caller.run_again if call.again else self._caller.call_again)(state.context, call, state.token)
+        call.nesting_id = self._inside(state, state.token)
+        return (self._caller.run_again if call.reruns_if_outdated else self._caller.call_again)(
+            state.context, call, state.token
+        )
 
     async def _restore_files(self, state: _CallState, outcome: FinishedStep | None) -> None:
         """Restore the files that a replayed step wrote, or rerun it if they are not available."""
@@ -657,7 +663,7 @@ class Dispatcher:
             and isinstance(call, StepCall)
             and not await files.manager.steps.recorded(context, call, state.token, outcome)
         ):
-            call.inside = self._inside(state, state.token)
+            call.nesting_id = self._inside(state, state.token)
             await _in_own_task(self._caller.run_again(context, call, state.token))
 
     def _outcome(self, state: _CallState, outcome: FinishedStep) -> Any:  # noqa: ANN401 - the call's own type

@@ -379,7 +379,7 @@ def _is_resumable(call: StepCall | None, context: Context | None) -> bool:
     if call.with_steps is None or not call.has_steps or context is None:
         return False
     try:
-        return call.with_steps.again(run_of(context).begun_inside(call.inside)) is True
+        return call.with_steps.again(run_of(context).begun_inside(call.nesting_id)) is True
     except Exception:
         log.debug("WithSteps.again of step %s has failed, so the drain waits for the step", call.name, exc_info=True)
         return False

@@ -41,11 +41,11 @@ class InnerSteps:
     def __init__(
         self, outer: Context, call: StepCall, token: str, running: dict[str, InnerSteps], slots: StepSlots
     ) -> None:
-        self.context = InnerContext(outer, call.name, call.inside, self._begin)
+        self.context = InnerContext(outer, call.name, call.nesting_id, self._begin)
         self.context.repeats = call.idempotent
         top = run_of(self.context.top)
-        if call.inside in top.have_run:
-            if top.before is None or call.inside not in top.before.holds_for:
+        if call.nesting_id in top.have_run:
+            if top.before is None or call.nesting_id not in top.before.holds_for:
                 top.before = begun_in(
                     cast("AgentHost", outer.host).journals.get(outer.turn_id, {}).values(), top.inside
                 )
@@ -93,7 +93,7 @@ class InnerSteps:
         last = run_of(self.context).last_call if self.used else b""
         journals = cast("AgentHost", self.context.host).journals if self.used else {}
         journal = journals.get(self._call.turn_id, {}).values()
-        return notes_with_usage(f"{LAST_CALL}{last.hex()}" if last else "", usage, self._call.inside, journal)
+        return notes_with_usage(f"{LAST_CALL}{last.hex()}" if last else "", usage, self._call.nesting_id, journal)
 
     def interrupt(self) -> None:
         """Interrupt the function, because its turn or enclosing step has ended."""

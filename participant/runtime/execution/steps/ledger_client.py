@@ -160,9 +160,9 @@ class LedgerClient:
 
     def place(self, agent: str, context: Context, call: Call) -> Place:
         """Describe which turn, incarnation and session a call belongs to."""
-        fence = call.begun_by or self.fence()
+        fence = call.fencing_token or self.fence()
         return Place(
-            call.place,
+            call.position_id,
             agent,
             call.turn_id or context.turn_id,
             self._epoch(),
@@ -181,7 +181,7 @@ class LedgerClient:
 
         It carries the incarnation in which the call started. A later one would hide that its turn was rolled back.
         """
-        fence = call.begun_by or self.fence()
+        fence = call.fencing_token or self.fence()
         return Entry(
             token=token,
             kind=call.kind,
@@ -198,9 +198,9 @@ class LedgerClient:
             claim_id=os.urandom(_CLAIM_ID_BYTES),
             claimed_at=time_ns(),
             key=call.key,
-            arguments=call.compared,
+            arguments=call.arguments_digest,
             after=self._epoch(),
-            places=() if token == call.place else (self.place(agent, context, call),),
+            places=() if token == call.position_id else (self.place(agent, context, call),),
             traits=encode(call.traits),
             origin=context.origin,
         )

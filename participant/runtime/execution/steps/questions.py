@@ -325,7 +325,11 @@ class Questions:
 
     def withdraw_orphans(self, host: AgentHost) -> None:
         """Withdraw questions whose turn is gone. A crash can fall between ending a cancelled turn and withdrawing."""
-        if host.undone is not None and not self.sleeping.of(host.id) and (asked := host.undone.open_questions()):
+        if (
+            host.undone_effects is not None
+            and not self.sleeping.of(host.id)
+            and (asked := host.undone_effects.open_questions())
+        ):
             turns = {message.turn_id for message, _ in host.unhandled()}
             for entry in asked:
                 if entry.assignments[-1].message_id not in turns and entry.token not in host.questions:

@@ -279,7 +279,7 @@ class StepRunner(Part):
         journals = {
             (str(host.id), host.turn.context.turn_id): host.journals.get(host.turn.context.turn_id, {})
             for host in hosts
-            if host.turn is not None and (host.undone is None or host.undone.is_plain)
+            if host.turn is not None and (host.undone_effects is None or host.undone_effects.is_plain)
         }
         portable: dict[str, list[str]] = {agent: [] for agent, _ in journals}
         for entry in entries:
@@ -305,7 +305,7 @@ class StepRunner(Part):
 
     def added(self, hosts: Sequence[AgentHost]) -> None:
         for host in hosts:
-            if host.on_demand and host.undone is None:  # otherwise handled by `resumed` or `rolled_back`
+            if host.on_demand and host.undone_effects is None:  # otherwise handled by `resumed` or `rolled_back`
                 self.tokens.add_host(host)
 
     def removed(self, hosts: Sequence[AgentHost]) -> None:
@@ -381,7 +381,7 @@ class StepRunner(Part):
         # The ledger must know of all rollbacks first. Otherwise it could delete entries that a rollback has made
         # necessary again.
         await self._reopen()
-        if dead := {letter.message.turn_id for host in self._hosts for letter in host.letters.all()}:
+        if dead := {letter.message.turn_id for host in self._hosts for letter in host.dead_letters.all()}:
             # A retried dead letter must find the calls that it started, since they may have taken effect.
             oldest = await self.search(lambda view: view.first_closed(dead, oldest))
         return await self._ledger.ask(lambda: self.backend.prune(oldest, self._ledger.fence()))
@@ -416,7 +416,7 @@ class StepRunner(Part):
 
     def fell_asleep(self, host: AgentHost, turn: SleepingTurn) -> None:
         """Close the entries of a suspended turn that is in a committed epoch, and whose agent has left memory."""
-        if host.undone is not None and not host.undone.is_plain:
+        if host.undone_effects is not None and not host.undone_effects.is_plain:
             return  # only the open entries record which position has which token
         message = turn.messages[0].turn_id
         tokens = [*turn.steps]

@@ -85,7 +85,7 @@ class TokenLookup:
         """Like `rolled_back`, but only for these agents."""
         undone = {host: UndoneEffects() for host in hosts}
         for host, effects in undone.items():
-            host.undone = effects
+            host.undone_effects = effects
         self._absent = {agent: absent for agent, absent in self._absent.items() if agent not in shards}
         self._expected.append(PendingLoad(undone, shards))
         return self._expected[-1]
@@ -94,7 +94,7 @@ class TokenLookup:
         """Return the agents that may reach undone steps again. Waits until these steps are loaded."""
         if self.loading is not None:
             await asyncio.shield(self.loading)
-        hosts = (host.id for host in self._hosts if host.undone is not None and not host.undone.empty)
+        hosts = (host.id for host in self._hosts if host.undone_effects is not None and not host.undone_effects.empty)
         return {*hosts, *(agent for agent, effects in self._absent.items() if not effects.empty)}
 
     def may_have_undone(self, agent: str) -> bool:
@@ -105,20 +105,20 @@ class TokenLookup:
         """Attach an on-demand agent's undone steps to its new host."""
         expected = next((pending for pending in reversed(self._expected) if host.id in pending.shards), None)
         if expected is None:
-            host.undone = self._absent.pop(host.id, None)
-            if host.undone is None and self._partial is not None:
-                host.undone = UndoneEffects()
-                host.undone.learn((), self._partial, partial=True)
+            host.undone_effects = self._absent.pop(host.id, None)
+            if host.undone_effects is None and self._partial is not None:
+                host.undone_effects = UndoneEffects()
+                host.undone_effects.learn((), self._partial, partial=True)
         else:
-            host.undone = expected.hosts[host] = UndoneEffects()
+            host.undone_effects = expected.hosts[host] = UndoneEffects()
 
     def remove_host(self, host: AgentHost) -> None:
         """Retain an agent's undone steps until it is in memory again."""
         for expected in self._expected:
             if expected.hosts.pop(host, None) is not None:
                 return
-        if host.undone is not None and (host.undone.unread or not host.undone.empty):
-            self._absent[host.id] = host.undone
+        if host.undone_effects is not None and (host.undone_effects.unread or not host.undone_effects.empty):
+            self._absent[host.id] = host.undone_effects
 
     async def load(self, history: RecoveryHistory, undone: PendingLoad) -> list[Entry]:
         """Load the undone steps and return all entries read. The ledger must already know of the rollback.
@@ -142,8 +142,8 @@ class TokenLookup:
             self._partial = history
         for host, effects in undone.hosts.items():
             effects.learn(by_agent.pop(host.id, ()), history, partial=partial, running=host.journals)
-            if effects.over and host.undone is effects:
-                host.undone = None
+            if effects.over and host.undone_effects is effects:
+                host.undone_effects = None
         if undone in self._expected:
             self._expected.remove(undone)
             for agent in filter(undone.shards.__contains__, by_agent):
@@ -177,7 +177,7 @@ class TokenLookup:
 
     async def read_ended(self) -> None:
         """Load the archived steps of finished turns, so that their message ids need not be retained."""
-        for agent, undone in [*((host.id, host.undone) for host in self._hosts), *self._absent.items()]:
+        for agent, undone in [*((host.id, host.undone_effects) for host in self._hosts), *self._absent.items()]:
             if undone is not None and undone.unread:
                 await self._read(agent, undone, None)
                 await asyncio.sleep(0)
@@ -198,7 +198,7 @@ class TokenLookup:
 
     def earlier(self, host: AgentHost, message: bytes) -> list[Entry] | None:
         """Return the entries of a turn's earlier runs, or None if they are not loaded yet."""
-        if host.undone is None:
+        if host.undone_effects is None:
             return []
         if self.loading is not None and not self.loading.done():
             return None
@@ -206,7 +206,7 @@ class TokenLookup:
             self._read_turn(host, message)
         except SnapshotError:
             return None  # `wait_earlier` tries again, or ends the participant
-        return host.undone.of_turn(message)
+        return host.undone_effects.of_turn(message)
 
     async def wait_earlier(self, host: AgentHost, message: bytes) -> None:
         """Wait until `earlier` has a result."""
@@ -218,30 +218,34 @@ class TokenLookup:
         await self._ledger.ask(read)
 
     def _read_turn(self, host: AgentHost, message: bytes) -> None:
-        view = self._ledger.extras.archived_view() if host.undone is not None and host.undone.partial else None
-        if host.undone is not None and view is not None and self._partial is not None:
-            UndoneReader(view, self._partial, host.id, self._unrecorded).read_turn(host.undone, message)
+        view = (
+            self._ledger.extras.archived_view()
+            if host.undone_effects is not None and host.undone_effects.partial
+            else None
+        )
+        if host.undone_effects is not None and view is not None and self._partial is not None:
+            UndoneReader(view, self._partial, host.id, self._unrecorded).read_turn(host.undone_effects, message)
 
     async def token(self, host: AgentHost, context: Context, call: Call) -> tuple[str, str]:
         """Return a call's token, and the reason if it is unclear whether the call was made before (otherwise "")."""
-        undone = None if host.undone is None else await self._loaded(host)
+        undone = None if host.undone_effects is None else await self._loaded(host)
         # What `on_restored` does, a login for instance, is new work after each restore. Only a key makes it the same.
         if undone is None or (host.restoring and not call.key):
-            return call.place, ""
+            return call.position_id, ""
         wanted = StepRequest(
-            place=call.place,
+            place=call.position_id,
             message_id=context.turn_id,
             kind=call.kind,
             name=call.name,
             key=call.key,
             intent=call.intent,
-            arguments=call.compared,
-            tells=call.tells,
+            arguments=call.arguments_digest,
+            tells=call.has_distinct_arguments,
             again=context.taken_in < self._ledger.fence().incarnation,
             replays=call.diverged == "replay",
             is_retry=round_of(host.journals.get(context.turn_id, {}), call.position) > 0,
             is_another=lambda entry: is_another(owner_in(entry.traits), call.owner),
-            objects=call.objects,
+            objects=call.objects_digest,
             objects_of=lambda entry: objects_in(entry.traits),
             harmless=call.harmless,
         )
@@ -249,7 +253,7 @@ class TokenLookup:
             await self._read(host.id, undone, wanted)
         undone.mark_reached(wanted)
         matches = undone.matches(wanted)
-        known = matches and await self._is_known(call.place)
+        known = matches and await self._is_known(call.position_id)
         if undone.partial and matches:
             await self._read(host.id, undone, wanted)  # an identical concurrent step may have taken what was read
         match = undone.find(wanted, known=known)
@@ -259,7 +263,7 @@ class TokenLookup:
             # Record the new position before using the step, so that another crash finds the same match.
             await self._record_positions(match.token, self._unrecorded[match.token])
             self._unrecorded.pop(match.token, None)
-        if undone.asks(call.place):
+        if undone.asks(call.position_id):
             await self._apply_decision(undone, match.token, self._ledger.place(host.id, context, call))
         return match.token, match.unclear
 
@@ -267,7 +271,7 @@ class TokenLookup:
         if self.loading is not None:
             # The caller may be cancelled, but the load must continue.
             await asyncio.shield(self.loading)
-        return host.undone
+        return host.undone_effects
 
     async def _is_known(self, token: str) -> bool:
         entry = await self._ledger.ask(lambda: self._ledger.backend.entry(token))

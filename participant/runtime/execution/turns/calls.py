@@ -403,7 +403,7 @@ class CallRunner:
         if not note.error and note.answer is None:
             if not note.since:
                 note = self._update_entry(caller, name, request_id, since=self._stamp())
-            insists = caller.host.beginning and caller.context.attempt > 1
+            insists = caller.host.in_lifecycle_turn and caller.context.attempt > 1
             wait = Wait(note.since, request_id, caller.host.id, note.target, name, insists)
             if note.read:
                 caller.reads[request_id] = envelope
@@ -572,7 +572,7 @@ class CallRunner:
 
     def take(self, host: AgentHost, count: int) -> int:
         """Consume `count` signals from a mailbox and return their size. May be called from within the state machine."""
-        if host.stored is not None and host.stored.waits is not None:
+        if host.stored_snapshot is not None and host.stored_snapshot.waits is not None:
             return 0  # the journal to which they belong is still in the store
         signals = call_journal.pop_signals(host, count)
         self.environment.log_signals(host.id, signals)

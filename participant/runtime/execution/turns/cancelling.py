@@ -103,7 +103,7 @@ class Canceller:
 
     def sweep(self, host: AgentHost) -> None:
         """Drop the marked messages in a mailbox, and unblock those whose handlers may need to clean up."""
-        if host.stored is not None or host.beginning or host.lacks_code:
+        if host.stored_snapshot is not None or host.in_lifecycle_turn or host.lacks_code:
             return  # they are checked when they reach the head of the mailbox
         running = None if host.turn is None else host.turn.envelope.id
         if running is None and host.mailbox and mark_of(host, host.mailbox[0][0]):
@@ -111,7 +111,7 @@ class Canceller:
             host.wait_until = 0
         marked = [queued for queued in host.unhandled() if queued[0].id != running and mark_of(host, queued[0])]
         host.retries.end_backoff_of({message.id for message, _ in marked})
-        if host.undo is not None and not host.dead and host.mailbox and mark_of(host, host.mailbox[0][0]):
+        if host.undo is not None and not host.stopped and host.mailbox and mark_of(host, host.mailbox[0][0]):
             return  # each message gets its undo record when it reaches the head
         failed = {message.id for message, _ in host.retries.failed()}
         self.drop(
@@ -192,7 +192,7 @@ class Canceller:
         calls = turn.context.calls
         rejected = rejection_in(error)
         # `on_start` cannot be rejected, since the agent cannot run without it.
-        if rejected is None or host.beginning or (calls is not None and calls.parking is not None):
+        if rejected is None or host.in_lifecycle_turn or (calls is not None and calls.parking is not None):
             return False
         try:
             host.state.rollback()
@@ -238,8 +238,8 @@ class Canceller:
         message = delivery[0]
         host.forget_journal(message.turn_id)
         host.touch()
-        if host.undone is not None:
-            host.undone.turn_over(message.turn_id)
+        if host.undone_effects is not None:
+            host.undone_effects.turn_over(message.turn_id)
         sends = []
         skip_reason = why_left_out(message)
         if message.is_call:
@@ -266,7 +266,7 @@ class Canceller:
         if host.history is not None:
             outcome, reason = (CANCELLED, skip_reason) if rejected is None else (REJECTED, describe(rejected))
             host.history.ended(host, message, outcome, reason, message.attempts + 1, steps)
-        result = TurnResult(sends, None, (), steps=steps, past=host.past, version=host.agent.state_version)
+        result = TurnResult(sends, None, (), steps=steps, past=host.history_digest, version=host.agent.state_version)
         if host.undo is not None and first:
             result = host.undo.ends(message, result)
         if retry_steps is not None:

@@ -55,19 +55,19 @@ class HeldMessages(Part):
         self._logged_types.clear()
         self._scheduler.check_version = self._check if self._versions.mixed else None
         for host in self._scheduler.needing_attention():
-            if host.held is not None:
-                host.held = None
+            if host.version_hold is not None:
+                host.version_hold = None
                 if self._scheduler.running:
                     self._scheduler.reschedule(host.id)
 
     def _check(self, host: AgentHost) -> Mismatch | None:
         """Return why the next message cannot be handled here.
 
-        Sets `AgentHost.held` unless it is to be dead-lettered.
+        Sets `AgentHost.version_hold` unless it is to be dead-lettered.
         """
         message = host.mailbox[0][0]
-        hold = host.held
-        host.held = None
+        hold = host.version_hold
+        host.version_hold = None
         if is_tick(message):
             return None  # it only sets timers, and reaches no handler
         if hold is None or hold.message is not message:
@@ -78,7 +78,7 @@ class HeldMessages(Part):
         newest_first = (later for later, _ in reversed(host.mailbox))
         unchecked = takewhile(lambda later: later is not hold.last_checked, newest_first)
         if hold.mismatch.in_rollout or not self._versions.blocks_work(message, unchecked):
-            host.held = hold._replace(last_checked=host.mailbox[-1][0])
+            host.version_hold = hold._replace(last_checked=host.mailbox[-1][0])
             self._scheduler.flag(host)
             if message.type not in self._logged_types:
                 self._logged_types.add(message.type)

@@ -281,7 +281,7 @@ class TurnScheduler(Part):
         self._flagged = {
             host: None
             for host in self._flagged
-            if host.mailbox or host.retries or host.letters or host.dead or host.questions
+            if host.mailbox or host.retries or host.dead_letters or host.stopped or host.questions
         }
         return [*(self._flagged | dict.fromkeys(self._busy.values()))]
 
@@ -355,7 +355,7 @@ class TurnScheduler(Part):
                 runner = runners[envelope.target]
             last = host = runner.host
             if envelope.version <= 0:
-                host.awaited_until = None
+                host.calls_end_at_turn = None
             if not envelope.version:
                 signals[host] = signals.get(host, 0) + 1
             host.mailbox.append(delivery)
@@ -587,9 +587,9 @@ class TurnScheduler(Part):
     def woken(self, host: AgentHost, mailbox_bytes: int) -> None:
         """Resume an agent whose state has been loaded. `mailbox_bytes` is its mailbox size before loading."""
         self.mailbox_bytes += sum(len(data) for _, data in host.mailbox) - mailbox_bytes
-        host.awaited_until = None
+        host.calls_end_at_turn = None
         self.flag(host)
-        if host.beginning:
+        if host.in_lifecycle_turn:
             host.suspended_turn = None  # `on_restored` or a migration comes first, and may change what the turn does
         self._take_signals(host)
         if host.id not in self.held:
@@ -679,7 +679,7 @@ class TurnScheduler(Part):
     @staticmethod
     def only_waits(host: AgentHost) -> bool:
         """Whether an agent's running turn is blocked on a reply, an answer or a sleep."""
-        return host.turn is not None and not host.beginning and only_waits(host.turn.context)
+        return host.turn is not None and not host.in_lifecycle_turn and only_waits(host.turn.context)
 
     def has_thread(self, host: AgentHost) -> bool:
         """Whether the blocking handler of an abandoned turn has not returned yet."""
@@ -692,12 +692,12 @@ class TurnScheduler(Part):
     def _runner_for(self, host: AgentHost) -> _Runner:
         host.steps = self._steps
         host.caller = self.calls
-        host.awaited_until = None
+        host.calls_end_at_turn = None
         self._flows.priorities.setdefault(host.id.partition("/")[0], host.agent.__cleancut_priority__)
         host.in_thread = self._threads.run
         runner = _Runner(host, self.times[host.id.partition("/")[0]])
         # Flagging an agent as queued keeps it out of the queue, so none of its turns starts.
-        runner.queued = host in self._threads.abandoned or host.id in self.held or host.stored is not None
+        runner.queued = host in self._threads.abandoned or host.id in self.held or host.stored_snapshot is not None
         return runner
 
     def _thread_ended(self, host: AgentHost) -> None:
@@ -708,7 +708,7 @@ class TurnScheduler(Part):
         self._listener.wake()
 
     def _unblock(self, runner: _Runner) -> None:
-        runner.queued = runner.host.stored is not None
+        runner.queued = runner.host.stored_snapshot is not None
         if self._running:
             self._schedule_wake(runner)
             self._enqueue(runner)
@@ -788,7 +788,7 @@ class TurnScheduler(Part):
                 host.suspended_turn = replace(host.suspended_turn, messages=without_bodies(host))
                 host.history.sleeps(host)
             return
-        if host.carried is not None:
+        if host.carried_state is not None:
             self._schedule_wake(runner)
             return
         mailbox = host.mailbox
@@ -802,7 +802,7 @@ class TurnScheduler(Part):
         for _ in _BURST:
             if host.retries.held and host.turn is None:
                 host.retries.keep_order(mailbox, now)
-            if not mailbox or host.turn is not None or host.dead or host.wait_until > now or host.parked is not None:
+            if not mailbox or host.turn is not None or host.stopped or host.wait_until > now or host.parked is not None:
                 break
             if mailbox[0][0].headers and why_left_out(mailbox[0][0]):
                 self._cancelling.drop(host, [mailbox[0]])
@@ -823,7 +823,7 @@ class TurnScheduler(Part):
             mismatch = None if self.check_version is None else self.check_version(host)
             if mismatch is not None:
                 host.wait_until = 0  # a retry that is already due would wake the agent in a loop
-                if host.held is not None:
+                if host.version_hold is not None:
                     break
                 self._not_handled(host, host.refuse(mismatch.reason, 0, now))
                 continue
@@ -971,7 +971,7 @@ class TurnScheduler(Part):
             result = replace(result, steps=(*(step for step in result.steps if step.position != MARK), mark))
         run.after_commit()
         self.turns += 1
-        self._committed(self._runners[host.id], turn, replace(result, past=host.past), so_far=True)
+        self._committed(self._runners[host.id], turn, replace(result, past=host.history_digest), so_far=True)
         begin_next(host, turn, progress=progress)
         turn.began = self._clock.now()
         put_mark(host, turn.envelope.turn_id, mark)
@@ -1062,7 +1062,7 @@ class TurnScheduler(Part):
             return
         if isinstance(outcome, DeadLettered):
             self.mailbox_bytes -= len(outcome.data)
-            if len(runner.host.letters) < TRACEBACKS_MAX:
+            if len(runner.host.dead_letters) < TRACEBACKS_MAX:
                 outcome = replace(outcome, traceback=traceback_of(error))
         self._report_final_failure(runner.host, outcome)
 

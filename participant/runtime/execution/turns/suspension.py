@@ -40,7 +40,7 @@ def may_be_suspended(host: AgentHost) -> bool:
     if host.turn is None or host.turn.stays_awake or not (host.on_demand and host.agent.__cleancut_sleeps__):
         return False
     # With a custom `capture`, nothing stops a handler's `finally` from changing the state after its turn.
-    must_stay_awake = host.whole is not None or host.beginning or host.letters or host.retries
+    must_stay_awake = host.capture_cell is not None or host.in_lifecycle_turn or host.dead_letters or host.retries
     return not must_stay_awake and len(host.mailbox) <= SLEEPING_MESSAGES_MAX
 
 

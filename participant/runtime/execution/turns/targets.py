@@ -46,7 +46,7 @@ class TargetCheck(Part):
         """Clear the cached checks, and retry the turns whose target has become available."""
         del effect
         for host in self._hosts.values():
-            host.targets.clear()
+            host.checked_targets.clear()
         for sender, target in list(self._refused.items()):
             if self._knows_kind(target) and self._router.refusal(target, 0) is None:
                 del self._refused[sender]

@@ -50,7 +50,6 @@ from protocol.epochs.documents import loaded_refs
 from protocol.epochs.journal import renamed_calls
 from protocol.epochs.packs import ChunkReader
 from protocol.errors import ObjectCorrupt, ObjectMissing, RecoveryError, StoreError
-from protocol.ids import ClusterName
 from protocol.limits import KIB, RESTORE_RETRY_NS, SLEEPERS_CHECK_NS
 from protocol.restore.ancestry import identity_of
 from protocol.restore.damage import epoch_without, find_damage
@@ -70,7 +69,7 @@ if TYPE_CHECKING:
     from protocol.control.messages import Resume
     from protocol.epochs.journal import OpenQuestion
     from protocol.epochs.manifest import AgentSnapshot, ChunkRef, LocalSnapshot
-    from protocol.ids import ParticipantId
+    from protocol.ids import ClusterName, ParticipantId
     from protocol.keys import ClusterKeys
     from protocol.ports import ObjectStore
 
@@ -415,7 +414,7 @@ class EpochLoader:
             load_stored(host, saved, allowed)
             if not host.lacks_code:
                 start_schedules.warn_if_outdated(host)
-            if host.carried is not None:
+            if host.carried_state is not None:
                 carried.append(host)
         return carried
 
@@ -424,7 +423,7 @@ class EpochLoader:
         read = partial(joined, ChunkReader(self._store))
         allowed = allow_own_pickle() if self._allow_cloudpickle else None
         return lambda host: load_stored(
-            host, read_agent(cast("AgentSnapshot", host.stored), read), allowed, migrate=False
+            host, read_agent(cast("AgentSnapshot", host.stored_snapshot), read), allowed, migrate=False
         )
 
     def _undeclared(self, command: Resume) -> Loaded:

@@ -209,7 +209,7 @@ def test_a_dead_letter_and_a_stopped_agent_come_back():
     again = World(logged=False)
     replayed(world, again)
     assert content(again) == content(world)
-    assert again.hosts["whole/w"].dead  # type: ignore[index]
+    assert again.hosts["whole/w"].stopped  # type: ignore[index]
     assert len(again.hosts["whole/w"].mailbox) == 1  # type: ignore[index]
 
 

@@ -203,7 +203,7 @@ def test_a_stopped_agent_stays_stopped():
     snapshot = world.epoch(1)["fragile/main"]
     assert snapshot.dead
     host = world.restored(Fragile("main"), snapshot)
-    assert (host.dead, len(host.mailbox)) == (True, 1)
+    assert (host.stopped, len(host.mailbox)) == (True, 1)
 
 
 def test_nothing_is_written_again_when_nothing_has_changed():

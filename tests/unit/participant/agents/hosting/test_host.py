@@ -147,7 +147,7 @@ def test_a_stopped_agent_keeps_its_message_and_handles_nothing_more():
     world.put(Do(1))
     assert isinstance(world.run_next(), Stopped)
     host = world.host
-    assert (host.dead, len(host.mailbox), host.ready(10**18), host.next_wake()) == (True, 1, False, None)
+    assert (host.stopped, len(host.mailbox), host.ready(10**18), host.next_wake()) == (True, 1, False, None)
 
 
 @pytest.mark.parametrize(
@@ -323,13 +323,13 @@ async def test_a_cut_that_meets_a_turn_holds_own_state_from_before_it():
     coroutine.send(None)
     assert own.things == [1, "early"]
     cut = world.clock.cut()
-    assert msgspec.msgpack.decode(world.host.whole.stored_at(cut)) == {"things": [1]}
+    assert msgspec.msgpack.decode(world.host.capture_cell.stored_at(cut)) == {"things": [1]}
     with pytest.raises(StopIteration):
         coroutine.send(None)
     turn.commit(0)
-    assert msgspec.msgpack.decode(world.host.whole.stored_at(cut)) == {"things": [1]}
+    assert msgspec.msgpack.decode(world.host.capture_cell.stored_at(cut)) == {"things": [1]}
     later = world.clock.cut()
-    assert msgspec.msgpack.decode(world.host.whole.stored_at(later)) == {"things": [1, "early", "late"]}
+    assert msgspec.msgpack.decode(world.host.capture_cell.stored_at(later)) == {"things": [1, "early", "late"]}
 
 
 def test_own_state_goes_through_an_epoch_and_later_turns_do_not_change_it():
@@ -362,7 +362,7 @@ def test_an_agent_that_cannot_be_rolled_back_stops_and_says_why():
     outcome = world.handle(Do(-1))
     assert isinstance(outcome, Stopped)
     assert "negative; then its restore() failed: Unsavable" in outcome.reason
-    assert world.host.dead
+    assert world.host.stopped
 
 
 def test_a_capture_that_raises_fails_the_epoch_with_its_reason():
@@ -393,7 +393,7 @@ def test_a_load_takes_state_mailbox_timers_and_whether_it_was_stopped():
     assert [data for _, data in host.mailbox] == [first]
     assert host.next_wake() == 105
     host.load({}, dead=True)
-    assert (host.agent.done, host.dead, host.ready(10**18)) == (0, True, False)
+    assert (host.agent.done, host.stopped, host.ready(10**18)) == (0, True, False)
 
 
 @pytest.mark.parametrize(

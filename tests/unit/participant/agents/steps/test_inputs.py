@@ -18,15 +18,26 @@ def last_run(*runs):
         for number, word in enumerate(run.split()):
             new = call(pay, text := word.strip("!?"))
             prompt, has_object, _ = text.encode().partition(b"/")
-            new.by_input, new.objects, new.ordinal = True, text.encode().strip(b"0123456789"), number
-            new.holds = has_object and prompt
+            new.matches_by_input, new.objects_digest, new.ordinal = True, text.encode().strip(b"0123456789"), number
+            new.bound_values_digest = has_object and prompt
             if not matcher.match_in_lane(new):
                 if matcher.inputs.was_lent(new):
                     return " ".join([*got, "refused"])
                 matcher.match_by_position(new, has_acted=acted_before)
-            if new.borrows:
+            if new.has_borrowed_record:
                 return " ".join([*got, f"waits:{answers[new.position]}"])
-            traits = Traits(new.holds, new.owner, "", True, 0, 0, 0, objects=new.objects, slot=new.slot, code=1)
+            traits = Traits(
+                new.bound_values_digest,
+                new.owner,
+                "",
+                True,
+                0,
+                0,
+                0,
+                objects_digest=new.objects_digest,
+                original_ordinal=new.original_ordinal,
+                code_version=1,
+            )
             made = earlier.setdefault(new.position, RecordedCall(new.position, new.intent, traits))
             earlier[new.position] = RecordedCall(made.position, made.intent, traits)
             got.append(answers.get(new.position, "new"))
@@ -68,14 +79,16 @@ def test_each_rule(runs, got):
 @pytest.mark.parametrize(("has_acted", "ordinal"), [(True, 0), (False, 1)])
 def test_a_run_that_may_have_paid_waits_for_a_reworded_record_of_another_lane(has_acted, ordinal):
     old, new = call(pay, "ann"), call(pay, "Ann", lane=".1")
-    made = RecordedCall(old.position, old.intent, Traits(old.holds, old.owner, "", True, 0, 0, 0, objects=b"ann"))
-    new.by_input, new.objects = True, b"Ann"
+    made = RecordedCall(
+        old.position, old.intent, Traits(old.bound_values_digest, old.owner, "", True, 0, 0, 0, objects_digest=b"ann")
+    )
+    new.matches_by_input, new.objects_digest = True, b"Ann"
     Matcher([made], {old.position: old.intent}, by_order=False).match_by_position(new, has_acted=has_acted)
-    assert (new.ordinal, new.borrows) == (ordinal, has_acted)
+    assert (new.ordinal, new.has_borrowed_record) == (ordinal, has_acted)
 
 
 def test_a_run_with_a_new_token_finds_its_record_in_another_lane_and_behind_an_unknown_call():
     new, position = call(pay, "new token", lane=".1"), ("step", "pay", 1, b"")
-    made = RecordedCall(position, b"old token", Traits(b"ann", new.owner, ".2", True, 0, 0, 0, objects=b"ann"))
-    new.by_input, new.holds, new.objects = True, b"ann", b"ann"
+    made = RecordedCall(position, b"old token", Traits(b"ann", new.owner, ".2", True, 0, 0, 0, objects_digest=b"ann"))
+    new.matches_by_input, new.bound_values_digest, new.objects_digest = True, b"ann", b"ann"
     assert Matcher([made], {position: made.intent}, by_order=False).match_by_position(new) is made

@@ -25,7 +25,7 @@ def matcher(earlier, *, by_order=False):
         RecordedCall(
             ("step", each.name, ordinal, b""),
             each.intent,
-            Traits(each.holds, each.owner, each.lane, False, 0, 0, 0),
+            Traits(each.bound_values_digest, each.owner, each.lane, False, 0, 0, 0),
         )
         for ordinal, each in earlier.items()
     ]
@@ -74,7 +74,9 @@ def named(name, cents, function=pay):
     settings = {"retry": None, "resolve": None, "idempotent": False, "diverged": "refuse"}
     made = step_call("a/b", TurnSteps(), function, (cents,), {}, name=name, intent=EVERYTHING, **settings)
     return RecordedCall(
-        made.position, made.intent, Traits(made.holds, made.owner, "", False, 0, 0, 0, named=made.named)
+        made.position,
+        made.intent,
+        Traits(made.bound_values_digest, made.owner, "", False, 0, 0, 0, named_function=made.named_function),
     )
 
 
@@ -100,8 +102,8 @@ def test_a_call_renames_only_a_step_of_its_lane_with_its_arguments_and_another_n
     old = gone("charge", 5)
     found = Matcher([gone("charge", 7), gone("debit", 5, lane=".1"), gone("pay", 5), old], by_order=False)
     new = call(pay, 5)
-    new.traits = Traits(new.holds, new.owner, "", False, 0, 0, 0, code=2)
-    assert list(found.former_names(new, lambda traits: traits.code == 2)) == [old]
+    new.traits = Traits(new.bound_values_digest, new.owner, "", False, 0, 0, 0, code_version=2)
+    assert list(found.former_names(new, lambda traits: traits.code_version == 2)) == [old]
     assert not list(found.former_names(new, lambda _: True)), "the code has not changed"
     assert not list(found.former_names(new, lambda _: False)), "the old code had both steps"
 

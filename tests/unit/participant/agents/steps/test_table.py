@@ -65,14 +65,14 @@ def step(function=charge, cents=5, **options):
         "diverged": REFUSE,
     }
     call = step_call("till/a", TurnSteps(), function, (cents,), {}, **given | options)
-    call.place = token_at(call.position, 0)
+    call.position_id = token_at(call.position, 0)
     return call
 
 
 def entry(call, state=State.DONE, **more):
-    traits = encode(Traits(call.holds, call.owner, "", call.repeatable, 0, 0, 0))
+    traits = encode(Traits(call.bound_values_digest, call.owner, "", call.repeatable, 0, 0, 0))
     made = Entry(
-        token=call.place, kind=call.kind, agent="till/a", message_id=b"m", name=call.name, ordinal=call.ordinal,
+        token=call.position_id, kind=call.kind, agent="till/a", message_id=b"m", name=call.name, ordinal=call.ordinal,
         intent=call.intent, shown=call.shown, payload=b"", participant="p1", incarnation=1, session=1, claim_id=b"c",
         claimed_at=5, state=state, result=b"receipt", key=call.key, traits=traits,
     )  # fmt: skip
@@ -85,7 +85,7 @@ def journal(*entries):
 
 def verdict(call, *ledger, **known):
     """Ask the table, and read for it from a ledger with these entries. Other needs are returned."""
-    facts = Facts(agent="till/a", token_at=token_at, **{"token": call.place, **known})
+    facts = Facts(agent="till/a", token_at=token_at, **{"token": call.position_id, **known})
     while isinstance(found := decide(call, facts), Need) and isinstance(found.what, str):
         assert found.what not in facts.entries, "it asks once"
         facts.entries[found.what] = next((each for each in ledger if each.token == found.what), None)
@@ -105,7 +105,7 @@ def test_the_module_docstring_lists_all_rows_in_order():
 
 def test_decision_for_a_step_without_history():
     call = step()
-    assert decide(call, None) == Do(call.place)
+    assert decide(call, None) == Do(call.position_id)
     assert decide(call, Known(entry(call))) == Recorded(finished_of(entry(call)))
 
 
@@ -181,8 +181,8 @@ def test_an_end_with_other_arguments_counts_only_if_somebody_has_said_so():
 def test_decision_for_a_step_with_another_spelling():
     call, old = step(key="now"), step(key="then", cents=7)
     spelling = LegacyEncoding(old.name, old.key, old.intent)
-    assert verdict(call, spelling=spelling) == Do(call.place)
-    assert verdict(call, entry(old, State.RELEASED), spelling=spelling) == Do(call.place)
+    assert verdict(call, spelling=spelling) == Do(call.position_id)
+    assert verdict(call, entry(old, State.RELEASED), spelling=spelling) == Do(call.position_id)
     assert verdict(call, entry(old, State.CLAIMED), spelling=spelling) == Move(old.name, old.key)
     assert verdict(call, spelling=spelling, journal=journal(entry(old))) == Move(old.name, old.key)
     moved = step(key="then")
@@ -201,21 +201,21 @@ def test_decision_for_another_spelling_in_a_later_round():
 def test_decision_for_a_step_that_fails_agent_start():
     failed = entry(step(cents=7), State.FAILED)
     assert verdict(step(), failed, beginning=True) == Move("charge", b"", finished_of(failed))
-    assert verdict(step(), failed) == Do(step().place)
-    assert verdict(step(), entry(step(cents=7), State.CLAIMED), beginning=True) == Do(step().place)
+    assert verdict(step(), failed) == Do(step().position_id)
+    assert verdict(step(), entry(step(cents=7), State.CLAIMED), beginning=True) == Do(step().position_id)
 
 
 def test_decision_for_a_step_in_the_journal():
     call = step()
     ends = journal(entry(call))
     assert decide(call, Facts(agent="till/a", journal=ends, cancelled=True)) == Recorded(ends[call.position])
-    assert verdict(call, journal=ends, shares_position=True) == Do(call.place)
+    assert verdict(call, journal=ends, shares_position=True) == Do(call.position_id)
 
 
 def test_decision_for_a_cancelled_step():
     call = step()
     assert verdict(call, cancelled=True) == Need(Source.CANCELLATION)
-    assert verdict(call, cancelled=True, has_ended=True) == Do(call.place)
+    assert verdict(call, cancelled=True, has_ended=True) == Do(call.position_id)
 
 
 def test_decision_for_a_step_without_a_token():
@@ -230,7 +230,7 @@ def test_has_raised_although_a_person_has_settled_it_since():
 def test_decision_for_a_step_with_another_key():
     call, alike = step(key="o1"), finished_of(entry(step()))
     assert verdict(call, alike=alike) == Recorded(alike)
-    assert verdict(call, entry(call), alike=alike) == Do(call.place)
+    assert verdict(call, entry(call), alike=alike) == Do(call.position_id)
 
 
 def test_decision_with_an_unmatched_step():
@@ -240,15 +240,15 @@ def test_decision_with_an_unmatched_step():
     assert why.token == old.token
     parked(verdict(call, passes_steps=True, left_over=[entry(step(refund), State.CLAIMED)]), StepUndecided)
     same, another = (entry(step(refund), accepted=said) for said in (why.intent, LEFT_OVER))
-    assert verdict(call, passes_steps=True, left_over=[same]) == Copy(call.place, b"receipt")
-    assert verdict(call, passes_steps=True, left_over=[another]) == Do(call.place)
+    assert verdict(call, passes_steps=True, left_over=[same]) == Copy(call.position_id, b"receipt")
+    assert verdict(call, passes_steps=True, left_over=[another]) == Do(call.position_id)
 
 
 def test_an_unmatched_step_blocks_only_a_new_non_repeatable_step():
     question = ask_call("till/a", TurnSteps(), "Sure?", answer=bool, timeout=None, intent=EVERYTHING, diverged="refuse")
-    question.place = "q"
+    question.position_id = "q"
     for call, ledger in ((step(repeatable=True), ()), (step(), (entry(step(), State.CLAIMED),)), (question, ())):
-        assert verdict(call, *ledger, passes_steps=True, left_over=[entry(step(refund))]) == Do(call.place)
+        assert verdict(call, *ledger, passes_steps=True, left_over=[entry(step(refund))]) == Do(call.position_id)
 
 
 def test_an_unmatched_step_blocks_a_commit():
@@ -260,17 +260,17 @@ def test_an_unmatched_step_blocks_a_commit():
 def test_decision_for_a_name_that_is_taken():
     call = step(Refunds().create, key="o1")
     longer = entry(call, token=token_at(("step", "Refunds.create", 0, call.key), 0))
-    assert verdict(call) == Do(call.place)
+    assert verdict(call) == Do(call.position_id)
     assert verdict(call, longer) == Move("Refunds.create", call.key)
-    assert verdict(call, longer, entry(call)) == Do(call.place)
+    assert verdict(call, longer, entry(call)) == Do(call.position_id)
 
 
 def test_decision_for_an_unknowable_outcome():
     call = step()
-    assert verdict(call, unclear="may have been done") == Do(call.place, "may have been done", for_a_person=True)
+    assert verdict(call, unclear="may have been done") == Do(call.position_id, "may have been done", for_a_person=True)
     assert "p9" in verdict(call, unheard=["p9/0123"]).doubt
-    assert verdict(call, entry(call, State.RELEASED), unheard=["p9/0123"]) == Do(call.place)
-    assert verdict(step(idempotent=True), unheard=["p9/0123"]) == Do(call.place)
+    assert verdict(call, entry(call, State.RELEASED), unheard=["p9/0123"]) == Do(call.position_id)
+    assert verdict(step(idempotent=True), unheard=["p9/0123"]) == Do(call.position_id)
 
 
 def test_calls_may_be_unknown_after_a_move_or_in_any_gap():
@@ -284,32 +284,32 @@ def test_decision_for_an_unknowable_outcome_in_a_gap():
     call, gap = step(), Gap(name="recover/7", why="a backup was put back", at=100)
     assert "a backup was put back (recover/7)" in verdict(call, gap=gap).doubt
     assert verdict(call, entry(call, State.RELEASED, ended_at=99), gap=gap).doubt, "it may have been tried again"
-    assert verdict(call, entry(call, State.RELEASED, ended_at=100), gap=gap) == Do(call.place)
-    assert verdict(call, entry(call), gap=gap) == Do(call.place), "the claim finds its end"
-    assert verdict(step(idempotent=True), gap=gap) == Do(call.place)
+    assert verdict(call, entry(call, State.RELEASED, ended_at=100), gap=gap) == Do(call.position_id)
+    assert verdict(call, entry(call), gap=gap) == Do(call.position_id), "the claim finds its end"
+    assert verdict(step(idempotent=True), gap=gap) == Do(call.position_id)
     lenient = msgspec.structs.replace(gap, holds=False)
-    assert verdict(call, gap=lenient) == Do(call.place)
+    assert verdict(call, gap=lenient) == Do(call.position_id)
     assert verdict(step(with_token, resolve=find), gap=lenient).doubt
 
 
 def test_decision_for_a_new_step():
-    assert verdict(step()) == Do(step().place)
+    assert verdict(step()) == Do(step().position_id)
 
 
 def test_an_entry_that_nobody_has_read_is_not_taken_as_absent():
     call = step()
-    assert decide(call, Facts(agent="till/a", token=call.place, unheard=["p9/0123"])) == Need(call.place)
+    assert decide(call, Facts(agent="till/a", token=call.position_id, unheard=["p9/0123"])) == Need(call.position_id)
 
 
 def test_a_copy_that_a_crash_has_cut_off_is_finished_and_the_step_is_not_done():
     call = step(resolve=find)
     claim = msgspec.structs.replace(entry(call, State.CLAIMED), claim_id=COPYING, result=b"receipt")
-    assert verdict(call, claimed=Known(claim)) == Copy(call.place, b"receipt")
+    assert verdict(call, claimed=Known(claim)) == Copy(call.position_id, b"receipt")
 
 
 def test_decision_for_a_new_cancelled_step():
     call, facts = step(), {"cancelled": True, "renamed": True, "passes_steps": True}
     why = parked(verdict(call, left_over=[entry(step(refund))], **facts), StepDiverged)
     same, another = (entry(step(refund), accepted=said) for said in (why.intent, LEFT_OVER))
-    assert verdict(call, left_over=[same], **facts) == Copy(call.place, b"receipt")
+    assert verdict(call, left_over=[same], **facts) == Copy(call.position_id, b"receipt")
     assert verdict(call, left_over=[another], **facts) == Need(Source.CANCELLATION)

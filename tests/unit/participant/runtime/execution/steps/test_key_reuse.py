@@ -36,7 +36,7 @@ def test_each_condition_is_needed_for_a_rejection(changed):
     entry = SimpleNamespace(name="charge", spent=case.committed, message_id=case.recorded_by, claimed_at=0)
     call = SimpleNamespace(
         run=SimpleNamespace(top=SimpleNamespace(has_records=case.is_replay)),
-        host=SimpleNamespace(beginning=case.is_on_start),
+        host=SimpleNamespace(in_lifecycle_turn=case.is_on_start),
         context=SimpleNamespace(turn_id=b"this turn", origin=case.origin),
     )
     dispatcher = SimpleNamespace(
