@@ -10,6 +10,7 @@ Rules:
     * Any host is eligible, whatever its code. Only the recovery worker can find out that a log needs specific code.
     * A recovery worker gets a session only while its host is assigned, so no participant can impersonate another.
     * Recovery is needed even after a rollback without the participant, since its log may hold acknowledged input.
+    * After `cleancut recover`, the ledger may not know where a log is. Hosts then look for it in their database.
 """
 
 from __future__ import annotations
@@ -169,6 +170,8 @@ class RecoveryWorkers:
         self._planned = ledger.state.membership
         sharing = [record for record in ledger.state.participants.values() if record.shared_log]
         hosts = [record for record in sharing if record.live and not record.stands_in]
+        if hosts:
+            sharing = [record for record in ledger.state.participants.values() if record.may_have_shared_log]
         members = {member.id: member for member in ledger.participants.lost_members()} if sharing else {}
         before = self._absent
         self._absent = {}

@@ -60,6 +60,7 @@ class ParticipantRecord(msgspec.Struct, kw_only=True):
     id: str
     session: int
     boot_id: str
+    """Identifies the session's process. Empty if `cleancut recover` has rebuilt this record from a manifest."""
     state: str
     """`JOINING`, `MEMBER`, `LEAVING`, `LOST` or `LEFT`."""
     address: str = ""
@@ -133,6 +134,11 @@ class ParticipantRecord(msgspec.Struct, kw_only=True):
     def has_handed_over(self) -> bool:
         """Whether it completed a handover. One that was dismissed while waiting has a `cause` instead."""
         return self.state == LEFT and self.hands_over and not self.cause
+
+    @property
+    def may_have_shared_log(self) -> bool:
+        """Its log is in a database, or only a manifest knows the session, which does not say where the log is."""
+        return self.shared_log or not self.boot_id
 
     @property
     def log_waits(self) -> bool:

@@ -317,11 +317,16 @@ def _take_members(state: LedgerState, base: EpochRecord, rows: Collection[Manife
             row.participant,
             ParticipantRecord(id=row.participant, session=row.session, boot_id="", state=LOST, declared=row.agents),
         )
-        record.session = max(record.session, row.session)
+        if row.session > record.session:
+            # The record describes an earlier process, which may have kept its log elsewhere.
+            record.session = row.session
+            record.boot_id = ""
+            record.forgotten = False
         record.state = LOST
         record.cause = _CAUSE
         record.agents = row.agents
         record.shards = row.shards or NO_SHARDS
+        record.hosts = tuple(sorted({*record.hosts, *record.shards.kinds}))
         record.hands_over = False
         record.lost_as_member = True
         members.append(record.member())

@@ -153,7 +153,7 @@ class RestoreChecks:
             msgspec.structs.replace(plan, unread=unread), stay - gathered.here.keys(), samples=samples
         )
         # A departed host's input is replayed later by a recovery worker, so always show it in the preview.
-        gone = any(host.shared_log and not host.live for host in run_since(service, record.epoch))
+        gone = any(host.may_have_shared_log and not host.live for host in run_since(service, record.epoch))
         if choice or gone or body.get("inputs"):
             plan = await with_later_input(service, plan, choice)
         return json_answer(

@@ -142,6 +142,33 @@ async def test_recover_undoes_nothing_that_the_database_has_and_repeats_no_step_
         assert not await rig.alerts("undone-calls")
 
 
+@pytest.mark.thorough(but=["database"])
+@pytest.mark.parametrize("home", ["database", "folder"])
+async def test_another_worker_takes_over_from_one_that_never_returns_after_recover(tmp_path, log_url, capsys, home):
+    async with shop(tmp_path, **POLICY) as world:
+        rig = Rig(world, capsys, **({"log": log_url} if home == "database" else {}))
+        await rig.start()
+        await rig.epoch()
+        rig.till.open.clear()
+        await rig.host.ingest("till/main", Pay("acknowledged"))
+        await rig.lose_coordinator()
+        (rig.made.folder / "store" / "shop" / "ledger.json").unlink()
+
+        await rig.command("recover", "--config", str(rig.made.c1.config))
+        await rig.made.c1.start()
+
+        async def sets_takeover_delay():
+            status, _ = await world.call("PUT", "/v1/policy", {"takeover_after_ms": 1})
+            return status == 200
+
+        await until(sets_takeover_delay)
+        rig.host = await world.join("p2", takes={"till": partial(Till, book=rig.book)}, log=log_url)
+        await rig.host.ingest("till/main", Pay("new"))
+        # A log on the lost worker's disk is out of reach, and looking for it must not block the takeover.
+        expected = ["acknowledged", "new"] if home == "database" else ["new"]
+        await until(lambda: sorted(rig.charged) == expected)
+
+
 @pytest.mark.thorough
 @pytest.mark.parametrize("home", ["folder", "database"])
 async def test_a_rollback_after_recover_names_the_calls_that_no_coordinator_knows_of(tmp_path, log_url, capsys, home):
