@@ -19,8 +19,6 @@ After the last row, the caller can retry with the same idempotency key (`partici
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, cast
-
 from cleancut.adapters.failures import Failure, failure_of, most_retryable
 from cleancut.adapters.keys import hide_keys
 from cleancut.adapters.models import noted_failure, rejection_for
@@ -29,9 +27,6 @@ from participant import Rejected, current
 from participant.agents.failures.retry_after import errors_in
 from participant.agents.steps.rules import Parking
 from protocol.errors import FencedError, NoHost, describe
-
-if TYPE_CHECKING:
-    from participant.agents.hosting.host import AgentHost
 
 
 def verdict(error: BaseException, *, lasting: tuple[type[BaseException], ...] = ()) -> Rejected | None:
@@ -68,7 +63,7 @@ def verdict(error: BaseException, *, lasting: tuple[type[BaseException], ...] = 
         error = error.exceptions[0]
     is_permanent = not model_failures and isinstance(error, lasting)
     has_recurred = ctx.attempt > 1 and ctx.is_call and failure_of(error, of_model=False).sort != "outage"
-    turn = cast("AgentHost", ctx.host).turn
+    turn = ctx.host.turn
     if has_recurred and not is_permanent and turn is not None:
         turn.unclassified_error = error
     return Rejected(describe(error), error=type(error).__name__) if is_permanent or has_recurred else None

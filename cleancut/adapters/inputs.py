@@ -96,7 +96,7 @@ def identify_request(given: Input, legacy_values: Callable[[], tuple[object, ...
 
 def _is_legacy_turn() -> bool:
     run = top_of(cast("Any", TURN_CONTEXT.get())).run
-    return run is not None and run.has_unversioned_records()
+    return run is not None and run.records.has_unversioned_records()
 
 
 def stay_awake_in_step() -> None:

@@ -24,7 +24,7 @@ def resumes_older_release() -> bool:
     if not isinstance(context, InnerContext) or context.before is None or context.top.run is None:
         return False
     names = context.before.names.get(context.within, set())
-    return bool(names) and RUN_NAMED not in names and context.top.run.has_unversioned_records()
+    return bool(names) and RUN_NAMED not in names and context.top.run.records.has_unversioned_records()
 
 
 @contextmanager

@@ -9,7 +9,7 @@ from collections import deque
 from collections.abc import Mapping, MutableMapping
 from contextlib import suppress
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any
 
 import msgspec
 
@@ -22,15 +22,12 @@ from participant.state.fields import TURN_CONTEXT
 from participant.state.warn_once import warn_once
 from protocol.errors import Unsavable
 
-if TYPE_CHECKING:
-    from participant.agents.hosting.host import AgentHost
-
 
 def stay_awake() -> None:
     """Keep the current turn in memory while it waits. Outside a turn this does nothing."""
     context = TURN_CONTEXT.get()
     if isinstance(context, Context) and not context.outlived:
-        turn = cast("AgentHost", context.host).turn
+        turn = context.host.turn
         if turn is not None:
             turn.stays_awake = True
 

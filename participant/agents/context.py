@@ -14,20 +14,20 @@ from datetime import UTC, datetime, timedelta, tzinfo
 from functools import wraps
 from random import Random  # noqa: TID251 - seeded by the turn
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, NamedTuple, Protocol, TypeVar, Unpack, cast, overload
+from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, Protocol, TypeVar, Unpack, cast, overload
 from uuid import UUID  # noqa: TID251 - made of the turn
 
 import msgspec
 from blake3 import blake3
 
 from participant.agents.blocking import BlockingContext, SendOptions
+from participant.agents.failures.policies import Retry
 from participant.agents.messaging.messages import encode_envelope, encode_payload, too_long
 from participant.agents.messaging.typed import AsyncHandler, M, PlainHandler, Target, addressed
 from participant.agents.persistence.code_digest import start_digest
 from participant.agents.replay.lanes import LANE, Lane, Lanes
 from participant.agents.scheduling.schedules import (
     CANCEL_TIMER_TYPE,
-    Every,
     checked_key,
     duration_ns,
     moment_ns,
@@ -52,6 +52,7 @@ from participant.agents.steps.rules import (
 from participant.agents.steps.signatures import with_checked_arguments
 from participant.state.encoding.message_id import PrintedId
 from participant.state.warn_once import warn_once
+from protocol.control.tasks import TaskStatus
 from protocol.envelope import BY_HANDLER, BY_START, START_TYPE, Envelope, Timer
 from protocol.errors import ConfigError, LimitExceeded, LocalProtocolError, Overloaded
 from protocol.headers import CLEANUP, TRACE, Headers, checked_headers
@@ -60,18 +61,19 @@ from protocol.limits import CALL_SECONDS, MESSAGE_BYTES_MAX, TOKEN_CHARS_MAX
 from protocol.outputs.output import output_id
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Container
+    from collections.abc import Collection
 
-    from participant.agents.failures.policies import Retry
-    from participant.agents.messaging.messages import MessageRegistry
-    from participant.agents.replay.history import RecordedCall
-    from participant.agents.steps.objects import Fixtures
+    from participant.agents.hosting.host import AgentHost
     from participant.agents.steps.rules import Call
     from participant.agents.streaming import Streamer, TurnSource
-    from participant.state.in_step import HandlerActivity
-    from protocol.control.tasks import TaskStatus
+    from participant.runtime.execution.replay.history_store import HistoryLedger
+    from participant.runtime.execution.replay.run import HandlerRun
     from protocol.epochs.journal import Position
-    from protocol.history.records import Step
+
+    ContextHost = AgentHost
+else:
+    ContextHost = object  # the host imports this module, but `typing.get_type_hints` must work on `Context`
+
 
 SENDS_MAX: Final = 100_000
 """Messages that one turn may send. A handler that sends in an endless loop gets an error before memory runs out."""
@@ -157,8 +159,8 @@ class Steps(Protocol):
     """The participant's settings of these names."""
 
     @property
-    def histories(self) -> object:
-        """Stores replay histories in the effect ledger (`participant.runtime.execution.replay.run.HistoryLedger`)."""
+    def histories(self) -> HistoryLedger:
+        """Stores replay histories in the effect ledger."""
         ...
 
     async def in_doubt(self, agents: Collection[str]) -> tuple[DoubtfulStep, ...]:
@@ -175,98 +177,6 @@ class Steps(Protocol):
 
     def turn_over(self, context: Context, calls: TurnSteps, *, done: bool) -> None:
         """A turn that made calls has ended; `done`: its message will never be handled again."""
-        ...
-
-
-class TurnRun(Protocol):
-    """One execution of a turn, which the runtime records and replays (`participant.agents.replay.history`)."""
-
-    undone: bool
-    """The turn has ended without a commit."""
-    too_early: bool
-    """The handler asked for the time before the effect ledger was read. It must run again; this is not a failure."""
-
-    @property
-    def sequencer(self) -> HandlerActivity:
-        """Delivers results to the turn, and therefore knows when its handler is running."""
-        ...
-
-    @property
-    def cancelled(self) -> bool: ...
-
-    @property
-    def in_ledger(self) -> bool:
-        """Whether pages of the replay history have been, or are being, written to the effect ledger."""
-        ...
-
-    def given_up(self) -> int:
-        """Number of steps and questions whose tasks were cancelled, and have not noticed yet."""
-        ...
-
-    def has_unversioned_records(self) -> bool:
-        """Whether a release before 0.4.0 recorded some of the earlier calls."""
-        ...
-
-    def inside_any_step(self) -> set[str]:
-        """The names of the turn's recorded steps and questions that are nested in other steps. Thread-safe."""
-        ...
-
-    def calls_made(self) -> list[RecordedCall]:
-        """The calls of all runs of its turn that the journal may still lack, including those inside steps."""
-        ...
-
-    def failed_calls(self, *, over: bool) -> dict[Position, Step]:
-        """The failures in the replay history, plus pending waits: as cancelled if the turn is `over`, else as open."""
-        ...
-
-    def write(self) -> None:
-        """Update the replay history in the turn's journal."""
-        ...
-
-    def failed(self, error: BaseException, *, permanent: bool) -> None:
-        """Record that the attempt raised this error. `permanent` means that there will be no automatic retry."""
-        ...
-
-    def close(self) -> None:
-        """The turn is over."""
-        ...
-
-
-class _Scheduled(Protocol):
-    __cleancut_schedules__: ClassVar[Mapping[str, Every]]
-
-
-class ContextHost(Protocol):
-    """What a context needs of its host."""
-
-    id: AgentId
-    id_bytes: bytes
-    registry: MessageRegistry
-    hasher: blake3
-    checked_targets: dict[str, AgentId]
-    check_target: Callable[[AgentId, AgentId, object], bool] | None
-    """Takes sender, target and message. It raises `NoHost`, or returns whether later messages need no check."""
-    caller: Caller | None
-    steps: Steps | None
-    """None: the participant has no effect ledger."""
-    fixtures: Fixtures | None
-    sinks: Container[str]
-    """Names of the sinks that the participant has."""
-    emit_refusal: str
-    """The reason why outputs are currently refused, or "" if they are accepted."""
-
-    @property
-    def agent(self) -> _Scheduled:
-        """The agent whose turn it is."""
-        ...
-
-    @property
-    def files(self) -> object:
-        """The agent's workspaces, or None."""
-        ...
-
-    def forget_refused(self) -> str:
-        """The reason why the running turn cannot delete the agent, or "" if it can."""
         ...
 
 
@@ -378,7 +288,7 @@ class Context:
         self.closed = self.forgets = False
         self.calls: TurnSteps | None = None
         """Steps and questions of the turn; None: it has none."""
-        self.run: TurnRun | None = None
+        self.run: HandlerRun | None = None
         self._lane: Lane | None = None
         self._lanes: Lanes | None = None
         self._blocking: BlockingContext | None = None
@@ -426,7 +336,7 @@ class Context:
     @property
     def outlived(self) -> bool:
         """Internal: whether the turn has committed, and started tasks that may still be running."""
-        return self.closed and self.run is not None and not self.run.undone
+        return self.closed and self.run is not None and not self.run.ended_uncommitted
 
     @property
     def strict(self) -> bool:

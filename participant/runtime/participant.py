@@ -5,19 +5,32 @@ from __future__ import annotations
 import asyncio
 import os
 import secrets
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from contextlib import aclosing, asynccontextmanager, nullcontext
+from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any, Literal, Never, Self, TypeVar, overload
 
+from participant.agents.agent import Agent
+from participant.agents.failures.policies import DeadLettered, Retrying
+from participant.agents.hosting.cancelling import WhenBusy
 from participant.agents.messaging import redefinition
 from participant.agents.steps.rules import nanoseconds
 from participant.clients.client import Client, client_with
 from participant.config import ParticipantConfig, check_interpreter
+from participant.effects.backend import EffectBackend
+from participant.effects.entries import Entry, State
+from participant.effects.parked import Parked
+from participant.events import ParticipantEvent
+from participant.hooks import Hook
+from participant.rules.rule import Rule
 from participant.runtime.api.calling.api_link import UNKNOWN_OUTCOME
 from participant.runtime.api.calling.quiet import check_for_work, until_quiet
 from participant.runtime.api.calling.stream import Stream
 from participant.runtime.api.calling.task_handle import TaskHandle
 from participant.runtime.api.calling.undo_methods import UndoMethods
+from participant.runtime.api.ingress.input_log import Taken
+from participant.runtime.base.clock import Clock
 from participant.runtime.base.own_loop import OwnLoop, on_own_loop
 from participant.runtime.base.plain_log import keep_logs_plain
 from participant.runtime.base.signals import SIGNALS
@@ -39,9 +52,14 @@ from participant.runtime.execution.steps.settlement import (
 from participant.runtime.lifecycle.folder_mode.open_folder import OpenFolder
 from participant.runtime.lifecycle.folder_mode.settings import NamedFolder
 from participant.runtime.lifecycle.lifecycle import Lifecycle
+from participant.runtime.network.connection.client import Control
+from participant.runtime.persistence.disk.folder import LocalFolder
 from participant.runtime.persistence.disk.processes import NOTED
+from participant.runtime.shared.observer import Observer
 from participant.runtime.shared.program import Program
+from participant.sinks.base import Sink
 from protocol.control.embedded import ApiPort
+from protocol.control.tasks import TaskAction, TaskStatus
 from protocol.errors import ConfigError, Overloaded, Refused
 from protocol.ids import agent_id
 from protocol.limits import (
@@ -55,33 +73,15 @@ from protocol.limits import (
     RECORDING_BYTES_MAX,
     STEPS_MAX,
 )
+from protocol.ports import ObjectStore, Transport
 from protocol.settings import bare
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
-    from datetime import timedelta
     from types import TracebackType
 
-    from participant.agents.agent import Agent
-    from participant.agents.failures.policies import DeadLettered, Retrying
-    from participant.agents.hosting.cancelling import WhenBusy
-    from participant.effects.backend import EffectBackend
-    from participant.effects.entries import Entry, State
-    from participant.effects.parked import Parked
-    from participant.events import ParticipantEvent
-    from participant.hooks import Hook
-    from participant.rules.rule import Rule
-    from participant.runtime.api.ingress.input_log import Taken
-    from participant.runtime.base.clock import Clock
     from participant.runtime.execution.steps.runner import StepRunner
     from participant.runtime.lifecycle.database_mode.open_database import OpenDatabase
-    from participant.runtime.network.connection.client import Control
-    from participant.runtime.persistence.disk.folder import LocalFolder
-    from participant.runtime.shared.observer import Observer
-    from participant.sinks.base import Sink
     from protocol.control.messages import Consult, Consulted
-    from protocol.control.tasks import TaskAction, TaskStatus
-    from protocol.ports import ObjectStore, Transport
 
 T = TypeVar("T")
 

@@ -23,58 +23,58 @@ from __future__ import annotations
 import asyncio
 import logging
 import warnings
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
+from datetime import datetime, timedelta
+from os import PathLike
 from time import monotonic_ns
 from typing import TYPE_CHECKING, Any, Final, Literal, Self, TypeVar, cast
 
 from participant.agents.agent import Agent
 from participant.agents.calls.errors import CallTimeout
+from participant.agents.failures.policies import DeadLettered
+from participant.agents.hosting.cancelling import WhenBusy
 from participant.agents.messaging.messages import MessageRegistry
 from participant.agents.scheduling.schedules import NS_PER_SECOND, duration_ns
 from participant.clients.client import Client, client_with
 from participant.effects.backend import MemoryEffects
+from participant.events import ParticipantEvent
+from participant.hooks import Hook
 from participant.rules.cut import EpochView as EpochView  # noqa: PLC0414 - programs import it from here
 from participant.rules.rule import Rule, Verdict, listed_rules
 from participant.runtime.api.calling.quiet import QUIET_WANTED
+from participant.runtime.api.calling.stream import Stream
 from participant.runtime.api.calling.task_handle import TaskHandle, unfinished
 from participant.runtime.api.calling.undo_methods import UndoMethods
+from participant.runtime.cluster.operators.failures import Decided
+from participant.runtime.execution.steps.settlement import AnswerResult, Question, Settlement
 from participant.runtime.network.connection.local import LocalControl
 from participant.runtime.network.transports.memory import Faults, MemoryHub, MemoryTransport
 from participant.runtime.participant import Participant
 from participant.runtime.shared.program import hosted_classes
 from participant.runtime.shared.user_code.hooks import listed_hooks
+from participant.sinks.base import Sink
 from participant.sinks.memory import MemorySink
 from participant.testing.backend import ClusterBackend
 from participant.testing.clock import ManualClock
 from participant.testing.coordinator import coordinator_in_memory
 from participant.testing.moment import Moment
 from participant.testing.stand_ins import StandIns
+from protocol.control.tasks import TaskAction, TaskStatus
 from protocol.epochs.stored import read_outline
 from protocol.errors import ConfigError, LimitExceeded, NoHost, Refused, UnknownAgent
 from protocol.ids import cluster_name
 from protocol.keys import ClusterKeys
 from protocol.limits import IDLE_AFTER_SECONDS, STEPS_MAX
 from protocol.offline.work import work_in
+from protocol.ports import ObjectStore
 from protocol.storage import mint_identity
 from protocol.storage.memory import MemoryStore
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
-    from datetime import datetime, timedelta
-    from os import PathLike
     from types import TracebackType
 
-    from participant.agents.failures.policies import DeadLettered
-    from participant.agents.hosting.cancelling import WhenBusy
-    from participant.events import ParticipantEvent
-    from participant.hooks import Hook
-    from participant.runtime.api.calling.stream import Stream
-    from participant.runtime.cluster.operators.failures import Decided
-    from participant.runtime.execution.steps.settlement import AnswerResult, Question, Settlement
     from participant.runtime.lifecycle.driver import Driver
-    from participant.sinks.base import Sink
-    from protocol.control.tasks import TaskAction, TaskStatus
-    from protocol.ports import ObjectStore
 
 log = logging.getLogger("cleancut.testing")
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 from contextlib import asynccontextmanager, nullcontext, suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any
 
 from participant import DidNotHappen, current
 from participant.agents.steps.rules import WithSteps
@@ -23,7 +23,6 @@ if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable
 
     from participant import Context
-    from participant.agents.hosting.host import AgentHost
     from participant.effects.parked import Parked
     from simulations.cluster.cluster import SimulatedCluster
     from simulations.cluster.participant import ParticipantProcess
@@ -118,9 +117,7 @@ class SubAgents(Cancels):
                 await innermost()
                 return
             # If records may have been lost, a tool is not rerun either. The model is told that its outcome is unknown.
-            run.in_doubt |= names[0] == "act" or (
-                names[0] == "tool" and bool(cast("AgentHost", ctx.host).unreachable_ledgers)
-            )
+            run.in_doubt |= names[0] == "act" or (names[0] == "tool" and bool(ctx.host.unreachable_ledgers))
             part = Part(lambda: inside(names[1:], lane, innermost))
             try:
                 with current().lane(lane):

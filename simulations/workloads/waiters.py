@@ -37,7 +37,6 @@ from simulations.world.prng import log_uniform
 
 if TYPE_CHECKING:
     from participant import Question
-    from participant.agents.hosting.host import AgentHost
     from participant.sinks.base import Sink
     from protocol.offline.reader import EpochReader
     from simulations.cluster.cluster import SimulatedCluster
@@ -149,7 +148,7 @@ class Case(Agent, kind="case", sleeps_while_waiting=True):
         await self._ask(name)
 
     async def _tool(self, name: str) -> None:
-        host = cast("AgentHost", current().host)
+        host = current().host
         try:
             await self._ask(name)
         except asyncio.CancelledError:

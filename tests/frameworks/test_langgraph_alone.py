@@ -469,11 +469,13 @@ async def test_work_in_parallel_finds_its_own_records_in_any_order(lg, llm, rig,
     from langchain_core.runnables import RunnableLambda
     from langgraph.func import entrypoint
 
-    from participant.runtime.execution.replay.run import Run
+    from participant.runtime.execution.replay.nested_records import NestedRecords
 
     if stored := "3126c19" in where:  # its records go by order, so that stays the same
-        inside = Run.inside_any_step
-        monkeypatch.setattr(Run, "inside_any_step", lambda run: inside(run) if runs else {"a step without the mark"})
+        inside = NestedRecords.inside_any_step
+        monkeypatch.setattr(
+            NestedRecords, "inside_any_step", lambda run: inside(run) if runs else {"a step without the mark"}
+        )
 
     @lg.tool
     def order(name: str) -> str:

@@ -11,7 +11,7 @@ from pydantic import BaseModel, Field, PrivateAttr, SecretBytes, SecretStr, fiel
 
 from cleancut import Agent, Context, Say, current, handler, once
 from cleancut.testing import Cluster
-from participant.runtime.execution.replay import run
+from participant.runtime.execution.replay import records
 from participant.state.warn_once import warn_once
 
 PAID = []
@@ -318,13 +318,13 @@ class Text(str):
 )
 async def test_a_record_of_release_0_3_still_matches(tmp_path, monkeypatch, name, arguments, pay):
     """That release recorded only these arguments, and no code version."""
-    traits = run.Traits
+    traits = records.Traits
     monkeypatch.setattr(
-        run, "Traits", lambda *given, **named: msgspec.structs.replace(traits(*given, **named), code_version=0)
+        records, "Traits", lambda *given, **named: msgspec.structs.replace(traits(*given, **named), code_version=0)
     )
 
     def pay_in_both(number):
-        if run.Traits is traits:
+        if records.Traits is traits:
             return pay(number)
         return current().step(Earlier(number).pay, arguments, name=f"tool {name}")
 

@@ -1,6 +1,4 @@
-"""What the import contracts do not see: imports for types, circles within a folder, and modules that are loaded by
-name.
-"""
+"""What the import contracts do not see: cycles within a folder, type-only imports, and modules loaded by name."""
 
 import re
 import tomllib
@@ -11,15 +9,13 @@ import networkx as nx
 import pytest
 
 ROOT = Path(__file__).parents[2]
-CIRCLES = {
-    # The parts of an object name their owner's type.
-    "participant.state.fields": 7,
+CYCLES = {
     # Types hold each other, and so do their encoders.
     "participant.state.encoding.schema": 9,
     # `ClusterKeys.from_secret` may make a subclass.
     "protocol.keys": 2,
 }
-"""A module of each circle that is allowed, and the number of modules in that circle."""
+"""A module of each cycle that is allowed, and the number of modules in that cycle."""
 LOADED_BY_NAME = {
     "participant/clients/discovery.py": {"coordinator.runtime.embedded.api_socket"},
     "participant/runtime/lifecycle/folder_mode/open_folder.py": {"coordinator.runtime.embedded.folder"},
@@ -46,9 +42,18 @@ def imports(graph):
     return [(module, other) for module in graph.modules for other in graph.find_modules_directly_imported_by(module)]
 
 
-def test_no_cycle_of_imports_is_new_or_has_grown(imports):
-    for circle in nx.strongly_connected_components(nx.DiGraph(imports)):
-        assert len(circle) <= max(CIRCLES.get(module, 1) for module in circle), sorted(circle)
+@pytest.fixture(scope="module")
+def runtime_graph():
+    """Omits imports under `TYPE_CHECKING`, so that a collaborator may name the type of its owner."""
+    return grimp.build_graph(
+        "participant", "coordinator", "protocol", exclude_type_checking_imports=True, cache_dir=None
+    )
+
+
+def test_no_runtime_import_cycle_is_new_or_has_grown(runtime_graph):
+    imports = {module: runtime_graph.find_modules_directly_imported_by(module) for module in runtime_graph.modules}
+    for cycle in nx.strongly_connected_components(nx.DiGraph(imports)):
+        assert len(cycle) <= max(CYCLES.get(module, 1) for module in cycle), sorted(cycle)
 
 
 def test_type_only_imports_respect_the_runtime_layers(imports):
@@ -88,9 +93,9 @@ def test_only_those_who_start_a_participants_driver_import_it(graph):
     }
 
 
-def test_shared_modules_import_no_runtime_component(graph):
+def test_shared_modules_import_no_runtime_component(graph, runtime_graph):
     parts = graph.find_modules_that_directly_import("participant.runtime.base.part") - {
         "participant.runtime.shared.roster"
     }
     assert parts
-    assert not parts & graph.find_upstream_modules("participant.runtime.shared.core")
+    assert not parts & runtime_graph.find_upstream_modules("participant.runtime.shared.core")

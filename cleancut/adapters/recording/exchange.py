@@ -133,7 +133,7 @@ class Exchange:
     @contextmanager
     def asking(self) -> Iterator[None]:
         """Wrap the real request, and keep its error for the client."""
-        unmatched = {name for _, name, _, _ in list(self._turn.run.matcher.unmatched) if name.startswith(_NAME)}
+        unmatched = {name for _, name, _, _ in list(self._turn.run.records.matcher.unmatched) if name.startswith(_NAME)}
         if unmatched and self._name not in unmatched:
             self._warn("is like none that the turn had made before, as after a change of the prompt")
         try:
@@ -203,7 +203,7 @@ class Exchange:
             return False
         if answer.exact == self._request.exact or answer.timeless == self._request.timeless:
             return True
-        earlier = self._turn.run.matcher.earlier.values()
+        earlier = self._turn.run.records.matcher.earlier.values()
         same_shape = sum(
             record.position[1] == self._name and record.traits.lane == self._lane.name for record in earlier
         )

@@ -63,7 +63,7 @@ class Caller:
         if is_legacy is None:
             # Records without the marker step come from an old release.
             turn = top_of(current()).run
-            recorded = turn.inside_any_step() if turn else set()
+            recorded = turn.nested.inside_any_step() if turn else set()
             is_legacy = bool(recorded) and _HAS_LANES not in recorded
             if not is_legacy:
                 await self.wait((record_blocking if self.blocks else record)(_HAS_LANES))

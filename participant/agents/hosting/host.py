@@ -27,7 +27,7 @@ from collections import deque
 from dataclasses import dataclass
 from functools import lru_cache
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 from blake3 import blake3
@@ -63,6 +63,7 @@ from participant.agents.scheduling import class_schedules, start_schedules
 from participant.agents.scheduling import timers as timing
 from participant.agents.steps.objects import Fixtures
 from participant.effects.coverage import added
+from participant.effects.parked import Parked
 from protocol.calls import UNDO_PREFIX
 from protocol.envelope import MIGRATION_TYPE, Envelope
 from protocol.envelope import START_TYPE as START_TYPE  # noqa: PLC0414 - others take it from here
@@ -83,7 +84,6 @@ if TYPE_CHECKING:
     from participant.agents.persistence.migrations import SavedField
     from participant.agents.undo.manager import UndoManager
     from participant.agents.versions.policy import Hold
-    from participant.effects.parked import Parked
     from participant.effects.undone import UndoneEffects
     from participant.state.encoding.schema import Schema
     from participant.state.encoding.serializers import PickleAllowed
@@ -300,7 +300,7 @@ class AgentHost:
         self.checked_targets: dict[str, AgentId] = {}
         """Agent ids to which messages were sent. They were checked and need no second check."""
         self.check_target: Callable[[AgentId, AgentId, object], bool] | None = None
-        """See `ContextHost.check_target`; the participant sets it."""
+        """Takes sender, target and message. It raises `NoHost`, or returns whether later messages need no check."""
         self.history_digest = 0
         """Digest of the messages that used the state (`participant.agents.replay.history.next_history_digest`)."""
         self.may_step = any(entry.may_await or entry.blocking for entry in agent.__cleancut_handlers__.values())
@@ -765,7 +765,7 @@ class AgentHost:
     def frozen_journal(self, now: int) -> tuple[tuple[FinishedStep, ...], tuple[OpenQuestion, ...]]:
         """Finished steps and open questions of messages that are not handled yet, as a cut saves them."""
         if self.turn is not None and self.turn.context.run is not None:
-            self.turn.context.run.write()
+            self.turn.context.run.store.write_to_journal()
         if not self.journals and not self.questions:
             return (), ()
         steps = tuple(step for journal in self.journals.values() for step in journal.values())
@@ -787,10 +787,10 @@ class AgentHost:
         if context.run is not None:
             if done and self.history is not None:
                 self.history.closing(self, context.run)
-            context.run.undone = context.run.undone or not done
+            context.run.ended_uncommitted = context.run.ended_uncommitted or not done
             context.run.close()
             if not done:
-                context.run.write()
+                context.run.store.write_to_journal()
         if calls is not None and self.steps is not None:
             self.steps.turn_over(context, calls, done=done)
         if calls is not None and self.caller is not None:
@@ -825,7 +825,8 @@ class AgentHost:
 
 def files_of(context: Context) -> AgentFiles:
     """The workspaces of the agent whose turn it is, which must have some."""
-    return cast("AgentFiles", context.host.files)
+    assert context.host.files is not None, "the agent has a workspace"
+    return context.host.files
 
 
 def _no_message(_body: bytes) -> None:
@@ -859,7 +860,7 @@ def _hook(name: str, method: Callable[..., Any], call: Callable[..., Any]) -> Ha
     """Wrap `on_start` or `on_restored` as a handler. Its turn also applies the schedules that the class declares."""
 
     def run(agent: Agent, ctx: Context, message: object) -> object:
-        host = cast("AgentHost", ctx.host)
+        host = ctx.host
         if class_schedules.is_behind(host):
             ctx.timers = class_schedules.changes(host, ctx.wall())
         return call(agent, ctx, message)

@@ -15,7 +15,6 @@ from protocol.errors import LocalProtocolError
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Iterable
 
-    from participant.agents.hosting.host import AgentHost
 
 T = TypeVar("T")
 
@@ -70,4 +69,4 @@ def watched(
     context = TURN_CONTEXT.get()
     if not isinstance(context, Context) or context.run is None:
         return call()
-    return StepWatch(cast("AgentHost", context.host).state, step, context.run.sequencer).around(call, arguments)
+    return StepWatch(context.host.state, step, context.run.sequencer).around(call, arguments)

@@ -211,9 +211,9 @@ class Turn(msgspec.Struct, eq=False):
             return _OnlySends(context.sends) if context.sends else _ONLY_STATE
         if calls is not None:
             run = context.run
-            if run is not None and run.too_early:
+            if run is not None and run.postponed:
                 raise LocalProtocolError(f"agent {host.id}: the handler continued after ctx.now() had cancelled it")
-            calls.check_over(host.id, run.given_up() if run is not None and calls.running else 0)
+            calls.check_over(host.id, run.abandoned_calls() if run is not None and calls.running else 0)
         used_state = (host.may_step and bool(state.touched)) or so_far or context.committed
         # While a migration runs, the agent's state is still in that turn's message.
         logs_state = state.logged and not host.state_is_logged and not (so_far and host.migrating)
@@ -275,7 +275,7 @@ class Turn(msgspec.Struct, eq=False):
         message = self.context.turn_id
         run = self.context.run
         steps = tuple(step for step in self._host.journals.get(message, {}).values() if step.kind != REPLAY_HISTORY)
-        if steps or run is None or not run.in_ledger:
+        if steps or run is None or not run.store.in_ledger:
             return steps
         # Log a placeholder step, so that recovery knows that this turn's effect ledger entries were not rolled back.
         return (FinishedStep(message, REPLAY_HISTORY, "", 0, "done", b"", "", b"", ""),)
@@ -327,7 +327,7 @@ class Turn(msgspec.Struct, eq=False):
         )
         if (run := self.context.run) is not None:
             run.failed(error, permanent=type(outcome) is not RetryAfter)
-            run.write()
+            run.store.write_to_journal()
         journal = host.journals.get(self.envelope.turn_id)
         if journal and (type(outcome) is not RetryAfter or host.in_lifecycle_turn):
             reset_failed_steps(journal, error)

@@ -16,7 +16,9 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable
 
     from participant.agents.agent import Agent
-    from participant.agents.context import TurnRun
+    from participant.agents.hosting.host import AgentHost
+    from participant.agents.hosting.turn import Turn, TurnResult
+    from participant.runtime.execution.replay.run import HandlerRun
     from protocol.envelope import Envelope
     from protocol.epochs.journal import FinishedStep
 
@@ -35,17 +37,17 @@ class TurnRecorder(Protocol):
     Each `host` is an `AgentHost`, whose module imports this one.
     """
 
-    def closing(self, host: Any, run: TurnRun) -> None:  # noqa: ANN401 - as above
+    def closing(self, host: AgentHost, run: HandlerRun) -> None:
         """A message's last run is over. `turn_committed` or `ended` comes next."""
         ...
 
-    def turn_committed(self, host: Any, done: Any, result: Any) -> None:  # noqa: ANN401 - as above
+    def turn_committed(self, host: AgentHost, done: Turn, result: TurnResult) -> None:
         """A `Turn` has just committed, with this `TurnResult`."""
         ...
 
     def ended(
         self,
-        host: Any,  # noqa: ANN401 - as above
+        host: AgentHost,
         message: Envelope,
         outcome: str,
         reason: str,
@@ -55,19 +57,19 @@ class TurnRecorder(Protocol):
         """A message has had its last attempt, and no turn has committed."""
         ...
 
-    def decided(self, host: Any, message: Envelope, outcome: str, by: str, reason: str = "") -> None:  # noqa: ANN401 - as above
+    def decided(self, host: AgentHost, message: Envelope, outcome: str, by: str, reason: str = "") -> None:
         """Record an outcome that a message got outside any turn, such as an operator's decision."""
         ...
 
-    def waits(self, host: Any, question: bytes = b"", since: int = 0) -> None:  # noqa: ANN401 - as above
+    def waits(self, host: AgentHost, question: bytes = b"", since: int = 0) -> None:
         """A turn is parked or asks a question. `since` is the wall-clock time if it first asked before a restart."""
         ...
 
-    def sleeps(self, host: Any) -> None:  # noqa: ANN401 - as above
+    def sleeps(self, host: AgentHost) -> None:
         """An agent's turn is suspended, so the agent and its messages may be evicted from memory."""
         ...
 
-    def answers(self, host: Any, signals: Iterable[tuple[Envelope, bytes]]) -> None:  # noqa: ANN401 - as above
+    def answers(self, host: AgentHost, signals: Iterable[tuple[Envelope, bytes]]) -> None:
         """An agent with a running turn has received these signals, such as answers to its calls."""
         ...
 

@@ -13,6 +13,7 @@ import functools
 import inspect
 import logging
 import typing
+from collections.abc import Callable
 from datetime import timedelta
 from inspect import Parameter
 from types import MappingProxyType, MethodType
@@ -50,7 +51,7 @@ from protocol.errors import LimitExceeded
 from protocol.limits import QUESTION_BYTES_MAX, STEP_SECONDS
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Container, Mapping
+    from collections.abc import Container, Mapping
 
     from participant.agents.steps.demand import Limited
     from participant.agents.steps.objects import Fixtures

@@ -60,12 +60,12 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Sequence
 
     from participant.agents.agent import Agent
-    from participant.agents.context import TurnRun
     from participant.agents.hosting.host import AgentHost
     from participant.agents.hosting.turn import Turn as RunningTurn
     from participant.agents.hosting.turn import TurnResult
     from participant.machine.events import Delivery, EnterTopology
     from participant.runtime.base.clock import Cancellable
+    from participant.runtime.execution.replay.run import HandlerRun
     from participant.runtime.execution.turn_log.log import TurnLog
     from participant.runtime.shared.core import Core
     from protocol.control.operator_requests import ReadRecords
@@ -234,7 +234,7 @@ class Recorder(Part):
 
     # --- recording ----------------------------------------------------------------------------------------------------
 
-    def closing(self, host: AgentHost, run: TurnRun) -> None:
+    def closing(self, host: AgentHost, run: HandlerRun) -> None:
         if failures := run.failed_calls(over=True):
             self._failures[host.id] = failures
 

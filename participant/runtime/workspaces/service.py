@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import shutil
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -34,6 +35,7 @@ from participant.snapshots.packing import ChunkWriter
 from participant.snapshots.shelving import ShelfPool
 from participant.state.workspace import WorkspaceField
 from protocol.control.alerts import UNSAVED_FILES, Alert
+from protocol.epochs.manifest import Shelf
 from protocol.epochs.packs import ChunkReader
 from protocol.epochs.shelves import Shelves
 from protocol.errors import FencedError, Refused, SnapshotError, describe
@@ -43,7 +45,7 @@ from protocol.system.files import FolderFiles
 from protocol.system.folder import FORKS_FOLDER, LOCK_NAME, WORKSPACES_NAME
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Container, Iterator, Sequence
+    from collections.abc import Container, Iterator, Sequence
 
     from participant.agents.hosting.files import FilesAtCut
     from participant.agents.hosting.host import AgentHost
@@ -57,7 +59,6 @@ if TYPE_CHECKING:
     from participant.runtime.shared.resources import Resources
     from participant.runtime.workspaces.pages import Page
     from participant.snapshots.packing import Pack
-    from protocol.epochs.manifest import Shelf
     from protocol.system.files import Files as FolderOfFiles
 
 log = logging.getLogger("cleancut.participant.files")

@@ -145,7 +145,7 @@ class StepHooks:
             return
         if not self._may_write(call):
             await self._begin_wait(context, _wait_place(context, call.position))
-        elif run_of(top_of(context)).has_records:
+        elif run_of(top_of(context)).records.exist:
             step = self._step(context, call, "")
             recorded = self._recorded_places(context, call)
             if step.place not in recorded:
@@ -194,8 +194,8 @@ class StepHooks:
     def _recorded_places(self, context: Context, call: StepCall) -> set[bytes]:
         run = run_of(top_of(context))
         journal = self._folders.files.host.journals.get(call.turn_id, {})
-        nested = (finished_of(entry).position for entry in run.inside if entry.ended)
-        return {_place(call.turn_id, position) for position in (*journal, *run.earlier.ranks, *nested)}
+        nested = (finished_of(entry).position for entry in run.nested.entries if entry.ended)
+        return {_place(call.turn_id, position) for position in (*journal, *run.records.earlier.ranks, *nested)}
 
     async def call(
         self,

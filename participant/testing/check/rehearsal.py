@@ -33,7 +33,6 @@ if TYPE_CHECKING:
     from participant.agents.steps.rules import StepCall
     from participant.effects.entries import Entry
     from participant.effects.parked import Parked
-    from participant.runtime.execution.replay.run import Run
     from participant.testing.check.report import Report
     from protocol.envelope import Envelope
     from protocol.epochs.manifest import Manifest
@@ -176,18 +175,18 @@ class Rehearsal:
         return behind if host.in_lifecycle_turn else self._unseen_records(host, host.turn.context) or behind
 
     def _unseen_records(self, host: AgentHost, context: Context) -> str:
-        run = cast("Run | None", context.run)
+        run = context.run
         if run is None or run.sequencer.history is None:
             recorded = host.journals.get(context.turn_id) or (
                 host.undone_effects and host.undone_effects.of_turn(context.turn_id)
             )
             return "the records of its open turn" if recorded else ""
         for call in self._no_steps.reached.get(host.id, ()):
-            if call.reruns_if_outdated or call.nesting_id in run.have_run:
+            if call.reruns_if_outdated or call.nesting_id in run.nested.parent_ids:
                 return f"what is recorded inside of the step {plain_name(call.name)}"
-        for kind, name, *_ in run.matcher.unmatched:
+        for kind, name, *_ in run.records.matcher.unmatched:
             return f"its open turn has not reached the recorded {kind} {plain_name(name)}"
-        return "the rest of its open turn's records" if run.is_behind() else ""
+        return "the rest of its open turn's records" if run.records.is_behind() else ""
 
     def _report_blocked(self, host: AgentHost, unseen: str, seconds: float) -> None:
         host.stopped = True

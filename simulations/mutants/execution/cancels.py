@@ -17,7 +17,8 @@ from participant.effects.entries import State
 from participant.effects.undone import UndoneEffects
 from participant.runtime.api.ingress import input_log
 from participant.runtime.api.ingress.input_log import InputLog
-from participant.runtime.execution.replay.run import Run
+from participant.runtime.execution.replay.cancellation import RunCancelling
+from participant.runtime.execution.replay.run import HandlerRun
 from participant.runtime.execution.steps import parking_delay
 from participant.runtime.execution.steps.questions import Questions
 from participant.runtime.execution.steps.running import RunningSteps
@@ -85,7 +86,7 @@ def mark_not_restored(patcher: Patcher) -> None:
 
 def nothing_held_back(patcher: Patcher) -> None:
     """A re-executed cancelled turn starts new steps."""
-    patcher.method(Run, "is_unaware", lambda _: lambda self, wait: False)
+    patcher.method(RunCancelling, "is_unaware", lambda _: lambda self, wait: False)
 
 
 def cleanup_never_runs(patcher: Patcher) -> None:
@@ -110,12 +111,12 @@ def model_runs_on(patcher: Patcher) -> None:
 
 def no_catching_up(patcher: Patcher) -> None:
     """A turn is cancelled before its sub-agents have finished replaying."""
-    patcher.method(Run, "_steps_are_behind", lambda _: lambda self: False)
+    patcher.method(RunCancelling, "_steps_are_behind", lambda _: lambda self: False)
 
 
 def ended_step_hides_its_steps(patcher: Patcher) -> None:
     """A step whose outcome a cancelled turn never saw does not replay its nested steps."""
-    patcher.method(Run, "is_cancelled_in", lambda _: lambda self, begun: False)
+    patcher.method(RunCancelling, "is_cancelled_in", lambda _: lambda self, begun: False)
 
 
 def released_step_hides_its_steps(patcher: Patcher) -> None:
@@ -131,12 +132,12 @@ def released_step_hides_its_steps(patcher: Patcher) -> None:
 
 def steps_start_during_cleanup(patcher: Patcher) -> None:
     """A tool starts its first step after its turn was cancelled."""
-    patcher.method(Run, "waits_for", lambda _: lambda self, call: True)
+    patcher.method(HandlerRun, "waits_for", lambda _: lambda self, call: True)
 
 
 def steps_outrun_the_cancellation(patcher: Patcher) -> None:
     """A step makes new calls while its cancellation is pending."""
-    patcher.method(Run, "_is_released", lambda _: lambda self: True)
+    patcher.method(RunCancelling, "_is_released", lambda _: lambda self: True)
 
 
 def parking_cuts_tools_off(patcher: Patcher) -> None:

@@ -10,7 +10,7 @@ from participant.agents.context import Context
 from participant.agents.hosting.host import AgentHost
 from participant.agents.replay.lanes import Lanes
 from participant.logs.turns import replay
-from participant.runtime.execution.replay.run import Run
+from participant.runtime.execution.replay.records import RunRecords
 from participant.runtime.execution.steps.dispatch import Dispatcher
 from participant.state import held
 
@@ -59,7 +59,7 @@ def others_come_between(patcher: Patcher) -> None:
 
 def commit_made_again(patcher: Patcher) -> None:
     """A handler that starts from its top repeats the commit that began its turn."""
-    patcher.method(Run, "is_behind", lambda _: lambda self: False)
+    patcher.method(RunRecords, "is_behind", lambda _: lambda self: False)
 
 
 def inner_steps_repeated(patcher: Patcher) -> None:

@@ -36,7 +36,7 @@ def started_cleanup_forgotten(patcher: Patcher) -> None:
 
     def interrupt(original: Any) -> Any:
         def forgetful(self: Any, context: Any) -> None:
-            context.run.cancellation.was_seen = False
+            context.run.cancelling.event.was_seen = False
             original(self, context)
 
         return forgetful

@@ -21,7 +21,8 @@ from participant.agents.steps.inputs import Inputs
 from participant.agents.steps.matching import Matcher
 from participant.effects.entries import State
 from participant.runtime.execution.replay import guesses
-from participant.runtime.execution.replay.run import Run
+from participant.runtime.execution.replay.call_matching import CallMatching
+from participant.runtime.execution.replay.records import RunRecords
 from participant.runtime.execution.replay.sequencer import Sequencer
 from participant.runtime.execution.steps.questions import Questions
 from participant.runtime.execution.steps.runner import StepRunner
@@ -33,7 +34,7 @@ if TYPE_CHECKING:
 
 def errors_forgotten(patcher: Patcher) -> None:
     """Replay reruns a step whose error was caught instead of raising that error again."""
-    patcher.method(Run, "error_of", lambda _: lambda self, begun: None)
+    patcher.method(RunRecords, "error_of", lambda _: lambda self, begun: None)
 
 
 def ends_as_they_come(patcher: Patcher) -> None:
@@ -75,12 +76,12 @@ def lanes_unnamed(patcher: Patcher) -> None:
 
 def left_over_ignored(patcher: Patcher) -> None:
     """A new step runs although a recorded one is unmatched."""
-    patcher.method(Run, "passes_steps", lambda _: lambda self, call: False)
+    patcher.method(CallMatching, "passes_steps", lambda _: lambda self, call: False)
 
 
 def code_version_ignored(patcher: Patcher) -> None:
     """Changed code may skip the steps of a failed attempt."""
-    patcher.method(Run, "is_current", lambda _: lambda self, traits: True)
+    patcher.method(RunRecords, "is_current", lambda _: lambda self, traits: True)
 
 
 def question_keeps_token(patcher: Patcher) -> None:

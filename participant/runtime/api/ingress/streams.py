@@ -13,7 +13,7 @@ import contextvars
 import threading
 from collections import OrderedDict
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
@@ -137,7 +137,7 @@ class Streams(Part):
         self, context: Context, step: StepSource | None, name: str, value: bytes, restart_reason: str = ""
     ) -> None:
         context = top_of(context)
-        turn = cast("AgentHost", context.host).turn
+        turn = context.host.turn
         if turn is None or turn.context is not context or not turn.envelope.is_call:
             return
         source = context.streamed

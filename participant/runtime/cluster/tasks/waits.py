@@ -13,7 +13,7 @@ import contextvars
 import re
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
@@ -52,29 +52,29 @@ class TaskWaits:
         run = run_of(context)
         lane = context.current_lane()
         # For replay this is a durable sleep: it has no effect, and ends at some later time.
-        operation = run.begin_other(("sleep", lane.name, lane.count("sleep"), token.encode()))
+        operation = run.matching.begin_other(("sleep", lane.name, lane.count("sleep"), token.encode()))
         return run.execute(operation, partial(self._recorded_wait, context, operation, token, timeout_ns))
 
     async def _recorded_wait(
         self, context: Context, operation: Operation, token: str, timeout_ns: int | None
     ) -> TaskStatus:
         run = run_of(context)
-        if (error := run.error_of(operation)) is not None:
+        if (error := run.records.error_of(operation)) is not None:
             operation.error = error
             raise decode_error(error)
         key = msgspec.msgpack.encode((_KEY, operation.position))
         now = self._calls.time_of_day()
         began = run.time(operation.position, now)
-        await run.persist(durable=True)
+        await run.store.persist(durable=True)
         recorded = key in run.history.reads
         left_ns = None if timeout_ns is None or recorded else max(0, timeout_ns - max(0, now - began))
         # Only the history shows that a finished task has existed. It is needed for names, which can be misspelled.
-        has_history = cast("AgentHost", context.host).history is not None
+        has_history = context.host.history is not None
         exists = recorded or not has_history or _GENERATED_TOKEN.fullmatch(token) is not None
         status = await self._until_finished(context, token, left_ns, exists=exists)
         run.cancel_if_over()
         run.history.record_read(key, msgspec.json.encode(status))
-        run.record_reply(run.history.reads[key])
+        run.records.record_reply(run.history.reads[key])
         return msgspec.json.decode(run.history.reads[key], type=TaskStatus)
 
     async def _until_finished(self, context: Context, token: str, left_ns: int | None, *, exists: bool) -> TaskStatus:
@@ -90,7 +90,7 @@ class TaskWaits:
             context=contextvars.Context(),
         )
         waiting = self._waiting.setdefault(token, {})
-        waiting[future] = cast("AgentHost", context.host)
+        waiting[future] = context.host
         run_of(context).calls.futures.append(future)  # the end of the turn cancels these
         self._calls.task_waits[future] = context
         self._core.wake()

@@ -31,7 +31,6 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
     from participant.agents.context import Context
-    from participant.agents.hosting.host import AgentHost
     from participant.agents.steps.rules import StepCall
     from participant.runtime.execution.permits.client import PermitClient, Request
 
@@ -65,7 +64,7 @@ class Permit:
             limit=limit.name,
             key=labels.get(limit.per, ""),
             tenant=labels.get(limit.fair_by, ""),
-            priority=getattr(cast("AgentHost", context.host).agent, "__cleancut_priority__", 0),
+            priority=getattr(context.host.agent, "__cleancut_priority__", 0),
             tokens=call.demand.tokens,
             holding=() if self._parent else tuple(permit._limit.name for permit in enclosing),
             task=context.origin,

@@ -6,7 +6,7 @@ replay. A step's `Course` summarizes its attempts, and its claim is the ledger e
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
@@ -24,15 +24,11 @@ from protocol.system.uptime import read_clocks
 
 if TYPE_CHECKING:
     import asyncio
-    from collections.abc import Iterator
 
-    from participant.agents.replay.history import ReplayHistory
     from participant.agents.steps.rules import Call, StepCall
-    from participant.effects.entries import Entry
     from participant.effects.ledger import Known
-    from participant.runtime.execution.replay.earlier import EarlierRuns
     from participant.runtime.execution.replay.operation import Operation
-    from participant.runtime.execution.replay.sequencer import Sequencer
+    from participant.runtime.execution.replay.run import HandlerRun
     from protocol.epochs.journal import Position
 
 _LATE_RESULT_BYTES_MAX: Final = 4_096
@@ -40,26 +36,7 @@ _LATE_RESULT_BYTES_MAX: Final = 4_096
 _ABANDONED_REASON: Final = "the turn has not waited for its end, so it may have happened"
 
 
-class RunCalls(Protocol):
-    """The members of `participant.runtime.execution.replay.run.Run` that this module uses."""
-
-    sequencer: Sequencer
-    earlier: EarlierRuns
-    began: dict[Position, int]
-    inside: list[Entry]
-
-    @property
-    def top(self) -> RunCalls: ...
-    @property
-    def history(self) -> ReplayHistory: ...
-    @property
-    def keeps_history(self) -> bool: ...
-    def reached_before(self, begun: Operation) -> bool: ...
-    def open_calls(self) -> Iterator[tuple[RunCalls, Operation]]: ...
-    def persist_soon(self, *, durable: bool) -> None: ...
-
-
-def course_so_far(run: RunCalls, call: Call, token: str, *, begun: bool) -> Course:
+def course_so_far(run: HandlerRun, call: Call, token: str, *, begun: bool) -> Course:
     """Return the attempt summary of a step that is about to be claimed. `begun` means an earlier run reached it."""
     known = _find_record(run, call)
     if known is None or (known.course is not None and known.course.token != token):
@@ -67,7 +44,7 @@ def course_so_far(run: RunCalls, call: Call, token: str, *, begun: bool) -> Cour
     return Course(exact=False, token=token) if known.course is None else replace(known.course)
 
 
-def record_interrupted(run: RunCalls, call: StepCall) -> None:
+def record_interrupted(run: HandlerRun, call: StepCall) -> None:
     """Record that a step with nested steps was interrupted with its run. The next run calls its function again."""
     if call.course is None or not call.claim:
         return
@@ -77,7 +54,7 @@ def record_interrupted(run: RunCalls, call: StepCall) -> None:
         _record(run, call, "open", 0, "")
 
 
-def last_error(run: RunCalls, call: Call, claim: bytes) -> str:
+def last_error(run: HandlerRun, call: Call, claim: bytes) -> str:
     """Return the error of the last attempt under this claim, or "" if it is unknown."""
     known = _find_record(run, call)
     if known is None or known.course is None or (known.course.how, known.course.claim) != (IN_DOUBT, claim):
@@ -85,7 +62,7 @@ def last_error(run: RunCalls, call: Call, claim: bytes) -> str:
     return known.failed_with if known.state == CANCELLED else known.reason
 
 
-def record_parked(run: RunCalls, call: Call | None) -> None:
+def record_parked(run: HandlerRun, call: Call | None) -> None:
     """Record that this call is in doubt, and parks its turn until an operator decides."""
     if call is not None and call.course is not None and call.course.how == IN_DOUBT:
         known = _find_record(run, call)
@@ -93,14 +70,14 @@ def record_parked(run: RunCalls, call: Call | None) -> None:
             _record(run, call, "open", 0, "" if known is None or known.state == CANCELLED else known.reason)
 
 
-def record_error(run: RunCalls, call: Call | Envelope | None, error: BaseException, *, again: bool = False) -> None:
+def record_error(run: HandlerRun, call: Call | Envelope | None, error: BaseException, *, again: bool = False) -> None:
     """Record the error of a step attempt or agent call. `again` means it is replayed, and probably recorded already."""
     if call is not None and not (again and _find_record(run, call)):
         reason = one_line(describe(error), REASON_CHARS_MAX)
         _record(run, call, "failed", 0 if again else read_clocks().wall, reason)
 
 
-def ended_late(run: RunCalls, call: Call, task: asyncio.Task[Known]) -> None:
+def ended_late(run: HandlerRun, call: Call, task: asyncio.Task[Known]) -> None:
     """Record the outcome of a step that finished after the handler stopped waiting for it."""
     if task.cancelled() or isinstance(error := task.exception(), Parking):
         return
@@ -113,13 +90,15 @@ def ended_late(run: RunCalls, call: Call, task: asyncio.Task[Known]) -> None:
         _record(run, call, outcome.state, outcome.ended, outcome.reason, result, outcome.course)
 
 
-def record_abandoned(run: RunCalls, operation: Operation) -> None:
+def record_abandoned(run: HandlerRun, operation: Operation) -> None:
     """Record that the handler has stopped waiting for a call."""
     if (call := operation.call or operation.request) is None:
         return
     known = _find_record(run, call)
     # A replay abandons the call again, but the history should keep the original time.
-    replayed = 0 < run.history.at <= run.earlier.event_count and (known is not None or run.reached_before(operation))
+    replayed = 0 < run.history.at <= run.records.earlier.event_count and (
+        known is not None or run.records.reached_before(operation)
+    )
     if known is None or not (replayed or known.state == "done"):
         keeps_running = (
             operation.call is not None and operation.call.kind is Kind.STEP and not operation.call.repeatable
@@ -127,18 +106,18 @@ def record_abandoned(run: RunCalls, operation: Operation) -> None:
         course = None
         step = operation.call
         is_uncounted = known is None and step is not None and step.kind is Kind.STEP and step.course is None
-        if is_uncounted and run.reached_before(operation):
+        if is_uncounted and run.records.reached_before(operation):
             course = Course(exact=False)  # an earlier run may have called the function
         reason = _ABANDONED_REASON if keeps_running else ""
         _record(run, call, CANCELLED, 0 if replayed else read_clocks().wall, reason, course=course)
 
 
-def collect_records(top: RunCalls, *, over: bool) -> dict[Position, Step]:
+def collect_records(top: HandlerRun, *, over: bool) -> dict[Position, Step]:
     """Return a turn's records by position. If the turn is `over`, its pending calls count as abandoned."""
     for run, operation in top.open_calls() if over else ():
         record_abandoned(run, operation)
     records = {} if top.sequencer.history is None else {**top.sequencer.history.failed_calls}
-    for outcome in (finished_of(entry) for entry in top.inside if entry.ended and entry.reason != WITHDRAWN):
+    for outcome in (finished_of(entry) for entry in top.nested.entries if entry.ended and entry.reason != WITHDRAWN):
         records[outcome.position] = merge_step(records.get(outcome.position), step_of(outcome, {}))
     for run, operation in () if over else top.open_calls():
         if (call := operation.call or operation.request) is not None:
@@ -147,7 +126,7 @@ def collect_records(top: RunCalls, *, over: bool) -> dict[Position, Step]:
     return records
 
 
-def _find_record(run: RunCalls, call: Call | Envelope) -> Step | None:
+def _find_record(run: HandlerRun, call: Call | Envelope) -> Step | None:
     history = run.top.sequencer.history
     return (
         None if history is None or not history.failed_calls else history.failed_calls.get(_new_record(run, call, "")[0])
@@ -155,7 +134,7 @@ def _find_record(run: RunCalls, call: Call | Envelope) -> Step | None:
 
 
 def _record(
-    run: RunCalls,
+    run: HandlerRun,
     call: Call | Envelope,
     state: str,
     at: int,
@@ -176,17 +155,26 @@ def _record(
             so_far = step.course or (known.course if known else None) or Course()
             step.course = so_far if so_far.how == IN_DOUBT else replace(so_far, how=GIVEN_UP)
         run.top.history.record_failure(position, step)
-        run.top.persist_soon(durable=False)
+        run.top.store.persist_soon(durable=False)
 
 
-def _new_record(run: RunCalls, call: Call | Envelope, state: str) -> tuple[Position, Step]:
+def _new_record(run: HandlerRun, call: Call | Envelope, state: str) -> tuple[Position, Step]:
     """Return a call's journal position, and a history record without an outcome."""
     if isinstance(call, Envelope):
-        began = run.began.get((CALL, "", 0, call.id), 0)
+        began = run.records.start_times.get((CALL, "", 0, call.id), 0)
         step = Step(CALL, call.type, 0, state, began, 0, "", b"", "", call.target, call.id)
         return (CALL, call.type, 0, call.id), step
     position = call.position
     course = None if call.course is None else replace(call.course)
     return position, Step(
-        position[0], call.name, call.ordinal, state, run.began.get(position, 0), 0, call.shown, b"", "", course=course
+        position[0],
+        call.name,
+        call.ordinal,
+        state,
+        run.records.start_times.get(position, 0),
+        0,
+        call.shown,
+        b"",
+        "",
+        course=course,
     )

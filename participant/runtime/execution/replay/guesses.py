@@ -34,7 +34,7 @@ log = logging.getLogger("cleancut.participant.turns")
 def place_by_input(context: Context, call: Call) -> Rejected | None:
     """Assign a position to a call that equals no remaining record. Return an error if the call must not run."""
     run: Any = context.run
-    matcher: Matcher = run.matcher
+    matcher: Matcher = run.records.matcher
     scope = context.step_name if isinstance(context, InnerContext) else "a handler"
     label = f"`{plain_name(call.name)}` in {plain_name(scope)}"
     if matcher.inputs.was_lent(call):
@@ -47,7 +47,7 @@ def place_by_input(context: Context, call: Call) -> Rejected | None:
         return Rejected(reason)
     records = matcher.inputs.unclaimed(call)
     for record in records:
-        if _token_of(context, record) in run.top.have_run:
+        if _token_of(context, record) in run.top.nested.parent_ids:
             matcher.inputs.has_steps(record)
     match = matcher.match_by_position(call, has_acted=bool(records) and _may_have_acted(context))
     if call.has_borrowed_record:
@@ -71,7 +71,7 @@ def place_by_input(context: Context, call: Call) -> Rejected | None:
 def is_contested(context: Context, call: Call) -> bool:
     """Whether matching this call depends on an operator's decision."""
     run: Any = context.run
-    return bool(run.matcher.inputs.contested(call, has_acted=True)) and _may_have_acted(context)
+    return bool(run.records.matcher.inputs.contested(call, has_acted=True)) and _may_have_acted(context)
 
 
 def is_contested_step(context: Context, call: Call, disputes: Disputes | None) -> bool:
@@ -83,13 +83,15 @@ def is_contested_step(context: Context, call: Call, disputes: Disputes | None) -
     if disputes is not None and any(other.call.name == call.name for other in disputes.deferred):
         return True  # that call may hold this one's record
     run: Any = context.run
-    return any(run.matcher.candidates(call)) or any(run.matcher.disputed(call))
+    return any(run.records.matcher.candidates(call)) or any(run.records.matcher.disputed(call))
 
 
 def _token_of(context: Context, record: RecordedCall) -> str:
     run: Any = context.run
     host: Any = context.host
-    token: str = run.tokens.get(record.position) or host.steps.dispatcher.token_at(host, context, record.position, 0)
+    token: str = run.records.step_ids.get(record.position) or host.steps.dispatcher.token_at(
+        host, context, record.position, 0
+    )
     return token
 
 
@@ -166,7 +168,7 @@ class Disputes:
             entry = await host.steps.entry(_token_of(self._context, record))
             if entry is not None:
                 entries[record.position] = entry
-                run.matcher.inputs.decisions[record.position] = InputDecisions.decode(entry.accepted)
+                run.records.matcher.inputs.decisions[record.position] = InputDecisions.decode(entry.accepted)
         run.cancel_if_over()
         if run.top.calls.parking is not None or run.calls.parking is not None:
             raise asyncio.CancelledError
@@ -175,7 +177,7 @@ class Disputes:
     async def _match_step(self, call: Call) -> None:
         """Match a step to the record that an operator has accepted for it, or else to the next one not ruled out."""
         run: Any = self._context.run
-        matcher: Matcher = run.matcher
+        matcher: Matcher = run.records.matcher
         # A record with a decision no longer parks new steps as an unmatched one, so it counts in every lane.
         records = [*matcher.candidates(call), *matcher.disputed(call)]
         entries = await self._read_decisions(records)
@@ -190,7 +192,7 @@ class Disputes:
 
     async def _match_by_input(self, call: Call) -> None:
         run: Any = self._context.run
-        await self._read_decisions(run.matcher.inputs.unclaimed(call))
+        await self._read_decisions(run.records.matcher.inputs.unclaimed(call))
         error = place_by_input(self._context, call)
         if error is not None:
             raise error
@@ -200,8 +202,10 @@ def _may_have_acted(context: Context) -> bool:
     """Whether a side effect may depend on this run's records. Enclosing steps count only if they have finished."""
     if not isinstance(context, InnerContext):
         run: Any = context.run
-        has_nested_work = bool(run.have_run - {""}) or any(position[0] == CALL for position in run.earlier.ended)
-        return has_nested_work or not all(record.traits.repeatable for record in run.matcher.earlier.values())
+        has_nested_work = bool(run.nested.parent_ids - {""}) or any(
+            position[0] == CALL for position in run.records.earlier.ended
+        )
+        return has_nested_work or not all(record.traits.repeatable for record in run.records.matcher.earlier.values())
     if (before := context.before) is None:
         return True
     enclosing: set[str] = set()

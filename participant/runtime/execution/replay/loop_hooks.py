@@ -209,7 +209,7 @@ class _TimerHook:
         if (task := asyncio.current_task()) is not None:
             sequencer.add_task(task)
         if len(sequencer.timers) > 1:
-            run.read()  # the replay history may decide which one fires first
+            run.store.load()  # the replay history may decide which one fires first
         sequencer.changed()
         return timer
 

@@ -219,7 +219,7 @@ class StepCaller:
         """Copy the attempt history from a released claim, before the new claim overwrites it."""
         run = run_of(context)
         call = step.call
-        unfinished = run.has_records and call.position not in run.earlier.ranks
+        unfinished = run.records.exist and call.position not in run.records.earlier.ranks
         if unfinished or (call.turn_id, step.token) in self._places.released:
             entry = await self._ledger.ask(partial(self._ledger.backend.entry, step.token))
             if entry is not None and entry.state is State.RELEASED:
@@ -613,7 +613,7 @@ class StepCaller:
     async def _resolve(self, agent: str, context: Context, call: StepCall, token: str, cause: str) -> object:
         if call.with_steps is not None:
             claimed = await self._ledger.ask(lambda: self._ledger.backend.entries((State.CLAIMED,)))
-            again = call.with_steps.again(run_of(context).begun_inside(call.nesting_id, claimed))
+            again = call.with_steps.again(run_of(context).nested.begun_inside(call.nesting_id, claimed))
             if isinstance(again, InDoubt):
                 raise self._undecided(agent, call, token, cause, again.reason)
             if again:

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import asyncio
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, assert_never, cast
+from typing import TYPE_CHECKING, Any, Final, assert_never
 
 import msgspec
 
@@ -55,9 +55,9 @@ from participant.effects.entries import (
     took_effect,
 )
 from participant.effects.ledger import Claimed, Known
-from participant.runtime.execution.replay.failure_records import course_so_far
+from participant.runtime.execution.replay.failure_records import course_so_far, ended_late
 from participant.runtime.execution.replay.operation import Operation
-from participant.runtime.execution.replay.run import Run, run_of
+from participant.runtime.execution.replay.run import HandlerRun, run_of
 from participant.runtime.execution.steps.gate import StepGate, StepSuspended
 from participant.runtime.execution.steps.inner import misses_calls
 from participant.runtime.execution.steps.parking_delay import is_settled_meanwhile
@@ -94,7 +94,7 @@ class _CallState(msgspec.Struct):
     host: AgentHost
     context: Context
     calls: TurnSteps
-    run: Run
+    run: HandlerRun
     operation: Operation
     call: Call
     token: str = ""
@@ -133,18 +133,20 @@ class Dispatcher:
         self.gaps = NO_GAPS
         """The gaps, as last reported by the coordinators."""
 
-    async def dispatch(self, context: Context, calls: TurnSteps, run: Run, operation: Operation, call: Call) -> Any:  # noqa: ANN401 - the call's own type
+    async def dispatch(
+        self, context: Context, calls: TurnSteps, run: HandlerRun, operation: Operation, call: Call
+    ) -> Any:  # noqa: ANN401 - the call's own type
         """Execute or replay a step or question, and return its result or raise its error."""
         context.check_open()
-        host: AgentHost = context.host  # type: ignore[assignment]  # `cast` is a call, and each step comes here
+        host = context.host
         state = _CallState(host, context, calls, run, operation, call)
         position = call.position
         call.turn_id = context.turn_id
         call.fencing_token = self._ledger.fence()
-        may_be_held = run.cancellation or (context.within and run.top.cancellation)
+        may_be_held = run.cancelling.event or (context.within and run.top.cancelling.event)
         if host.undo is not None:
             state.undone = host.undo.undone_step(call)
-        may_be_known = run.has_records or call.key or host.undone_effects or host.unreachable_ledgers or state.undone
+        may_be_known = run.records.exist or call.key or host.undone_effects or host.unreachable_ledgers or state.undone
         if may_be_known or may_be_held or host.in_lifecycle_turn or self.gaps.open:
             self._enter(state)
         else:
@@ -174,7 +176,7 @@ class Dispatcher:
                 verdict.end if state.claimed is None else self._with_course(state, state.claimed.entry, verdict.end)
             )
             again = None
-            if isinstance(call, StepCall) and (outcome.reason or call.reruns_if_outdated or run.cancellation):
+            if isinstance(call, StepCall) and (outcome.reason or call.reruns_if_outdated or run.cancelling.event):
                 again = self._rerun_if_needed(state, call, outcome)
             if again and isinstance(call, StepCall):
                 result = await _in_own_task(again)
@@ -252,15 +254,15 @@ class Dispatcher:
         operation = state.operation
         if facts is not None:
             facts.failed_before = run.history.failures > 0
-            facts.cancelled = run.is_unaware(operation)
+            facts.cancelled = run.cancelling.is_unaware(operation)
             facts.claimed = state.claimed
             if facts.claimed is None:
                 facts.journal = state.host.journals.get(state.context.turn_id, _NO_JOURNAL)
-                facts.error = run.error_of(operation)
-                facts.shares_position = run.may_share_key(operation)
-                facts.has_ended = run.has_ended(operation)
-                facts.passes_steps = run.passes_steps(state.call)
-                facts.renamed = run.is_renamed(operation)
+                facts.error = run.records.error_of(operation)
+                facts.shares_position = run.records.may_share_key(operation)
+                facts.has_ended = run.matching.has_ended(operation)
+                facts.passes_steps = run.matching.passes_steps(state.call)
+                facts.renamed = run.matching.is_renamed(operation)
         return facts
 
     async def _read(self, state: _CallState, facts: Facts, source: str | Source) -> None:
@@ -280,24 +282,26 @@ class Dispatcher:
                 state.token, facts.unclear = await self._places.token(host, context, call)
             state.calls.record_token(call.position_id, state.token)
             facts.token = state.token
-            facts.alike = run.keyed_otherwise(call)
+            facts.alike = run.records.keyed_otherwise(call)
         elif source is Source.UNDONE:
             facts.reuse = await self._reuse(state)
-            await run.persist(durable=False)  # the copied result depends on the replay history, like a claim
+            await run.store.persist(durable=False)  # the copied result depends on the replay history, like a claim
         elif source is Source.LEFT_OVER:
-            await run.stall(state.operation, lambda: not run.passes_steps(call))
-            facts.left_over = await self._unmatched_entries(host, context, call, list(run.unmatched_steps(call)))
-        elif not facts.token and call.position in run.tokens:
+            await run.stall(state.operation, lambda: not run.matching.passes_steps(call))
+            facts.left_over = await self._unmatched_entries(
+                host, context, call, list(run.matching.unmatched_steps(call))
+            )
+        elif not facts.token and call.position in run.records.step_ids:
             # Prefer what an earlier run started at this position to a result from another turn.
             await self._read(state, facts, Source.TOKEN)
         else:
-            await run.hold(state.operation)
+            await run.cancelling.hold(state.operation)
             facts.entries.clear()
 
     def _check_key_reuse(self, state: _CallState, entry: Entry) -> None:
         """Raise `Rejected` if the entry is that of an earlier input with the same, expired idempotency key."""
         # A replayed turn may meet its own old entries, and during a gap it may not know that it is a replay.
-        if not (state.run.top.has_records or state.host.in_lifecycle_turn or self.gaps.open):
+        if not (state.run.top.records.exist or state.host.in_lifecycle_turn or self.gaps.open):
             self._expired_keys.check(state.context, entry, self._ledger.wall_ns())
 
     async def _reuse(self, state: _CallState) -> Reuse:
@@ -323,7 +327,7 @@ class Dispatcher:
             journal = host.journals.get(context.turn_id, _NO_JOURNAL)
             number = round_of(journal, record.position)
             outcome = journal.get(record.position)
-            token = run.tokens.get(record.position) or self.token_at(host, context, record.position, number)
+            token = run.records.step_ids.get(record.position) or self.token_at(host, context, record.position, number)
             entry = await self._entry(token)
             if (entry is None or entry.claim_id == COPYING) and outcome is not None and took_effect(outcome):
                 # It was done at another participant. A decision about it needs an entry here.
@@ -407,16 +411,16 @@ class Dispatcher:
         calls = state.calls
         run = state.run
         call = state.call
-        if run.has_records and do.token in self._running.by_token:
+        if run.records.exist and do.token in self._running.by_token:
             # The turn may end during the waits below. Its history must still count the execution in progress.
             call.course = self._running.by_token[do.token].call.course
-        if run.has_records and self._may_be_closed(state) and run.reached_before(state.operation):
+        if run.records.exist and self._may_be_closed(state) and run.records.reached_before(state.operation):
             await self._questions.dormant_entries.use(state.host.id, do.token)
             run.cancel_if_over()
-        if run.sequencer.closed or run.in_ledger or (context.within and run.contexts_to_persist()):
+        if run.sequencer.closed or run.store.in_ledger or (context.within and run.store.contexts_to_persist()):
             # Write the replay history before the claim, whose sync makes both durable.
-            await run.persist(durable=False)
-            if run.holds(state.operation):
+            await run.store.persist(durable=False)
+            if run.cancelling.holds(state.operation):
                 state.facts = state.facts or self._new_facts(state)
                 return
         if type(call) is AskCall:
@@ -439,11 +443,11 @@ class Dispatcher:
                     slot = await self._gate.admit(context, calls, call)
                 else:
                     permit, slot = await self._gate.admit_limited(context, calls, call)
-                too_early = self._gate.controls is not None and run.outruns_cancellation(state.operation)
+                too_early = self._gate.controls is not None and run.cancelling.outruns_cancellation(state.operation)
                 if (
                     too_early
                     or do.token in self._running.by_token
-                    or (run.top.cancellation and run.holds(state.operation))
+                    or (run.top.cancelling.event and run.cancelling.holds(state.operation))
                 ):
                     # During the wait, a call with the same key has started the step, or the turn was cancelled.
                     self._gate.release(call, slot)
@@ -459,7 +463,7 @@ class Dispatcher:
             try:
                 await ended
             except asyncio.CancelledError:
-                step.task.add_done_callback(partial(run.ended_late, call))
+                step.task.add_done_callback(partial(ended_late, run, call))
                 raise
             finally:
                 self._running.leave(step, ended)
@@ -495,7 +499,7 @@ class Dispatcher:
             # The agent may have moved to another effect ledger, which has no claim of an earlier run.
             begun = (
                 state.facts is not None
-                and state.run.reached_before(state.operation)
+                and state.run.records.reached_before(state.operation)
                 and not round_of(state.facts.journal, call.position)
             )
             if existing is not None:
@@ -574,7 +578,7 @@ class Dispatcher:
             call.name = move.name
             call.key = move.key
             state.calls.asked.add(call.position)
-            state.run.moved(state.operation)
+            state.run.matching.moved(state.operation)
         self._enter(state)
 
     async def _ask_about(self, state: _CallState, token: str, outcome: FinishedStep) -> object:
@@ -603,7 +607,7 @@ class Dispatcher:
             # This question has a name, so that the agent's own questions keep their positions.
             name=in_step(f"diverged {token} {call.intent.hex()}", context.within),
         )
-        run.record_call(question)
+        run.records.record_call(question)
         run.sequencer.waits_indefinitely = True  # what came after this step waits for the person, too
         operation = Operation(question.position, question)
         operation.released = True  # a cancellation acts on the step
@@ -644,7 +648,7 @@ class Dispatcher:
         undone = outcome.reason and misses_calls(state.context, outcome, taken_over=state.token != call.position_id)
         if not (
             undone
-            or state.run.is_cancelled_in(state.operation)
+            or state.run.cancelling.is_cancelled_in(state.operation)
             or (call.reruns_if_outdated and outcome.intent != call.intent)
         ):
             return None
@@ -712,8 +716,8 @@ class Dispatcher:
     def _abandoned(self, state: _CallState) -> None:
         """Handle a cancelled wait. A rollback changes nothing here, since the turn will reach the call again."""
         call = state.call
-        top = cast("Run", top_of(state.context).run)
-        cancelled = top.cancelled and not top.undone
+        top = run_of(top_of(state.context))
+        cancelled = top.cancelled and not top.ended_uncommitted
         step = self._running.by_token.get(state.token)
         if not isinstance(call, StepCall):
             if cancelled:
@@ -729,7 +733,7 @@ class Dispatcher:
             state.run.sequencer.after_reaction(partial(self._stop_if_unwanted, step, state.context))
 
     def _stop_if_unwanted(self, step: RunningStep, context: Context) -> None:
-        if step.unwanted and not (context.closed and run_of(context).undone):
+        if step.unwanted and not (context.closed and run_of(context).ended_uncommitted):
             self._running.stop(step)
         step.unwanted = False
 

@@ -11,7 +11,7 @@ import contextvars
 import logging
 from contextlib import contextmanager, nullcontext
 from functools import partial
-from typing import TYPE_CHECKING, Final, cast
+from typing import TYPE_CHECKING, Final
 
 from participant.agents.admission.flows import Flows
 from participant.agents.hosting.host import files_of
@@ -26,7 +26,6 @@ if TYPE_CHECKING:
 
     from participant.agents.admission.fair_queue import Flow
     from participant.agents.context import Context
-    from participant.agents.hosting.host import AgentHost
     from participant.agents.hosting.task_controls import TaskControls
     from participant.agents.steps.rules import StepCall, TurnSteps
     from participant.runtime.execution.permits.client import PermitClient
@@ -195,13 +194,13 @@ class StepGate:
 
     def queueing(self, context: Context, labels: Iterable[str] = ()) -> AbstractContextManager[None]:
         """Count a step as queueing, which holds back further turns like its own. `labels` tell tenants apart."""
-        return self.flows.queueing_step(cast("AgentHost", context.host), labels)
+        return self.flows.queueing_step(context.host, labels)
 
     @contextmanager
     def queueing_for(self, permit: Permit, context: Context) -> Iterator[None]:
         """Like `queueing`, and record for operators which limit holds those turns back."""
         wait = object()
-        self.flows.limit_waits[wait] = cast("AgentHost", context.host), permit.queue
+        self.flows.limit_waits[wait] = context.host, permit.queue
         try:
             with self.queueing(context, permit.labels):
                 yield
@@ -219,7 +218,7 @@ class StepGate:
             self.flows.breaker.remove(wait)
 
     def _flow_of(self, context: Context) -> Flow:
-        return self.flows.of_turn(cast("AgentHost", context.host))
+        return self.flows.of_turn(context.host)
 
     def is_open(self, context: Context) -> bool:
         """Whether its task and all drains allow a step to start in this context."""
@@ -236,8 +235,8 @@ class StepGate:
 
     def _is_paused(self, context: Context, controls: TaskControls) -> bool:
         """Whether a step waits because its task is paused, or is cancelled and its turn has yet to learn of that."""
-        turn = cast("AgentHost", context.host).turn
-        if turn is None or not controls.mode_of(turn.envelope) or run_of(turn.context).cancellation is not None:
+        turn = context.host.turn
+        if turn is None or not controls.mode_of(turn.envelope) or run_of(turn.context).cancelling.event is not None:
             return False
         # A pause may outlast the process and any timeout. A step that this would put in doubt runs to its end.
         for inner in enclosing_steps(context):
@@ -379,7 +378,7 @@ def _is_resumable(call: StepCall | None, context: Context | None) -> bool:
     if call.with_steps is None or not call.has_steps or context is None:
         return False
     try:
-        return call.with_steps.again(run_of(context).begun_inside(call.nesting_id)) is True
+        return call.with_steps.again(run_of(context).nested.begun_inside(call.nesting_id)) is True
     except Exception:
         log.debug("WithSteps.again of step %s has failed, so the drain waits for the step", call.name, exc_info=True)
         return False

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import TYPE_CHECKING, Any, Final
 
 from participant.effects.entries import Kind, effect_token
 from participant.effects.ledger import Claimed
@@ -43,7 +43,7 @@ class _Writing:
 
 
 class HistoryPages:
-    """Implements `participant.runtime.execution.replay.run.HistoryLedger`.
+    """Implements `participant.runtime.execution.replay.history_store.HistoryLedger`.
 
     Args:
         ledger: The effect ledger.
@@ -149,7 +149,7 @@ class HistoryPages:
         return [self._token(context, turn_id, name, number) for number in range(pages)]
 
     def _token(self, context: Context, turn_id: bytes, name: str, number: int) -> str:
-        lineage = cast("AgentHost", context.host).lineage
+        lineage = context.host.lineage
         return effect_token(self._cluster(), lineage, turn_id, Kind.REPLAY_HISTORY, name, number)
 
     def _state_of(self, context: Context) -> _Writing:

@@ -7,19 +7,18 @@ names the step's last call. If the turn's journal lacks this call, the function 
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Any, Self, cast
+from typing import TYPE_CHECKING, Any, Self
 
 from participant.agents.steps.nested import InnerContext
 from participant.agents.steps.usage import notes_with_usage
 from participant.effects.entries import State
-from participant.runtime.execution.replay.earlier import LAST_CALL, begun_in
+from participant.runtime.execution.replay.earlier import LAST_CALL
 from participant.runtime.execution.replay.run import is_busy, run_of
 from protocol.calls import CALL
 from protocol.epochs.journal import note_in
 
 if TYPE_CHECKING:
     from participant.agents.context import Context
-    from participant.agents.hosting.host import AgentHost
     from participant.agents.steps.rules import StepCall
     from participant.runtime.execution.steps.step_slots import StepSlots
     from protocol.epochs.journal import FinishedStep
@@ -43,14 +42,9 @@ class InnerSteps:
     ) -> None:
         self.context = InnerContext(outer, call.name, call.nesting_id, self._begin)
         self.context.repeats = call.idempotent
-        top = run_of(self.context.top)
-        if call.nesting_id in top.have_run:
-            if top.before is None or call.nesting_id not in top.before.holds_for:
-                top.before = begun_in(
-                    cast("AgentHost", outer.host).journals.get(outer.turn_id, {}).values(), top.inside
-                )
-                top.before.holds_for = {*top.have_run}
-            self.context.before = top.before
+        nested = run_of(self.context.top).nested
+        if call.nesting_id in nested.parent_ids:
+            self.context.before = nested.summary_for(call.nesting_id)
         self._call = call
         self._token = token
         self._running = running
@@ -82,7 +76,7 @@ class InnerSteps:
                 run_of(context).failed(calls.broken, permanent=False)
                 raise calls.broken
             if calls is not None and (error is None or calls.parking is not None):
-                calls.check_over(context.self_id, run_of(context).given_up())
+                calls.check_over(context.self_id, run_of(context).abandoned_calls())
             elif calls is not None and isinstance(error, Exception):
                 run_of(context).failed(error, permanent=False)
         finally:
@@ -91,7 +85,7 @@ class InnerSteps:
     def notes(self, usage: dict[str, Any]) -> str:
         """Return the notes to store with the step's result: its last agent call and its model usage."""
         last = run_of(self.context).last_call if self.used else b""
-        journals = cast("AgentHost", self.context.host).journals if self.used else {}
+        journals = self.context.host.journals if self.used else {}
         journal = journals.get(self._call.turn_id, {}).values()
         return notes_with_usage(f"{LAST_CALL}{last.hex()}" if last else "", usage, self._call.nesting_id, journal)
 
@@ -115,22 +109,19 @@ class InnerSteps:
         run.handler = self._task
         run.step = self._call
         self._running[self._token] = self
-        run_of(outer).inner[self.context] = self.interrupt
+        run_of(outer).inner[run] = self.interrupt
 
     def _end(self) -> None:
         context = self.context
         outer = self.context.outer
         context.end()
-        if not self.used or context not in run_of(outer).inner:
+        if not self.used or context.run not in run_of(outer).inner:
             return
-        top = run_of(context.top)
-        top.have_run.add(context.within)
-        if top.before is not None:
-            top.before.holds_for.discard(context.within)
+        run_of(context.top).nested.step_ended(context.within)
         if self._running.get(self._token) is self:
             del self._running[self._token]
-        del run_of(outer).inner[context]
-        cast("AgentHost", context.host).end_calls(context, done=False)
+        del run_of(outer).inner[run_of(context)]
+        context.host.end_calls(context, done=False)
         if context.calls is not None and outer.calls is not None:
             outer.calls.tokens.update(context.calls.tokens)
 
@@ -140,7 +131,7 @@ def misses_calls(context: Context, finished: FinishedStep, *, taken_over: bool) 
     if finished.state != State.DONE or not finished.reason.startswith(LAST_CALL):
         return False
     last = run_of(context).last_call = bytes.fromhex(note_in(finished.reason, LAST_CALL))
-    journal = cast("AgentHost", context.host).journals.get(context.turn_id, {})
+    journal = context.host.journals.get(context.turn_id, {})
     if finished.position in journal or not (taken_over or finished.message_id == context.turn_id):
         return False
     return not any(kind == CALL and key == last for kind, _, _, key in reversed(journal))
@@ -152,4 +143,4 @@ def only_waits(context: Context) -> bool:
     run = run_of(context)
     if calls is None or not run.sequencer.calls or is_busy(context):
         return False
-    return all(map(only_waits, run.inner)) and calls.running <= calls.waiting + len(run.inner)
+    return all(only_waits(inner.context) for inner in run.inner) and calls.running <= calls.waiting + len(run.inner)

@@ -12,13 +12,12 @@ from typing import TYPE_CHECKING, Final
 
 from participant.agents.steps.rules import StepCall
 from participant.effects.entries import State, plain_name
-from participant.runtime.execution.replay.run import run_of
 from protocol.limits import PARKING_WAIT_SECONDS_MAX
 
 if TYPE_CHECKING:
     from participant.agents.steps.rules import StepUndecided
     from participant.runtime.execution.replay.operation import Operation
-    from participant.runtime.execution.replay.run import Run
+    from participant.runtime.execution.replay.run import HandlerRun
     from participant.runtime.execution.steps.ledger_client import LedgerClient
 
 log = logging.getLogger("cleancut.participant.steps")
@@ -27,11 +26,13 @@ _POLLS_PER_SECOND: Final = 5
 _POLLS_MAX: Final = PARKING_WAIT_SECONDS_MAX * _POLLS_PER_SECOND
 
 
-async def is_settled_meanwhile(run: Run, operation: Operation, undecided: StepUndecided, ledger: LedgerClient) -> bool:
+async def is_settled_meanwhile(
+    run: HandlerRun, operation: Operation, undecided: StepUndecided, ledger: LedgerClient
+) -> bool:
     """Wait while another tool is running. Return True if the step was settled meanwhile, or False to park the turn."""
     operation.parks = True
     try:
-        while run.top.cancellation is None and undecided.looks < _POLLS_MAX:
+        while run.top.cancelling.event is None and undecided.looks < _POLLS_MAX:
             tool = _running_tool(run.top)
             if not tool:
                 break
@@ -48,7 +49,7 @@ async def is_settled_meanwhile(run: Run, operation: Operation, undecided: StepUn
         operation.parks = False
 
 
-def _running_tool(top: Run) -> str:
+def _running_tool(top: HandlerRun) -> str:
     for run, operation in top.open_calls():
         call = operation.call
         if isinstance(call, StepCall) and call.with_steps and not call.idempotent and _is_working(run, operation):
@@ -56,10 +57,10 @@ def _running_tool(top: Run) -> str:
     return ""
 
 
-def _is_working(run: Run, operation: Operation) -> bool:
+def _is_working(run: HandlerRun, operation: Operation) -> bool:
     """Whether a step is doing work, as opposed to waiting for a person, an agent or a sleep, which may take days."""
     if operation.parks or not isinstance(operation.call, StepCall):
         return False
-    inner = (nested for nested in map(run_of, run.inner) if nested.step is operation.call)
+    inner = (nested for nested in run.inner if nested.step is operation.call)
     calls = [(nested, call) for nested in inner for owner, call in nested.open_calls() if owner is nested]
     return not calls or any(_is_working(*nested_call) for nested_call in calls)

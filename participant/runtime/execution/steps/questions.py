@@ -196,7 +196,7 @@ class Questions:
         token = _last_wording(host, token)
         while True:
             calls.tokens[token] = None
-            await run_of(context).persist(durable=False)
+            await run_of(context).store.persist(durable=False)
             finished = await self._answer_of(host, context, calls, call, token)
             if finished.reason != WITHDRAWN:
                 return finished

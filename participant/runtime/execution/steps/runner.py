@@ -16,7 +16,7 @@ import asyncio
 import contextvars
 import functools
 import logging
-from typing import TYPE_CHECKING, Any, Final, Protocol, cast
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from participant.agents.failures.failed_steps import round_of
 from participant.agents.hosting.host import files_of
@@ -27,7 +27,7 @@ from participant.effects.entries import Kind, State, declined, effect_token, rou
 from participant.effects.undone import RecoveryHistory
 from participant.runtime.base.part import Part
 from participant.runtime.execution.replay.pending import PendingResult
-from participant.runtime.execution.replay.run import Run, is_busy, run_of
+from participant.runtime.execution.replay.run import is_busy, run_of
 from participant.runtime.execution.steps.attempts import StepCaller
 from participant.runtime.execution.steps.dispatch import Dispatcher
 from participant.runtime.execution.steps.expired_keys import ExpiredKeys
@@ -193,7 +193,7 @@ class StepRunner(Part):
         files = None if context.host.files is None else files_of(context)
         if files is not None:
             files.manager.steps.respell(call)
-        operation = run.begin(call)
+        operation = run.matching.begin(call)
         work = functools.partial(self.dispatcher.dispatch, context, calls, run, operation, call)
         return PendingResult(context, run.execute(operation, work), call)
 
@@ -212,22 +212,22 @@ class StepRunner(Part):
             if done and step.call.repeatable:
                 self._running.stop(step)
         self.histories.turn_over(context)
-        run = cast("Run | None", context.run)
+        run = context.run
         if done and run is not None and not calls.failed:
-            run.say_what_is_left()
-        if calls.parking is not None and not done and cast("AgentHost", context.host).may_have_slept:
+            run.matching.warn_of_unreached_steps()
+        if calls.parking is not None and not done and context.host.may_have_slept:
             self.spawn(self.questions.dormant_entries.use(context.self_id, calls.parking.token, ended_too=True))
         if not done or self._closed:
             return
         calls.tokens.update(dict.fromkeys(self._inner_tokens(context)))
-        history = run.history if run is not None and run.in_ledger else None
+        history = run.history if run is not None and run.store.in_ledger else None
         if calls.tokens or history is not None:
             # If the newest epoch has not cut here yet, the entry is kept for one epoch longer than needed.
             self.spawn(self._close_turn(context, calls, history, self._epoch(), self._fence().incarnation))
 
     def _inner_tokens(self, context: Context) -> Iterator[str]:
         """Yield the tokens of the turn's nested steps, including those of earlier attempts."""
-        host = cast("AgentHost", context.host)
+        host = context.host
         journal = host.journals.get(context.turn_id, {})
         for step in [step for step in journal.values() if step.kind in _KINDS and step_around(step.name)]:
             if step.kind == Kind.REPLAY_HISTORY:

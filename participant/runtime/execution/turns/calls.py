@@ -230,7 +230,7 @@ class CallRunner:
 
     def call(self, context: Context, target: AgentId, message: object, settings: CallSettings) -> Awaitable[Any]:
         """Start a call, or rejoin the one that an earlier run made. Returns an awaitable for the reply."""
-        host = cast("AgentHost", context.host)
+        host = context.host
         if settings.answer is not None:
             schema_of(settings.answer)
         name, version, body = host.registry.encode(message, host.id)
@@ -266,7 +266,7 @@ class CallRunner:
             context.outgoing_headers(),
         )
         run = run_of(context)
-        operation = run.begin_other((CALL, "", 0, request_id))
+        operation = run.matching.begin_other((CALL, "", 0, request_id))
         operation.request = envelope
         operation.sent = send_request is None
         operation.limited = settings.timeout_ns is not None and settings.timeout_ns < _CALL_NS
@@ -282,13 +282,13 @@ class CallRunner:
         """Sleep durably: the deadline is recorded, so a rerun sleeps only for the remaining time."""
         run = run_of(context)
         lane = context.current_lane()
-        operation = run.begin_other(("sleep", lane.name, lane.count("sleep"), b""))
+        operation = run.matching.begin_other(("sleep", lane.name, lane.count("sleep"), b""))
 
         async def until_deadline() -> None:
             if operation.position in run.history.ahead:
                 return  # it finished in an earlier run, regardless of this host's clock
             deadline = run.time(operation.position, self.time_of_day() + ns)
-            await run.persist(durable=True)
+            await run.store.persist(durable=True)
             future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
             remaining_ns = min(ns, max(0, deadline - self.time_of_day()))
             timer = self._later(remaining_ns, lambda: None if future.done() else future.set_result(None))
@@ -304,7 +304,7 @@ class CallRunner:
 
     def interrupt(self, context: Context) -> None:
         """Deliver a cancellation to the handler, and forward it to the agents that it is calling."""
-        host = cast("AgentHost", context.host)
+        host = context.host
         self._cancelling.interrupt(context)
         self._cancel_calls(host, host.journals.get(context.turn_id, {}).values())
 
@@ -383,20 +383,20 @@ class CallRunner:
             read = self.environment.is_read(envelope, request) or _read_key(envelope) in run.history.reads
             if not read:
                 # The callee may act on the request, so everything that led to it must be durable first.
-                await run.persist(durable=True)
-                await run.record_beginning()
-            if context.cancelled and run.holds(operation):
-                await run.hold(operation)
+                await run.store.persist(durable=True)
+                await run.store.record_beginning()
+            if context.cancelled and run.cancelling.holds(operation):
+                await run.cancelling.hold(operation)
             send_request(envelope, read=read)
         if run.history.reads and (recorded_reply := run.history.reads.get(_read_key(envelope))):
             self._update_entry(caller, name, request_id, answer=decode_answer(recorded_reply))
-        if not context.cancelled and run.holds(operation):
+        if not context.cancelled and run.cancelling.holds(operation):
             # The request is still sent: the callee may have started on it before a rollback, and may need to clean up.
             self._cancel_calls(caller.host, [caller.entry(name, request_id)])
-            await run.hold(operation)
+            await run.cancelling.hold(operation)
         run.last_call = request_id
         # Errors of undo requests are not replayed: after a rollback the callee may be able to undo after all.
-        if (recorded := run.error_of(operation)) is not None and name != MOVE_TYPE:
+        if (recorded := run.records.error_of(operation)) is not None and name != MOVE_TYPE:
             operation.error = recorded
             raise decode_error(recorded)
         note = decode_note(caller.entry(name, request_id).result)
@@ -408,7 +408,7 @@ class CallRunner:
             if note.read:
                 caller.reads[request_id] = envelope
             limit = settings.timeout_ns
-            if limit is not None and run.was_answered(operation):
+            if limit is not None and run.records.was_answered(operation):
                 limit = max(limit, _CALL_NS)  # after a rollback the other agent may take longer
             await self._wait(caller, wait, limit)
             note = decode_note(caller.entry(name, request_id).result)
@@ -419,7 +419,7 @@ class CallRunner:
             if note.answer.value or note.answer.error:
                 if note.answer.read:
                     run.history.record_read(_read_key(envelope), encode(note.answer))
-                run.record_reply(note.answer.value or note.answer.error)
+                run.records.record_reply(note.answer.value or note.answer.error)
                 module = type(caller.host.agent).__module__
                 return value_of(note.answer, note.target, wanted=settings.answer, request=request, module=module)
             description = failure_message(note.target, request_id, note.answer.reason, read=note.answer.read)

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
@@ -70,7 +70,7 @@ class Canceller:
         Raises:
             asyncio.CancelledError: The message is marked, and its handler is synchronous.
         """
-        if is_due(cast("AgentHost", turn.context.host), turn.envelope):
+        if is_due(turn.context.host, turn.envelope):
             self._cancel(turn)
             if not turn.may_await and turn.task is None:
                 raise asyncio.CancelledError
@@ -80,18 +80,18 @@ class Canceller:
         if turn.task is not None:
             run.sequencer.add_task(turn.task)
             # The replay history may continue after a question that is open again, and will never be answered.
-            run.sequencer.waits_indefinitely &= not cast("AgentHost", turn.context.host).questions
-        run.cancel()
+            run.sequencer.waits_indefinitely &= not turn.context.host.questions
+        run.cancelling.request()
         if self._steps is not None and self._steps.gate.controls is not None:
             self._steps.gate.review_soon()  # a paused turn receives nothing until it leaves the gate
 
     def interrupt(self, context: Context) -> None:
         """Raise `asyncio.CancelledError` in a handler, and withdraw its questions."""
-        host = cast("AgentHost", context.host)
+        host = context.host
         run = run_of(context)
         # If an earlier run started its cleanup, open questions may belong to that. The others are withdrawn when their
         # waits are cancelled.
-        if run.cancellation is not None and not run.cancellation.was_seen:
+        if run.cancelling.event is not None and not run.cancelling.event.was_seen:
             self._withdraw(host, context.turn_id)
         assert host.turn is not None and host.turn.task is not None, "the turn is awaiting"  # noqa: PT018 - not a test
         if not self._threads.interrupt(host, run.sequencer.children):
@@ -163,20 +163,20 @@ class Canceller:
         """
         context = turn.context
         run = run_of(turn.context)
-        host = cast("AgentHost", context.host)
-        cancellation = run.cancellation
+        host = context.host
+        cancellation = run.cancelling.event
         if cancellation is None or (error is None and cancellation.seen):
             return False
         parked = context.calls is not None and context.calls.parking is not None
         # An earlier run may have started its cleanup, while this one is parked before the first cleanup call.
-        cleaning_up = cancellation.is_cleaning_up or (parked and cancellation.was_seen and run.is_behind())
-        if (parked or isinstance(error, Exception)) and (cleaning_up or run.later_attempt_got_further()):
+        cleaning_up = cancellation.is_cleaning_up or (parked and cancellation.was_seen and run.records.is_behind())
+        if (parked or isinstance(error, Exception)) and (cleaning_up or run.cancelling.later_attempt_got_further()):
             return False
         try:
             host.state.rollback()
         except Exception:  # noqa: BLE001 - a user's restore(): `Turn.rollback` stops the agent
             return False
-        if not cancellation.seen and ((parked and cancellation.came_late) or run.cancel_earlier()):
+        if not cancellation.seen and ((parked and cancellation.came_late) or run.cancelling.cancel_earlier()):
             # The handler ended before the cancellation reached it. The next run receives it instead of the event that
             # parked this run, or at its last wait.
             turn.abandon()
@@ -188,7 +188,7 @@ class Canceller:
 
     def end_if_rejected(self, turn: Turn, error: BaseException) -> bool:
         """Roll back a turn whose handler raised `Rejected`. Return False if it should fail normally instead."""
-        host = cast("AgentHost", turn.context.host)
+        host = turn.context.host
         calls = turn.context.calls
         rejected = rejection_in(error)
         # `on_start` cannot be rejected, since the agent cannot run without it.

@@ -19,7 +19,7 @@ import asyncio
 import contextvars
 import logging
 from functools import partial
-from typing import TYPE_CHECKING, Protocol, cast
+from typing import TYPE_CHECKING, Protocol
 
 from participant.agents.steps.rules import Parking
 from participant.runtime.execution.replay.run import run_of
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from participant.agents.context import Context
     from participant.agents.hosting.host import AgentHost
     from participant.agents.replay.history import RecordedCall
-    from participant.runtime.execution.replay.run import Run
+    from participant.runtime.execution.replay.run import HandlerRun
     from participant.runtime.execution.steps.dispatch import Dispatcher
     from protocol.epochs.journal import Position
 
@@ -80,17 +80,17 @@ class Commits:
     def __init__(self, scheduler: Scheduler, steps: Dispatcher | None) -> None:
         self._scheduler = scheduler
         self._steps = steps
-        self._pending: dict[Run, _PendingCommit] = {}
+        self._pending: dict[HandlerRun, _PendingCommit] = {}
         self.blocked: dict[asyncio.Future[None], AgentHost] = {}
         """Handlers that have committed, and are blocked because their agent may not start a turn."""
 
     async def commit(self, context: Context) -> None:
         context.check_open()
-        host = cast("AgentHost", context.host)
+        host = context.host
         passed = set["Position"]()
         run = run_of(context)
         if context.sends:
-            await run.record_beginning()
+            await run.store.record_beginning()
         while True:
             unmatched = await self._with_files(context, run, passed)
             if not unmatched or self._steps is None:
@@ -117,16 +117,16 @@ class Commits:
             if not future.done() and (host.turn is None or not self._scheduler.holds_back(host)):
                 future.set_result(None)
 
-    async def _with_files(self, context: Context, run: Run, passed: set[Position]) -> list[RecordedCall]:
+    async def _with_files(self, context: Context, run: HandlerRun, passed: set[Position]) -> list[RecordedCall]:
         while True:
             try:
                 return await self._commit_when_idle(context, run, passed)
             except _Unsaved as unsaved:
                 await asyncio.shield(unsaved.saving)
 
-    async def _commit_when_idle(self, context: Context, run: Run, passed: set[Position]) -> list[RecordedCall]:
+    async def _commit_when_idle(self, context: Context, run: HandlerRun, passed: set[Position]) -> list[RecordedCall]:
         run.cancel_if_over()
-        run.read()
+        run.store.load()
         sequencer = run.sequencer
         pending = self._pending.get(run) or self._pending.setdefault(run, _PendingCommit(passed))
         future: asyncio.Future[list[RecordedCall]] = sequencer.loop.create_future()
@@ -151,7 +151,7 @@ class Commits:
                 del self._pending[run]
                 sequencer.on_idle = None
 
-    def _on_idle(self, context: Context, run: Run) -> None:
+    def _on_idle(self, context: Context, run: HandlerRun) -> None:
         """Attempt the pending commit. Called when the turn is idle or over."""
         pending = self._pending.pop(run, None)
         waiters = [] if pending is None else [future for future in pending.waiters if not future.done()]
@@ -170,23 +170,27 @@ class Commits:
             for future in waiters:
                 future.set_result(unmatched)
 
-    def _commit_unless_unmatched(self, context: Context, run: Run, pending: _PendingCommit) -> list[RecordedCall]:
-        host = cast("AgentHost", context.host)
+    def _commit_unless_unmatched(
+        self, context: Context, run: HandlerRun, pending: _PendingCommit
+    ) -> list[RecordedCall]:
+        host = context.host
         assert host.turn is not None, "the context is open"
         if context.forgets:
             raise LocalProtocolError(
                 f"agent {host.id}: ctx.commit() after ctx.forget(), which ends the agent; call ctx.forget() after the "
                 "last commit"
             )
-        restarted = context.committed > 0 and not run.follows
-        behind = run.is_behind()
+        restarted = context.committed > 0 and not run.follows_commit
+        behind = run.records.is_behind()
         nothing_done = (behind or host.turn.failed_before or context.attempt > 1) and not _has_changes(
             host, context, run
         )
         if restarted and behind and nothing_done:
             return []
         unmatched = [
-            record for record in run.unmatched_steps(after_failures=restarted) if record.position not in pending.passed
+            record
+            for record in run.matching.unmatched_steps(after_failures=restarted)
+            if record.position not in pending.passed
         ]
         if not unmatched or self._steps is None:
             _warn_if_between_steps(context, run, pending.lanes)
@@ -199,14 +203,14 @@ class Commits:
         return unmatched
 
 
-def _has_changes(host: AgentHost, context: Context, run: Run) -> bool:
+def _has_changes(host: AgentHost, context: Context, run: HandlerRun) -> bool:
     """Whether there is anything to commit."""
     return bool(run.sequencer.calls_started or context.sends or context.timers or context.outputs) or has_changed(
         host.state
     )
 
 
-def _warn_if_between_steps(context: Context, run: Run, committing: set[str]) -> None:
+def _warn_if_between_steps(context: Context, run: HandlerRun, committing: set[str]) -> None:
     """Warn if another task is between two steps. Waiting for it could deadlock, since it may wait for this task."""
     steps = [record for record in run.history.calls if record.position[0] == "step" and not record.traits.repeatable]
     lanes = run.sequencer.busy_lanes() - committing if steps else ()
@@ -218,7 +222,7 @@ def _warn_if_between_steps(context: Context, run: Run, committing: set[str]) -> 
         )
 
 
-def _warn_slow_commit(context: Context, run: Run) -> None:
+def _warn_slow_commit(context: Context, run: HandlerRun) -> None:
     if waits := sorted({f"{kind} {name}".strip() for kind, name, *_ in run.sequencer.calls}):
         log.warning(
             "agent %s: ctx.commit() waits until the rest of its turn has ended: %s",

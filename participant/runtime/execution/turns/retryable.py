@@ -36,7 +36,7 @@ def journal_for_retry(host: AgentHost, turn: Turn) -> tuple[FinishedStep, ...] |
         context.calls.failed = True
     if context.run is not None:
         context.run.failed(error, permanent=True)
-        context.run.write()
+        context.run.store.write_to_journal()
     journal = dict(host.journals.get(message.turn_id, {}))
     reset_failed_steps(journal, error)
     return tuple(journal.values())

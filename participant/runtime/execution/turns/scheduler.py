@@ -910,7 +910,7 @@ class TurnScheduler(Part):
                 raise contained(error) from error
         except (Exception, asyncio.CancelledError) as error:  # noqa: BLE001 - the user's code: its failure policy decides
             self._failed(runner, turn, error)
-            if turn.context.run is not None and turn.context.run.too_early:
+            if turn.context.run is not None and turn.context.run.postponed:
                 if watched is not None:
                     watched[1]()
                 return False
@@ -961,11 +961,11 @@ class TurnScheduler(Part):
             from participant.runtime.execution.turns import retryable
 
             retryable.save_with_commit(host, turn)
-        run.commits = True
+        run.is_committing = True
         try:
             result = turn.commit(self._clock.now(), so_far=True)
         finally:
-            run.commits = False
+            run.is_committing = False
         if run.cancelled:
             mark = cleaned_up_mark(turn.envelope.turn_id)
             result = replace(result, steps=(*(step for step in result.steps if step.position != MARK), mark))
@@ -1010,7 +1010,7 @@ class TurnScheduler(Part):
     def _failed(self, runner: _Runner, turn: Turn, error: BaseException) -> None:
         if (streams := self.calls.streams) is not None and streams.followed:
             streams.changed(runner.host.id, saved=True)
-        if turn.context.run is not None and turn.context.run.too_early and self._postpone(runner, turn):
+        if turn.context.run is not None and turn.context.run.postponed and self._postpone(runner, turn):
             return
         if turn.context.run is not None and self._cancelling.end_if_cancelled(turn, error):
             return

@@ -113,7 +113,7 @@ def _contexts(context: Context) -> Iterator[Context]:
     """Yield a handler's context, and those of its running steps that have nested steps."""
     yield context
     for inner in run_of(context).inner:
-        yield from _contexts(inner)
+        yield from _contexts(inner.context)
 
 
 def _is_idle(context: Context, calls: CallRunner) -> bool:
@@ -125,7 +125,7 @@ def _is_idle(context: Context, calls: CallRunner) -> bool:
         or sequencer.history is None
         or sequencer.closed
         or not sequencer.calls
-        or run.cancellation is not None
+        or run.cancelling.event is not None
     ):
         return False
     if (

@@ -50,6 +50,7 @@ from protocol.epochs.documents import loaded_refs
 from protocol.epochs.journal import renamed_calls
 from protocol.epochs.packs import ChunkReader
 from protocol.errors import ObjectCorrupt, ObjectMissing, RecoveryError, StoreError
+from protocol.ids import ClusterName
 from protocol.limits import KIB, RESTORE_RETRY_NS, SLEEPERS_CHECK_NS
 from protocol.restore.ancestry import identity_of
 from protocol.restore.damage import epoch_without, find_damage
@@ -69,7 +70,7 @@ if TYPE_CHECKING:
     from protocol.control.messages import Resume
     from protocol.epochs.journal import OpenQuestion
     from protocol.epochs.manifest import AgentSnapshot, ChunkRef, LocalSnapshot
-    from protocol.ids import ClusterName, ParticipantId
+    from protocol.ids import ParticipantId
     from protocol.keys import ClusterKeys
     from protocol.ports import ObjectStore
 

@@ -34,7 +34,6 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Coroutine, Iterator
     from contextlib import AbstractContextManager
 
-    from participant.agents.hosting.host import AgentHost
     from participant.agents.hosting.turn import Turn
     from participant.agents.steps.rules import Call
     from protocol.envelope import Envelope
@@ -112,7 +111,7 @@ class Hooks(Part):
     def start(self, turn: Turn) -> Coroutine[Any, Any, None] | None:
         """Enter the turn hooks and call `Turn.start`. If that returns a coroutine, pass it to `finish`."""
         context = turn.context
-        host = cast("AgentHost", turn.context.host)
+        host = turn.context.host
         info = TurnInfo(
             agent=context.self_id,
             handler=turn.handler_name,

@@ -1,22 +1,19 @@
 from __future__ import annotations
 
 import math
-from typing import TYPE_CHECKING
 
 import msgspec
 import pytest
 
 from participant.agents import context as context_module
 from participant.agents.agent import Agent, handler
+from participant.agents.context import Context
 from participant.agents.failures.policies import DeadLetter, DeadLettered
 from participant.agents.hosting.host import decode_envelope
 from participant.agents.messaging.messages import child_id
 from protocol.errors import IllegalName, LimitExceeded, LocalProtocolError, Unsavable
 from protocol.limits import MESSAGE_BYTES_MAX
 from tests.agents_world import AgentWorld
-
-if TYPE_CHECKING:
-    from participant.agents.context import Context
 
 
 class Do(msgspec.Struct, frozen=True):

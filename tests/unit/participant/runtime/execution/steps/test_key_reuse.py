@@ -35,7 +35,7 @@ def test_each_condition_is_needed_for_a_rejection(changed):
     case = SimpleNamespace(**(REUSE | ({changed: OTHER_EXPLANATIONS[changed]} if changed else {})))
     entry = SimpleNamespace(name="charge", spent=case.committed, message_id=case.recorded_by, claimed_at=0)
     call = SimpleNamespace(
-        run=SimpleNamespace(top=SimpleNamespace(has_records=case.is_replay)),
+        run=SimpleNamespace(top=SimpleNamespace(records=SimpleNamespace(exist=case.is_replay))),
         host=SimpleNamespace(in_lifecycle_turn=case.is_on_start),
         context=SimpleNamespace(turn_id=b"this turn", origin=case.origin),
     )

@@ -1,0 +1,304 @@
+"""Gives each call of a run its position, and with it the record of an earlier run, if there is one.
+
+`participant.agents.steps.matching.Matcher` decides *which* record belongs to a call. This module decides *when* to ask
+it. A call that is unambiguous in its own lane is matched at once. Any other waits until all lanes are idle, because a
+lane that is still on its way may have the better claim to the record.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import defaultdict
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from participant.agents.steps.matching import differs_only_in_name
+from participant.agents.steps.rules import (
+    StepCall,
+)
+from participant.effects.entries import Kind, State, in_step, step_around
+from participant.runtime.execution.replay.operation import Operation
+from participant.runtime.execution.replay.sequencer import UnmatchedCall
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from participant.agents.context import Context
+    from participant.agents.replay.history import RecordedCall
+    from participant.agents.steps.rules import Call
+    from participant.runtime.execution.replay.guesses import Disputes
+    from participant.runtime.execution.replay.run import HandlerRun
+    from protocol.epochs.journal import Position
+
+log = logging.getLogger("cleancut.participant.turns")
+
+_CLEANUP_SUFFIX: Final = " tidying"
+"""Lane suffix for cleanup calls after a cancellation, so that a refund is never matched to an earlier step."""
+_NO_POSITION: Final[Position] = ("", "", 0, b"")
+
+
+class CallMatching:
+    """Tracks the calls of one run that await a position, and the steps that appear to be renamed."""
+
+    def __init__(self, run: HandlerRun, context: Context) -> None:
+        self._run = run
+        self._context = context
+        self._host = context.host
+        self._records = run.records
+        self.disputes: Disputes | None = None
+        """Matches the calls that depend on an operator's decision. None until there is one."""
+        self._waiting_for_history: list[Operation] = []
+        self._key_uses: defaultdict[Position, int] = defaultdict(int)
+        self._renamed: dict[Position, Operation | None] = {}
+        """Recorded steps that appear renamed -> the new step, if an operator still has to decide about the pair."""
+        self._borrowed: dict[Position, tuple[Operation, Position]] = {}
+        """Recorded positions that a new step has borrowed -> that step and its original position."""
+
+    def match_waiting(self) -> None:
+        """Match the calls that were made while the replay history was loading."""
+        waiting = self._waiting_for_history
+        self._waiting_for_history = []
+        for operation in waiting:
+            self._match(operation)
+
+    def begin(self, call: Call) -> Operation:
+        """Register a new step or question, and start matching it to a record."""
+        call.lane = self._context.current_lane().name
+        cancellation = self._run.cancelling.event
+        if cancellation is not None and cancellation.is_known_to(asyncio.current_task(self._run.sequencer.loop)):
+            call.lane += _CLEANUP_SUFFIX
+        if self._context.within:
+            call.name = in_step(call.name, self._context.within)
+        operation = Operation(_NO_POSITION, call)
+        if call.key:
+            # A turn may use the same key several times.
+            operation.position = str(call.kind), call.name, self._key_uses[call.position], call.key
+            self._key_uses[call.position] += 1
+        operation.number = self._run.sequencer.begin()
+        if self._run.sequencer.history is None and self._run.store.load() is None:
+            operation.placed = self._run.sequencer.loop.create_future()
+            self._waiting_for_history.append(operation)
+        elif not self._records.exist and not call.key:
+            operation.position = call.position
+            self._records.record_call(call)
+        else:
+            self._match(operation)
+        return operation
+
+    def begin_other(self, position: Position) -> Operation:
+        """Register a new agent call or sleep."""
+        operation = Operation(position, None)
+        operation.racy = True
+        operation.number = self._run.sequencer.begin()
+        self._run.store.load()
+        return operation
+
+    def _match(self, operation: Operation) -> None:
+        """Assign the call's position now if it is unambiguous. Otherwise wait for the other lanes."""
+        assert operation.call is not None, "only steps and questions are matched"
+        if self._records.matcher.match_in_lane(operation.call):
+            self._matched(operation)
+        else:
+            operation.placed = operation.placed or self._run.sequencer.loop.create_future()
+            equal = partial(self._match_equal, operation)
+            alike = partial(self._match_similar, operation)
+            self._run.sequencer.unmatched.append(
+                UnmatchedCall(operation.call.lane, equal, alike, partial(self._match_fallback, operation))
+            )
+            self._run.sequencer.changed()
+        if self._run.has_threads and not self._records.matcher.unmatched:
+            # Otherwise a thread's call would wait for the task that waits for this thread.
+            self._run.sequencer.assign_positions()
+
+    def _match_equal(self, operation: Operation) -> bool:
+        assert operation.call is not None, "only steps and questions are matched"
+        if matched := self._records.matcher.match_in_any_lane(operation.call):
+            self._matched(operation)
+        return matched
+
+    def _match_similar(self, operation: Operation) -> bool:
+        if matched := bool(
+            operation.call and operation.call.matches_by_input and self._records.matcher.inputs.alike(operation.call)
+        ):
+            self._match_fallback(operation)
+        return matched
+
+    def _match_fallback(self, operation: Operation) -> None:
+        assert operation.call is not None, "only steps and questions are matched"
+        from participant.runtime.execution.replay.guesses import (
+            Disputes,
+            is_contested,
+            is_contested_step,
+            place_by_input,
+        )
+
+        contested_step = is_contested_step(self._context, operation.call, self.disputes)
+        if (
+            (operation.call.matches_by_input or contested_step)
+            and operation.placed is not None
+            and not operation.placed.done()
+        ):
+            self.disputes = self.disputes or Disputes(self._context, self._matched)
+            if contested_step or self.disputes.queue or is_contested(self._context, operation.call):
+                self.disputes.deferred.append(operation)
+                operation.placed.set_result(None)
+                return
+
+        if not operation.call.matches_by_input:
+            self._records.matcher.match_by_position(operation.call)
+        elif (error := place_by_input(self._context, operation.call)) is not None:
+            if operation.placed is not None and not operation.placed.done():
+                operation.placed.set_exception(error)
+            return
+        self._matched(operation)
+
+    def _matched(self, operation: Operation) -> None:
+        """Record a call whose position is now known, and wake the task that waits for it."""
+        call = operation.call
+        assert call is not None, "only steps and questions are matched"
+        position = call.position
+        if not call.key:
+            operation.position = position
+        ended = self._records.earlier.ranks.get(position) if self._records.earlier.ranks else None
+        if ended is not None and (ended[1] == call.intent or call.diverged == "replay"):
+            operation.rank = ended[0]
+        self._records.record_call(call)
+        if operation.position in self._borrowed:
+            self._reclaim_position(operation)
+        elif (
+            self._records.matcher.unmatched
+            and operation.position not in self._run.history.ahead
+            and isinstance(call, StepCall)
+        ):
+            self._follow_former_name(operation, call)
+        if operation.placed is not None and not operation.placed.done():
+            operation.placed.set_result(None)
+        elif operation.placed is not None:
+            self.give_back(operation)
+
+    def give_back(self, operation: Operation) -> None:
+        """Return an abandoned call's record to the matcher, so that another call can match it."""
+        if operation.call is None or operation.position is _NO_POSITION:
+            return
+        if record := self._records.matcher.release_guess(
+            operation.call, has_begun=self._run.sequencer.calls.get(operation.position) is operation
+        ):
+            self._run.history.calls.append(record)
+
+    def _follow_former_name(self, operation: Operation, call: StepCall) -> None:
+        """If a step may be a renamed one, give it the old step's position in the delivery order."""
+        ahead = self._run.history.ahead
+        is_new = call.position not in self._records.earlier.ranks and call.position not in self._records.step_ids
+        candidates = self._records.matcher.former_names(call, self._records.is_current)
+        old = next((record for record in candidates if record.position not in self._renamed), None)
+        if old is None:
+            return
+        # A new cancellation ends the turn at a renamed step, so that no operator has to decide about it.
+        follows = old.position in ahead and old.position not in self._records.earlier.failed
+        if follows and (self._run.cancelling.event is None or self._run.cancelling.event.was_seen):
+            self._borrowed[old.position] = operation, operation.position
+            operation.position = old.position
+            self._renamed[old.position] = None
+        if is_new and not call.repeatable:
+            self._renamed[old.position] = operation
+
+    def _reclaim_position(self, operation: Operation) -> None:
+        """Undo a presumed rename, because the old step has appeared too. Two open calls must not share a position."""
+        added, own_position = self._borrowed.pop(operation.position)
+        if self._run.sequencer.calls.get(operation.position) is added:
+            operation.position = own_position
+        else:
+            added.position = own_position
+
+    def moved(self, operation: Operation) -> None:
+        """Update the records after a step or question was given the name or key that an earlier run may have used."""
+        assert operation.call is not None, "only these have names"
+        position = operation.call.position
+        self._records.matcher.unmatched.pop(position, None)
+        if position in self._records.earlier.ended:
+            self._records.earlier.ended.remove(position)
+            self._records.earlier.ended.add(operation.position)
+        self._records.record_call(operation.call)
+
+    def is_renamed(self, operation: Operation) -> bool:
+        """Whether a step has taken the history position of a step with another name."""
+        return (
+            operation.position in self._renamed
+            and operation.call is not None
+            and operation.position[1] != operation.call.name
+        )
+
+    def has_ended(self, operation: Operation) -> bool:
+        """Whether a call has a recorded outcome."""
+        position = (
+            operation.call.position if operation.call is not None and self.is_renamed(operation) else operation.position
+        )
+        return position in self._records.earlier.ended or position in self._run.history.ahead
+
+    def unmatched_steps(self, call: Call | None = None, *, after_failures: bool = False) -> Iterator[RecordedCall]:
+        """Steps of an earlier run that this run must reach before it makes the new step `call`.
+
+        After a failed attempt, or with other input, the same code may take another branch. Changed code may not: any
+        of its steps could be an old one through another function. With `after_failures`, all steps count that a failed
+        attempt has finished.
+        """
+        history = self._run.history
+
+        def counts(record: RecordedCall) -> bool:
+            other = None if call is None else self._renamed.get(record.position)
+            if other is not None and other.call is not call and self._run.sequencer.calls.get(other.position) is other:
+                return False
+            traits = record.traits
+            same_input = self._records.has_same_input(traits)
+            changed = not self._records.is_current(traits) or (call is not None and differs_only_in_name(record, call))
+            succeeded = (
+                after_failures
+                and record.position in self._records.earlier.ranks
+                and record.position not in self._records.earlier.failed
+            )
+            if traits.failed_attempts != history.failures and not succeeded:
+                # Nested steps get new ids when their enclosing step runs again, so they would be repeated.
+                harmless = traits.harmless and not self._run.nested.parent_ids - {""}
+                return changed and not harmless
+            started = record.position in self._records.earlier.ranks or record.position in self._records.step_ids
+            return started and (same_input or changed)
+
+        return self._records.matcher.unmatched_steps(counts)
+
+    def passes_steps(self, call: Call) -> bool:
+        """Whether this call has no recorded outcome and would overtake unmatched steps."""
+        return (
+            bool(self._records.matcher.unmatched)
+            and call.position not in self._records.earlier.ranks
+            and any(self.unmatched_steps(call))
+        )
+
+    def warn_of_unreached_steps(self) -> None:
+        """After the final commit, warn about steps that an earlier run executed and this run never reached."""
+        if not self._records.earlier.ranks:
+            return
+        journal = self._host.journals.get(self._context.turn_id, {})
+        asked = self._run.calls.asked
+        finished = {
+            position: step.name
+            for position, step in journal.items()
+            if step.kind == Kind.STEP and step.state == State.DONE
+        }
+        finished |= {
+            record.position: record.position[1]
+            for record in self.unmatched_steps()
+            if record.position in self._records.earlier.ranks
+        }
+        names = [name for position, name in finished.items() if position not in asked and not step_around(name)]
+        returned = (record for records in self._records.matcher.released_guesses.values() for record in records)
+        unclaimed = (record.position for record in returned if not record.traits.repeatable)
+        if not names:
+            names = [position[1] for position in unclaimed if position in self._records.earlier.ranks]
+        if names:
+            log.warning(
+                "agent %s: an earlier run of this turn executed %d steps that the last run did not reach, such as %s",
+                self._host.id,
+                len(names),
+                names[0],
+            )

@@ -1,0 +1,208 @@
+"""What earlier runs of a turn recorded, and what this run adds to it.
+
+Each call is recorded with its `Traits`, which include the agent's history, the replies received so far and the code
+version. A later run compares these with its own, to tell whether it may legitimately take another branch.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+from zlib import crc32
+
+from participant.agents.persistence.code_digest import code_version
+from participant.agents.replay.history import RecordedCall, ReplayHistory, Traits
+from participant.agents.steps.matching import Matcher
+from participant.agents.steps.owners import module_of
+from participant.agents.steps.rules import (
+    StepCall,
+)
+from participant.effects.entries import Kind, State, plain_name, same_objects, step_around
+from participant.runtime.execution.replay.earlier import EarlierRuns, read_earlier
+from participant.state.warn_once import warn_once
+from protocol.calls import CALL
+
+if TYPE_CHECKING:
+    from participant.agents.context import Context
+    from participant.agents.hosting.host import AgentHost
+    from participant.agents.steps.rules import Call
+    from participant.effects.entries import Entry
+    from participant.runtime.execution.replay.operation import Operation
+    from participant.runtime.execution.replay.run import HandlerRun
+    from protocol.epochs.journal import FinishedStep, Position
+
+_NO_MATCHES: Final = Matcher((), by_order=True)
+"""Placeholder until the replay history is loaded."""
+
+
+class _CodeVersions(dict[str, int]):
+    """The running code version, by the owner of a step's function. Every step looks it up, so a hit costs no call."""
+
+    def __init__(self, host: AgentHost) -> None:
+        self._host = host
+
+    def __missing__(self, owner: str) -> int:
+        self[owner] = code_version(self._host.agent.__cleancut_program__(), module_of(owner))
+        return self[owner]
+
+
+class RunRecords:
+    """The recorded calls of one handler or step function. It is empty until `load`."""
+
+    def __init__(self, run: HandlerRun, context: Context) -> None:
+        self._run = run
+        self._context = context
+        self._host = context.host
+        self.exist = False
+        """Whether an earlier run may have left records."""
+        self.earlier = EarlierRuns()
+        self.matcher = _NO_MATCHES
+        self.step_ids = self.earlier.tokens
+        self.start_times = self.earlier.began
+        """By position. This run adds the start times of its own calls."""
+        self.history_digest = context.host.history_digest
+        """The agent's history digest when the run started."""
+        self._input_digests: dict[int, None] = {}
+        """Successive checksums of the message and the replies received in this run (`Traits.input_digest`)."""
+        if context.within:
+            self._versions: _CodeVersions = run.top.records._versions  # noqa: SLF001 - same class
+        else:
+            self._versions = _CodeVersions(context.host)
+
+    def load(self, journal: dict[Position, FinishedStep], entries: list[Entry]) -> ReplayHistory:
+        """Select this run's records from those of the whole turn, and return its replay history."""
+        failures = self._context.attempt - 1
+        turn = self._host.turn
+        self._input_digests[0 if turn is None else crc32(turn.envelope.body)] = None
+        within = self._context.within
+        self.exist = bool(journal or entries) and (not within or within in self._run.nested.parent_ids)
+        if not self.exist:
+            self.matcher = Matcher((), by_order=True)
+            return ReplayHistory([], [], failures, self.history_digest)
+        if not within:
+            self._run.nested.load(journal, entries)
+            # The turn will not reach these again if their enclosing step has a recorded outcome.
+            self._run.calls.tokens.update((entry.token, None) for entry in entries if step_around(entry.name))
+        journal = {position: step for position, step in journal.items() if step_around(step.name) == within}
+        entries = [
+            entry for entry in entries if step_around(entry.name) == within and entry.state is not State.RELEASED
+        ]
+        self.earlier, history, self.matcher = read_earlier(
+            self._context.turn_id, journal, entries, failures, self.history_digest
+        )
+        self.step_ids = self.earlier.tokens
+        self.start_times = self.earlier.began
+        # Pages from before a rollback are dropped when this run commits. If a crash loses that commit, only pages of
+        # the current incarnation are recovered, so write one.
+        ledger = self._run.store.ledger
+        incarnations = {entry.incarnation for entry in entries if entry.kind is Kind.REPLAY_HISTORY}
+        history.due |= ledger is not None and bool(incarnations) and ledger.incarnation() not in incarnations
+        return history
+
+    def has_same_input(self, traits: Traits) -> bool:
+        """Whether a call was recorded from the same state, message and replies that this run has."""
+        return traits.history_digest == self.history_digest and traits.input_digest in self._input_digests
+
+    def digest_after_commit(self) -> int:
+        """Return the agent's history digest, extended by the replies on which the committed state depends."""
+        return crc32(next(reversed(self._input_digests)).to_bytes(4, "big"), self._host.history_digest)
+
+    def is_behind(self) -> bool:
+        """Whether recorded steps or questions remain, or an earlier run called or slept and this one has not yet."""
+        if self.matcher.unmatched or self._run.sequencer.calls_started:
+            return bool(self.matcher.unmatched)
+        return self._run.history.has_slept() or any(
+            position[0] == CALL for position in self._host.journals.get(self._run.history.turn_id, ())
+        )
+
+    def has_unversioned_records(self) -> bool:
+        """Whether a release before 0.4.0 recorded some of the earlier calls."""
+        return any(not record.traits.code_version for record in self.matcher.earlier.values())
+
+    def is_current(self, traits: Traits) -> bool:
+        """Whether the running code version first made a call. A record without a version counts as changed."""
+        return traits.code_version == self._versions[traits.named_function or traits.owner]
+
+    def record_call(self, call: Call) -> None:
+        """Record in the replay history that the run has reached a step or question."""
+        history = self._run.history
+        input_digest = next(reversed(self._input_digests))
+        earlier = self.matcher.earlier.get(call.position) if self.exist else None
+        call.traits = Traits(
+            bound_values_digest=call.bound_values_digest,
+            owner=call.owner,
+            lane=call.lane,
+            repeatable=call.repeatable,
+            failed_attempts=history.failures,
+            history_digest=self.history_digest,
+            input_digest=input_digest,
+            harmless=call.harmless,
+            objects_digest=call.objects_digest,
+            named_function=call.named_function,
+            original_ordinal=call.original_ordinal,
+            undo_identity=call.undo_identity,
+            code_version=self._versions[call.named_function or call.owner]
+            if earlier is None
+            else earlier.traits.code_version,
+            recovers_automatically=isinstance(call, StepCall) and (call.idempotent or call.resolve is not None),
+        )
+        if earlier is not None and isinstance(call, StepCall):
+            _warn_of_other_objects(call, earlier)
+        if earlier is not None and call.has_borrowed_record:
+            history.calls.append(self.matcher.inputs.disputed(earlier))
+        else:
+            history.calls.append(RecordedCall(call.position, call.intent, call.traits))
+
+    def record_reply(self, answer: bytes) -> None:
+        """Fold a reply into the input checksum. After a rollback the reply may differ."""
+        self._input_digests[crc32(answer, next(reversed(self._input_digests)))] = None
+
+    def keyed_otherwise(self, call: Call) -> FinishedStep | None:
+        """Find a journaled call whose key newer code has added or removed. Each is returned only once."""
+        journal = self._host.journals.get(self._context.turn_id, {})
+        asked = self._run.calls.asked
+        alike = self.earlier.alike.get((call.kind, call.name, call.intent, not call.key), ())
+        match = next((journal[position] for position in alike if position in journal and position not in asked), None)
+        if match is not None:
+            asked.add(match.position)
+        return match
+
+    def was_answered(self, operation: Operation) -> bool:
+        """Whether an earlier run received a reply to this call, on which its later work depends."""
+        return operation.position in self._run.history.ahead and operation.position not in self._run.history.errors
+
+    def may_share_key(self, operation: Operation) -> bool:
+        """Whether the journaled outcome at a step's position may belong to another call with the same key."""
+        return operation.position in self._run.history.errors or (
+            operation.call is not None and self.matcher.clashes(operation.call)
+        )
+
+    def error_of(self, operation: Operation) -> bytes | None:
+        """Return the encoded error that an earlier run received from this call, if any."""
+        call = operation.call
+        error = self._run.history.errors.get(operation.position)
+        record = None if call is None or error is None else self.matcher.earlier.get(call.position)
+        if call is None or record is None or record.intent == call.intent or call.diverged == "replay":
+            return error
+        return None
+
+    def reached_before(self, operation: Operation) -> bool:
+        """Whether an earlier run reached this call."""
+        return operation.sent if operation.call is None else operation.call.position in self.matcher.earlier
+
+
+def _warn_of_other_objects(call: StepCall, record: RecordedCall) -> None:
+    """Warn if a step gets the record of a call with equal arguments on a different object.
+
+    The turn continues, because the difference may be harmless, such as a timestamp in a closure.
+    """
+    if call.repeatable or call.declares_intent or record.intent != call.intent:
+        return
+    if (
+        record.traits.bound_values_digest != call.bound_values_digest
+        or same_objects(record.traits.objects_digest, call.objects_digest) is False
+    ):
+        warn_once(
+            f"in a replay, step {plain_name(call.name)} gets the result of a call whose self or closure had other "
+            "values, and does not run. If such calls do different things, pass an id as an argument, or use "
+            "@once(compare_objects=True)"
+        )
