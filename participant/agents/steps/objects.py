@@ -121,7 +121,7 @@ def _parts_of(fixture: object) -> dict[int, _Part]:
     """A fixture's attributes, and the items of those that are small containers."""
     by_path: dict[str, object] = {}
     with suppress(*_UNREADABLE):
-        for name, value in _attributes(fixture).items():
+        for name, value in attributes_of(fixture).items():
             by_path[name] = value
             with suppress(*_UNREADABLE):
                 by_path.update((f"{name}.{at}", item) for at, item in enumerate(_items(value) or ()))
@@ -134,7 +134,7 @@ def _parts_of(fixture: object) -> dict[int, _Part]:
 
 def _texts(value: Any) -> dict[str, object]:
     with suppress(*_UNREADABLE):
-        return {name: attribute for name, attribute in _attributes(value).items() if type(attribute) in {str, UUID}}
+        return {name: attribute for name, attribute in attributes_of(value).items() if type(attribute) in {str, UUID}}
     return {}
 
 
@@ -204,7 +204,7 @@ class _Reader:
             items = self._read_all(value.items() if cls is dict else value)
             return f"[{','.join(items if cls in {list, deque} else sorted(items))}]"
         self.exact = self.exact and (is_dataclass(cls) or is_pydantic(cls))
-        return f"{cls.__qualname__}({','.join(sorted(self._read_all(_attributes(value).items())))})"
+        return f"{cls.__qualname__}({','.join(sorted(self._read_all(attributes_of(value).items())))})"
 
     def read_code(self, value: Any) -> str:
         """The text of a function, without its closure, or of a class or a module."""
@@ -244,7 +244,7 @@ class _FixtureReader:
         if len(self._seen) > _VALUES_MAX:
             raise _UnreadableError
         cls: Any = type(value)
-        if not (_has_only_attributes(cls) or _is_data(cls)):
+        if not (has_only_attributes(cls) or _is_data(cls)):
             return ""
         if (part := self._fixture.parts.get(id(value))) is None or part.get() is not value:
             return self._inside(value)
@@ -262,7 +262,7 @@ class _FixtureReader:
             texts = [*filter(None, map(self.read, items))]
             return f"[{','.join(sorted(texts) if issubclass(cls, set | frozenset) else texts)}]"
         closes = value is not self._fixture.get() and any(hasattr(cls, name) for name in _OF_CONNECTIONS)
-        by_name = {name: self.read(attribute, in_connection=closes) for name, attribute in _attributes(value).items()}
+        by_name = {name: self.read(attribute, in_connection=closes) for name, attribute in attributes_of(value).items()}
         return f"{cls.__qualname__}{sorted((name, text) for name, text in by_name.items() if text)}"
 
 
@@ -291,9 +291,10 @@ def _of_code(code: CodeType) -> str:
     return _digest([code.co_code.hex(), *code.co_names, *constants]).hex()
 
 
-def _attributes(value: Any) -> dict[str, object]:
+def attributes_of(value: Any) -> dict[str, object]:
+    """An object's attributes, read without running its code. Its class must pass `has_only_attributes`."""
     cls: Any = type(value)
-    if not _has_only_attributes(cls):
+    if not has_only_attributes(cls):
         raise _UnreadableError
     state: Any = object.__getstate__(value)
     plain, slots = state if isinstance(state, tuple) else (state, None)
@@ -315,11 +316,11 @@ def _items(value: Any) -> list[object] | None:
 @lru_cache(1024)
 def _is_data(cls: Any) -> bool:
     """Whether its objects have values that their attributes do not show, as a deque or an array has."""
-    return not _has_only_attributes(cls) and any(hasattr(cls, name) for name in _OF_DATA)
+    return not has_only_attributes(cls) and any(hasattr(cls, name) for name in _OF_DATA)
 
 
 @lru_cache(1024)
-def _has_only_attributes(cls: Any) -> bool:
+def has_only_attributes(cls: Any) -> bool:
     """False for a class with state in C, such as a lock, and for a bare ``object()``, which has only its identity."""
     slots = sum(
         type(member) is MemberDescriptorType

@@ -71,6 +71,17 @@ def _record(cls: Any) -> tuple[Any, list[str], dict[str, tuple[Any, Any]], bool]
     return (None, sorted(cls.model_fields), _defaults(cls), True) if is_pydantic(cls) else None
 
 
+@lru_cache(1024)
+def field_defaults(cls: Any) -> dict[str, tuple[Any, Any]]:  # noqa: ANN401 - a record's class
+    """Return (default, factory) for each field of a record or named tuple, and for a model's private attributes."""
+    if is_pydantic(cls):
+        fields = cls.model_fields | cls.__private_attributes__
+        return {name: (field.default, field.default_factory) for name, field in fields.items()}
+    if issubclass(cls, tuple):
+        return {name: (cls._field_defaults.get(name, _ABSENT), None) for name in cls._fields}  # type: ignore[attr-defined]
+    return _defaults(cls)
+
+
 def _defaults(cls: Any) -> dict[str, tuple[Any, Any]]:  # noqa: ANN401 - a record's class
     """Return (default, factory) for each field. Required fields of a pydantic model are omitted."""
     if is_pydantic(cls):

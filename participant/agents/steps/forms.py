@@ -1,0 +1,328 @@
+"""Reads the values of a call into a canonical *form*: plain data that only equal values share. No I/O.
+
+Rules:
+    * The order of a set, or of a dict's keys, does not count.
+    * A *record* (a dataclass, Struct or pydantic model) counts with all its values, including those that a dump hides.
+      A field at its default does not count, so a deploy may add one.
+    * An instance of a plain class counts by its attributes. Properties are not read, as they could reach a database.
+    * A *client* counts by its class, because its pool and its counters differ in each process. That is an object that
+      holds a lock or a socket, or a library's object that can be closed or has private attributes. If the program
+      defines the class, its public strings and ids count too.
+    * A *long-lived* object, such as a module's variable, counts by its name. Other turns change it all the time.
+    * A function counts by its name and its bound values.
+
+A class can choose which values identify its instances, by returning them from a method ``__cleancut_parts__``.
+"""
+
+# ruff: noqa: ANN401 - any values of the program
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+import sys
+from array import array
+from collections import ChainMap, UserDict, UserList, deque
+from contextlib import suppress
+from datetime import date, time, timedelta
+from decimal import Decimal
+from enum import Enum
+from io import BytesIO, StringIO
+from pathlib import PurePath
+from types import BuiltinFunctionType, FunctionType, MappingProxyType, MethodType, ModuleType, SimpleNamespace
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from uuid import UUID  # noqa: TID251 - only its class
+
+import msgspec
+from blake3 import blake3
+
+from participant.agents.steps.objects import attributes_of, has_only_attributes
+from participant.state.encoding.canonical import field_defaults
+from participant.state.encoding.exact import difference
+from participant.state.encoding.models import is_pydantic
+from participant.state.encoding.protobuf import is_protobuf, protobuf_out
+from protocol.values import arrays
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection, Iterator, Mapping
+
+Form: TypeAlias = Any
+"""None, a number, a string, a list of forms, or a dict from strings to forms."""
+
+PRIMITIVES: Final = frozenset({str, int, float, bool, type(None)})
+CLASS: Final = "(class)"
+DEFAULTS: Final = "(defaults)"
+"""In a record's form: the name of its class, and the names of the fields that are at their defaults."""
+
+_PRINTED: Final = (Decimal, UUID, PurePath, date, time, timedelta, complex, range)
+_BINARY: Final = (bytes, bytearray, memoryview, array)
+_SCALARS: Final = (str, int, float, Enum, *_PRINTED, *_BINARY)
+_MAPPINGS: Final = (dict, MappingProxyType, UserDict, ChainMap)
+_SEQUENCES: Final = (list, tuple, deque, UserList, type({}.keys()), type({}.values()), type({}.items()))
+_CONTAINERS: Final = (*_MAPPINGS, *_SEQUENCES, set, frozenset)
+_FUNCTIONS: Final = (FunctionType, MethodType, BuiltinFunctionType, functools.partial)
+_OWN_PACKAGES: Final = frozenset({"cleancut", "coordinator", "participant", "protocol"})
+_CREDENTIALS: Final = ("key", "token", "secret", "password")
+
+
+def is_immutable(value: object) -> bool:
+    """Whether a value is a scalar or a tuple, which counts by its content however old it is."""
+    return value is None or issubclass(type(value), (*_SCALARS, tuple, frozenset))
+
+
+def is_at_default(record: object, name: str, value: object) -> bool:
+    """Whether a field of a record has its default value."""
+    cls: Any = type(record)
+    default, factory = field_defaults(cls).get(name, (msgspec.NODEFAULT, None))
+    # A factory of scalars reads a clock or draws the next id, so calling it would change the program.
+    if factory is not None and not issubclass(type(value), _SCALARS):
+        with suppress(Exception):  # pydantic's factories may need the other fields
+            default = factory()
+    return type(value) is type(default) and (value is default or difference(value, default, "") is None)
+
+
+def bound_values(function: Any, ignore: Collection[str] = ()) -> Iterator[tuple[object, object]]:
+    """Yield the values that reach a function beside its arguments, each with its closure cell if it has one."""
+    if isinstance(function, functools.partial):
+        yield from ((value, None) for value in function.args)
+        for name, value in sorted(function.keywords.items()):
+            if name not in ignore:
+                yield name, None
+                yield value, None
+        yield from bound_values(function.func, ignore)
+    elif type(function) is not FunctionType:
+        owner = function.__self__ if isinstance(function, _FUNCTIONS) else function  # type: ignore[union-attr]
+        if not (owner is None or isinstance(owner, type | ModuleType) or "self" in ignore):
+            yield owner, None
+    elif hasattr(function, "__wrapped__"):
+        # A decorator's closure has its settings and statistics.
+        yield from bound_values(function.__wrapped__, ignore)
+    elif "<" in function.__qualname__:
+        for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
+            if name not in ignore and name != "__class__":
+                with suppress(ValueError):  # not assigned yet
+                    yield cell.cell_contents, cell
+        # The defaults of a local function capture values too: ``lambda invoice=invoice: pay(invoice)``.
+        parameters = function.__code__.co_varnames[: function.__code__.co_argcount]
+        defaults = dict(zip(reversed(parameters), reversed(function.__defaults__ or ()), strict=False))
+        for name, value in (defaults | (function.__kwdefaults__ or {})).items():
+            if name not in ignore and value is not None:
+                yield value, None
+
+
+class FormReader:
+    """Reads the values of one call.
+
+    Args:
+        name_of: Returns the name of a long-lived object, and "" for any other.
+        package: The program's top-level package, which is not a library even if it is installed like one.
+        compare_objects: Also compare the public strings and ids of a library's objects, unless they can be closed.
+    """
+
+    def __init__(self, name_of: Callable[[object], str], package: str, *, compare_objects: bool = False) -> None:
+        self._name_of = name_of
+        self._package = package
+        self._compare_objects = compare_objects
+        self._ancestors: set[int] = set()
+        self._objects: dict[int, int] = {}
+        """The number of each plain object that was read. Reading it once keeps the time linear in any graph."""
+        self.clients: list[tuple[str, str]] = []
+        """Two descriptions of each client or long-lived object. A replay must keep at least one."""
+        self.has_records = False
+
+    def read(self, value: Any) -> Form:
+        """Return the form of a value."""
+        cls: Any = type(value)
+        if cls in PRIMITIVES:
+            return value
+        if hasattr(cls, "__cleancut_parts__"):
+            return [self.read(part) for part in value.__cleancut_parts__()]
+        if issubclass(cls, _SCALARS):
+            return self._scalar(value)
+        if issubclass(cls, type | ModuleType):
+            return value.__name__
+        if id(value) in self._ancestors:
+            return "(cycle)"
+        self._ancestors.add(id(value))
+        try:
+            return self._composite(value, cls)
+        finally:
+            self._ancestors.remove(id(value))
+
+    def read_bound(self, value: Any) -> Form:
+        """Return the form of a value that may be long-lived. Fields and items that are data count by content."""
+        cls: Any = type(value)
+        if (issubclass(cls, _CONTAINERS) or _is_record(cls)) and not is_immutable(value):  # noqa: SIM102
+            if not hasattr(cls, "__cleancut_parts__") and (name := self._name_of(value)):
+                return self._client(cls, name, name)
+        return self.read(value)
+
+    def _scalar(self, value: Any) -> Form:
+        if isinstance(value, Enum):
+            return self.read(value.value)
+        if isinstance(value, _BINARY):
+            return blake3(bytes(value)).hexdigest()
+        if isinstance(value, str):
+            return str.__str__(value)
+        return str(value)
+
+    def _composite(self, value: Any, cls: Any) -> Form:
+        if _is_record(cls) or (issubclass(cls, tuple) and hasattr(cls, "_field_defaults")):
+            return self._record(value, cls)
+        if issubclass(cls, _CONTAINERS):
+            return self._container(value)
+        if issubclass(cls, _FUNCTIONS):
+            return self._function(value)
+        if hasattr(cls, "get_secret_value"):
+            return self.read(value.get_secret_value())
+        if issubclass(cls, BytesIO | StringIO) and not value.closed:
+            return self.read(value.getvalue())
+        if is_protobuf(cls):
+            return self.read(msgspec.msgpack.encode(protobuf_out(value)))
+        if arrays.library_of(cls):
+            return self.read(msgspec.msgpack.encode(arrays.written(value)))
+        return self._object(value, cls)
+
+    def _container(self, value: Any) -> Form:
+        if isinstance(value, _MAPPINGS):
+            return {ascii(self.read(key)): self.read(item) for key, item in list(value.items())}
+        items = list(value)
+        if not PRIMITIVES.issuperset(map(type, items)):
+            items = [self.read(item) for item in items]
+        if isinstance(value, set | frozenset):
+            items.sort(key=lambda item: as_text(without_defaults(item)))
+        return items
+
+    def _record(self, record: Any, cls: Any) -> Form:
+        self.has_records = True
+        fields = {name: getattr(record, name, None) for name in field_defaults(cls)}
+        if is_pydantic(cls):
+            fields |= record.__pydantic_extra__ or {}
+        form = self._each(fields)
+        form[CLASS] = cls.__name__
+        form[DEFAULTS] = {name: True for name, value in fields.items() if is_at_default(record, name, value)}
+        return form
+
+    def _function(self, function: Any) -> Form:
+        if type(function) is FunctionType and self._name_of(function):
+            return [function.__name__, "<" in function.__qualname__ and self._name_of(function)]
+        name = getattr(getattr(function, "func", function), "__name__", "")
+        return [name, *(self.read_bound(value) for value, _ in bound_values(function))]
+
+    def _object(self, value: Any, cls: Any) -> Form:
+        is_library = _is_library(cls, self._package)
+        if is_library and _is_value_type(cls):
+            return repr(value)
+        attributes = _attributes(value)
+        if name := self._name_of(value):
+            # Either may change: a deploy can rename the variable, and each call can increment a counter.
+            return self._client(cls, name, as_text(self._each(_scalars_in(attributes))))
+        can_be_closed = hasattr(cls, "close") or hasattr(cls, "aclose")
+        if is_library and can_be_closed:
+            return self._client(cls, "", "")
+        has_internals = is_library and any(name.startswith("_") for name in attributes)
+        if has_internals or _is_handle(cls) or any(_is_handle(type(part)) for part in attributes.values()):  # type: ignore[arg-type]
+            labels = self._each(_labels_in(attributes))
+            if self._compare_objects or not is_library:
+                return {**labels, "": self._client(cls, "", "")}
+            return self._client(cls, as_text(labels), "")
+        if id(value) in self._objects:
+            return f"(object {self._objects[id(value)]})"
+        self._objects[id(value)] = len(self._objects)
+        # A plain class has no declared defaults, and None is how one adds an optional attribute.
+        return {name: self.read_bound(part) for name, part in sorted(attributes.items()) if part is not None}
+
+    def _client(self, cls: type, description: str, alternative: str) -> Form:
+        self.clients.append((description, f"{cls.__name__} {alternative}"))
+        return "(client)" if description else f"({cls.__name__})"
+
+    def _each(self, values: Mapping[str, object]) -> dict[str, Form]:
+        return {name: self.read(value) for name, value in values.items()}
+
+
+def without_defaults(form: Form) -> Form:
+    """Drop the fields that are at their defaults. The class stays, since ``Charge()`` is not ``Refund()``."""
+    if type(form) is list:
+        return list(map(without_defaults, form))
+    if type(form) is not dict:
+        return form
+    dropped = {DEFAULTS, *form.get(DEFAULTS, ())}
+    return {name: without_defaults(item) for name, item in form.items() if name not in dropped}
+
+
+def without_classes(form: Form) -> Form:
+    """Keep only the values of records. They stay the same if a deploy renames a class or changes a default."""
+    if type(form) is list:
+        return list(map(without_classes, form))
+    if type(form) is not dict:
+        return form
+    return {name: without_classes(item) for name, item in form.items() if name not in {CLASS, DEFAULTS}}
+
+
+_encode: Final = msgspec.json.Encoder(order="sorted").encode
+
+
+def as_text(form: Form) -> str:
+    """Write a form as text."""
+    try:
+        text = _encode(form).decode()
+    except UnicodeEncodeError:  # a file name with a lone surrogate
+        text = ascii(form)
+    # The letter of an escape sequence would otherwise join the date or the UUID that follows it.
+    return text.replace("\\n", "\\n ").replace("\\t", "\\t ")
+
+
+def _attributes(value: Any) -> dict[str, object]:
+    cls: Any = type(value)
+    if isinstance(value, BaseException):
+        return {"message": str(value)}
+    if cls is SimpleNamespace:
+        return dict(vars(value))
+    if not has_only_attributes(cls):
+        return {}
+    attributes = attributes_of(value).items()
+    return {name: part for name, part in attributes if type(vars(cls).get(name)) is not functools.cached_property}
+
+
+def _scalars_in(attributes: Mapping[str, object]) -> dict[str, object]:
+    return {name: part for name, part in attributes.items() if issubclass(type(part), _SCALARS)}
+
+
+def _labels_in(attributes: Mapping[str, object]) -> dict[str, object]:
+    """The attributes that say which client this is, unlike its counters and its credentials."""
+    return {
+        name: part
+        for name, part in _scalars_in(attributes).items()
+        if not name.startswith("_") and not name.endswith(_CREDENTIALS)
+        if isinstance(part, str | UUID) or f"_{name}".endswith(("_id", "_number"))
+    }
+
+
+@functools.lru_cache(1024)
+def _is_record(cls: Any) -> bool:
+    return issubclass(cls, msgspec.Struct) or dataclasses.is_dataclass(cls) or is_pydantic(cls)
+
+
+@functools.lru_cache(1024)
+def _is_handle(cls: Any) -> bool:
+    """Whether its instances have state that only C code can read, as a lock and a socket have."""
+    readable = (*_SCALARS, *_CONTAINERS, *_FUNCTIONS, type(None), type, ModuleType, SimpleNamespace, BaseException)
+    if issubclass(cls, readable) or _is_record(cls) or is_protobuf(cls) or arrays.library_of(cls):
+        return False
+    return not (has_only_attributes(cls) or _is_value_type(cls))
+
+
+def _is_value_type(cls: Any) -> bool:
+    """Whether its instances are immutable, and are compared and printed by value, as a URL or a `Fraction` is."""
+    methods = ("__eq__", "__hash__", "__repr__")
+    is_custom = all(getattr(cls, name) not in (None, getattr(object, name)) for name in methods)
+    return is_custom and not any("__call__" in vars(base) for base in cls.__mro__) and not hasattr(cls, "close")
+
+
+@functools.lru_cache(1024)
+def _is_library(cls: Any, program: str) -> bool:
+    package = str(cls.__module__).partition(".")[0]
+    if package == program or cls is SimpleNamespace:
+        return False
+    file = getattr(sys.modules.get(cls.__module__), "__file__", None) or ""
+    return package in sys.stdlib_module_names or package in _OWN_PACKAGES or "-packages" in file

@@ -1,0 +1,110 @@
+"""Answers the one question of a replay: is this the call that was recorded? No I/O.
+
+A call is a step, a question or a request to another agent. Its `Identity` covers its arguments, and the *bound values*
+that reach its function through ``self``, a closure or a `functools.partial`. So it does not depend on how the program
+spells the call. Callers compare only calls with the same name.
+
+Records hold digests, never the values, which may be large or secret. A value can have several digests, because no
+single one survives every harmless change. For example, a new field with a default changes the digest of all fields,
+and a new default for an old field changes the digest that omits defaults.
+
+Some values differ in each run although the call is the same, such as a clock reading. These are *variables*
+(`participant.agents.steps.fresh`). Calls that differ only in them are *similar*, which is weaker evidence:
+`participant.agents.steps.matching` accepts it only for the next record, and only if no record is equal.
+"""
+
+from __future__ import annotations
+
+from enum import IntEnum
+from typing import Final
+
+import msgspec
+
+
+class Match(IntEnum):
+    """The result of `compare`, from worst to best."""
+
+    DIFFERENT = 0
+    SIMILAR = 1
+    EQUAL = 2
+
+
+class Variables(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """The parts of a value that may differ in another run."""
+
+    template: bytes
+    """Digest of the value without any part that has the form of a variable, whether or not it is fresh."""
+    parts: tuple[tuple[bytes, bytes], ...]
+    """Digests of those parts: as they are, and with a placeholder if they are fresh. They are compared one by one,
+    because a stored timestamp is fresh in the first run and old in a replay."""
+    today: bytes
+    """Digest of the day on which the call was made."""
+    dates: bytes
+    """Digest of the dates that were taken for today's."""
+
+
+class Fingerprint(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_defaults=True):
+    """What is recorded of some values."""
+
+    digests: tuple[bytes, ...]
+    """Values are equal if they share one. Values that could not be read have none, and so equal nothing (P14)."""
+    variables: Variables | None = None
+
+
+NOTHING: Final = Fingerprint((b"",))
+UNREADABLE: Final = Fingerprint(())
+
+
+class Identity(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_defaults=True):
+    """What identifies a call, beside its name. Fields may only be appended."""
+
+    arguments: Fingerprint
+    """All arguments, or the value of ``intent=``."""
+    bound: Fingerprint = NOTHING
+    """The bound values, and the values that a dump of the arguments hides."""
+    declared: bool = False
+    """``key=`` or ``intent=`` identifies the call, so `bound` only chooses among several records."""
+    has_clients: bool = False
+    """A bound object counts by its class or name. That is not enough to give the result to another turn."""
+
+    @property
+    def bound_digest(self) -> bytes:
+        """A digest of the bound values that stays the same while an operator decides about the call."""
+        variables = self.bound.variables
+        if variables is None:
+            return b"".join(self.bound.digests[:1])
+        return variables.template + b"".join(masked for _, masked in variables.parts)
+
+
+def compare(recorded: Identity, call: Identity) -> Match:
+    """Compare a call with the record of a call that has the same name."""
+    bound = compare_values(recorded.bound, call.bound)
+    if recorded.declared and call.declared:
+        bound = max(bound, Match.SIMILAR)
+    return min(compare_values(recorded.arguments, call.arguments), bound)
+
+
+def compare_values(recorded: Fingerprint, current: Fingerprint) -> Match:
+    """Compare one part of two identities."""
+    if not set(recorded.digests).isdisjoint(current.digests):
+        return Match.EQUAL
+    old = recorded.variables
+    new = current.variables
+    if old is None or new is None or old.template != new.template:
+        return Match.DIFFERENT
+    # For some hours, the local date and the date in UTC are both today's. They are still two dates.
+    if old.today == new.today and old.dates != new.dates:
+        return Match.DIFFERENT
+    for (old_literal, old_masked), (new_literal, new_masked) in zip(old.parts, new.parts, strict=True):
+        if old_literal != new_literal and old_masked != new_masked:
+            return Match.DIFFERENT
+    return Match.SIMILAR
+
+
+encode_identity: Final = msgspec.msgpack.Encoder().encode
+_decode: Final = msgspec.msgpack.Decoder(Identity).decode
+
+
+def decode_identity(encoded: bytes) -> Identity | None:
+    """Decode the identity in a record. Records below data format 6 have none."""
+    return _decode(encoded) if encoded else None
