@@ -159,13 +159,17 @@ def _load(adapter: str) -> None:
         log.warning("a run of that framework inside a tool is not made of steps: %s", error)
 
 
+def step_name_of(tool: str) -> str:
+    """Return the name of a tool's steps. The model chooses the tool's name, which may not be a valid step name."""
+    return f"tool {ascii(tool)[1:-1][:100]}"
+
+
 def _settings(name: str, cut_off: CutOff, unknown: object, codec: Codec | None) -> dict[str, Any]:
     async def tell(_token: str) -> object:
         return unknown
 
     rules: dict[str, dict[str, Any]] = {"doubt": {}, "tell": {"resolve": tell}, "repeat": {"repeatable": True}}
-    # The model chooses the name, which may not be a valid step name.
-    return {"name": f"tool {ascii(name)[1:-1][:100]}", "codec": codec, "timeout": None, **rules[_checked(cut_off)]}
+    return {"name": step_name_of(name), "codec": codec, "timeout": None, **rules[_checked(cut_off)]}
 
 
 def _parsed(arguments: object) -> object:

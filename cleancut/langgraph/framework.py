@@ -22,6 +22,8 @@ LANGGRAPH: Final = Framework(
         "langgraph.pregel._checkpoint:achannels_from_checkpoint": ("saver", "config"),
         "langgraph.pregel._messages:StreamMessagesHandler": ("stream",),
         "langgraph.pregel:Pregel._apply_checkpointer_allowlist": (),
+        "langgraph.prebuilt:ToolNode._execute_tool_sync": ("request",),
+        "langgraph.prebuilt:ToolNode._execute_tool_async": ("request",),
         "langgraph.types:Command._update_as_tuples": (),
         "langgraph._internal._scratchpad:PregelScratchpad": (
             "step",

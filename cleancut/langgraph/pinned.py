@@ -19,7 +19,7 @@ from langchain_core.tools.base import BaseTool, _format_output
 from langgraph import errors
 from langgraph._internal import _constants as keys
 from langgraph._internal._config import merge_configs, patch_configurable, recast_checkpoint_ns
-from langgraph.prebuilt import ToolRuntime
+from langgraph.prebuilt import ToolNode, ToolRuntime
 from langgraph.pregel import Pregel, _messages, _runner
 from langgraph.pregel._algo import sanitize_untracked_values_in_send
 from langgraph.pregel._checkpoint import achannels_from_checkpoint
@@ -37,6 +37,7 @@ __all__ = [
 ]
 
 NODE_HOOKS: Final = ((_runner, "run_with_retry"), (_runner, "arun_with_retry"))
+TOOL_CALL_HOOKS: Final = ((ToolNode, "_execute_tool_sync"), (ToolNode, "_execute_tool_async"))
 GENERATE_HOOKS: Final = ((BaseChatModel, "_generate_with_cache"), (BaseChatModel, "_agenerate_with_cache"))
 
 # Optional: LangGraph 1.2 lacks these.

@@ -35,6 +35,7 @@ from cleancut.adapters.limits import model_limit
 from cleancut.adapters.models import can_stream, in_client
 from cleancut.adapters.nested import nested_runs, own_transcript
 from cleancut.adapters.pinned import input_options
+from cleancut.adapters.recorded_calls import progress_of
 from cleancut.adapters.recording.shown import asked
 from cleancut.adapters.recording.streams import metered
 from cleancut.adapters.resumable_tools import run_has_ended
@@ -44,6 +45,7 @@ from cleancut.adapters.values import Changes, packed, stay_awake, unpacked
 from cleancut.openai_agents import pinned
 from cleancut.openai_agents.approvals import APPROVALS, caller_handles_approvals
 from cleancut.openai_agents.items import call_of, dumped, events_of, text_of, waits
+from cleancut.openai_agents.offered_tools import describe_called, restore_called
 from participant import current
 from participant.state.warn_once import warn_once
 from protocol.history.records import without_type
@@ -61,6 +63,8 @@ _SUPPORTED_TOOLS: Final = (
     agents.ImageGenerationTool,
     agents.ToolSearchTool,
 )
+_NOT_APPROVED: Final = "Tool execution was not approved."
+"""The SDK's own wording."""
 _USAGE: Final = ("input_tokens", "output_tokens", "total_tokens", "input_tokens_details", "output_tokens_details")
 
 
@@ -223,19 +227,21 @@ def _streamed(original: Any, runner: Any, starting_agent: Any, input: Any, **opt
         return original(runner, starting_agent, input, **options)
 
 
-async def _approval(call: agents.ToolApprovalItem) -> adapters.Approval:
-    arguments = call.arguments or call_of(dumped(call.raw_item))[2]
+def _decoded(arguments: str) -> object:
     with suppress(ValueError):
-        arguments = json.loads(arguments)
+        return json.loads(arguments)
+    return arguments
+
+
+async def _approval(call: agents.ToolApprovalItem) -> adapters.Approval:
+    if progress_of(call.name or "", call.call_id or "").finished_without_approval:
+        return adapters.Approval(approved=True)
+    arguments = _decoded(call.arguments or call_of(dumped(call.raw_item))[2])
     known = {"namespace": call.tool_namespace, "server_label": dumped(call.raw_item).get("server_label")}
     if call.tool_origin:
         known |= {key: name for key, name in call.tool_origin.to_json_dict().items() if key != "type"}
     metadata = {key: name for key, name in known.items() if name}
     return await adapters.approval(call.name or "", call.call_id or "", arguments, metadata=metadata)
-
-
-async def _gone(_context: Any, _arguments: str) -> str:
-    return "This tool does not exist any more."
 
 
 class _Model:
@@ -276,7 +282,6 @@ class _Model:
         self, request: Callable[[], Awaitable[tuple[Any, list[Any], Any]]], given: dict[str, Any]
     ) -> Response:
         run = self._run
-        offered = {tool.name for tool in given["tools"]}
         check([self._agent], run.rules, given)
         if run.open and run.answers:
             run.record_outputs(given["input"][-2 * len(run.answers[-1][0]) :])
@@ -293,8 +298,7 @@ class _Model:
                 )
             used = usage and {name: dumped(getattr(usage, name, None)) for name in _USAGE}
             items = [*map(dumped, output)]
-            called = offered.intersection(item["name"] for item in items if item.get("type") == "function_call")
-            return {"id": response_id, "output": items, "usage": used, "called": sorted(called)}
+            return {"id": response_id, "output": items, "usage": used, **describe_called(given, items)}
 
         if run.naming is not None:
             run.name = await run.naming()
@@ -309,10 +313,7 @@ class _Model:
                 retry=None,
                 **model_limit(given),
             )
-        # The runner looks up calls in this list. A tool that a deploy has removed may still have a recorded result.
-        given["tools"].extend(
-            agents.FunctionTool(name, "", {}, _gone) for name in record["called"] if name not in offered
-        )
+        restore_called(given, record, self._agent)
         response = Response.construct(**record)
         items = record["output"]
         transcript = current_transcript()
@@ -451,6 +452,11 @@ async def _function(original: Any, *positional: Any, **keywords: Any) -> Any:
 
     call_id = context.tool_call_id
     if not pinned.is_agent_tool(function_tool):
+        if progress_of(function_tool.name, call_id).depends_on_answer:
+            decision = await adapters.approval(function_tool.name, call_id, _decoded(arguments))
+            if not decision.approved:
+                current_transcript().declined(call_id)
+                return pinned.InvocationResult(output=decision.reason or _NOT_APPROVED, is_sdk_generated_error=True)
         output, failed = await _tool_step(run, function_tool, call_id, arguments, context.context, pair)
         return pinned.InvocationResult(output=output, is_sdk_generated_error=failed)
     # An agent tool is not a step, since it returns early for an approval and is called again. Its own calls are steps.

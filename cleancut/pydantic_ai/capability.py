@@ -34,7 +34,7 @@ from pydantic_ai.durable_exec import (
 )
 from pydantic_ai.models import Model  # noqa: TC002 - annotations must resolve at run time
 from pydantic_ai.toolsets import AbstractToolset, DynamicToolset, ExternalToolset, FunctionToolset
-from pydantic_core import to_jsonable_python
+from pydantic_core import ValidationError, to_jsonable_python
 
 from cleancut.adapters import (
     CutOff,
@@ -50,6 +50,7 @@ from cleancut.adapters import (
 from cleancut.adapters.inputs import Input, Naming
 from cleancut.adapters.nested import own_transcript
 from cleancut.adapters.pinned import input_options
+from cleancut.adapters.recorded_calls import progress_of
 from cleancut.adapters.resumable_tools import run_has_ended
 from cleancut.adapters.tools import ask_about
 from cleancut.adapters.turns import setting
@@ -90,7 +91,7 @@ class Cleancut(pinned.InProcessDurability):
         durable_unit_noun="step",
         durable_container_noun="turn",
         codec=JSON_CODEC,
-        # A recorded tool list would be written for every request, and would be outdated after a deploy.
+        # That would be one more step for each request. The request's own record has the tools that it calls.
         journal_discovery=False,
     )
 
@@ -137,7 +138,6 @@ class Cleancut(pinned.InProcessDurability):
             return None
         if self.agent.toolsets:
             return super().get_wrapper_toolset(toolset)
-        run_capability = Cleancut()
         ids = set[str | None]({None})
 
         def known(leaf: AbstractToolset[Any]) -> AbstractToolset[Any]:
@@ -149,10 +149,12 @@ class Cleancut(pinned.InProcessDurability):
                 return leaf
             return pinned.with_id(leaf, name)
 
-        toolset = toolset.visit_and_replace(known)
-        return (
-            super(Cleancut, run_capability).for_agent(_WithToolsets(self.agent, toolset)).get_wrapper_toolset(toolset)
-        )
+        return self._as_steps(toolset.visit_and_replace(known))
+
+    def _as_steps(self, toolset: AbstractToolset[Any]) -> AbstractToolset[Any]:
+        assert self.agent is not None, "a run binds its capabilities first"
+        capability = super(Cleancut, Cleancut()).for_agent(_WithToolsets(self.agent, toolset))
+        return capability.get_wrapper_toolset(toolset) or toolset
 
     async def wrap_run(self, ctx: RunContext[Any], *, handler: Any) -> Any:
         """Set up a run. One that a hook or an output function starts is kept out of the conversation."""
@@ -161,7 +163,8 @@ class Cleancut(pinned.InProcessDurability):
         pinned.FRAMEWORK.warn_if_untested()
         if ctx.root_capability and any(map(_has_hooks, pinned.capabilities_in(ctx.root_capability))):
             stay_awake()
-        with aside() if RUN.get() else own_transcript(), setting(RUN, Run(ctx, self._rules, self._streams)):
+        run = Run(ctx, self._rules, self._streams, self._as_steps)
+        with aside() if RUN.get() else own_transcript(), setting(RUN, run):
             result = await super().wrap_run(ctx, handler=handler)
             for last in result.new_messages()[-1:]:
                 if last.kind == "request":  # it has the result of an output tool
@@ -211,6 +214,19 @@ class Cleancut(pinned.InProcessDurability):
             raise combined from error.__cause__
         raise error
 
+    async def wrap_tool_validate(self, ctx: RunContext[Any], *, call: ToolCallPart, **rest: Any) -> Any:
+        """Keep an earlier run's verdict on a call's arguments, although the tool's parameters may have changed."""
+        run = RUN.get()
+        if run is not None and place(ctx, call) in run.refused_calls:
+            raise exceptions.ModelRetry("The arguments were invalid, so the call was not made.")
+        try:
+            return await super().wrap_tool_validate(ctx, call=call, **rest)
+        except (ValidationError, exceptions.ModelRetry) as error:
+            if run is None or not progress_of(call.tool_name, place(ctx, call)).has_started:
+                raise
+            run.invalid_calls[place(ctx, call)] = str(error)
+            return call.args_as_dict()
+
     async def wrap_tool_execute(self, ctx: RunContext[Any], *, call: ToolCallPart, **rest: Any) -> Any:
         """Make the call available to its step, and add its result to the transcript."""
         with (
@@ -237,6 +253,9 @@ class Cleancut(pinned.InProcessDurability):
         results = DeferredToolResults()
 
         async def approve(call: ToolCallPart) -> None:
+            if progress_of(call.tool_name, place(ctx, call)).finished_without_approval:
+                results.approvals[call.tool_call_id] = True
+                return
             reason = JSON_CODEC.dump(Any, requests.metadata.get(call.tool_call_id))
             decision = await approval(call.tool_name, place(ctx, call), call.args_as_dict(), reason=reason)
             results.approvals[call.tool_call_id] = decision.approved or (

@@ -15,6 +15,8 @@ from typing import Any, Final
 
 from anyio.to_thread import current_default_thread_limiter
 from pydantic_ai import (
+    AbstractToolset,
+    ApprovalRequired,
     ModelResponse,
     RunContext,
     RunUsage,
@@ -45,12 +47,14 @@ from cleancut.adapters.limits import model_limit
 from cleancut.adapters.models import in_client
 from cleancut.adapters.nested import nested_runs
 from cleancut.adapters.pinned import input_options
+from cleancut.adapters.recorded_calls import progress_of, records_ahead
 from cleancut.adapters.recording.streams import Meter, complete_streams, metered
 from cleancut.adapters.tools import RUN_NAME, is_plain, runs_in_steps
 from cleancut.adapters.turns import setting
 from cleancut.adapters.values import Changes
-from cleancut.pydantic_ai import pinned
+from cleancut.pydantic_ai import offered_tools, pinned
 from participant import current
+from participant.effects.entries import Kind
 from participant.state.warn_once import warn_once
 
 _JSON: Final = durable_exec.JSON_CODEC
@@ -63,6 +67,12 @@ class Run:
     ctx: RunContext[Any]
     rules: ToolRules
     streams: bool
+    as_steps: Callable[[AbstractToolset[Any]], AbstractToolset[Any]]
+    """Makes the calls of a toolset steps."""
+    invalid_calls: dict[str, str] = field(default_factory=dict)
+    """By `place`: why today's tool refuses the arguments of a call that an earlier run has started."""
+    refused_calls: set[str] = field(default_factory=set)
+    """The `place` of each call that an earlier run passed without starting it, and whose tool has changed since."""
     inner_runs: Iterator[int] = field(default_factory=count)
     shown: Shown | None = None
     """The streamed text of a response that the run has not accepted yet."""
@@ -241,7 +251,10 @@ async def _step(operation: Any, params: Any, *, config: object = None) -> Any:
         answer = getattr(result, "response", result)
         if operation.config_role == "model" and isinstance(answer, ModelResponse):
             _report(meter, answer)
-        return operation.result_codec.dump(result)
+        record = operation.result_codec.dump(result)
+        if request is not None and (definitions := offered_tools.definitions_for(ctx, answer)):
+            record[offered_tools.RECORD_KEY] = definitions
+        return record
 
     async def of_a_model() -> Any:
         with nested_runs(run.rules if run else ToolRules()):
@@ -253,7 +266,7 @@ async def _step(operation: Any, params: Any, *, config: object = None) -> Any:
             return await body()
 
     if isinstance(operation_id, durable_exec.ToolsetCallToolId):
-        return operation.result_codec.load(await _tool(params, body))
+        return operation.result_codec.load(await _tool(run, params, body))
     # Neither the prompt nor the model's name identifies the step, so a deploy may change both.
     name = "model" if operation.config_role == "model" else getattr(operation_id, "operation", "check of arguments")
     capability = re.sub(rf"{pinned.UNNAMED}\d{{9,}}$", "", getattr(operation_id, "capability_id", ""))
@@ -266,13 +279,36 @@ async def _step(operation: Any, params: Any, *, config: object = None) -> Any:
         )
     if request is None:
         return operation.result_codec.load(record)
+    definitions = record.pop(offered_tools.RECORD_KEY, {})
     # The record may be that of a streamed request, which has the answer inside it.
     result = operation.result_codec.load(record if request.streamed else record.get("response", record))
     answer = getattr(result, "response", result)
     count_for_tools(ctx, RunUsage(requests=1) + answer.usage)
     if answer.state == "suspended":
         request.run.shown = None  # the next request continues this response
+    await _restore_tools(request.run, ctx, answer, definitions)
     return result
+
+
+async def _restore_tools(
+    run: Run, ctx: RunContext[Any], response: ModelResponse, recorded: offered_tools.Definitions
+) -> None:
+    """Let the run handle a response's calls with the definitions that its request had."""
+    for name, offered in offered_tools.definitions_for(ctx, response).items():
+        if name in recorded and recorded[name] == offered:
+            continue
+        call_ids = [place(ctx, call) for call in response.tool_calls if call.tool_name == name]
+        progress = {call_id: progress_of(name, call_id) for call_id in call_ids}
+        if name in recorded:
+            await offered_tools.restore(ctx, name, recorded[name], run.as_steps)
+        elif offered is None and any(call.has_record for call in progress.values()):
+            await offered_tools.restore(ctx, name, offered_tools.UNRECORDED, run.as_steps)
+        else:
+            continue
+        # The model has corrected a call with invalid arguments in a later response. Both must not run.
+        next_request = [ctx.run_id, ctx.run_step + 1, None, ""]
+        if records_ahead(Kind.STEP, "model", repr(next_request)):
+            run.refused_calls.update(call_id for call_id, call in progress.items() if not call.has_record)
 
 
 @contextmanager
@@ -289,10 +325,12 @@ def _thread_for(function: object) -> Iterator[None]:
         limiter.total_tokens -= 1
 
 
-async def _tool(params: Any, body: Callable[[], Awaitable[Any]]) -> Any:
+async def _tool(run: Run | None, params: Any, body: Callable[[], Awaitable[Any]]) -> Any:
     """Run a tool call as a step. On replay, apply its recorded changes to ``deps`` and ``usage``."""
     call, definition, rules = CALL.get()
     ctx = params.ctx
+    if not ctx.tool_call_approved and progress_of(call.tool_name, place(ctx, call)).depends_on_answer:
+        raise ApprovalRequired
     ran = False
     shared, watched = SHARED.get() or (None, set())
     # A replay must not write old values into shared deps. They may be large, so each tool is checked only once.
@@ -301,6 +339,8 @@ async def _tool(params: Any, body: Callable[[], Awaitable[Any]]) -> Any:
     async def recorded() -> Any:
         nonlocal ran
         ran = True
+        if run is not None and (reason := run.invalid_calls.get(place(ctx, call))):
+            return [{"kind": "model_retry", "message": reason}, {}]
         watch = Changes(own if call.tool_name in watched else ctx.deps, "deps", shared=own is None)
         inherit(ctx.deps, None if own is None else watch)
         added = RunUsage()
@@ -321,6 +361,8 @@ async def _tool(params: Any, body: Callable[[], Awaitable[Any]]) -> Any:
 
     schema = getattr(getattr(params, "tool", None), "call_func", None)
     function = getattr(getattr(schema, "__self__", None), "function", None)
+    if function is offered_tools.missing_tool:
+        function = None  # the stand-in is harmless, but the interrupted call may not have been
     rule = rules.of(call.tool_name, function, harmless=pinned.is_marked_harmless(definition))
     unknown = [{"kind": "tool_return", "result": UNKNOWN}, {}]
     try:

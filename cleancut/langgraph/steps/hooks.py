@@ -28,7 +28,7 @@ from cleancut.langgraph.steps.caller import Caller
 from cleancut.langgraph.steps.inner_graphs import prepare_inner_graph
 from cleancut.langgraph.steps.models import decide, generate, stream_chunks
 from cleancut.langgraph.steps.nodes import run_node
-from cleancut.langgraph.steps.tools import OUTCOME, run_tool
+from cleancut.langgraph.steps.tools import OUTCOME, execute_call, run_tool
 from participant.agents.replay.lanes import OF_A_TASK
 from participant.agents.steps.rules import INNER
 from participant.state.warn_once import warn_once
@@ -92,6 +92,8 @@ def install() -> None:
         _wrap(owner, name, run_node)
     for model, name in pinned.GENERATE_HOOKS:
         _wrap(model, name, generate)
+    for node, name in pinned.TOOL_CALL_HOOKS:
+        _wrap(node, name, execute_call)
     decisions = pinned.decisions_module()
     for prefix in ("", "a"):
         _wrap(Pregel, f"{prefix}invoke", _graph)

@@ -11,12 +11,14 @@ from typing import Any, Final
 
 from langchain_core.messages import ToolMessage
 from langchain_core.runnables import ensure_config
+from langchain_core.tools import BaseTool
 from langgraph.errors import ParentCommand
 from langgraph.types import Command
 
 from cleancut import adapters
 from cleancut.adapters import calling, tool_step, tool_step_blocking
 from cleancut.adapters.inputs import Input, Naming
+from cleancut.adapters.recorded_calls import GONE, was_started_in_step
 from cleancut.adapters.tools import ANSWERS, is_plain
 from cleancut.adapters.turns import setting
 from cleancut.langgraph import pinned
@@ -40,6 +42,28 @@ from participant import current
 OUTCOME: Final = "langgraph outcome"
 
 
+class _MissingTool(BaseTool):
+    """Stands in for a tool that is no longer offered. A finished call gets its record, and does not run this."""
+
+    description: str = GONE
+
+    def _run(self, **_arguments: object) -> str:
+        return GONE
+
+
+def _was_started(caller: Caller, tool: str, call_id: str) -> bool:
+    with caller.ctx.lane(call_id):
+        return was_started_in_step(tool, f"{call_id} 0")
+
+
+async def execute_call(caller: Caller, inner: Callable[..., Any], node: Any, request: Any, *more: Any) -> Any:
+    """Replaces the method with which a ``ToolNode`` executes one call, so that a recorded call needs no tool."""
+    call = request.tool_call
+    if request.tool is None and _was_started(caller, call["name"], call["id"]):
+        request = request.override(tool=_MissingTool(name=call["name"]))
+    return await caller.wait(inner(node, request, *more))
+
+
 async def run_tool(
     caller: Caller, inner: Callable[..., Any], tool: Any, tool_input: Any, *more: Any, **settings: Any
 ) -> Any:
@@ -49,10 +73,14 @@ async def run_tool(
     run = caller.run
     try:
         pinned.validate_arguments(tool, copy.copy(tool_input), call_id)
-    except (TypeError, ValueError):  # the tool refuses these arguments, so it does nothing that could be in doubt
-        return await caller.wait(inner(tool, tool_input, *more, **settings))
+    except (TypeError, ValueError):
+        # The tool refuses these arguments, so it does nothing that could be in doubt. An earlier version may have.
+        if not (call_id and _was_started(caller, tool.name, call_id)):
+            return await caller.wait(inner(tool, tool_input, *more, **settings))
     arguments = plain(pinned.without_injected(tool, tool_input))
     rule = rule_of(tool, run.rules, blocks=caller.blocks)
+    if isinstance(tool, _MissingTool):
+        rule = run.rules.of(tool.name)  # the stand-in is harmless, but the interrupted call may not have been
     step = functools.partial(tool_step_blocking if caller.blocks else tool_step, cut_off=rule, rules=run.rules)
     if not caller.blocks:
         step = functools.partial(step, in_thread=is_plain(function_of(tool)))

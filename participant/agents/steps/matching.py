@@ -134,6 +134,11 @@ class Matcher:
         in_lane = self._all((str(call.kind), call.name, call.lane))
         return (recorded for recorded in in_lane if not is_another(recorded.traits.owner, call.owner))
 
+    def unmatched_in_lane(self, kind: str, name: str, lane: str) -> list[RecordedCall]:
+        """The unmatched calls with this name in a lane, in order. It changes nothing, so a thread may call it."""
+        in_lane = list(self._alike.get((kind, name, lane), ()))
+        return [recorded for recorded in in_lane if recorded.position in self.unmatched]
+
     def disputed(self, call: Call) -> Iterator[RecordedCall]:
         """The unmatched calls with this call's name, in any lane, about which an operator was asked."""
         return self._all(("disputed", call.name))

@@ -37,6 +37,8 @@ class EarlierNestedCalls(msgspec.Struct):
     """The nested calls that earlier runs started inside a turn's steps, by the id of the enclosing step."""
 
     names: dict[str, set[str]] = {}
+    lanes: set[tuple[str, str]] = set()
+    """The full name and the lane of each call."""
     acts: set[str] = set()
     """The steps that contain a question, or a step that must not be repeated."""
     has_called: bool = False
