@@ -1665,6 +1665,11 @@ MUTANTS: Final[dict[str, Mutant]] = {
         patch=at_cancels.parking_cuts_tools_off,
         **_SUB_AGENTS,
     ),
+    "restarts-before-inner-decision": Mutant(
+        what="a settled step restarts while a step inside it is in doubt, and so needs a second decision",
+        patch=at_replay.restarts_before_inner_decision,
+        **_SUB_AGENTS,
+    ),
     "new-token-loses-record": Mutant(
         what="a run with the same topic and another intent pays again",
         patch=at_replay.new_token_loses_record,

@@ -13,7 +13,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from participant import DidNotHappen, current
-from participant.agents.steps.rules import WithSteps
+from participant.agents.steps.rules import StepUndecided, WithSteps
 from participant.agents.steps.spec import StepSpec
 from protocol.errors import SnapshotError
 from simulations.oracles.delivery.cancels import Booking
@@ -111,6 +111,16 @@ class SubAgents(Cancels):
     async def _late_tool(self, job: str, token: str) -> None:
         self.oracle.expect(holds=False, text=f"{job} is cancelled, but a task inside its tool starts step {token}")
 
+    async def _wrapped_act(self, part: Part, job: str) -> None:
+        """Run an ``act`` directly inside another. Parking here would put the outer one in doubt a second time."""
+        try:
+            await current().step(part.run, job, name="wrapped act", timeout=None, **_HOW["act"])
+        except StepUndecided as undecided:
+            # Doubt that comes from a lost effect ledger cannot be known before the step is reached.
+            was_interrupted = undecided.why.startswith("`wrapped act` was started")
+            self.oracle.expect(not was_interrupted, f"{job} restarts before the step inside it is decided")
+            raise
+
     async def book_and_wait(self, ctx: Context, work: Work, run: JobRun) -> None:
         async def inside(names: tuple[str, ...], lane: str, innermost: Callable[[], Awaitable[None]]) -> None:
             if not names:
@@ -119,6 +129,8 @@ class SubAgents(Cancels):
             # If records may have been lost, a tool is not rerun either. The model is told that its outcome is unknown.
             run.in_doubt |= names[0] == "act" or (names[0] == "tool" and bool(ctx.host.unreachable_ledgers))
             part = Part(lambda: inside(names[1:], lane, innermost))
+            if names[0] == "act" and ctx.message_id[8] % 2:
+                part = Part(partial(self._wrapped_act, part, f"{work.name} {lane}"))
             try:
                 with current().lane(lane):
                     await current().step(part.run, f"{work.name} {lane}", name=names[0], timeout=None, **_HOW[names[0]])

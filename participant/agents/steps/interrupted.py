@@ -1,6 +1,11 @@
 """Tells which interrupted steps their turn will retry without a person, from their records alone. No I/O.
 
 Lists of steps in doubt leave these out, because a step that is settled as done is never called again.
+
+A crash interrupts a nested step and all steps around it. Each that may have acted needs one decision of its own: an
+answer about a tool's own code says nothing about the payment inside it, nor the other way round. The outer function
+restarts only after all of these decisions (`undecided_inside`). Otherwise it would stop at the inner step, and be in
+doubt a second time.
 """
 
 from __future__ import annotations
@@ -11,7 +16,7 @@ from participant.agents.replay.history import decode_traits
 from participant.effects.entries import Kind, State, plain_name, step_around
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Iterator
 
     from participant.effects.entries import Entry
 
@@ -45,6 +50,27 @@ def retries_by_itself(entry: Entry, resumable: set[str]) -> bool:
     # A claim with a reason may have happened under another token, which no resolver can find out.
     if entry.reason or not entry.traits:
         return False
+    return _recovers(entry, resumable)
+
+
+def _recovers(entry: Entry, resumable: set[str]) -> bool:
     traits = decode_traits(entry.traits)
     # Records of data format 4 and older lack `recovers`.
     return traits.recovers_automatically or traits.harmless or traits.repeatable or entry.token in resumable
+
+
+def undecided_inside(step_id: str, unfinished: list[Entry], resumable: set[str]) -> Iterator[Entry]:
+    """Yield the steps below a step that only a person can decide, each before those inside it.
+
+    Args:
+        step_id: The step that is about to restart.
+        unfinished: The claimed and released steps of its turn. A finished step's function does not run again, so
+            nothing below one is visited.
+        resumable: See `resumable_tools`.
+    """
+    for entry in unfinished:
+        if step_around(entry.name) != step_id:
+            continue
+        if entry.state is State.CLAIMED and entry.traits and not _recovers(entry, resumable):
+            yield entry
+        yield from undecided_inside(entry.token, unfinished, resumable)

@@ -24,6 +24,7 @@ from participant.runtime.execution.replay import guesses
 from participant.runtime.execution.replay.call_matching import CallMatching
 from participant.runtime.execution.replay.records import RunRecords
 from participant.runtime.execution.replay.sequencer import Sequencer
+from participant.runtime.execution.steps import inner
 from participant.runtime.execution.steps.questions import Questions
 from participant.runtime.execution.steps.runner import StepRunner
 from participant.runtime.execution.turns.scheduler import TurnScheduler
@@ -146,6 +147,11 @@ def variables_passed_on(patcher: Patcher) -> None:
 
     patcher.method(Turn, "start", start)
     patcher.method(TurnScheduler, "_turn", turn)
+
+
+def restarts_before_inner_decision(patcher: Patcher) -> None:
+    """A step that an operator has released restarts at once."""
+    patcher.method(inner, "undecided_inside", lambda _: lambda *_: iter(()))
 
 
 def known_by_place(patcher: Patcher) -> None:

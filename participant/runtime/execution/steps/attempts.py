@@ -31,6 +31,7 @@ from participant.agents.steps.nested import release_threads
 from participant.agents.steps.rules import (
     IN_STEP,
     INNER,
+    PLAIN,
     DidNotHappen,
     InDoubt,
     NotDone,
@@ -50,7 +51,7 @@ from participant.hooks import StepInfo
 from participant.runtime.execution.replay.failure_records import last_error, record_error, record_interrupted
 from participant.runtime.execution.replay.run import run_of
 from participant.runtime.execution.steps.gate import StepGate, StepSuspended
-from participant.runtime.execution.steps.inner import InnerSteps
+from participant.runtime.execution.steps.inner import InnerSteps, first_undecided_inside
 from participant.runtime.execution.steps.thread_slots import STEP_POOL, Slot
 from participant.runtime.execution.steps.time_limit import LateTimers, TimeLimit
 from participant.runtime.shared.user_code.exits import EXITS, contained
@@ -157,6 +158,8 @@ class StepCaller:
             files_of(context).manager.steps.claims(call)
         lease = None if call.idempotent else self._lease
         try:
+            if call.with_steps is not None and facts is not None and not call.idempotent:
+                await self._wait_for_inner_decisions(step, context)
             if lease is not None and not lease.use():
                 known = await ledger.ask(lambda: ledger.backend.entry(token))
                 if known is None or known.state is State.RELEASED:
@@ -203,6 +206,17 @@ class StepCaller:
             await self._attempts(step, context, outcome_or_claim, _LONG_AGO)
             if isinstance(outcome_or_claim, bytes)
             else outcome_or_claim
+        )
+
+    async def _wait_for_inner_decisions(self, step: RunningStep, context: Context) -> None:
+        """Park on a nested step that is in doubt. This precedes the claim, which would use up this step's decision."""
+        inner = await first_undecided_inside(context, step.call, step.token, self._ledger, self._running.by_token)
+        if inner is None:
+            return
+        self.counts["steps_in_doubt"] += 1
+        raise StepUndecided(step.agent, inner.name, inner.token, inner.intent, PLAIN).saying(
+            f"`{plain_name(inner.name)}` was started inside `{plain_name(step.call.name)}`, and its outcome is not "
+            "recorded, so it may or may not have happened"
         )
 
     async def _mark_as_blocked(self, claim: Known, gaps: tuple[str, ...]) -> Known:

@@ -9,17 +9,23 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Any, Self
 
+from participant.agents.steps.interrupted import is_resumable, undecided_inside
 from participant.agents.steps.nested import InnerContext
+from participant.agents.steps.table import COPYING
 from participant.agents.steps.usage import notes_with_usage
-from participant.effects.entries import State
-from participant.runtime.execution.replay.earlier import LAST_CALL
+from participant.effects.entries import Kind, State, step_around
+from participant.runtime.execution.replay.earlier import LAST_CALL, read_earlier
 from participant.runtime.execution.replay.run import is_busy, run_of
 from protocol.calls import CALL
 from protocol.epochs.journal import note_in
 
 if TYPE_CHECKING:
+    from collections.abc import Container
+
     from participant.agents.context import Context
     from participant.agents.steps.rules import StepCall
+    from participant.effects.entries import Entry
+    from participant.runtime.execution.steps.ledger_client import LedgerClient
     from participant.runtime.execution.steps.step_slots import StepSlots
     from protocol.epochs.journal import FinishedStep
 
@@ -124,6 +130,43 @@ class InnerSteps:
         context.host.end_calls(context, done=False)
         if context.calls is not None and outer.calls is not None:
             outer.calls.tokens.update(context.calls.tokens)
+
+
+async def first_undecided_inside(
+    context: Context, call: StepCall, token: str, ledger: LedgerClient, running: Container[str]
+) -> Entry | None:
+    """If an operator has let an interrupted step restart, return a step inside it that needs a decision first."""
+    nested = run_of(context).nested
+    if call.nesting_id not in nested.parent_ids:
+        return None
+    own = await ledger.ask(lambda: ledger.backend.entry(token))
+    if own is None or own.state is not State.RELEASED:
+        return None
+    entries = await ledger.ask(lambda: ledger.backend.entries((State.CLAIMED, State.RELEASED)))
+    steps = [entry for entry in entries if entry.kind is Kind.STEP and entry.message_id == context.turn_id]
+    resumable = {entry.token for entry in steps if is_resumable(nested.begun_inside(entry.token, steps))}
+    unfinished = [
+        entry
+        for entry in steps
+        if entry.token not in running and entry.claim_id != COPYING and not _replays_error(context, entry)
+    ]
+    return next(undecided_inside(call.nesting_id, unfinished, resumable), None)
+
+
+def _replays_error(context: Context, entry: Entry) -> bool:
+    """Whether the enclosing function has caught this step's error, and gets it again without a decision."""
+    run = run_of(context)
+    parent = step_around(entry.name)
+    journal = context.host.journals.get(context.turn_id, {})
+    in_ledger = run.store.ledger and run.store.ledger.earlier(context.host, context.turn_id)
+    _, history, _ = read_earlier(
+        context.turn_id,
+        {position: step for position, step in journal.items() if step_around(step.name) == parent},
+        [other for other in in_ledger or () if step_around(other.name) == parent],
+        context.attempt - 1,
+        run.records.history_digest,
+    )
+    return (entry.kind.value, entry.name, entry.ordinal, entry.key) in history.errors
 
 
 def misses_calls(context: Context, finished: FinishedStep, *, taken_over: bool) -> bool:
