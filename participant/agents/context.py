@@ -80,6 +80,8 @@ SENDS_MAX: Final = 100_000
 TARGETS_REMEMBERED_MAX: Final = 4_096
 REQUESTS_MAX: Final = 16
 REASON_LENGTH_MAX: Final = 200
+PATCH_NAME_LENGTH_MAX: Final = 200
+"""The name is repeated in each page of a turn's replay history."""
 OUTPUTS_MAX: Final = 100_000
 """Outputs that one turn may emit, for the same reason."""
 
@@ -127,6 +129,8 @@ class Caller(Protocol):
     def now(self, context: Context) -> int:
         """See `Context.now`; nanoseconds since 1970."""
         ...
+
+    def patched(self, context: Context, name: str) -> bool: ...
 
     def time_of_day(self) -> int:
         """Nanoseconds since 1970. Unlike `now`, it is not recorded."""
@@ -854,6 +858,30 @@ class Context:
         """
         return _1970 + timedelta(microseconds=self._caller_for("now()").now(self.acting()) // 1000)
 
+    def patched(self, name: str) -> bool:
+        """False if older code has taken this turn past this line, and otherwise true.
+
+        Write ``if ctx.patched("fraud-check"):`` around new steps, calls or questions, and keep the ones that they
+        replace under ``else``. The answer is recorded, and holds for the whole message: in all its tasks, and after
+        `commit`. ``cleancut check`` says when the old branch can be removed.
+
+        Args:
+            name: Identifies the edit. Give each edit a new name.
+
+        Raises:
+            TypeError: `name` is not a string.
+            ValueError: `name` is empty, or has more than 200 characters.
+            LocalProtocolError: Inside a step that must not be repeated, or after the turn.
+        """
+        if not isinstance(name, str):
+            raise TypeError(f'ctx.patched takes the name of an edit, such as "fraud-check", not {name!r}')
+        if not 0 < len(name) <= PATCH_NAME_LENGTH_MAX:
+            raise ValueError(f"the name in ctx.patched needs 1 to {PATCH_NAME_LENGTH_MAX} characters, not {len(name)}")
+        caller = self._caller_for("patched()", remedy="call it in the handler, and pass the answer to the step")
+        if caller.threads.is_other():
+            return self.blocking.patched(name)
+        return caller.patched(self.acting(), name)
+
     @property
     def random(self) -> Random:
         """A `random.Random` that gives the same numbers whenever the turn runs. It is not for secrets.
@@ -972,12 +1000,11 @@ class Context:
         parts = ("cleancut chance", self.within or self.turn_id, self.host.id_bytes, lane, purpose)
         return blake3(msgspec.msgpack.encode(parts)).digest(length=16)
 
-    def _caller_for(self, method: str) -> Caller:
+    def _caller_for(self, method: str, remedy: str = "use the standard library there") -> Caller:
         self.check_open()
         if (step := IN_STEP.get()) and INNER.get() is None:
             raise LocalProtocolError(
-                f"agent {self.self_id}: ctx.{method} inside of step {step}, which does not run again; "
-                "use the standard library there"
+                f"agent {self.self_id}: ctx.{method} inside of step {step}, which does not run again; {remedy}"
             )
         assert self.host.caller is not None, "turns have a scheduler"
         return self.host.caller

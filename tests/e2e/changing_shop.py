@@ -103,7 +103,9 @@ class Desk(Agent, kind="desk"):
             ctx.send("desk/c", Order("gift"))
             return
         assert "turn-fails" not in CODE
-        if "no-step" not in CODE:
+        if "patched" in CODE and ctx.patched("billing"):
+            await ctx.step(bill, order, 1)
+        elif "no-step" not in CODE:
             await ctx.step(bill if "step" in CODE else charge, order, 5 if "arguments" in CODE else 1)
         if "returns" in CODE:
             await ctx.sleep(0.01)

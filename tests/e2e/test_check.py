@@ -132,6 +132,29 @@ def test_a_folder_after_a_kill_is_tried_with_its_logged_turns(shop):
     assert shop.files() == before
 
 
+def test_an_edit_is_told_to_use_patched_and_its_old_branch_must_stay_for_old_turns(shop):
+    shop.start("killed")
+    advice = "advice: to edit a handler while its turns are open, put the new steps under `if ctx.patched("
+    cases = {
+        "": (*FITS, "no open turn needs the old branch of any"),
+        "step": (1, advice),
+        "no-step": (6, advice),
+        "patched": (*FITS, "keep the old branch of 'billing' for 2 open turns, as at desk/a"),
+    }
+    assert "can go" not in shop.check(cases, "--dir", shop.folder)
+    report = json.loads(
+        shop.check({"patched": (0,)}, "--dir", shop.folder, "--json").removeprefix("the shop is imported")
+    )
+    assert report["old_branches"] == {"billing": ["desk/a", "desk/b"]}
+
+
+def test_the_old_branch_can_go_once_all_open_turns_have_taken_the_new_one(shop):
+    shop.env["CODE"] = "patched"
+    shop.start("killed")
+    shop.check({"patched": (*FITS, "the old branch of 'billing'; it can go"), "step": FITS}, "--dir", shop.folder)
+    assert "can go" not in shop.check({"patched,last-step": (1,)}, "--dir", shop.folder)
+
+
 @pytest.mark.thorough
 def test_turns_that_a_crash_has_undone_are_tried_or_named(shop):
     shop.start("undone", "durability=epoch")

@@ -212,7 +212,9 @@ class Turn(msgspec.Struct, eq=False):
         if calls is not None:
             run = context.run
             if run is not None and run.postponed:
-                raise LocalProtocolError(f"agent {host.id}: the handler continued after ctx.now() had cancelled it")
+                raise LocalProtocolError(
+                    f"agent {host.id}: the handler continued after ctx.now() or ctx.patched() had cancelled it"
+                )
             calls.check_over(host.id, run.abandoned_calls() if run is not None and calls.running else 0)
         used_state = (host.may_step and bool(state.touched)) or so_far or context.committed
         # While a migration runs, the agent's state is still in that turn's message.

@@ -112,6 +112,16 @@ class ReplayEvent(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_d
     """The timer's duration."""
 
 
+class PatchAnswer(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """The result of `Context.patched` for one name."""
+
+    is_new: bool
+    asked_by: int = 0
+    """The only code version that has asked. 0 makes the answer final."""
+    was_bypassed: bool = False
+    """A later run has made a new call without asking, as code from before the patch would."""
+
+
 class Page(msgspec.Struct, array_like=True, frozen=True):
     """An increment of a replay history. Only append fields: older readers skip those that they do not know."""
 
@@ -127,6 +137,8 @@ class Page(msgspec.Struct, array_like=True, frozen=True):
     times: list[tuple[Position, int]]
     reads: list[tuple[bytes, bytes]] = []
     failed_calls: list[tuple[Position, Step]] = []
+    patches: dict[str, PatchAnswer] = {}
+    """All answers so far, since there are few."""
 
 
 class _Written:
@@ -198,6 +210,7 @@ class ReplayHistory:
         self.reads: dict[bytes, bytes] = {}
         """Encoded answers, by the id and the content of their requests."""
         self.failed_calls: dict[Position, Step] = {}
+        self.patches: dict[str, PatchAnswer] = {}
         self._journal = _Written()
         self._ledger = _Written()
         self._journal_pages = 0
@@ -216,6 +229,7 @@ class ReplayHistory:
             self._times.update(page.times)
             self.reads.update(page.reads)
             self.failed_calls.update(page.failed_calls)
+            self.patches.update(page.patches)
             self.failures = max(self.failures, page.failures)
         self.pages = in_ledger[-1].number + 1 if ledger_is_newer else known
         self.calls = list(calls.values())
@@ -229,7 +243,12 @@ class ReplayHistory:
         courses = filter(None, (step.course for step in self.failed_calls.values()))
         doubts = any(course.how == IN_DOUBT and course.runs <= _ATTEMPTS_WRITTEN_MAX for course in courses)
         self.due = not ledger_is_newer and bool(
-            self.pages or self._times or self.reads or doubts or any(event.raced for event in self.events)
+            self.pages
+            or self._times
+            or self.reads
+            or self.patches
+            or doubts
+            or any(event.raced for event in self.events)
         )
 
     # --- replaying ----------------------------------------------------------------------------------------------------
@@ -279,6 +298,13 @@ class ReplayHistory:
             self.reads[request] = answer
             self.due = True
 
+    def record_patch(self, name: str, answer: PatchAnswer) -> None:
+        """Record an answer of `Context.patched`."""
+        if self.patches.get(name) != answer:
+            self.patches[name] = answer
+            self._journal.stale = True
+            self.due = True
+
     def record_failure(self, position: Position, step: Step) -> None:
         """Record that a step, question or call raised or was cancelled."""
         step = merge_step(self.failed_calls.get(position), step)
@@ -288,7 +314,11 @@ class ReplayHistory:
 
     def has_slept(self) -> bool:
         """Whether a run has begun a ``ctx.sleep``."""
-        return any(position[0] == "sleep" for position in self._times)
+        return bool(self.sleeps())
+
+    def sleeps(self) -> list[Position]:
+        """The position of each ``ctx.sleep`` that a run has begun."""
+        return [position for position in self._times if position[0] == "sleep"]
 
     def failed(self, forget: Callable[[ReplayEvent], bool]) -> None:
         """Record a failed attempt, and drop the events that `forget` selects, so that the retry can succeed."""
@@ -363,7 +393,7 @@ class ReplayHistory:
         failed_calls = list(written.failed_calls.items())
         written.failed_calls = {}
         written.stale = False
-        return encode(Page(self.pages, self.failures, self._past, first, *new, reads, failed_calls))
+        return encode(Page(self.pages, self.failures, self._past, first, *new, reads, failed_calls, self.patches))
 
 
 def calls_in(journal: Iterable[FinishedStep]) -> list[RecordedCall]:

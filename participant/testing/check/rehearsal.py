@@ -69,9 +69,13 @@ class _AnySink:
 class _AtTheCut(CallEnvironment):
     """Continues wall time from the epoch's cut. Otherwise all open calls of an old epoch would time out."""
 
-    def __init__(self, clock: LoopClock, cut: int) -> None:
+    def __init__(self, clock: LoopClock, cut: int, report: Report) -> None:
         super().__init__(clock)
         self._cut = cut
+        self._report = report
+
+    def patch_answered(self, agent: str, name: str, *, is_new: bool) -> None:
+        self._report.patch_answered(agent, name, is_new=is_new)
 
     def wall(self) -> int:
         return self._cut + self._clock.now()
@@ -118,7 +122,7 @@ class Rehearsal:
             hooks=Hooks([self._no_steps]),
         )
         self._scheduler = TurnScheduler(clock=clock, listener=self, tasks=self._tasks, steps=self._steps)
-        self._scheduler.calls.environment = _AtTheCut(clock, manifest.started_at)
+        self._scheduler.calls.environment = _AtTheCut(clock, manifest.started_at, report)
         self._scheduler.forget_agent = self._pass
         for host in hosts:
             host.sinks = _AnySink()
@@ -190,6 +194,12 @@ class Rehearsal:
 
     def _report_blocked(self, host: AgentHost, unseen: str, seconds: float) -> None:
         host.stopped = True
+        run = None if host.turn is None else host.turn.context.run
+        if run is not None and run.sequencer.history is not None:
+            # A loop that commits may have an answer for a line that this run has not reached again.
+            for name, answer in run.history.patches.items():
+                self._report.patch_answered(host.id, name, is_new=answer.is_new)
+            self._report.needs_patch |= bool(unseen) and any(run.matching.unmatched_steps())
         reached = self._no_steps.reached.get(host.id)
         if reached and not unseen and host.id in self._unread:
             what = f"what is recorded of the step {plain_name(reached[-1].name)}"
@@ -231,6 +241,7 @@ class Rehearsal:
         if self._ended(outcome.agent, outcome.message) and outcome.cause == "diverged":
             # Drop the advice on settling, because the real turn is not parked yet.
             reason = outcome.reason.partition(outcome.token)[0].rpartition(". ")[0] or outcome.reason
+            self._report.needs_patch = True
             self._report.add("problem", outcome.agent, f"its open turn would wait for a decision: {reason}")
 
     def turn_failed(self, outcome: DeadLettered | Stopped) -> None:

@@ -50,6 +50,10 @@ class Report(logging.Handler):
         self.tried = {"agents": 0, "messages": 0, "timers": 0, "turns": 0}
         self.versions: dict[str, tuple[int, int]] = {}
         """Kinds that the code migrates -> their oldest stored version, and that of the code."""
+        self.patches: dict[str, set[str]] = {}
+        """For each name of ``ctx.patched`` that an open turn has reached: the agents that need its old branch."""
+        self.needs_patch = False
+        """Whether an open turn makes other calls than it has recorded, which ``ctx.patched`` would avoid."""
         self.errors: list[str] = []
         """Messages that were logged as errors."""
         self.refused = 0
@@ -77,6 +81,12 @@ class Report(logging.Handler):
         """Note the versions of a state and of its class."""
         if saved < code:
             self.versions[kind] = min((saved, code), self.versions.get(kind, (saved, code)))
+
+    def patch_answered(self, agent: str, name: str, *, is_new: bool) -> None:
+        """Note which branch of a ``ctx.patched`` an open turn takes."""
+        on_old_branch = self.patches.setdefault(name, set())
+        if not is_new:
+            on_old_branch.add(agent)
 
     def emit(self, record: logging.LogRecord) -> None:
         if record.levelno >= logging.ERROR:

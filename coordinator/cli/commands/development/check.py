@@ -37,6 +37,10 @@ _TURN_SECONDS: Final = 10.0
 _SHOWN_MAX: Final = 20
 """Maximum findings printed per level. ``--json`` has all of them."""
 _LEVELS: Final = {"problem": "problem", "untried": "not tried", "warning": "warning"}
+_PATCH_ADVICE: Final = (
+    'to edit a handler while its turns are open, put the new steps under `if ctx.patched("a-name"):`, and keep the old '
+    "ones under `else:`"
+)
 
 
 @click.command(short_help="Test new code against stored data before a deploy.")
@@ -138,6 +142,10 @@ def check(
         compatible = not (by_level["problem"] or by_level["untried"])
         findings = msgspec.to_builtins(report.findings)
         document = {"ok": compatible, "epoch": epoch, "tried": report.tried, "migrates": migrates, "findings": findings}
+        if report.patches:
+            document["old_branches"] = {name: sorted(agents) for name, agents in sorted(report.patches.items())}
+        if report.needs_patch:
+            document["advice"] = _PATCH_ADVICE
         if interruptions:
             document["interruptions"] = interruptions
         print_json(document)
@@ -215,10 +223,24 @@ def _print_report(report: Any, by_level: dict[str, list[Any]], since: str) -> No
             say(f"{_LEVELS[level]}: and {len(findings) - _SHOWN_MAX} more; --json lists all")
     for kind, (saved, code) in () if by_level["problem"] else report.versions.items():
         say(f"one-way: {kind} goes from version {saved} to {code}, which older code cannot load")
+    if report.needs_patch:
+        say(f"advice: {_PATCH_ADVICE}")
+    _print_patches(report.patches, is_complete=not (by_level["problem"] or by_level["untried"]))
     nouns = {"agents": "agent", "messages": "waiting message", "timers": "timer", "turns": "open turn"}
     say(f"tried {', '.join(plural(count, nouns[counter]) for counter, count in report.tried.items())}")
     if since:
         say(f"note: {since}")
+
+
+def _print_patches(patches: dict[str, set[str]], *, is_complete: bool) -> None:
+    """Say which old branches are still needed. A turn that could not be replayed may need any of them."""
+    for name, agents in sorted(patches.items()):
+        if agents:
+            say(f"patched: keep the old branch of {name!r} for {plural(len(agents), 'open turn')}, as at {min(agents)}")
+        elif is_complete:
+            say(f"patched: no open turn needs the old branch of {name!r}; it can go once no worker has older code")
+    if is_complete and not patches:
+        say("patched: no open turn needs the old branch of any ctx.patched; they can go once no worker has older code")
 
 
 by_time(check)

@@ -90,6 +90,7 @@ class CallMatching:
         """Register a new agent call or sleep."""
         operation = Operation(position, None)
         operation.racy = True
+        self._records.waits_reached.add(position)
         operation.number = self._run.sequencer.begin()
         self._run.store.load()
         return operation

@@ -18,6 +18,7 @@ from participant.agents.steps.rules import (
 )
 from participant.effects.entries import Kind, State, plain_name, same_objects, step_around
 from participant.runtime.execution.replay.earlier import EarlierRuns, read_earlier
+from participant.runtime.execution.replay.patches import note_new_call
 from participant.state.warn_once import warn_once
 from protocol.calls import CALL
 
@@ -59,6 +60,10 @@ class RunRecords:
         self.step_ids = self.earlier.tokens
         self.start_times = self.earlier.began
         """By position. This run adds the start times of its own calls."""
+        self.waits_reached: set[Position] = set()
+        """The agent calls and sleeps that this run has begun."""
+        self.patches_asked: set[str] = set()
+        """The names for which this run has called `Context.patched`."""
         self.history_digest = context.host.history_digest
         """The agent's history digest when the run started."""
         self._input_digests: dict[int, None] = {}
@@ -127,6 +132,8 @@ class RunRecords:
         history = self._run.history
         input_digest = next(reversed(self._input_digests))
         earlier = self.matcher.earlier.get(call.position) if self.exist else None
+        if history.patches and earlier is None:
+            note_new_call(self._run)
         call.traits = Traits(
             bound_values_digest=call.bound_values_digest,
             owner=call.owner,

@@ -346,8 +346,8 @@ class HandlerRun:
             self.sequencer.stalled.pop(future, None)
             operation.parks = False
 
-    def time(self, position: Position, first: int) -> int:
-        """Return the time recorded at this position, recording `first` if there is none."""
+    def history_or_postpone(self) -> ReplayHistory:
+        """Return the replay history to a caller that cannot await it."""
         history = self.store.load()
         if history is None:
             # The caller is synchronous and cannot wait for the ledger, so abort the run and start it again later.
@@ -356,6 +356,11 @@ class HandlerRun:
             for task in list(self.sequencer.tasks):
                 task.cancel()
             raise asyncio.CancelledError
+        return history
+
+    def time(self, position: Position, first: int) -> int:
+        """Return the time recorded at this position, recording `first` if there is none."""
+        history = self.history_or_postpone()
         recorded = history.time(position, first)
         if history.due:
             self.store.persist_soon(durable=True)

@@ -39,6 +39,7 @@ from participant.agents.steps.errors import decode_error
 from participant.agents.steps.nested import top_of
 from participant.effects.entries import intent_digest
 from participant.runtime.base.clock import Cancellable
+from participant.runtime.execution.replay.patches import is_patched
 from participant.runtime.execution.replay.pending import PendingResult
 from participant.runtime.execution.replay.run import is_busy, run_of
 from participant.runtime.execution.turns.other_threads import ThreadBridge
@@ -130,6 +131,9 @@ class CallEnvironment:
 
     def failing(self, request: bytes, reason: str) -> None:
         """Report a failed attempt at handling an external call."""
+
+    def patch_answered(self, agent: str, name: str, *, is_new: bool) -> None:
+        """Report an answer of `Context.patched`, for ``cleancut check``."""
 
     def is_read(self, request: Envelope, message: type) -> bool:
         """Whether a request is known to go to a read-only handler."""
@@ -277,6 +281,11 @@ class CallRunner:
         """Return the wall-clock time, or the recorded time during replay."""
         lane = context.current_lane()
         return run_of(context).time(("now", lane.name, lane.count("now"), b""), self.time_of_day())
+
+    def patched(self, context: Context, name: str) -> bool:
+        is_new = is_patched(run_of(context), name)
+        self.environment.patch_answered(context.self_id, name, is_new=is_new)
+        return is_new
 
     def sleep(self, context: Context, ns: int) -> Coroutine[Any, Any, None]:
         """Sleep durably: the deadline is recorded, so a rerun sleeps only for the remaining time."""

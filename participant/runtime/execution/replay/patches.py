@@ -1,0 +1,154 @@
+"""Answers `Context.patched`: has older code taken this turn past that line?
+
+An answer is part of the replay history, so it is durable before any external effect that depends on it. Hence if the
+history has no answer, but records of calls that this run has not reached, code without the line has made those calls.
+
+Rules:
+    * A name has one answer for the whole message: in all tasks and nested steps, and after commits.
+    * Unchanged code leaves unreached records too, in a faster task or on a branch that only a failed attempt took.
+      Those count only if another code version made them.
+    * A drain may suspend a turn before the first step of the new branch. If the deploy is then reverted, and the old
+      code continues, the old branch is the one that happened. Only in this case does a recorded answer change.
+
+A *lane* is the handler or one of its asyncio tasks, with a name that stays the same on replay.
+"""
+
+from __future__ import annotations
+
+from itertools import islice
+from typing import TYPE_CHECKING, Final
+
+from msgspec.structs import replace
+
+from participant.agents.hosting.cancelling import later_turns
+from participant.agents.persistence.code_digest import code_version
+from participant.agents.replay.history import PatchAnswer
+from protocol.calls import CALL, decode_note
+
+if TYPE_CHECKING:
+    from participant.agents.replay.history import RecordedCall
+    from participant.runtime.execution.replay.records import RunRecords
+    from participant.runtime.execution.replay.run import HandlerRun
+
+_LATER_TURNS_MAX: Final = 8
+"""Each costs a lookup in the effect ledger, and a handler rarely commits this often without any step."""
+
+
+def is_patched(run: HandlerRun, name: str) -> bool:
+    """Return the answer for a name, and record it."""
+    run.history_or_postpone()
+    history = run.top.history
+    version = code_version(run.context.host.agent.__cleancut_program__(), "")
+    unreached = _UnreachedRecords(run)
+    answer = history.patches.get(name)
+    if answer is None:
+        answer = PatchAnswer(is_new=not unreached.show_older_code(), asked_by=version)
+    elif answer.asked_by != version:
+        # Several versions have this line, so a record's version no longer tells which branch made it.
+        answer = PatchAnswer(is_new=answer.is_new)
+    elif answer.was_bypassed:
+        answer = PatchAnswer(is_new=not unreached.show_reverted_deploy(), asked_by=version)
+    run.top.records.patches_asked.add(name)
+    history.record_patch(name, answer)
+    if history.due:
+        run.top.store.persist_soon(durable=True)
+    return answer.is_new
+
+
+def note_new_call(run: HandlerRun) -> None:
+    """Mark the true answers that this run has not asked for, although it has replayed all that was started."""
+    records = run.records
+    for name, answer in run.history.patches.items():
+        if answer.is_new and answer.asked_by and name not in records.patches_asked and not _started(records):
+            run.history.record_patch(name, replace(answer, was_bypassed=True))
+
+
+def _started(records: RunRecords) -> list[RecordedCall]:
+    """Return the unreached steps and questions that an earlier run has started."""
+    return [
+        record
+        for position, record in records.matcher.unmatched.items()
+        if position in records.step_ids or position in records.earlier.ended
+    ]
+
+
+class _UnreachedRecords:
+    """What earlier runs did beyond the point at which the asking task is now."""
+
+    def __init__(self, run: HandlerRun) -> None:
+        self._run = run
+        self._records = run.records
+        self._lane = run.context.current_lane().name
+
+    def show_older_code(self) -> bool:
+        """Whether an earlier run passed this point without asking."""
+        return self._has_step_or_question() or self._has_agent_call() or self._has_sleep() or self._has_later_turn()
+
+    def show_reverted_deploy(self) -> bool:
+        """Whether other code has started a step or question from here on, and the running code has not."""
+        started = [record for record in _started(self._records) if self._is_in_sequence(record.traits.lane)]
+        is_current = self._records.is_current
+        return bool(started) and not any(is_current(record.traits) for record in started) and not self._has_agent_call()
+
+    def _has_step_or_question(self) -> bool:
+        matcher = self._records.matcher
+        for record in matcher.unmatched.values():
+            is_evidence = not self._records.is_current(record.traits) or self._is_on_this_path(record)
+            if is_evidence and not self._was_removed(record):
+                return True
+        # The first release recorded no traits, so the matcher does not know its steps.
+        known = self._records.earlier.ranks.keys() | self._records.step_ids.keys()
+        return bool(known - matcher.earlier.keys() - {record.position for record in self._run.history.calls})
+
+    def _was_removed(self, record: RecordedCall) -> bool:
+        """Whether this is a harmless step from before the line, which the running code no longer makes."""
+        matcher = self._records.matcher
+        ranks = self._records.earlier.ranks
+        if not record.traits.harmless or record.position not in ranks or record.position in self._run.history.ahead:
+            return False
+        if self._records.waits_reached:
+            return True
+        reached = matcher.earlier.keys() - matcher.unmatched.keys()
+        return any(position not in ranks or ranks[position] > ranks[record.position] for position in reached)
+
+    def _is_on_this_path(self, record: RecordedCall) -> bool:
+        """Whether unchanged code must have come here before it made this call. Code versions miss some changes."""
+        traits = record.traits
+        if not self._is_in_sequence(traits.lane) or not self._records.has_same_input(traits):
+            return False
+        if traits.failed_attempts == self._run.history.failures:
+            return True
+        # A retry replays the errors that led to a side effect, so it takes the same branch up to there.
+        earlier = self._records.earlier
+        return not traits.harmless and record.position in earlier.ended and record.position not in earlier.failed
+
+    def _has_agent_call(self) -> bool:
+        context = self._run.context
+        # A rollback may have taken the journal. The history then still has the replies, but not their lanes.
+        lanes = {position: self._lane for position in self._run.history.ahead if position[0] == CALL}
+        for entry in context.host.journals.get(context.turn_id, {}).values():
+            if entry.kind == CALL and entry.shown == context.within:
+                lanes[CALL, "", 0, entry.key] = decode_note(entry.result).lane
+        reached = self._records.waits_reached
+        return any(position not in reached and self._is_in_sequence(lane) for position, lane in lanes.items())
+
+    def _has_sleep(self) -> bool:
+        history = self._run.history
+        if history.failures and all(self._records.is_current(record.traits) for record in history.calls):
+            return False  # a failed attempt of this code may have slept on its error path
+        reached = self._records.waits_reached
+        return any(position not in reached and self._is_in_sequence(position[1]) for position in history.sleeps())
+
+    def _has_later_turn(self) -> bool:
+        """Whether an earlier run committed and continued, before a rollback undid that commit."""
+        host = self._run.context.host
+        ledger = self._run.store.ledger
+        if ledger is None or host.turn is None:
+            return False
+        turn_ids = islice(later_turns(host, host.turn.envelope), _LATER_TURNS_MAX)
+        return any(ledger.earlier(host, turn_id) for turn_id in turn_ids)
+
+    def _is_in_sequence(self, lane: str) -> bool:
+        """Whether a lane is the asking one, has started it, or was started by it."""
+        outer, inner = sorted((lane, self._lane), key=len)
+        return inner == outer or inner.startswith((f"{outer}.", f"{outer}/", f"{outer} "))
