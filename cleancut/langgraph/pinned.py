@@ -201,3 +201,8 @@ def is_subgraph(task: Any) -> bool:
     """Whether a task's node is a compiled graph, as opposed to a function that calls one."""
     node = getattr(task.proc, "steps", [task.proc])[0]
     return any(node is graph for graph in task.subgraphs)
+
+
+def is_tool_node(task: Any) -> bool:
+    """Whether a task's node is LangGraph's own ``ToolNode``. A subclass may do anything."""
+    return type(getattr(task.proc, "steps", [task.proc])[0]) is ToolNode

@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Awaitable, Callable
-from typing import Any, Final
+from typing import Any
 
 from cleancut import adapters
 from cleancut.adapters.resumable_tools import record, record_blocking, run_has_ended, run_has_ended_blocking
@@ -18,10 +18,8 @@ from cleancut.langgraph.running import RUNNING, Running
 from cleancut.langgraph.saver import run_without_loop
 from cleancut.langgraph.values import Values
 from participant import current
+from participant.agents.steps.interrupted import GRAPH_BEGINS
 from participant.agents.steps.nested import top_of
-
-_HAS_LANES: Final = "the graph begins"
-"""The stored name of an empty marker step in each node before a run's first commit. Releases before 0.3.0 lack it."""
 
 
 class Caller:
@@ -64,9 +62,9 @@ class Caller:
             # Records without the marker step come from an old release.
             turn = top_of(current()).run
             recorded = turn.nested.inside_any_step() if turn else set()
-            is_legacy = bool(recorded) and _HAS_LANES not in recorded
+            is_legacy = bool(recorded) and GRAPH_BEGINS not in recorded
             if not is_legacy:
-                await self.wait((record_blocking if self.blocks else record)(_HAS_LANES))
+                await self.wait((record_blocking if self.blocks else record)(GRAPH_BEGINS))
         part.held = adapters.hold_sends(current())
         part.settled = []
         RUNNING.set(dataclasses.replace(self.run, part=part, channels=channels, stored=is_legacy, in_model=False))

@@ -190,6 +190,8 @@ class _Node:
         """Take a step that runs again if a rollback has changed the graph's state."""
         caller = self._caller
         work = Work(caller.function(body), shown="()")
+        work.spec.is_node = True
+        work.spec.only_delegates = pinned.is_subgraph(self._task) or pinned.is_tool_node(self._task)
         function = work.blocking if caller.blocks else work.awaiting
         options = {"intent": self._run.state, "repeatable": True, "diverged": "again", "timeout": None}
         return await caller.wait(caller.ctx.step(function, argument, name=name, **options))

@@ -23,6 +23,8 @@ if TYPE_CHECKING:
 HARMLESS: Final = "the tool only runs agents from here"
 MAY_ACT: Final = "the tool may act from here"
 """The stored names of two empty steps. Between them, an adapter's tool does nothing outside of its inner steps."""
+GRAPH_BEGINS: Final = "the graph begins"
+"""The stored name of an empty step in each node before a run's first commit. Releases before 0.3.0 lack it."""
 
 
 def has_run_an_agent(inner_steps: list[str]) -> bool:

@@ -31,6 +31,10 @@ class StepSpec(msgspec.Struct, kw_only=True):
     """The step's arguments as release 0.3.0 recorded them, if they differ."""
     catches_up: bool = False
     """The function is replayed before a pending cancellation (`participant.runtime.execution.replay.cancellation`)."""
+    only_delegates: bool = False
+    """The function is a framework's own, and acts only through nested steps. So ``cleancut check`` may replay it."""
+    is_node: bool = False
+    """The function is a graph's node, which ``cleancut check --run-nodes`` replays."""
     no_files: bool = False
     """The step writes no files, so changes to a workspace during it are external edits."""
 

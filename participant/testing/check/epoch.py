@@ -107,7 +107,7 @@ class EpochTrial:
         self._begun: set[object] = set()
         """State layouts (`form_of`) for which one agent has already run `on_restored`."""
 
-    async def run(self, *, allow_unclaimed: bool, seconds: float) -> None:
+    async def run(self, *, allow_unclaimed: bool, seconds: float, run_nodes: bool) -> None:
         """Try everything. `seconds` is the time for each turn. Raises `StoreError`."""
         hosts: list[AgentHost] = []
         for name, row in self._stored.rows.items():
@@ -124,10 +124,10 @@ class EpochTrial:
                 elif (host := self._try(record, name, on_demand=on_demand)) is not None:
                     hosts.append(host)
                 if len(hosts) == _BATCH_SIZE:
-                    await self._rehearse(hosts, seconds)
+                    await self._rehearse(hosts, seconds, run_nodes=run_nodes)
             for message in self._in_flight(name):
                 self._try_message(message, "an in-flight message")
-        await self._rehearse(hosts, seconds)
+        await self._rehearse(hosts, seconds, run_nodes=run_nodes)
 
     def report_undone(self, epoch: int) -> None:
         """Report turns that a crash undid and that `run` could not check, because their message was undone too."""
@@ -269,10 +269,13 @@ class EpochTrial:
         host.timers = []
         host.timer_keys = None
 
-    async def _rehearse(self, hosts: list[AgentHost], seconds: float) -> None:
+    async def _rehearse(self, hosts: list[AgentHost], seconds: float, *, run_nodes: bool) -> None:
         """Replay the agents' open turns, release their workspaces, and clear `hosts`."""
         entries = [entry for host in hosts for entry in self._entries.get(host.id, ())]
-        await Rehearsal(list(hosts), entries, self._unread, self._manifest, self._ancestry, self._report).run(seconds)
+        rehearsal = Rehearsal(
+            list(hosts), entries, self._unread, self._manifest, self._ancestry, self._report, run_nodes=run_nodes
+        )
+        await rehearsal.run(seconds)
         for files in filter(None, (host.files for host in hosts)):
             files.manager.release()
         hosts.clear()

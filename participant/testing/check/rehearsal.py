@@ -12,10 +12,14 @@ from collections import defaultdict
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from participant.agents.messaging.messages import RESERVED_PREFIX
+from participant.agents.steps.interrupted import GRAPH_BEGINS
+from participant.agents.steps.rules import StepCall
+from participant.agents.steps.spec import spec_of
 from participant.effects.backend import MemoryEffects
-from participant.effects.entries import plain_name
+from participant.effects.entries import Kind, plain_name, step_around
 from participant.runtime.base.clock import LoopClock
 from participant.runtime.base.tasks import TaskSet
+from participant.runtime.execution.replay.run import run_of
 from participant.runtime.execution.steps.runner import StepRunner
 from participant.runtime.execution.turns.calls import CallEnvironment
 from participant.runtime.execution.turns.scheduler import TurnScheduler
@@ -30,7 +34,6 @@ if TYPE_CHECKING:
     from participant.agents.context import Context
     from participant.agents.failures.policies import DeadLettered, RetryAfter, Stopped
     from participant.agents.hosting.host import AgentHost
-    from participant.agents.steps.rules import StepCall
     from participant.effects.entries import Entry
     from participant.effects.parked import Parked
     from participant.testing.check.report import Report
@@ -46,13 +49,19 @@ _EXTRA_POLLS: Final = 100
 
 
 class NoSteps:
-    """A hook with which no function of a step, and no resolver, is called."""
+    """A hook with which no step acts, and no resolver is called. With `run_nodes`, the nodes of graphs do run."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, run_nodes: bool = False) -> None:
+        self._run_nodes = run_nodes
         self.reached: defaultdict[str, list[StepCall]] = defaultdict(list)
-        """The steps that were reached, by agent."""
+        """The steps that were reached and not called, by agent."""
 
-    def __cleancut_instead__(self, _function: object, call: StepCall, agent: str, _token: str) -> Callable[..., Any]:
+    def __cleancut_instead__(
+        self, function: Callable[..., Any], call: StepCall, agent: str, _token: str
+    ) -> Callable[..., Any]:
+        spec = spec_of(function)
+        if spec.only_delegates or (spec.is_node and self._run_nodes):
+            return function
         self.reached[agent].append(call)
         return _never
 
@@ -92,6 +101,8 @@ class Rehearsal:
         manifest: Manifest,
         ancestry: Ancestry,
         report: Report,
+        *,
+        run_nodes: bool,
     ) -> None:
         self._unread = unread
         """Agents whose effect ledger is not among the entries."""
@@ -104,7 +115,7 @@ class Rehearsal:
         self._ancestry = ancestry
         self._report = report
         self._refused = report.refused
-        self._no_steps = NoSteps()
+        self._no_steps = NoSteps(run_nodes=run_nodes)
         self._crash = cast("BaseException | None", None)
         self._context = contextvars.copy_context()
         self._tasks = TaskSet(self.effects_failed)
@@ -186,8 +197,16 @@ class Rehearsal:
             )
             return "the records of its open turn" if recorded else ""
         for call in self._no_steps.reached.get(host.id, ()):
-            if call.reruns_if_outdated or call.nesting_id in run.nested.parent_ids:
+            if _hides_records(context, call):
                 return f"what is recorded inside of the step {plain_name(call.name)}"
+        for _, operation in run.open_calls():
+            node = operation.call
+            # A node that is replayed has no run of its own until its first step.
+            if isinstance(node, StepCall) and node.claim and not node.has_steps and _hides_records(context, node):
+                return f"what is recorded inside of the step {plain_name(node.name)}"
+        for inner in run.inner:
+            if unseen := self._unseen_records(host, inner.context):
+                return unseen
         for kind, name, *_ in run.records.matcher.unmatched:
             return f"its open turn has not reached the recorded {kind} {plain_name(name)}"
         return "the rest of its open turn's records" if run.records.is_behind() else ""
@@ -208,6 +227,8 @@ class Rehearsal:
             return
         if reached:
             why = f"needs the function of the step {plain_name(reached[-1].name)}, which is not called"
+            if spec_of(reached[-1].function).is_node:
+                why += ". If your nodes act only through tools and steps, pass --run-nodes"
         else:
             why = (
                 f"did not reach that point within {seconds:g} s"
@@ -268,6 +289,22 @@ class Rehearsal:
         """Ignore the event, since a replay has no external effects."""
 
     turn_committed = epoch_wanted = outputs_emitted = question_asked = step_settled = _pass
+
+
+def _hides_records(context: Context, call: StepCall) -> bool:
+    """Whether a step that is not called has records inside it, with which the new code may disagree."""
+    nested = run_of(context).nested
+    if not spec_of(call.function).is_node or not call.claim:
+        return call.reruns_if_outdated or call.nesting_id in nested.parent_ids
+    if call.nesting_id not in nested.parent_ids:
+        return False
+    # A node that was interrupted in its first model request has no result yet on which anything could depend.
+    summary = nested.summary_for(call.nesting_id)
+    if summary.has_called or call.nesting_id in summary.acts:
+        return True
+    finished = [step.name for step in context.host.journals.get(context.turn_id, {}).values() if step.kind == Kind.STEP]
+    finished += [entry.name for entry in nested.entries if entry.ended or entry.token in nested.parent_ids]
+    return any(step_around(name) == call.nesting_id and plain_name(name) != GRAPH_BEGINS for name in finished)
 
 
 def _is_own(message: Envelope) -> bool:

@@ -52,6 +52,7 @@ class Check(NamedTuple):
     allow_unclaimed: bool
     allow_cloudpickle: bool
     seconds: float
+    run_nodes: bool
 
     def interruptions(self) -> dict[str, Interruptions]:
         """What a crash does to the tools and nodes of each kind that has any."""
@@ -121,7 +122,7 @@ class Check(NamedTuple):
         allowed = allow_own_pickle() if self.allow_cloudpickle else None
         trial = EpochTrial(program, store, manifest, ledgers, allowed, report)
         with report.sealed():
-            asyncio.run(trial.run(allow_unclaimed=self.allow_unclaimed, seconds=self.seconds))
+            asyncio.run(trial.run(allow_unclaimed=self.allow_unclaimed, seconds=self.seconds, run_nodes=self.run_nodes))
         return trial
 
 

@@ -61,6 +61,7 @@ _PATCH_ADVICE: Final = (
 )
 @click.option("--allow-untried", is_flag=True, help="Exit with 0 even if something could not be checked.")
 @click.option("--allow-cloudpickle", is_flag=True, help="Load pickled state. That runs code from the source.")
+@click.option("--run-nodes", is_flag=True, help="Replay your own LangGraph nodes. What they do directly happens again.")
 @reads_a_store
 @pass_session
 def check(
@@ -73,6 +74,7 @@ def check(
     allow_unclaimed: bool,
     allow_untried: bool,
     allow_cloudpickle: bool,
+    run_nodes: bool,
     store: str | None,
     cluster: str | None,
 ) -> None:
@@ -98,7 +100,9 @@ def check(
         seconds = session.given.timeout or _TURN_SECONDS
         # Recorded step names include the module, which is `__main__` for a script. The CLI does not need its own.
         sys.modules["__main__"] = sys.modules[app[0].partition(":")[0]]
-        trial = importlib.import_module(_TRIAL).Check(given, effects, allow_unclaimed, allow_cloudpickle, seconds)
+        trial = importlib.import_module(_TRIAL).Check(
+            given, effects, allow_unclaimed, allow_cloudpickle, seconds, run_nodes
+        )
         interruptions = msgspec.to_builtins(trial.interruptions())
     if not session.as_json:
         print_interruptions(interruptions)
