@@ -16,7 +16,7 @@ NAMES: Final = (
     *("backlog", "one-url", "turn-path", "path-overhead", "latency-in-epoch"),
     *("batch", "batch-chat"),
     *("capture-stall", "capture-memory", "incremental", "idle-epoch", "epoch-bulk"),
-    "age",
+    *("age", "counts"),
     *("kill-to-work", "recover-all", "recover-one", "width"),
 )
 PEERS_OF: Final = {

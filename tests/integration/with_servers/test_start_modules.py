@@ -4,8 +4,6 @@ import asyncio
 import json
 import subprocess
 import sys
-from dataclasses import is_dataclass
-from importlib import import_module
 from pathlib import Path
 
 from simulations.processes.demo.cluster import LocalCluster
@@ -16,10 +14,6 @@ NEVER = {
     *("coordinator.cli", "coordinator.runtime.api.app", "coordinator.runtime.service", "pysyncobj", "simulations"),
     *("participant.runtime.offline.folder_reader", "participant.sinks.dry_run", "participant.testing"),
 }
-OWN_MODULES_MAX = 610
-"""Each costs a start about 0.3 ms."""
-DATACLASSES_MAX = 24
-"""Each costs about 0.6 ms, since Python compiles its methods at each start."""
 
 
 def modules_of_a_member(folder, durability):
@@ -44,8 +38,3 @@ def test_a_program_that_runs_alone_loads_no_server(tmp_path):
         assert (
             modules & {*NEVER, "aiohappyeyeballs", "participant.runtime.network.transports.websocket.opening"} == set()
         )
-    own = [name for name in modules if name.partition(".")[0] in {"participant", "protocol", "coordinator"}]
-    assert len(own) <= OWN_MODULES_MAX, "import what few programs need where it is used"
-    classes = [each for name in own for each in vars(import_module(name)).values() if isinstance(each, type)]
-    made = {each for each in classes if is_dataclass(each)}
-    assert len(made) <= DATACLASSES_MAX, "make a class that is not public a msgspec.Struct"
