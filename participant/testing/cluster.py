@@ -544,7 +544,7 @@ class Cluster(UndoMethods):
         drivers = [_driver(participant) for participant in self.participants.values()]
         waiting = [driver for driver in drivers if driver.scheduler.calls.task_waits]
         progress = [
-            (driver.scheduler.turns, driver.scheduler.mailbox_bytes, *driver.scheduler.calls.task_waits)
+            (driver.scheduler.executor.turns, driver.scheduler.queue.mailbox_bytes, *driver.scheduler.calls.task_waits)
             for driver in drivers
         ]
         if not waiting or self._crashed or progress == self._task_progress:

@@ -54,7 +54,7 @@ class RunningTurn:
     def handler(self) -> Any:  # noqa: ANN401 - whatever can be awaited
         """Return the handler's coroutine, skipping the scheduler's frames."""
         coroutine: Any = self.task.get_coro()
-        while getattr(coroutine, "__qualname__", "").startswith("TurnScheduler."):
+        while getattr(coroutine, "__qualname__", "").startswith("TurnExecutor."):
             coroutine = coroutine.cr_await
         return coroutine
 
@@ -63,7 +63,7 @@ def running_turns(process: ParticipantProcess, loop: SimulatedLoop, scheduler: T
     """Turns that await now; none if the process is dead."""
     return [
         RunningTurn(process, loop, scheduler, host, host.turn, worker.task, process.now)
-        for worker, host in scheduler._busy.items()  # noqa: SLF001 - an oracle looks at what the driver has
+        for worker, host in scheduler._handlers.running.items()  # noqa: SLF001 - an oracle looks at what the driver has
         if process.alive and host.turn is not None and worker.task is not None
     ]
 

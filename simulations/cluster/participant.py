@@ -323,7 +323,7 @@ class ParticipantProcess(Process):
     @property
     def in_flight_bytes(self) -> int:
         """Bytes in flight, for the limit on outside input."""
-        return self.machine.outgoing_bytes + self.machine.unrouted_bytes + self.scheduler.mailbox_bytes
+        return self.machine.outgoing_bytes + self.machine.unrouted_bytes + self.scheduler.queue.mailbox_bytes
 
     def ingest(self, agent: str, message: object) -> Overloaded | Refused | None:
         """As `Participant.ingest_nowait`; returns why the input is refused, or None."""

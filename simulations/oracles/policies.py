@@ -57,7 +57,7 @@ def require_no_epochs(cluster: SimulatedCluster) -> None:
     options = cluster.options
 
     def work() -> list[tuple[int, int]]:
-        return [(process.machine.session, process.scheduler.turns) for process in cluster.processes.values()]
+        return [(process.machine.session, process.scheduler.executor.turns) for process in cluster.processes.values()]
 
     before = work()
     commits = history.commits

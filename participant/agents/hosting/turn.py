@@ -3,6 +3,17 @@
 `participant.agents.hosting.host` shows how a driver uses it. `Context.commit` ends a turn and starts the next one for
 the same message, while the handler keeps running.
 
+A turn's state changes, sends, timers and outputs are drafts until it commits. Its steps and calls are not: they act at
+once, and its *journal* records them. A payment therefore happens once only if the message, the state and the journal
+always agree. A snapshot must see one of two situations:
+    * Before the commit: the old state, the message at the head of its mailbox, and the journal. The turn runs again,
+      and gets the recorded receipt.
+    * After the commit: the new state, no message and no journal. The turn never runs again.
+
+The new state with the message would book the payment twice, and the old state without it would never book it. So
+`Turn.commit` never awaits, and makes all its checks before it commits the state. A commit is not yet durable:
+`participant.runtime.execution.turns.commit_batch` explains why nothing leaves the process before it is.
+
 Rules for a message with several turns:
     * It stays at the head of its mailbox, and counts its commits (`Envelope.commits`). So snapshots, the log and dead
       letters keep the count with the message.
@@ -215,6 +226,8 @@ class Turn(msgspec.Struct, eq=False):
                 raise LocalProtocolError(
                     f"agent {host.id}: the handler continued after ctx.now() or ctx.patched() had cancelled it"
                 )
+            # A handler may have swallowed `Parking`, or left a payment running. Committing would drop the message, and
+            # with it the only turn that can still learn the outcome.
             calls.check_over(host.id, run.abandoned_calls() if run is not None and calls.running else 0)
         used_state = (host.may_step and bool(state.touched)) or so_far or context.committed
         # While a migration runs, the agent's state is still in that turn's message.
@@ -234,6 +247,8 @@ class Turn(msgspec.Struct, eq=False):
             context.closed = True
         steps: Sequence[FinishedStep] = ()
         if calls is not None:
+            # Copy the steps before `end_calls` drops the journal. From them, recovery learns that their ledger entries
+            # belong to a committed turn, and not to a rolled-back one whose results another turn could take over.
             if state.logged or host.history is not None:
                 steps = self.steps_for_log()
             host.end_calls(context, done=True)
@@ -309,6 +324,8 @@ class Turn(msgspec.Struct, eq=False):
         if calls is not None:
             calls.failed = True
             calls.timed_out = _took_too_long(error)
+        # Parking precedes the failure policy, whatever the handler raised instead. Otherwise retries would use up their
+        # attempts on a payment in doubt, and later messages would run on a state that lacks it.
         parking = calls.parking if calls is not None else None
         if parking is None and isinstance(error, Parking):
             parking = error
@@ -327,6 +344,8 @@ class Turn(msgspec.Struct, eq=False):
             attempt=self.context.attempt + self.failed_before,
             now=now,
         )
+        # Complete the journal before a dead letter copies it. Its retry may come after the ledger has pruned these
+        # steps, and then only that copy shows what was paid.
         if (run := self.context.run) is not None:
             run.failed(error, permanent=type(outcome) is not RetryAfter)
             run.store.write_to_journal()
@@ -360,6 +379,8 @@ class Turn(msgspec.Struct, eq=False):
     def abandon(self) -> None:
         """End the turn without an outcome, because the participant stops. The message stays at the head."""
         host = self._host
+        # Close first. `end_calls` cancels the handler's waits, and its `except` blocks must not be able to start a
+        # refund: the journal stays, so the next run will continue from the payment.
         self.context.closed = True
         host.end_calls(self.context, done=False)
         host.state.abandon()

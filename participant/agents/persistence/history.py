@@ -17,7 +17,8 @@ if TYPE_CHECKING:
 
     from participant.agents.agent import Agent
     from participant.agents.hosting.host import AgentHost
-    from participant.agents.hosting.turn import Turn, TurnResult
+    from participant.agents.hosting.turn import Turn as RunningTurn
+    from participant.agents.hosting.turn import TurnResult
     from participant.runtime.execution.replay.run import HandlerRun
     from protocol.envelope import Envelope
     from protocol.epochs.journal import FinishedStep
@@ -41,8 +42,8 @@ class TurnRecorder(Protocol):
         """A message's last run is over. `turn_committed` or `ended` comes next."""
         ...
 
-    def turn_committed(self, host: AgentHost, done: Turn, result: TurnResult) -> None:
-        """A `Turn` has just committed, with this `TurnResult`."""
+    def turn_committed(self, host: AgentHost, done: RunningTurn, result: TurnResult) -> None:
+        """A turn has just committed."""
         ...
 
     def ended(

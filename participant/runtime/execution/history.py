@@ -149,14 +149,19 @@ class Recorder(Part):
         store: The cluster's object store.
         turn_log: Set with durability ``turn``.
         active_hosts: Returns the agents whose turns run or wait.
+        sleeping_hosts: Loads copies of a task's sleeping agents.
     """
 
     def __init__(
-        self, core: Core, store: ObjectStore, turn_log: TurnLog | None, active_hosts: Callable[[], list[AgentHost]]
+        self,
+        core: Core,
+        store: ObjectStore,
+        turn_log: TurnLog | None,
+        active_hosts: Callable[[], list[AgentHost]],
+        sleeping_hosts: Callable[[str], Awaitable[list[AgentHost]]],
     ) -> None:
         self._core = core
-        self.asleep: Callable[[str], Awaitable[list[AgentHost]]] | None = None
-        """Loads copies of a task's sleeping agents. Set by the driver."""
+        self._sleeping_hosts = sleeping_hosts
         self._now = core.clock.now
         self._store = store
         self._turn_log = turn_log
@@ -606,7 +611,7 @@ class Recorder(Part):
         before = query.before
         limit = query.limit
         with_open = origin and not query.finished_only
-        asleep = await self.asleep(origin) if with_open and self.on and self.asleep is not None else []
+        asleep = await self._sleeping_hosts(origin) if with_open and self.on else []
         self.added(asleep)
         blocks = self._turns.all()
         tombstones = self._tombstones.all()

@@ -326,7 +326,7 @@ class Driver(Wiring):
             more = not held and not self._waits_for_disk_space() and self.scheduler.run()
             machine = self.machine
             outbound = machine.outgoing_bytes + machine.router.unrouted_bytes
-            if self.scheduler.mailbox_bytes + self.roster.backlog.size + outbound > PACING_BYTES:
+            if self.scheduler.queue.mailbox_bytes + self.roster.backlog.size + outbound > PACING_BYTES:
                 self._pacer.check()
             if self.turn_log is not None:
                 self.turn_log.tick(machine, self.output_delivery)

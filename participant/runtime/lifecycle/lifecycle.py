@@ -165,7 +165,6 @@ class Lifecycle:
             observer=self._observer,
         )
         driver.scheduler.paused = self._paused
-        driver.scheduler.on_error = self._program.on_error
         if self._rejoin is not None:
             self._rejoin.adopt(driver)
         driver.coordinators.other_durability = None if second_start is None else second_start.begin

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from participant.events import (
     OutputDiverged,
@@ -19,23 +19,25 @@ from protocol.errors import FencedError, SnapshotError
 from protocol.system.uptime import read_clocks
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Coroutine, Sequence
 
+    from participant.agents.context import Context
     from participant.agents.failures.policies import DeadLettered, RetryAfter, Stopped
     from participant.agents.hosting.host import AgentHost
     from participant.effects.parked import Parked
+    from participant.logs.turns.writer import Committed
     from participant.machine.events import Delivery, Event, LocalFailed, LocalPersisted, LocalProgressed
     from participant.runtime.api.ingress.input_log import InputLog
-    from participant.runtime.api.ingress.reads import Reads
-    from participant.runtime.api.ingress.replies import Replies
     from participant.runtime.cluster.control.activity import ActivityReporter
     from participant.runtime.execution.outputs import OutputDelivery
     from participant.runtime.execution.steps.runner import StepRunner
     from participant.runtime.execution.turn_log.log import TurnLog
+    from participant.runtime.lifecycle.wiring import Wiring
     from participant.runtime.shared.core import Core
     from participant.runtime.shared.event_stream import EventStream
     from participant.runtime.shared.observer import Observer
     from protocol.calls import Answer
+    from protocol.control.tasks import TaskStatus
     from protocol.envelope import Envelope
     from protocol.epochs.journal import FinishedStep
     from protocol.ids import AgentId
@@ -120,10 +122,9 @@ class TurnOutcomes(_Listener):
 class DriverCallEnvironment(_Listener, CallEnvironment):
     """Gives the call runner access to routing, the turn log, replies and reads."""
 
-    def __init__(self, core: Core, *, replies: Replies, reads: Reads, turn_log: TurnLog | None) -> None:
+    def __init__(self, core: Core, parts: Wiring, turn_log: TurnLog | None) -> None:
         super().__init__(core)
-        self._replies = replies
-        self._reads = reads
+        self._parts = parts  # replies and reads are created later, because they need the scheduler
         self._turn_log = turn_log
 
     def wall(self) -> int:
@@ -154,22 +155,61 @@ class DriverCallEnvironment(_Listener, CallEnvironment):
             host.history.answers(host, signals)
 
     def replied(self, agent: str, answer: Answer, encoded: bytes) -> None:
-        self._replies.replied(agent, answer, encoded)
+        self._parts.replies.replied(agent, answer, encoded)
 
     def ended(self, request: bytes) -> None:
-        self._replies.ended(request)
+        self._parts.replies.ended(request)
 
     def failing(self, request: bytes, reason: str) -> None:
-        self._replies.failing(request, reason)
+        self._parts.replies.failing(request, reason)
 
     def is_read(self, request: Envelope, message: type) -> bool:
-        return bool(self._reads.is_read(request.target, request.type, -request.version, message))
+        return bool(self._parts.reads.is_read(request.target, request.type, -request.version, message))
 
     def was_read(self, request: Envelope) -> None:
-        self._reads.record_host_answer(request.target, request.type, is_read=True)
+        self._parts.reads.record_host_answer(request.target, request.type, is_read=True)
 
     def takes_read(self, message: Envelope) -> bool:
-        return self._reads.take(message)
+        return self._parts.reads.take(message)
+
+    def wait_task(self, context: Context, token: str, timeout_ns: int | None) -> Coroutine[Any, Any, TaskStatus]:
+        return self._parts.local_tasks().waits.wait(context, token, timeout_ns)
+
+
+class DriverAgentLoader:
+    """Implements `AgentLoader` with parts that are created later, because they need the scheduler."""
+
+    def __init__(self, parts: Wiring) -> None:
+        self._parts = parts
+
+    def load_target(self, message: Envelope) -> AgentHost | None:
+        return self._parts.on_demand.begin(message)
+
+    def load_admitted(self, agent: str) -> AgentHost | None:
+        discards = self._parts.discards
+        if discards is not None and discards.intercept(agent):
+            return None
+        return self._parts.sleepers.load_admitted(agent)
+
+    def loading_count(self) -> int:
+        return self._parts.waker.queued()
+
+    def forget(self, host: AgentHost) -> None:
+        self._parts.forgetting.after_turn(host)
+
+
+class DriverTurnLogger:
+    """Implements `TurnLogger`. The log needs the machine to record each message's route."""
+
+    def __init__(self, core: Core, turn_log: TurnLog) -> None:
+        self._core = core
+        self._turn_log = turn_log
+
+    def turns(self, turns: list[Committed]) -> None:
+        self._turn_log.turns(turns, self._core.machine)
+
+    def overtaking(self, message: Envelope) -> None:
+        self._turn_log.overtaking(message)
 
 
 class StepOutcomes(_Listener):

@@ -59,7 +59,9 @@ from participant.runtime.execution.turns.scheduler import TurnScheduler
 from participant.runtime.execution.turns.targets import TargetCheck
 from participant.runtime.lifecycle.listeners import (
     DeliveryOutcomes,
+    DriverAgentLoader,
     DriverCallEnvironment,
+    DriverTurnLogger,
     EpochOutcomes,
     StepOutcomes,
     TurnLogOutcomes,
@@ -88,6 +90,7 @@ if TYPE_CHECKING:
     from participant.config import ParticipantConfig
     from participant.machine.events import Delivery, Event
     from participant.runtime.base.part import Part
+    from participant.runtime.cluster.tasks.discards import Discards
     from participant.runtime.cluster.tasks.local import LocalTasks
     from participant.runtime.execution.turn_log.log import TurnLog
     from participant.runtime.lifecycle.erasure import Erasure
@@ -117,6 +120,8 @@ class Wiring(ABC):
     ) -> None:
         self._outputs_changed = asyncio.Event()
         self._local_tasks: LocalTasks | None = None
+        self.discards: Discards | None = None
+        """Created with `local_tasks`."""
         self._erasure: Erasure | None = None
         self._workspaces: WorkspaceService | None = None
         self.id = config.participant_id
@@ -261,7 +266,7 @@ class Wiring(ABC):
             from participant.runtime.cluster.tasks.requests import TaskRequests
             from participant.runtime.cluster.tasks.waits import TaskWaits
 
-            discards = Discards(
+            self.discards = Discards(
                 self.program,
                 scheduler=self.scheduler,
                 sleepers=self.sleepers,
@@ -269,7 +274,6 @@ class Wiring(ABC):
                 history=self.history,
                 turn_log=self.turn_log,
             )
-            self.scheduler.intercept_load = discards.intercept
             requests = TaskRequests(self.core, self.control)
             self._parts.append(requests)
             self._local_tasks = LocalTasks(
@@ -356,6 +360,7 @@ class Wiring(ABC):
                 lease=self.lease,
                 input_durable=self.log.inputs.wait_durable if self.log is not None and waits else None,
                 before_open=self._check_folder,
+                permit_client=lambda: self.coordinators.permit_client(),
                 max_steps=self.config.max_steps,
                 strict=self.config.strict,
                 strict_await=self.config.strict_await,
@@ -415,7 +420,7 @@ class Wiring(ABC):
             )
             self.turn_log = turn_log
         self.activity = ActivityReporter(
-            core, control=self.control, turns=lambda: self.scheduler.turns, logged=self.turn_log is not None
+            core, control=self.control, turns=lambda: self.scheduler.executor.turns, logged=self.turn_log is not None
         )
         outcomes = TurnOutcomes(
             core,
@@ -429,9 +434,15 @@ class Wiring(ABC):
             events=self.events,
             observer=self.observer,
         )
+        self.streams = Streams(core, self.peers, lambda: self.sleepers, boot_id)
         self.scheduler: TurnScheduler = TurnScheduler(
             clock=self.clock,
             listener=outcomes,
+            loader=DriverAgentLoader(self),
+            environment=DriverCallEnvironment(core, self, self.turn_log),
+            turn_log=None if self.turn_log is None else DriverTurnLogger(core, self.turn_log),
+            streams=self.streams,
+            on_error=self.program.on_error,
             tasks=self.tasks,
             steps=self.steps,
             hooks=self.program.hooks,
@@ -442,10 +453,13 @@ class Wiring(ABC):
             self.scheduler.admission.flows.priorities.update(
                 dict.fromkeys(cls.__cleancut_kinds__, cls.__cleancut_priority__)
             )
-        if self.turn_log is not None:
-            self.scheduler.log_turns = lambda turns: turn_log.turns(turns, self.machine)
-            self.scheduler.log_overtaking = self.turn_log.overtaking
-        self.history = Recorder(core, resources.store, self.turn_log, self.scheduler.needing_attention)
+        self.history = Recorder(
+            core,
+            resources.store,
+            self.turn_log,
+            self.scheduler.needing_attention,
+            lambda task: self.sleeping.copies(task),
+        )
         self.targets = TargetCheck(self.program, self.machine.router, self.scheduler.reschedule)
         self.held_messages = HeldMessages(self.program.versions, self.scheduler, self.clock)
         self.input = InputGate(
@@ -456,6 +470,8 @@ class Wiring(ABC):
             about=lambda agent, message: self.failures.describe_dead_letter(agent, message),
             repeated=lambda agent, request: self.replies.repeated(agent, request, self.failures.retry_rejected),
             taken=lambda: self.departure.notify(),
+            sleeping_messages=lambda agent: self.sleepers.messages_of(agent),
+            reads=lambda: self.reads,
             wait_idle=self.wait_idle,
             deliver_here=observed_input(self.observer, self._deliver_here),
             config=config,
@@ -521,7 +537,7 @@ class Wiring(ABC):
             store=store,
             allow_cloudpickle=config.allow_cloudpickle,
         )
-        sleepers = self.sleepers = Sleepers(
+        self.sleepers: Sleepers = Sleepers(
             core,
             program=program,
             scheduler=scheduler,
@@ -534,9 +550,8 @@ class Wiring(ABC):
             idle_after=config.idle_after,
             new_scratch=epoch_writer.new_scratch,
         )
-        self.sleeping = SleepingTurns(core, scheduler, sleepers, self.waker, steps)
-        gate.asleep = sleepers.messages_of
-        self.history.asleep = self.sleeping.copies
+        sleepers = self.sleepers
+        self.sleeping: SleepingTurns = SleepingTurns(core, scheduler, sleepers, self.waker, steps)
         if steps is not None:
             steps.questions.sleeping = self.sleeping
         self.replies: Replies = Replies(
@@ -608,8 +623,15 @@ class Wiring(ABC):
             store=store,
             keys=resources.keys,
         )
+        suspects = None
+        if config.database and observer is None:
+            from participant.runtime.execution.turns.shared_suspects import SharedSuspects
+
+            suspects = SharedSuspects(core, cast("DatabaseFolder", resources.shared_log))
+            scheduler.executor.detect_crashes(suspects)
         self.arrival = Arrival(
             core,
+            suspects=suspects,
             restorer=self.restorer,
             sleepers=sleepers,
             output_delivery=output_delivery,
@@ -617,11 +639,6 @@ class Wiring(ABC):
             turn_log=turn_log,
             shared_log=resources.shared_log,
         )
-        if config.database and observer is None:
-            from participant.runtime.execution.turns.shared_suspects import SharedSuspects
-
-            folder = cast("DatabaseFolder", resources.shared_log)
-            scheduler.suspects = self.arrival.suspects = SharedSuspects(core, folder)
         self.scrubber = Scrubber(core, scheduler=scheduler, epoch_writer=epoch_writer, sleepers=sleepers, store=store)
         self._restart_time: Callable[[], Restart] | None = None
         if turn_log is not None:
@@ -636,11 +653,7 @@ class Wiring(ABC):
                 restorer=self.restorer,
                 gate=gate,
             )
-        scheduler.begin_agent = self.on_demand.begin
-        scheduler.load_agent = sleepers.load_admitted
-        scheduler.loading = self.waker.queued
-        scheduler.forget_agent = self.forgetting.after_turn
-        self.reads = gate.reads = Reads(
+        self.reads: Reads = Reads(
             core,
             program,
             scheduler,
@@ -648,9 +661,6 @@ class Wiring(ABC):
             store,
             sleeping=self.sleeping,
             allow_cloudpickle=config.allow_cloudpickle,
-        )
-        scheduler.calls.environment = DriverCallEnvironment(
-            core, replies=self.replies, reads=self.reads, turn_log=turn_log
         )
 
     def _make_control(self, resources: Resources, boot_id: str) -> None:
@@ -687,10 +697,15 @@ class Wiring(ABC):
             wire=self.wire,
             events=self.events,
         )
-        self.streams = scheduler.calls.streams = Streams(core, self.peers, self.sleepers, boot_id)
         self.host_api = HostApi(core, resources, self.lease, gate, self.replies, self.streams, self.admission.unready)
         self.caller = ExternalCaller(
-            core, gate=gate, replies=self.replies, streams=self.streams, control=control, host_api=self.host_api
+            core,
+            gate=gate,
+            replies=self.replies,
+            streams=self.streams,
+            control=control,
+            host_api=self.host_api,
+            reads=self.reads,
         )
         self.operator_answers = OperatorAnswers(
             self.roster.hosts,
@@ -701,10 +716,12 @@ class Wiring(ABC):
             running=lambda: scheduler.running,
             sleeping=self.sleeping,
             failures=self.failures,
+            unstored_records=self.history.unstored,
+            probe_tasks=lambda query: self.local_tasks().probe(query),
+            erase_agent=lambda query: self._get_erasure(resources).answer(query),
             list_agents=partial(list_agents, core, scheduler, self.sleepers),
             clock=self.clock,
         )
-        self.operator_answers.records = self.history.unstored
         self.alerts = AlertCollector(scheduler.needing_attention, self.machine, self.clock)
         self.heartbeats: Heartbeats = Heartbeats(
             core,
@@ -728,7 +745,7 @@ class Wiring(ABC):
             operator_answers=self.operator_answers,
             heartbeats=self.heartbeats,
         )
-        self.coordinators = CoordinatorLink(
+        self.coordinators: CoordinatorLink = CoordinatorLink(
             core,
             config=config,
             program=program,
@@ -747,13 +764,8 @@ class Wiring(ABC):
             events=self.events,
             resources=resources,
             boot_id=boot_id,
+            task_message=self._task_message,
         )
-        self.coordinators.task_message = self._task_message
-        self.operator_answers.erase = lambda query: self._get_erasure(resources).answer(query)
-        self.operator_answers.probe_tasks = lambda query: self.local_tasks().probe(query)
-        scheduler.calls.wait_task = lambda context, token, ns: self.local_tasks().waits.wait(context, token, ns)
-        if steps is not None:
-            steps.gate.permits = self.coordinators.permit_client
 
     def settled(self, token: str) -> None:
         """A step was settled. If a turn is parked on it, let that turn run again."""

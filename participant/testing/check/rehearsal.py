@@ -75,6 +75,22 @@ class _AnySink:
         return True
 
 
+class _NoOtherAgents:
+    """The `AgentLoader` of a rehearsal, whose agents are all in memory from start to end."""
+
+    def load_target(self, _message: Envelope) -> None:
+        return None
+
+    def load_admitted(self, _agent: str) -> None:
+        return None
+
+    def loading_count(self) -> int:
+        return 0
+
+    def forget(self, _host: AgentHost) -> None:
+        return None
+
+
 class _AtTheCut(CallEnvironment):
     """Continues wall time from the epoch's cut. Otherwise all open calls of an old epoch would time out."""
 
@@ -132,9 +148,14 @@ class Rehearsal:
             listener=self,
             hooks=Hooks([self._no_steps]),
         )
-        self._scheduler = TurnScheduler(clock=clock, listener=self, tasks=self._tasks, steps=self._steps)
-        self._scheduler.calls.environment = _AtTheCut(clock, manifest.started_at, report)
-        self._scheduler.forget_agent = self._pass
+        self._scheduler = TurnScheduler(
+            clock=clock,
+            listener=self,
+            loader=_NoOtherAgents(),
+            environment=_AtTheCut(clock, manifest.started_at, report),
+            tasks=self._tasks,
+            steps=self._steps,
+        )
         for host in hosts:
             host.sinks = _AnySink()
             host.emit_refusal = ""

@@ -27,7 +27,7 @@ from participant.runtime.execution.replay.sequencer import Sequencer
 from participant.runtime.execution.steps import inner
 from participant.runtime.execution.steps.questions import Questions
 from participant.runtime.execution.steps.runner import StepRunner
-from participant.runtime.execution.turns.scheduler import TurnScheduler
+from participant.runtime.execution.turns.executor import TurnExecutor
 
 if TYPE_CHECKING:
     from simulations.world.patcher import Patcher
@@ -146,7 +146,7 @@ def variables_passed_on(patcher: Patcher) -> None:
         return mutated
 
     patcher.method(Turn, "start", start)
-    patcher.method(TurnScheduler, "_turn", turn)
+    patcher.method(TurnExecutor, "run_turn", turn)
 
 
 def restarts_before_inner_decision(patcher: Patcher) -> None:

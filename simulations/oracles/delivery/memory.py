@@ -47,7 +47,7 @@ def check_memory(
     check_sums(
         process.name,
         {
-            "in mailboxes": (scheduler.mailbox_bytes, mailboxes),
+            "in mailboxes": (scheduler.queue.mailbox_bytes, mailboxes),
             "in channels": (machine.outgoing_bytes, sum(peer.outgoing_bytes for peer in peers)),
         },
     )

@@ -110,13 +110,13 @@ class TurnHistory:
         """Intercept this process's turn commits and history uploads."""
         if driver.steps is not None:
             self._ends.watch(driver.steps)
-        committed = driver.scheduler._committed  # noqa: SLF001 - observers are told only of turns that send
+        committed = driver.scheduler.executor._committed  # noqa: SLF001 - observers are told only of turns that send
 
         def watched(runner: Any, turn: Turn, *more: Any, **how: Any) -> None:  # noqa: ANN401 - the method's own
             self.note(process, turn.envelope.target, turn.envelope.turn_id)
             committed(runner, turn, *more, **how)
 
-        vars(driver.scheduler)["_committed"] = watched
+        vars(driver.scheduler.executor)["_committed"] = watched
         attempt, puts = driver.history._attempt, self._puts.setdefault(process, _Uploads())  # noqa: SLF001 - no store sees a put that hangs
 
         async def attempted(through: tuple[int, int], seconds: float) -> None:

@@ -121,10 +121,10 @@ async def test_slow_turns_of_one_agent_leave_the_loop_to_others_between_two_of_t
         participant = cluster.participant_of("counter/main")
         for _ in range(20):
             participant.ingest_nowait("counter/main", Do("busy"))
-        before = participant._driver.scheduler.turns
+        before = participant._driver.scheduler.executor.turns
         more = participant._driver.scheduler.run()
         assert more
-        assert participant._driver.scheduler.turns - before == 1
+        assert participant._driver.scheduler.executor.turns - before == 1
         await cluster.idle()
         assert cluster["counter/main"].count == 20
 

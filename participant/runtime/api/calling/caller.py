@@ -35,6 +35,7 @@ if TYPE_CHECKING:
     from participant.agents.streaming import Event
     from participant.runtime.api.ingress.host_api import HostApi
     from participant.runtime.api.ingress.input_gate import InputGate
+    from participant.runtime.api.ingress.reads import Reads
     from participant.runtime.api.ingress.replies import Replies
     from participant.runtime.api.ingress.streams import Streams
     from participant.runtime.base.notifier import Notifier
@@ -65,10 +66,19 @@ class ExternalCaller(Part):
     """
 
     def __init__(
-        self, core: Core, *, gate: InputGate, replies: Replies, streams: Streams, control: Control, host_api: HostApi
+        self,
+        core: Core,
+        *,
+        gate: InputGate,
+        replies: Replies,
+        streams: Streams,
+        control: Control,
+        host_api: HostApi,
+        reads: Reads,
     ) -> None:
         self._core = core
         self._gate = gate
+        self._reads = reads
         self._replies = replies
         self._streams = streams
         self._control = control
@@ -98,7 +108,7 @@ class ExternalCaller(Part):
 
     def reject_read(self, agent: str, message: object) -> None:
         """Raise `Refused` if a message is known to be a read, of which no reply is kept."""
-        reads = self._gate.reads
+        reads = self._reads
         cls = type(message)
         if reads.may_be_read(agent, cls) and reads.is_read(agent, *self._gate.encoded(message)[:2], cls):
             raise Refused("bad-message", f"{agent} handles {cls.__name__} as a read and keeps no reply: use call")
@@ -149,7 +159,7 @@ class ExternalCaller(Part):
                     outcome = Outcome(PENDING, reason=f"{core.id} is still starting")
                     await core.lifetime.wait(core.lifetime.member)
                     outcome = _NOT_YET
-                while self._gate.reads.awaits_restore(agent, type(message)):
+                while self._reads.awaits_restore(agent, type(message)):
                     outcome = Outcome(PENDING, reason=f"{core.id} is being restored")
                     await asyncio.sleep(_PAUSE_SECONDS)
                 core.lifetime.check()
@@ -157,7 +167,7 @@ class ExternalCaller(Part):
                 while outcome.state == PENDING and not core.lifetime.ended.is_set():
                     # Until the host reports whether the message is a read, do both: log it as input, so an ordinary
                     # message is durable, and try it as a read, so a read does not queue behind the agent's turns.
-                    may_be_read = may_be_read and self._gate.reads.may_be_read(agent, type(message))
+                    may_be_read = may_be_read and self._reads.may_be_read(agent, type(message))
                     read = await self._read(agent, message, headers) if may_be_read else None
                     may_be_read = read is not None
                     if read is not None and read is not _MAYBE_READ:
@@ -200,7 +210,7 @@ class ExternalCaller(Part):
 
     async def _read(self, agent: str, message: object, headers: Headers) -> Outcome | None:
         """Try a call as a read. Returns None if it is not one, and `_MAYBE_READ` if unknown. Retry if it is pending."""
-        reads = self._gate.reads
+        reads = self._reads
         router = self._core.machine.router
         name, version, body = self._gate.encoded(message)
         is_read = reads.is_read(agent, name, version, type(message))

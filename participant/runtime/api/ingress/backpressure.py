@@ -50,7 +50,7 @@ class Backpressure:
         ):
             waiting = f"{backlog.senders.total()} messages of {backlog.size} bytes"
             raise Overloaded(f"nobody hosts {agent}, and {waiting} are already waiting for it")
-        in_flight = core.machine.outgoing_bytes + router.unrouted_bytes + self._scheduler.mailbox_bytes
+        in_flight = core.machine.outgoing_bytes + router.unrouted_bytes + self._scheduler.queue.mailbox_bytes
         limit = self._bytes_max
         if core.roster.backlog.size >= UNROUTED_BYTES_MAX + 3 * limit:
             self._check_backlog(agent)

@@ -83,6 +83,8 @@ class InputGate:
         wall_seconds: Returns the seconds since 1970.
         session_confirmed: Waits until the leader confirms that this session is still live. None unless the log is
             shared.
+        sleeping_messages: See `Sleepers.messages_of`.
+        reads: Returns the server of read-only calls, which bypass the log.
     """
 
     def __init__(
@@ -103,6 +105,8 @@ class InputGate:
         boot_id: str,
         wall_seconds: Callable[[], int],
         session_confirmed: Callable[[], Awaitable[None]] | None = None,
+        sleeping_messages: Callable[[str], tuple[Envelope, ...]],
+        reads: Callable[[], Reads],
     ) -> None:
         self._core = core
         self._session_confirmed = session_confirmed
@@ -122,11 +126,9 @@ class InputGate:
         """Generates the message ids of inputs without an idempotency key."""
         self.renames: Mapping[str, str] = {}
         """Agents that the last rollback has renamed -> their new names."""
-        self.reads: Reads
-        """Serves read-only calls, which bypass the log. The driver sets it."""
+        self._reads = reads
         self.log: InputLog | None = None
-        self.asleep: Callable[[str], tuple[Envelope, ...]] = lambda _: ()
-        """See `Sleepers.messages_of`; the driver sets it."""
+        self._sleeping_messages = sleeping_messages
         self.turns = None if log is None or turn_log is None else log.turns
         """The part of the log that has the turns on this input; None: they are not logged."""
         self._relay: Relay | None = None
@@ -183,7 +185,7 @@ class InputGate:
         def work() -> dict[bytes, int]:
             unrouted = [message for message, _ in core.machine.router.unrouted if message.target == target]
             messages = cancellable_messages(
-                core.roster.get(target), (*unrouted, *self._coming(target)), self.asleep(target)
+                core.roster.get(target), (*unrouted, *self._coming(target)), self._sleeping_messages(target)
             )
             return {message.id: message.commits for message in messages if not message.type.startswith(UNDO_PREFIX)}
 
@@ -217,7 +219,7 @@ class InputGate:
 
     def _messages_to_cancel(self, target: AgentId, when_busy: WhenBusy) -> list[CancelTarget]:
         return messages_to_cancel(
-            target, self._core.roster.get(target), self._coming(target), when_busy, self.asleep(target)
+            target, self._core.roster.get(target), self._coming(target), when_busy, self._sleeping_messages(target)
         )
 
     def _cancel_volatile(self, target: AgentId, named: list[CancelTarget], by: Headers) -> None:
@@ -258,12 +260,12 @@ class InputGate:
             version = request.version
             body = request.body
             if request.call or request.read:
-                await self.reads.wait_for_class(request.agent)
+                await self._reads().wait_for_class(request.agent)
             if not request.encoded:
                 held = self._program.versions.hold_json(request.agent, name, version, body)
                 name, version, body = held or self._program.registry.encode_json(name, version, body, ignored)
             if (request.call or request.read) and (
-                read := await self.reads.serve_request(request, name, version, body)
+                read := await self._reads().serve_request(request, name, version, body)
             ):
                 return Ingested(
                     session=request.session,

@@ -75,7 +75,7 @@ _RECORD_BYTES: Final = 150
 class Streams(Part):
     """Routes and buffers the streams of one participant. Implements `participant.agents.streaming.Streamer`."""
 
-    def __init__(self, core: Core, peers: PeerLink, sleepers: Sleepers, boot_id: str) -> None:
+    def __init__(self, core: Core, peers: PeerLink, sleepers: Callable[[], Sleepers], boot_id: str) -> None:
         self._sleepers = sleepers
         self._core = core
         self._peers = peers
@@ -179,14 +179,14 @@ class Streams(Part):
                 self._keep(message, record)
             if not record.inner:
                 record = msgspec.structs.replace(record, inner=True)
-            if self._core.roster.get(message.source) is None and message.source not in self._sleepers.asleep:
+            if self._core.roster.get(message.source) is None and message.source not in self._sleepers().asleep:
                 self._send(message, record)
                 return
             message = self._cause_of(message.source, message.type, message.id)
 
     def _cause_of(self, caller: str, name: str, request: bytes) -> Envelope | None:
         """The message in whose turn an agent here has made a call."""
-        if (asleep := self._sleepers.turn_of(caller)) is not None:
+        if (asleep := self._sleepers().turn_of(caller)) is not None:
             return asleep.messages[0] if any(call[1] == request for call in asleep.calls) else None
         host = self._core.roster.get(caller)
         if host is None:
@@ -273,7 +273,7 @@ class Streams(Part):
                 return
             host = self._core.roster.get(buffer.agent)
             in_memory = () if host is None else (message for message, _ in host.unhandled())
-            if any(message.id == call for message in (*self._sleepers.messages_of(buffer.agent), *in_memory)):
+            if any(message.id == call for message in (*self._sleepers().messages_of(buffer.agent), *in_memory)):
                 buffer.written_at = now
                 self._filled.move_to_end(call)
             else:

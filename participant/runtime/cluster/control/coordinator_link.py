@@ -95,6 +95,7 @@ class CoordinatorLink:
         events: EventStream,
         resources: Resources,
         boot_id: str,
+        task_message: Callable[[Registered | TasksChanged | TaskAnswered], None],
     ) -> None:
         self._core = core
         self._config = config
@@ -125,7 +126,7 @@ class CoordinatorLink:
         self._dry_run = resources.dry_run
         self._boot_id = boot_id
         self._shared_log = resources.shared_log
-        self.task_message: Callable[[Registered | TasksChanged | TaskAnswered], None] = lambda _: None
+        self._task_message = task_message
         """Receives what concerns tasks."""
         self.permits: PermitClient | None = None
         """None until a step has a limit, or the leader asks for permits."""
@@ -225,11 +226,11 @@ class CoordinatorLink:
                 self._wire.call_back(message.peer)
             return
         if isinstance(message, TaskAnswered):
-            self.task_message(message)
+            self._task_message(message)
             return
         # This precedes the first topology, so no turn of a paused or cancelled task starts in a new process.
         if isinstance(message, Registered | TasksChanged) and message.term >= core.machine.term:
-            self.task_message(message)
+            self._task_message(message)
         if isinstance(message, Registered | GapsChanged) and self._gaps and message.term >= core.machine.term:
             self._gaps.update(message.gaps)
         if isinstance(message, Registered | CatalogsChanged) and message.term >= core.machine.term:

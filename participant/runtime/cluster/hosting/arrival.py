@@ -70,6 +70,7 @@ class Arrival(Part):
         steps: StepRunner | None,
         turn_log: TurnLog | None,
         shared_log: LocalFolder | None,
+        suspects: SharedSuspects | None,
     ) -> None:
         self._shared_log = shared_log
         self._core = core
@@ -80,7 +81,7 @@ class Arrival(Part):
         self._turn_log = turn_log
         self._loading: asyncio.Task[None] | None = None
         self._failure = ""
-        self.suspects: SharedSuspects | None = None
+        self._suspects = suspects
         """Set if suspected poison messages are tracked across hosts."""
         self._notes: dict[str, Shards] = {}
         self.asleep: dict[str, AgentSnapshot] = {}
@@ -116,8 +117,8 @@ class Arrival(Part):
         turn_log = self._turn_log
         if self._shared_log is None or turn_log is None or machine.resumption is None:
             return
-        if self.suspects is not None:
-            await self.suspects.recover()
+        if self._suspects is not None:
+            await self._suspects.recover()
         data = await asyncio.to_thread(self._shared_log.get, ORDER_NAME)
         try:
             saved = msgspec.msgpack.decode(data or b"", type=_SavedCommand)
@@ -161,8 +162,8 @@ class Arrival(Part):
 
     async def _loaded(self, command: Resume) -> SuspendedLoaded:
         loaded = await self._restorer.load_suspended(command)
-        if self.suspects is not None:
-            await self.suspects.arrive(command)
+        if self._suspects is not None:
+            await self._suspects.arrive(command)
         self.loaded = loaded.hosts
         self._notes = loaded.notes.all
         self.asleep = loaded.asleep

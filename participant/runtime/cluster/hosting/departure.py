@@ -237,11 +237,11 @@ class Departure:
 
     async def _handle_messages(self, deadline: float) -> None:
         scheduler = self._scheduler
-        goal = scheduler.turns + sum(len(host.mailbox) for host in self._core.roster.hosts)
+        goal = scheduler.executor.turns + sum(len(host.mailbox) for host in self._core.roster.hosts)
         backlog = self._core.roster.backlog
         goal += len(backlog) + len(backlog.by_agent)  # each of its agents may need a turn for `on_start`
         soon = asyncio.get_running_loop().time() + _FOLLOW_UP_SECONDS
-        await self._until(lambda: not scheduler.active or scheduler.turns >= goal, deadline)
+        await self._until(lambda: not scheduler.active or scheduler.executor.turns >= goal, deadline)
         await self._until(lambda: not scheduler.active, min(soon, deadline))
 
     async def save_outside_edits(self, shards: Shards | None, deadline: float) -> None:

@@ -94,6 +94,9 @@ class OperatorAnswers:
         failures: The dead letters and stopped agents.
         list_agents: Returns a page of agents.
         clock: Used to compute the remaining time of questions.
+        unstored_records: Returns the history records that are not in the store yet.
+        probe_tasks: Reports the work that tasks have here.
+        erase_agent: Erases an agent's data.
     """
 
     def __init__(
@@ -109,6 +112,9 @@ class OperatorAnswers:
         failures: Failures,
         list_agents: Callable[[ListAgents], Awaitable[dict[str, Any]]],
         clock: Clock,
+        unstored_records: Callable[[ReadRecords], Awaitable[dict[str, Any]]],
+        probe_tasks: Callable[[ProbeTasks], Awaitable[dict[str, Any]]],
+        erase_agent: Callable[[EraseAgent], Awaitable[dict[str, Any]]],
     ) -> None:
         self._hosts = hosts
         self._steps = steps
@@ -120,12 +126,9 @@ class OperatorAnswers:
         self._failures = failures
         self._list_agents = list_agents
         self._clock = clock
-        self.records: Callable[[ReadRecords], Awaitable[dict[str, Any]]] | None = None
-        """Returns the history records that are not in the store yet."""
-        self.probe_tasks: Callable[[ProbeTasks], Awaitable[dict[str, Any]]]
-        """Set by the driver."""
-        self.erase: Callable[[EraseAgent], Awaitable[dict[str, Any]]]
-        """Set by the driver."""
+        self._unstored_records = unstored_records
+        self._probe_tasks = probe_tasks
+        self._erase_agent = erase_agent
         self.save_outside_edits: Callable[[], Awaitable[list[str]]] | None = None
         """Set if agents have workspaces."""
         self._reading = asyncio.Lock()
@@ -183,11 +186,11 @@ class OperatorAnswers:
             case ReadHistory():
                 return await self._history(request)
             case ReadRecords():
-                return {} if self.records is None else await self.records(request)
+                return await self._unstored_records(request)
             case ProbeTasks():
-                return await self.probe_tasks(request)
+                return await self._probe_tasks(request)
             case EraseAgent():
-                return await self.erase(request)
+                return await self._erase_agent(request)
             case SaveOutsideEdits():
                 return {"failures": await self.save_outside_edits() if self.save_outside_edits else []}
             case ListAgents():

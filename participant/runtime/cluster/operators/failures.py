@@ -181,7 +181,7 @@ class Failures(Part):
     def _keep(self, host: AgentHost, letter: Letter) -> None:
         was_stopped = host.stopped
         dead_letters.store_dead_letter(host, letter)
-        self._scheduler.flag(host)
+        self._scheduler.queue.flag(host)
         self.count += 1
         event = dead_lettered(host, letter)
         if self._core.errors.is_new(log, logging.WARNING, host.id, "dead letters", letter.reason):

@@ -114,12 +114,17 @@ def record_abandoned(run: HandlerRun, operation: Operation) -> None:
 
 def collect_records(top: HandlerRun, *, over: bool) -> dict[Position, Step]:
     """Return a turn's records by position. If the turn is `over`, its pending calls count as abandoned."""
-    for run, operation in top.open_calls() if over else ():
-        record_abandoned(run, operation)
+    if over and (top.sequencer.calls or top.inner):
+        for run, operation in top.open_calls():
+            record_abandoned(run, operation)
     records = {} if top.sequencer.history is None else {**top.sequencer.history.failed_calls}
-    for outcome in (finished_of(entry) for entry in top.nested.entries if entry.ended and entry.reason != WITHDRAWN):
-        records[outcome.position] = merge_step(records.get(outcome.position), step_of(outcome, {}))
-    for run, operation in () if over else top.open_calls():
+    for entry in top.nested.entries:
+        if entry.ended and entry.reason != WITHDRAWN:
+            outcome = finished_of(entry)
+            records[outcome.position] = merge_step(records.get(outcome.position), step_of(outcome, {}))
+    if over:
+        return records
+    for run, operation in top.open_calls():
         if (call := operation.call or operation.request) is not None:
             position, step = _new_record(run, call, "open")
             records[position] = merge_step(records.get(position), step)

@@ -55,7 +55,7 @@ from protocol.errors import LocalProtocolError, SnapshotError
 from protocol.system.uptime import read_clocks
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine, Iterable, Iterator
+    from collections.abc import Callable, Coroutine, Iterator
 
     from participant.agents.context import Context
     from participant.agents.steps.nested import InnerContext
@@ -408,11 +408,9 @@ class HandlerRun:
 
     def open_calls(self) -> Iterator[tuple[HandlerRun, Operation]]:
         """Yield the calls in progress with their runs, including calls nested in steps."""
-        yield from (
-            (self, operation)
-            for operation in cast("Iterable[Operation]", self.sequencer.calls.values())
-            if operation.task
-        )
+        for operation in self.sequencer.calls.values():
+            if operation.task:
+                yield self, cast("Operation", operation)
         for inner in self.inner:
             yield from inner.open_calls()
 

@@ -286,7 +286,8 @@ class Sequencer:
             self.loop.call_soon(self.on_idle, context=contextvars.Context())
         if self._reaction_callbacks:
             self.loop.call_soon(self._run_reaction_callbacks, context=contextvars.Context())
-        self._deliver_all()
+        if self._ready:
+            self._deliver_all()
 
     def reset(self, seen: Callable[[list[ReplayEvent]], None]) -> None:
         """Reset for the turn that follows a commit. The handler's tasks and timers carry over."""

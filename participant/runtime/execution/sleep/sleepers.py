@@ -394,8 +394,8 @@ class Sleepers(Part):
         if hosts:
             self._scan_timer = self._core.clock.call_at(now, self._guarded(lambda: self._scan_batch(hosts, before)))
         # If all agents are waiting, for example for answers, scanning stops until the next epoch or new agent.
-        if self._seen or self._turns != self._scheduler.turns or self._busy():
-            self._turns = self._scheduler.turns
+        if self._seen or self._turns != self._scheduler.executor.turns or self._busy():
+            self._turns = self._scheduler.executor.turns
             self.watch()
         if idle:
             self._put_to_sleep(idle, now)

@@ -6,6 +6,22 @@ again. Otherwise the step's *resolver*, a user function, is asked; if it cannot 
 operator. The decision table is `participant.agents.steps.table`. A step's `Course` summarizes its attempts for the
 history.
 
+The ledger and the outside world share no transaction. These orderings are what keeps a payment from happening twice:
+
+* *Input before claim.* A step's id derives from its message's id. If a crash kept the claim and lost the input, no turn
+  would own the payment. So the input precedes the claim in the same log, or `LedgerClient.ask` waits for its sync.
+* *History before claim.* A replay must reach this step again, so whatever the run has observed is written first
+  (`participant.runtime.execution.replay.history_store`).
+* *Claim before call.* The function starts only when its claim is durable. So "no claim" proves that nothing was paid,
+  and a crash at any later moment leaves evidence. The price is a step in doubt if the crash comes before the call.
+* *Lease before call.* A process may freeze after its claim, while another takes over and is told by the resolver that
+  nothing was paid. So a step that is not idempotent starts only under a valid lease and a fresh claim, and the new host
+  asks the resolver only after the old lease has expired.
+* *Outcome before use.* The handler gets the outcome that the ledger holds, and only after it was written there. So
+  every run sees the same receipt, also if an operator has settled the step first. With logged turns in the same log,
+  the handler does not wait for the sync: whatever it does next leaves the process only after a later one. If the power
+  fails before that, the step is in doubt, but nothing outside depends on its result.
+
 A *lane* is the handler or one of its asyncio tasks, with a name that stays the same on replay. A *gap* is a period
 whose steps may have run without a surviving record, as after a restore from a backup.
 """
@@ -167,6 +183,7 @@ class StepCaller:
             if call.course is not None and (facts is not None or self._places.released):
                 await self._read_released(step, context, call.course)
                 call.course.exact &= facts is None or not facts.may_lack_calls()
+            # Claim before call: this returns once the claim is durable, or with the entry of an earlier execution.
             fp("effect.before_claim")
             asked_at = ledger.now()
             answer = await ledger.ask(lambda: ledger.backend.claim(entry, ledger.fence()))
@@ -322,6 +339,7 @@ class StepCaller:
             if lease is not None and not lease.use():
                 await lease.wait()
             began = self._ledger.now()
+            # An old claim may have been settled or taken over since. Check it last, after all the waits above.
             if began - asked_at >= CLAIM_FRESH_NS and not call.idempotent:
                 outcome_or_claim = await self._confirm(step, context, claim_id, asked_at)
                 if not isinstance(outcome_or_claim, bytes):

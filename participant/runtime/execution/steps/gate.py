@@ -71,11 +71,13 @@ class Drain:
 class StepGate:
     """Decides when the steps of one participant are claimed."""
 
-    def __init__(self, running: RunningSteps, runner: Runner, max_steps: int) -> None:
+    def __init__(
+        self, running: RunningSteps, runner: Runner, max_steps: int, permit_client: Callable[[], PermitClient] | None
+    ) -> None:
         self._running = running
         self._runner = runner
         self.slots = ThreadSlots()
-        self.permits: Callable[[], PermitClient] | None = None
+        self._permit_client = permit_client
         """None if there is no cluster, as in ``cleancut check``. Limits then do not apply."""
         self.step_slots = running.slots
         self.flows = Flows(max_steps)
@@ -152,7 +154,9 @@ class StepGate:
         """Join the queue of a step's limit."""
         from participant.runtime.execution.permits.permit import Permit
 
-        return None if self.permits is None else Permit(self.permits(), context, call, self.wait_for_permit)
+        return (
+            None if self._permit_client is None else Permit(self._permit_client(), context, call, self.wait_for_permit)
+        )
 
     async def wait_for_permit(self, context: Context, permit: Permit) -> None:
         """Wait until a permit may be ready, or a drain has closed the gate."""

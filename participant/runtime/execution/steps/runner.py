@@ -65,6 +65,7 @@ if TYPE_CHECKING:
     from participant.effects.entries import Entry
     from participant.effects.ledger import Claimed, Known
     from participant.runtime.base.clock import Clock
+    from participant.runtime.execution.permits.client import PermitClient
     from participant.runtime.execution.steps.token_lookup import PendingLoad
     from participant.runtime.shared.lease import LeaseManager
     from participant.runtime.shared.user_code.hooks import Hooks
@@ -114,6 +115,7 @@ class StepRunner(Part):
         input_durable: See `LedgerClient.input_durable`.
         before_open: See `LedgerClient.before_open`.
         keep_tokens: The lifetime of idempotency keys in seconds, if the program sets one.
+        permit_client: Returns the client for limits. Without it, limits do not apply.
     """
 
     def __init__(
@@ -134,6 +136,7 @@ class StepRunner(Part):
         strict: bool = False,
         strict_await: bool = False,
         keep_tokens: float | None = None,
+        permit_client: Callable[[], PermitClient] | None = None,
     ) -> None:
         self.backend = backend
         self._hosts = hosts
@@ -153,7 +156,7 @@ class StepRunner(Part):
         self.stay = self._running.stay
         self.strict = strict
         self.strict_await = strict or strict_await
-        self.gate = StepGate(self._running, self, max_steps)
+        self.gate = StepGate(self._running, self, max_steps, permit_client)
         self._caller = StepCaller(self._ledger, self.tokens, self.gate, self._running, hooks, lease)
         self.times = self._caller.times
         self.questions = Questions(self._ledger, hosts, clock, self, listener.question_asked)

@@ -148,6 +148,11 @@ class CallEnvironment:
         del message
         return False
 
+    def wait_task(self, context: Context, token: str, timeout_ns: int | None) -> Coroutine[Any, Any, TaskStatus]:
+        """Implement `Context.wait_task`."""
+        del timeout_ns
+        raise LocalProtocolError(f"agent {context.self_id}: waiting for task {token!a} needs a running cluster")
+
 
 class _Caller(msgspec.Struct):
     """A running turn that has made a call."""
@@ -194,8 +199,12 @@ class CallRunner:
 
     Args:
         clock: The participant's clock.
+        environment: Routing, the turn log and external callers.
+        streams: Receives what handlers stream, or None if nobody can listen.
         send: Passes messages to the protocol state machine and triggers a log write. Never called re-entrantly from
             that machine.
+        may_send: Whether an agent runs here, and is not being handed over.
+        commit: Implements `Context.commit`.
         in_handler: Whether the running code is the handler itself rather than one of its child tasks.
         cancelling: Executes cancellation requests.
     """
@@ -203,19 +212,22 @@ class CallRunner:
     def __init__(
         self,
         clock: Clock,
+        environment: CallEnvironment,
+        *,
+        streams: Streamer | None,
         send: Callable[[list[Delivery]], None],
+        may_send: Callable[[AgentHost], bool],
+        commit: Callable[[Context], Coroutine[Any, Any, None]],
         in_handler: Callable[[], bool],
         cancelling: Canceller,
     ) -> None:
         self._cancelling = cancelling
-        self.environment = CallEnvironment(clock)
+        self.environment = environment
         self.threads = ThreadBridge()
-        self.streams: Streamer | None = None
-        self.commit: Callable[[Context], Coroutine[Any, Any, None]]
-        self.may_send: Callable[[AgentHost], bool]
-        """This and `commit` are set by the scheduler."""
-        self.wait_task: Callable[[Context, str, int | None], Coroutine[Any, Any, TaskStatus]]
-        """Set by the driver."""
+        self.streams = streams
+        self.commit = commit
+        self.wait_task = environment.wait_task
+        self._may_send = may_send
         self.task_waits: dict[asyncio.Future[TaskStatus], Context] = {}
         self.controls: TaskControls | None = None
         self._clock = clock
@@ -682,14 +694,14 @@ class CallRunner:
     def _probed_suspended(self, host: AgentHost, turn: SleepingTurn, probe: Probe) -> None:
         """Forward a probe for a suspended turn. Resume the turn if that is impossible, or it must break the cycle."""
         waits = [Wait(since, request, host.id, target, name) for since, request, target, name in turn.calls]
-        can_forward = all(self.may_send(host) and self.environment.is_reachable(wait.target) for wait in waits)
+        can_forward = all(self._may_send(host) and self.environment.is_reachable(wait.target) for wait in waits)
         if probe.path[0].caller == host.id or not can_forward:
             host.suspended_turn = None
         elif all(wait.caller != host.id for wait in probe.path):
             # Its own probes may have been lost at the agent that is probing now, and a suspended turn does not resend.
             newer = (wait for wait in oldest_by_target(waits) if wait.rank > probe.path[0].rank)
             probes = [*Prober(host).forward(probe, waits), *(Probe(self.environment.wall(), (wait,)) for wait in newer)]
-            self._later(0, lambda: self._send_probes(host, probes) if self.may_send(host) else None)
+            self._later(0, lambda: self._send_probes(host, probes) if self._may_send(host) else None)
 
     def _send_probes(self, host: AgentHost, probes: list[Probe]) -> None:
         # Probes for an agent that is unavailable would pile up.
@@ -720,6 +732,9 @@ class CallRunner:
         return decode_note(entry.result)
 
     def _write(self, host: AgentHost, entry: FinishedStep | None, sends: list[Delivery]) -> None:
+        # Journal, log and send without yielding, so that a cut or a crash keeps all or none. With a request but no
+        # entry, the next run would send it again and the callee would pay twice. With an entry but no request, it would
+        # wait forever.
         if entry is not None:
             call_journal.record_call(host, entry)
         self.environment.log_call(host.id, entry, sends)

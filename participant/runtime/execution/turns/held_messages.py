@@ -79,7 +79,7 @@ class HeldMessages(Part):
         unchecked = takewhile(lambda later: later is not hold.last_checked, newest_first)
         if hold.mismatch.in_rollout or not self._versions.blocks_work(message, unchecked):
             host.version_hold = hold._replace(last_checked=host.mailbox[-1][0])
-            self._scheduler.flag(host)
+            self._scheduler.queue.flag(host)
             if message.type not in self._logged_types:
                 self._logged_types.add(message.type)
                 log.warning("agent %s is waiting for compatible code: %s", host.id, one_line(hold.mismatch.reason))

@@ -82,12 +82,12 @@ class Pacer:
 
     def _start(self) -> None:
         if self._timer is None:
-            self._scheduler.pace = self._charge
+            self._scheduler.executor.pace = self._charge
             self._timer = self._core.clock.call_at(self._core.clock.now() + _REPORT_NS, self._guarded(self._review))
 
     def _review(self) -> None:
         self._timer = None
-        self._scheduler.pace = None
+        self._scheduler.executor.pace = None
         if self._core.lifetime.closed:
             return
         now = self._core.clock.now()
@@ -102,7 +102,7 @@ class Pacer:
         """Update the local loads if the total has changed enough. Return whether they differ."""
         roster = self._core.roster
         threshold = PACING_BYTES
-        total = self._scheduler.mailbox_bytes + roster.backlog.size
+        total = self._scheduler.queue.mailbox_bytes + roster.backlog.size
         if abs(total - self._measured) * _MEASUREMENTS < threshold and total > threshold:
             return False
         self._measured = total

@@ -43,9 +43,9 @@ class ProcessEnd(Part):
         del effect
         if self._sentinel is None:
             self._sentinel = _Sentinel(self._all_cancelled)
-            self._scheduler.loop_guard.install()
-            if self._folder is not None and self._scheduler.suspects is None:
-                self._scheduler.suspects = Suspects(self._folder, self._clock.now())
+            self._scheduler.executor.loop_guard.install()
+            if self._folder is not None and self._scheduler.executor.suspects is None:
+                self._scheduler.executor.detect_crashes(Suspects(self._folder, self._clock.now()))
 
     def _all_cancelled(self) -> None:
         if self._scheduler.running:
