@@ -63,6 +63,8 @@ UNKNOWN: Final = "The call was interrupted. It may or may not have taken effect:
 """The result that the model receives for an interrupted tool call."""
 ONCE_RULE: Final = "__cleancut_cut_off__"
 """The attribute that holds the rule of a function decorated with `once`."""
+_READ_ONLY_MARKS: Final = frozenset({"readOnlyHint", "read_only_hint"})
+_IDEMPOTENT_MARKS: Final = frozenset({"idempotentHint", "idempotent_hint"})
 _RAISED_BY: Final = "raised by the tool "
 _ADAPTERS: Final = {"agents.run_config": "openai_agents", "pydantic_ai": "pydantic_ai", "langgraph.pregel": "langgraph"}
 """Maps a module of each framework to its adapter."""
@@ -104,6 +106,8 @@ class ToolRules:
         """The rules that the program has given, by tool name."""
         self.limited: dict[str, Limited | None] = {}
         """The marks that `of` has found on `cleancut.limited` functions, by tool name."""
+        self.read_only: dict[str, bool] = {}
+        """Whether the hints that `of` was given declare a tool read-only, by tool name."""
 
     def of(self, name: str, function: object = None, *, harmless: bool = False, hints: object = None) -> CutOff:
         """Return a tool's rule. Pass it to `tool_step` unchanged.
@@ -114,14 +118,17 @@ class ToolRules:
                 other is analysed for side effects outside the agents that it runs.
             harmless: The framework knows that the tool can be repeated, as with a handoff.
             hints: The tool's MCP annotations, as a dict or an object. A read-only or idempotent tool is harmless.
+                What changes in a workspace during a read-only tool is not the agent's work.
         """
         if function is not None:
             self.limited[name] = getattr(function, "__cleancut_limit__", None)
+        annotations = hints if isinstance(hints, Mapping) else getattr(hints, "__dict__", {})
+        marks = {mark for mark, value in annotations.items() if value is True}
+        # Two agents of one run may have different tools of the same name.
+        self.read_only[name] = self.read_only.get(name, True) and bool(marks & _READ_ONLY_MARKS)
         if getattr(function, MADE_OF_STEPS, False):
             return "repeat"
-        annotations = hints if isinstance(hints, Mapping) else getattr(hints, "__dict__", {})
-        marks = ("readOnlyHint", "idempotentHint", "read_only_hint", "idempotent_hint")
-        harmless = harmless or any(annotations.get(mark) is True for mark in marks)
+        harmless = harmless or bool(marks & (_READ_ONLY_MARKS | _IDEMPOTENT_MARKS))
         if rule := self.declared.get(name) or self.declared.get("*"):
             return rule
         _load_adapters()
@@ -199,6 +206,7 @@ class _Call(Work):
         self._cut_off = cut_off
         self._rules = rules or _RULES.get() or ToolRules()
         self.spec.limit = tool_limit(name, self._rules.limited.get(name))
+        self.spec.no_files = self._rules.read_only.get(name, False)
         self._stretch = SafeSection(name, getattr(cut_off, "reading", None))
         _load_adapters()
 
@@ -469,6 +477,7 @@ class _Once:
         objects = (*values_bound_to(function), *owner.values(), *call.objects, *chain(*call.hidden.values()))
         run = functools.partial(function, *arguments, **keywords)
         work = Work(run, objects, function, shown_arguments((call.plain,)), topic)
+        work.spec.external = True
         work.hide_changes_to(watches)
         if (limited := getattr(function, "__cleancut_limit__", None)) is not None:
             work.spec.limit = Limited(*limited.demand(function, arguments, keywords))

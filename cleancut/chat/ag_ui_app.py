@@ -189,8 +189,11 @@ class _Encoder:
         self._shown: list[Part] | None = None
         self._open: list[str] = []
 
-    def start(self) -> list[Event]:
-        return [_dump(core.RunStartedEvent(**self._ids))]
+    def start(self, file_report: Event | None) -> list[Event]:
+        events = [_dump(core.RunStartedEvent(**self._ids))]
+        if file_report is not None:
+            events.append(_dump(core.CustomEvent(name="reverted-files", value=file_report)))
+        return events
 
     def _snapshot(self, exchange: Exchange | None, parts: list[Part]) -> object:
         return core.MessagesSnapshotEvent.model_validate({"messages": self._history(exchange) + _reply_messages(parts)})

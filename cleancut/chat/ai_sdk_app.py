@@ -41,6 +41,8 @@ def ai_sdk(kind: str, client: Client, *, conversation: ConversationOf, **options
         options: ``may_answer(question)`` and ``show_tool(name)`` select the questions and tool calls that the visitor
             gets; by default, all. ``settings(request, sent)`` returns a message's settings; by default, those sent.
             ``allow_url(url)`` accepts a file by URL; by default, none. ``max_bytes`` limits a request (8 MiB).
+            ``revert_files`` says whether edit and regenerate revert the agent's workspaces; by default they do, except
+            for the shared ones of a participant with ``strict=True``.
     """
     endpoint = _AiSdk(kind, client, conversation, options)
     return endpoint.app({"/{chat}/stream": endpoint.resume})
@@ -207,8 +209,12 @@ class _Encoder:
                 tool = part.type.removeprefix("tool-")
                 self._shown.append(Part(part.tool_call_id, json.dumps(part.input), tool, _result_on_page(part)))
 
-    def start(self) -> list[Event]:
-        return self._opening
+    def start(self, file_report: Event | None) -> list[Event]:
+        if file_report is None:
+            return self._opening
+        # It precedes the step, so that `reset-step` does not discard it.
+        start, *rest = self._opening
+        return [start, {"type": "data-reverted-files", "data": file_report}, *rest]
 
     def show(self, exchange: Exchange) -> list[Event]:
         parts = [part for part in exchange.parts if not part.is_bare_question]

@@ -12,7 +12,7 @@ import logging
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import aclosing
-from typing import Any, Final, Protocol, TypeAlias, TypedDict
+from typing import Annotated, Any, Final, Protocol, TypeAlias, TypedDict
 from urllib.parse import quote
 
 import msgspec
@@ -56,13 +56,18 @@ class Options(TypedDict, total=False):
     settings: Callable[[Request, dict[str, Any]], Any]
     allow_url: Callable[[str], bool]
     max_bytes: int
+    revert_files: bool | None
+
+
+class _RestoreBody(msgspec.Struct):
+    id: Annotated[str, msgspec.Meta(max_length=256)]
 
 
 class Encoder(Protocol):
     """Turns the successive states of an exchange into one protocol's events."""
 
-    def start(self) -> list[Event]:
-        """The events that open the stream."""
+    def start(self, file_report: Event | None) -> list[Event]:
+        """The events that open the stream, and tell the page what an edit has done to files."""
 
     def show(self, exchange: Exchange) -> list[Event]:
         """The events that bring the page to this state."""
@@ -97,6 +102,8 @@ class Endpoint:
             raise TypeError("conversation= must be a function of the request and the browser's chat id")
         if unknown := options.keys() - Options.__annotations__.keys():
             raise TypeError(f"unknown option {min(unknown)}=. Use {', '.join(Options.__annotations__)}")
+        if type(options.get("revert_files")) not in {bool, type(None)}:
+            raise TypeError(f"revert_files= must be True or False, got {options['revert_files']!r}")
         self._kind = kind
         self._client = client
         self._conversation = conversation
@@ -113,7 +120,11 @@ class Endpoint:
     def app(self, more: Mapping[str, Callable[[Request], Awaitable[Response]]]) -> Starlette:
         """Return the ASGI app, with more GET routes by path."""
         reads = {"/{chat}/messages": self._history, "/{chat}/files/{item}/{index:int}": self._file, **more}
-        routes = [Route("/", self.run, methods=["POST"]), Route("/{chat}/stop", self._stop, methods=["POST"])]
+        routes = [
+            Route("/", self.run, methods=["POST"]),
+            Route("/{chat}/stop", self._stop, methods=["POST"]),
+            Route("/{chat}/restore-files", self._restore_files, methods=["POST"]),
+        ]
         for path, handler in reads.items():
             # The AI SDK appends "/ID/stream" to its URL, which may end with a slash.
             routes += [Route(path, handler), Route(f"/{path}", handler)]
@@ -156,7 +167,8 @@ class Endpoint:
             log.warning("conversation= returned an invalid name: %s", error)
             raise RequestError(400, "This chat id cannot be used.") from None
         may_answer = self._options.get("may_answer", lambda _: True)
-        return Session(self._client, agent, may_answer, self._options.get("show_tool", lambda _: True))
+        show_tool = self._options.get("show_tool", lambda _: True)
+        return Session(self._client, agent, may_answer, show_tool, revert_files=self._options.get("revert_files"))
 
     async def message(
         self, request: Request, session: Session, name: str, parts: list[str | Attachment], settings: dict[str, Any]
@@ -204,6 +216,11 @@ class Endpoint:
         await session.read()
         await session.stop()
         return Response(status_code=204)
+
+    async def _restore_files(self, request: Request) -> Response:
+        body: _RestoreBody = decode(await self.body(request), _RestoreBody)
+        session = await self.session(request, request.path_params["chat"])
+        return JSONResponse(msgspec.to_builtins(await session.restore_files(body.id)), headers=_PRIVATE)
 
     async def _file(self, request: Request) -> Response:
         session = await self.session(request, request.path_params["chat"])
@@ -259,7 +276,7 @@ def respond(session: Session, exchange: Exchange | None, encoder: Encoder, heade
     """Stream an exchange until it ends or needs an answer. A closed connection does not affect its turn."""
 
     async def frames() -> AsyncIterator[str]:
-        yield _frames(encoder.start())
+        yield _frames(encoder.start(session.file_report))
         state = Exchange("", "")
         try:
             if exchange is not None:

@@ -20,7 +20,8 @@ from participant import Question
 from protocol import Refused, Unsavable
 from protocol.calls import CHAT_PREFIX, chat_message_id
 from protocol.following import Follow
-from protocol.undo.orders import Rewind, read_answer
+from protocol.undo.orders import RestoreFiles, Rewind, read_answer
+from protocol.undo.report import FileReport
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Callable, Collection, Mapping
@@ -49,17 +50,26 @@ class Session:
     """A copy of the transcript, and the operations of a chat."""
 
     def __init__(
-        self, client: Client, agent: str, may_answer: Callable[[Question], bool], show_tool: Callable[[str], bool]
+        self,
+        client: Client,
+        agent: str,
+        may_answer: Callable[[Question], bool],
+        show_tool: Callable[[str], bool],
+        *,
+        revert_files: bool | None = None,
     ) -> None:
         self._client = client
         self._agent = agent
         self._may_answer = may_answer
         self._show_tool = show_tool
+        self._revert_files = revert_files
         self._items: list[TranscriptItem] = []
         self._position = ""
         self._answered: set[str] = set()
         self.pending: tuple[str, ...] = ()
         self.exchanges: list[Exchange] = []
+        self.file_report: dict[str, Any] | None = None
+        """What this request's edit has done to files, as JSON for the page."""
 
     def _is_visible(self, item: TranscriptItem) -> bool:
         if item.role != "question":
@@ -174,15 +184,31 @@ class Session:
             raise refused
         # With a key, a concurrent duplicate of this request cannot cancel the replacement.
         answer = await self._client.call(
-            self._agent, Rewind(before), answer=Any, token=f"rewind-{before}", when_busy="cancel"
+            self._agent, Rewind(before, self._revert_files), answer=Any, token=f"rewind-{before}", when_busy="cancel"
         )
         await self.read()
         try:
-            read_answer(answer, Any)
+            report = read_answer(answer, FileReport)
         except Refused as error:
             log.warning("a chat cannot edit or regenerate a message: %s", error)
+        else:
+            if report.files or report.conflicts or report.skipped:
+                self.file_report = msgspec.to_builtins(report)
         if any(exchange.input == before for exchange in self.exchanges):
             raise refused
+
+    async def restore_files(self, edit: str) -> FileReport:
+        """Bring back the files that an edit has reverted. `edit` is the id in its report."""
+        try:
+            answer = await self._client.call(self._agent, RestoreFiles(edit), answer=Any, when_busy="refuse")
+            report: FileReport = read_answer(answer, FileReport)
+        except Refused as error:
+            if error.code == "agent-busy":
+                raise RequestError(409, "A reply is still running. Stop it or wait for it, and try again.") from None
+            if error.code in {"not-kept", "no-undo"}:
+                raise RequestError(404, "This chat keeps no files from that edit.") from None
+            raise
+        return report
 
     async def answer(self, answers: Mapping[str, object], cancelled: Collection[str] = ()) -> None:
         """Answer this conversation's open questions, or stop the reply if one is `cancelled`.

@@ -20,6 +20,8 @@ _KNOWN: Final = {
     "langgraph_supervisor": {"forward_message"},
 }
 """Tools that only read, change the graph's state, or run an agent, by the package that defines them."""
+_READ_ONLY: Final = {"write_todos", "glob_search", "grep_search", "tool_search", "ls", "read_file", "glob", "grep"}
+"""Those among them that never write a file."""
 
 
 def _is_harmless(name: str, function: FunctionType) -> bool:
@@ -62,4 +64,6 @@ def rule_of(tool: Any, rules: ToolRules, *, blocks: bool = False) -> CutOff:
     harmless = "__handoff_destination" in metadata or (
         isinstance(function, FunctionType) and _is_harmless(tool.name, function)
     )
+    if harmless and tool.name in _READ_ONLY:
+        hints = {"readOnlyHint": True}
     return rules.of(tool.name, function, harmless=harmless, hints=hints)

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 from pydantic_ai.toolsets import CombinedToolset, FunctionToolset, PrefixedToolset, RenamedToolset, WrapperToolset
 
 from cleancut.adapters.listing import describe_tool, describe_toolset, listing
-from cleancut.pydantic_ai.pinned import is_marked_harmless
+from cleancut.pydantic_ai.pinned import hints_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -26,7 +26,7 @@ def list_toolsets(toolsets: Iterable[AbstractToolset[Any]], rules: ToolRules) ->
         if tool is None:
             items.append(describe_toolset(name, rules))
             continue
-        rule = rules.of(name, tool.function, harmless=is_marked_harmless(tool.tool_def))
+        rule = rules.of(name, tool.function, hints=hints_of(tool.tool_def))
         items.append(describe_tool(name, tool.function, rule, rules))
     return listing(items, rules)
 

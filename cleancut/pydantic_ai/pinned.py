@@ -113,13 +113,13 @@ def overrides_response_reader(model: Model) -> bool:
     return bool(own_names & _RESPONSE_READERS) and not own_names & {"request_stream", "_process_streamed_response"}
 
 
-def is_marked_harmless(tool: ToolDefinition) -> bool:
-    """Whether a tool is declared read-only or idempotent."""
+def hints_of(tool: ToolDefinition) -> object:
+    """A tool's annotations, in the form of MCP."""
     if hasattr(tool, "annotations"):
-        return bool(tool.annotations and (tool.annotations.read_only or tool.annotations.idempotent))
+        marks = tool.annotations
+        return marks and {"readOnlyHint": marks.read_only, "idempotentHint": marks.idempotent}
     # Versions without ToolAnnotations keep an MCP server's hints in the metadata.
-    hints = (tool.metadata or {}).get("annotations")
-    return isinstance(hints, dict) and bool(hints.get("readOnlyHint") or hints.get("idempotentHint"))
+    return (tool.metadata or {}).get("annotations")
 
 
 def capabilities_in(root: AbstractCapability[Any]) -> Iterator[AbstractCapability[Any]]:

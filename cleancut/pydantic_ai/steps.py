@@ -363,7 +363,7 @@ async def _tool(run: Run | None, params: Any, body: Callable[[], Awaitable[Any]]
     function = getattr(getattr(schema, "__self__", None), "function", None)
     if function is offered_tools.missing_tool:
         function = None  # the stand-in is harmless, but the interrupted call may not have been
-    rule = rules.of(call.tool_name, function, harmless=pinned.is_marked_harmless(definition))
+    rule = rules.of(call.tool_name, function, hints=pinned.hints_of(definition))
     unknown = [{"kind": "tool_return", "result": UNKNOWN}, {}]
     try:
         with setting(RUN_NAME, ctx.run_id or ""):

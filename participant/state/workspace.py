@@ -9,8 +9,9 @@ from __future__ import annotations
 import copy
 import os
 from collections.abc import Callable, Sequence
+from contextvars import ContextVar
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, Self, TypeAlias, cast, overload
+from typing import TYPE_CHECKING, Any, Final, Protocol, Self, TypeAlias, cast, overload
 
 from participant.state.cells import PlainCell
 from participant.state.fields import TURN_CONTEXT, Field
@@ -25,6 +26,16 @@ if TYPE_CHECKING:
 
 STARTED_BY: Final = "STARTED_BY_CLEANCUT"
 """The environment variable that marks a subprocess as started by a participant."""
+
+
+class AccessObserver(Protocol):
+    """See `participant.runtime.workspaces.access.FileAccess`."""
+
+    def give(self, field: str) -> None: ...
+
+
+FILE_ACCESS: Final[ContextVar[AccessObserver | None]] = ContextVar("cleancut file access", default=None)
+"""Learns which workspaces the running step uses."""
 
 
 class NotFetched(LocalProtocolError):
@@ -64,6 +75,8 @@ class Workspace:
                 f"agent {self._cell.state.agent_id}: self.{self._cell.name} has no folder before the agent runs; "
                 "use it in on_start or in a handler"
             )
+        if (access := FILE_ACCESS.get()) is not None:
+            access.give(self._cell.name)
         return path
 
     def __fspath__(self) -> str:

@@ -140,6 +140,9 @@ class FileChange(msgspec.Struct, frozen=True, gc=False, array_like=True):
     origin: Count = 0
     """For a shared folder that started empty: the change number at that time. Other agents' earlier saves are absent.
     """
+    kept: tuple[bytes, ...] = ()
+    """For a rollback: the paths that stay although nobody else has changed them. For the agent's own change: those
+    that an undo must leave alone, because another agent may have written them."""
 
 
 class EditedPath(msgspec.Struct, frozen=True, gc=False, array_like=True):
@@ -167,6 +170,8 @@ class Files(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_defaults=T
     """The oldest first."""
     edits: tuple[EditedPath, ...] = ()
     """For a restore on a worker that lacks the journal between the two epochs."""
+    first: dict[Text, DigestText] = {}
+    """The tree with which each workspace began, unless it was empty. Its content need not be stored any more."""
     behind: bool = False
     """In memory only: this reflects the last epoch, and later changes are stored next to the log."""
 

@@ -19,7 +19,7 @@ from protocol.limits import EDITED_PATHS_MAX
 from protocol.trees.merge import ChangeSet, changed_paths, overlapping
 
 if TYPE_CHECKING:
-    from collections.abc import Container, Iterable, Iterator
+    from collections.abc import Container, Iterable
 
     from protocol.epochs.manifest import EditedPath, FileChange
     from protocol.trees.nodes import Get
@@ -97,6 +97,13 @@ class Journal:
     def head(self) -> FileChange | None:
         """The newest change. Those of data format 4 form no chain, and do not count."""
         return self._changes[-1] if self._changes and self._changes[-1].kind else None
+
+    @property
+    def first_tree(self) -> str:
+        """The tree with which the workspace began, or "" if the journal no longer reaches back that far."""
+        if self._changes and self._changes[0].kind == IN_LINE and not self._changes[0].token:
+            return self._changes[0].after
+        return ""
 
     def after(self, number: int) -> list[FileChange]:
         """The changes with higher numbers."""
@@ -177,16 +184,16 @@ class Journal:
         return not all(map(self._is_reverted, self._applications(change)))
 
     def superseded(self, get: Get, change: FileChange) -> set[bytes]:
-        """The paths that others have edited while the folder had this change. A replay must not touch them."""
-        edits = (edit for applied in self._applications(change) for edit in self._edits_on_top(applied))
-        return paths_of(get, edits)
-
-    def _edits_on_top(self, change: FileChange) -> Iterator[FileChange]:
-        for later in self.after(change.number):
-            if _reverts(later, change):
-                return
-            if kind_of(later) == OUTSIDE and later.place != HIDDEN:
-                yield later
+        """The paths that a replay of this change must not touch: others have edited them, or a rollback kept them."""
+        paths: set[bytes] = set()
+        for applied in self._applications(change):
+            for later in self.after(applied.number):
+                if _reverts(later, applied):
+                    paths.update(later.kept)
+                    break
+                if kind_of(later) == OUTSIDE and later.place != HIDDEN:
+                    paths |= paths_of(get, [later])
+        return paths
 
     def edited_ahead(self, get: Get, message: bytes, turn: bytes, passed: Container[bytes]) -> set[bytes]:
         """The paths that others have edited at a point which the replay of a turn has not reached yet.

@@ -1,21 +1,19 @@
 """Applies and reverts change sets, path by path. No I/O.
 
-A *change set* is a pair of trees, and stands for the paths that differ between them. `revert` decides for undo, redo,
-retry, cancellation, crash recovery and restore:
+A *change set* is a pair of trees, and stands for the paths that differ between them. When it is reverted:
 
 * A path that is as the change set left it is reverted.
 * A path that has changed since is a *conflict*. It is left alone, unless the caller asks to overwrite it.
-* If a conflict keeps content from moving back, the paths that may have its only copy are conflicts too.
 * Any other path is never touched.
 
 Lines are never merged. A ``.git`` directory counts as one path, because half of a change would corrupt the repository.
-It is never overwritten, because it may hold somebody else's commits.
+It is never overwritten, because it may hold somebody else's commits. `protocol.trees.revert` adds the rules that
+make a partial revert safe.
 """
 
 from __future__ import annotations
 
-import re
-from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, TypeAlias
+from typing import TYPE_CHECKING, NamedTuple, Protocol, TypeAlias
 
 from msgspec.structs import replace
 
@@ -23,13 +21,10 @@ from protocol.errors import ObjectCorrupt, ObjectMissing
 from protocol.ids import Digest
 from protocol.trees.diff import changes
 from protocol.trees.git import GIT, read_index
-from protocol.trees.nodes import EMPTY, Get, TreeEntry, below, content, find, listing, write_list
+from protocol.trees.nodes import EMPTY, Get, TreeEntry, below, content, listing, write_list
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Iterator, Sequence
-
-_STASH: Final = b"logs/refs/stash"
-_LOCAL_REF: Final = re.compile(rb"/(HEAD|packed-refs|refs/stash|refs/heads/.+|reftable/.+)$")
 
 ChangeSet: TypeAlias = tuple[str, str]
 """The trees before and after."""
@@ -59,74 +54,18 @@ def revert(
     *,
     overwrite: bool = False,
     keep: Collection[bytes] = (),
-    shared: bool = False,
 ) -> Merged:
-    """Take change sets, given oldest first, out of `tree`. The paths in `keep` stay as they are.
-
-    With `shared`, a person may have committed while a step ran, so a repository with new commits is a conflict.
-    """
+    """Take change sets, given oldest first, out of `tree`. The paths in `keep` stay as they are."""
     conflicts: set[bytes] = set()
     for before, after in reversed(coalesce(change_sets)):
-        protected = _with_new_commits(blobs.get, before, after) if shared and not overwrite else set()
-        merged = apply(blobs, (after, before), tree, overwrite=overwrite, keep={*keep, *protected})
-        merged.conflicts.extend(protected)
-        if merged.conflicts and not overwrite and (moved := _only_copies(blobs.get, before, after, merged.conflicts)):
-            merged = apply(blobs, (after, before), tree, keep={*keep, *protected, *moved})
-            conflicts.update(moved)
-        conflicts.update(merged.conflicts)
-        tree = merged.tree
+        tree, left = apply(blobs, (after, before), tree, overwrite=overwrite, keep=keep)
+        conflicts.update(left)
     return Merged(tree, sorted(conflicts))
-
-
-def _with_new_commits(get: Get, before: str, after: str) -> set[bytes]:
-    """The repositories in which a change set has both added objects and moved a branch, the stash or ``HEAD``."""
-    repositories = set()
-    for repository, old, new in changed_entries(get, before, after):
-        if not is_repository(repository):
-            continue
-        # Submodules and linked worktrees have the same layout further down.
-        written = [b"/" + path for path, _, entry in changes(get, below(old), below(new)) if entry]
-        if any(b"/objects/" in path for path in written) and any(map(_LOCAL_REF.search, written)):
-            repositories.add(repository)
-    return repositories
 
 
 def is_repository(path: bytes) -> bool:
     """Whether a path names a ``.git`` directory."""
     return path.rpartition(b"/")[2] == GIT
-
-
-def _only_copies(get: Get, before: str, after: str, conflicts: list[bytes]) -> set[bytes]:
-    """The paths of a change set that may have content which cannot return to where it came from."""
-    entries = list(changed_entries(get, before, after))
-    protected: set[bytes] = set()
-    if overlapping((path for path, _, new in entries if new is None), set(conflicts)):  # as after `mv a b`
-        protected.update(path for path, old, _ in entries if old is None)
-    for repository, old, new in entries:
-        if not is_repository(repository):
-            continue
-        files = {path for path, _, _ in entries if path.startswith(repository.removesuffix(GIT))}
-        if files.intersection(conflicts) and _sets_work_aside(get, below(old), below(new)):
-            protected.add(repository)
-        if (repository in conflicts or repository in protected) and _drops_work(get, below(old), below(new)):
-            protected |= files
-    return protected
-
-
-def _drops_work(get: Get, before: Digest, after: Digest) -> bool:
-    """Whether a change of a repository may have removed a stash or a branch, whose content only the files have now."""
-    return any(
-        (path == _STASH and old is not None) or (path.startswith(b"logs/refs/heads/") and new is None)
-        for path, old, new in changes(get, before, after)
-    )
-
-
-def _sets_work_aside(get: Get, before: Digest, after: Digest) -> bool:
-    """Whether a change of a repository may have moved uncommitted work into a stash, or onto another branch."""
-    head = find(get, after, b"HEAD")
-    branch = b"".join(content(get, head)).removeprefix(b"ref: ").strip() if head and head.kind == "file" else b""
-    paths = (path.removeprefix(b"logs/") for path, _, _ in changes(get, before, after) if path != b"logs/HEAD")
-    return any(path != branch and path.startswith((b"HEAD", b"refs/stash", b"refs/heads/")) for path in paths)
 
 
 def apply(
@@ -146,6 +85,21 @@ def apply(
         return Merged(after, [])
     merge = _Merge(blobs, keep, overwrite=overwrite, resume=resume)
     return Merged(merge.folder(b"", Digest(before), Digest(after), Digest(tree)).digest, merge.conflicts)
+
+
+def overlay(blobs: Blobs, lower: str, upper: str) -> str:
+    """All paths of both trees. Where they differ, `upper` wins, and a repository is taken as a whole."""
+
+    def folder(lower_tree: Digest, upper_tree: Digest, depth: int) -> TreeEntry:
+        entries = listing(blobs.get, lower_tree, depth)
+        for name, entry in listing(blobs.get, upper_tree, depth).items():
+            covered = below(entries.get(name))
+            entries[name] = entry
+            if name != GIT and _is_folder(entry) and covered not in {EMPTY, entry.digest}:
+                entries[name] = replace(folder(covered, entry.digest, depth + 1), name=name, mode=entry.mode)
+        return write_list(blobs.put, b"", "folder", [entries[name] for name in sorted(entries)])
+
+    return folder(Digest(lower), Digest(upper), 0).digest
 
 
 def coalesce(change_sets: Iterable[ChangeSet]) -> list[ChangeSet]:

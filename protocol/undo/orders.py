@@ -4,7 +4,7 @@ from typing import Any
 
 import msgspec
 
-from protocol.calls import LOOK_TYPE, MOVE_TYPE, REWIND_TYPE, UNDO_PREFIX
+from protocol.calls import LOOK_TYPE, MOVE_TYPE, RESTORE_FILES_TYPE, REWIND_TYPE, UNDO_PREFIX
 from protocol.errors import Refused
 from protocol.undo.records import Handled, Timers
 
@@ -18,13 +18,22 @@ class Undo(msgspec.Struct, frozen=True):
     overwrite: bool = False
 
 
-class Rewind(msgspec.Struct, frozen=True):
+class Rewind(msgspec.Struct, frozen=True, omit_defaults=True):
     """The undo behind a chat's edit and regenerate. The role ``client`` may send it.
 
-    It reverts only messages of chat endpoints, affects no other agent, and reports no state.
+    It reverts only messages of chat endpoints, affects no other agent, and answers only with a `FileReport`.
     """
 
     __cleancut_message__ = (REWIND_TYPE, 1, ())
+    before: str
+    revert_files: bool | None = None
+    """None: yes, except for the shared workspaces of a strict participant."""
+
+
+class RestoreFiles(msgspec.Struct, frozen=True):
+    """Brings back the files that the `Rewind` of the input `before` has reverted. The role ``client`` may send it."""
+
+    __cleancut_message__ = (RESTORE_FILES_TYPE, 1, ())
     before: str
 
 

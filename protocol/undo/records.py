@@ -24,6 +24,8 @@ HOOK: Final = "hook "
 """Followed by a number. The value is the `Changes` of an ``on_restored`` since the last undo or redo."""
 UNDONE: Final = "undone"
 """A list of `UndoneTask`."""
+REWOUND: Final = "rewound"
+"""A list of `Trees`: what a chat's newest edits have done to the files. Each `origin` names the replaced input."""
 UNATTRIBUTED: Final = "beside other steps"
 """In `Effect.files`: files changed while the step ran, and another step may have written them."""
 
@@ -105,6 +107,22 @@ class Effect(msgspec.Struct, array_like=True):
     """Its turn saw it succeed."""
     started: bool = True
     """False: its last run never started it, so it happened only if the effect ledger has it."""
+    inputs: str = ""
+    """The step's note of the files that it was given. See `file_inputs`."""
+
+
+class FileInput(msgspec.Struct, array_like=True):
+    """The part of a workspace on which a step's result depends."""
+
+    tree: str
+    """The workspace when the step began. Empty if the step must be called again whatever the files are."""
+    paths: list[bytes]
+    """The empty path stands for the whole workspace."""
+
+
+def file_inputs(note: str) -> dict[str, FileInput]:
+    """Decode `Effect.inputs`, by workspace."""
+    return msgspec.json.decode(note or "{}", type=dict[str, FileInput])
 
 
 def written_trees(note: str) -> dict[str, tuple[str, str]]:
@@ -150,6 +168,8 @@ class Trees(msgspec.Struct):
     """The agent's change sets between the two. None: everything that differs."""
     uncommitted: tuple[bytes, bytes] | None = None
     """The ids of the message and of its turn, if that has not committed. Only the journal has its change sets."""
+    contested: dict[str, list[bytes]] = {}
+    """The changed paths that another agent may have written, because its tool ran in the folder at the same time."""
 
     def change_sets(self, field: str) -> list[tuple[str, str]]:
         """What an undo reverts in one workspace, the oldest first."""

@@ -1,9 +1,16 @@
 """The report that undo, redo and copy return: what changed at each agent, or would change in a preview."""
 
 from collections.abc import Iterator
-from typing import Any
+from typing import Any, Final, Literal, TypeAlias
 
 import msgspec
+
+ConflictReason: TypeAlias = Literal["changed", "last-copy", "committed"]
+_REASONS: Final = {
+    "changed": "it may hold somebody else's work",
+    "last-copy": "it may hold the last copy of content that cannot be restored",
+    "committed": "it belongs to a commit that stays",
+}
 
 
 class TakenBack(msgspec.Struct):
@@ -37,12 +44,36 @@ class InTheWorld(msgspec.Struct):
 
 
 class FileConflict(msgspec.Struct):
-    """A path that is left alone, because somebody else has changed it since the agent did."""
+    """A path that the agent has changed, and that is left alone."""
 
     workspace: str
     """The name of the field."""
     path: str
     """The path relative to the workspace."""
+    reason: ConflictReason = "changed"
+    """``changed``: it may hold somebody else's work. ``last-copy``: it may hold content from a file that cannot be
+    restored. ``committed``: it belongs to a git commit that stays."""
+
+
+class ChangedFile(msgspec.Struct):
+    """A path that a command has written or deleted."""
+
+    workspace: str
+    path: str
+    change: Literal["added", "changed", "removed"]
+
+
+class FileReport(msgspec.Struct):
+    """What a chat's edit has done to files. It goes to the browser, so it has no file content."""
+
+    id: str = ""
+    """Names the edit in a request to bring the files back."""
+    files: list[ChangedFile] = []
+    conflicts: list[FileConflict] = []
+    skipped: list[str] = []
+    """The workspaces that were left alone as a whole."""
+    more: int = 0
+    """Number of rows omitted from these lists."""
 
 
 class AgentChange(msgspec.Struct):
@@ -114,10 +145,7 @@ class UndoReport(msgspec.Struct):
             yield from (f"  {timer['change']:8} timer for {timer['type']}" for timer in change.timers)
             yield from (f"  {line}" for diff in change.files.values() for line in difference_lines(diff))
             for conflict in change.conflicts:
-                reason = "somebody else has changed it"
-                if conflict.path.rpartition("/")[2] == ".git":
-                    reason = "it may hold somebody else's work"
-                yield f"  conflict {conflict.path}: left alone, because {reason}"
+                yield f"  conflict {conflict.path}: left alone, because {_REASONS[conflict.reason]}"
             if change.world:
                 yield "  already done (any effects outside workspaces remain):"
             for effect in change.world:

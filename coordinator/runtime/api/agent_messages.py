@@ -30,7 +30,7 @@ from coordinator.runtime.http.errors import (
     read_object,
 )
 from coordinator.runtime.participants.inputs import ANSWER_SECONDS_MAX, TRY_AGAIN
-from protocol.calls import CANCEL_TYPE, FOLLOW_TYPE, REWIND_TYPE, UNDO_PREFIX
+from protocol.calls import CANCEL_TYPE, FOLLOW_TYPE, RESTORE_FILES_TYPE, REWIND_TYPE, UNDO_PREFIX
 from protocol.control.messages import Ingest
 from protocol.errors import LimitExceeded
 from protocol.headers import ORDERED_BY, checked_headers, trace_of
@@ -184,7 +184,8 @@ class AgentMessages:
         raw = query_flag(request, "raw")
         once = query_flag(request, "once")
         document, size = _read_input(await self._receive(request))
-        is_privileged = document["type"].startswith(UNDO_PREFIX) and document["type"] not in {FOLLOW_TYPE, REWIND_TYPE}
+        for_chats = {FOLLOW_TYPE, RESTORE_FILES_TYPE, REWIND_TYPE}
+        is_privileged = document["type"].startswith(UNDO_PREFIX) and document["type"] not in for_chats
         if is_privileged and request.get(ROLE_KEY) == "client":
             # These messages expose state, and can affect agents outside the access token's scope.
             raise ApiError(

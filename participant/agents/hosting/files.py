@@ -14,7 +14,7 @@ from participant.state.workspace import WorkspaceCell, WorkspaceField
 from protocol.epochs.manifest import Files
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterable, Sequence
+    from collections.abc import Awaitable, Callable, Container, Iterable, Sequence
 
     from participant.agents.agent import Handler
     from participant.agents.context import Context
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from participant.agents.steps.rules import Call, StepCall
     from protocol.epochs.journal import FinishedStep, Position
     from protocol.undo.records import Trees
-    from protocol.undo.report import FileConflict
+    from protocol.undo.report import FileConflict, FileReport
 
     class WorkspaceHost(TurnHost, Protocol):
         """The members of `AgentHost` that workspaces use."""
@@ -67,6 +67,7 @@ class StepHooks(Protocol):
         function: Callable[..., Any],
         make: Callable[..., Awaitable[T]],
     ) -> T: ...
+    async def is_stale(self, call: StepCall, note: str) -> bool: ...
     async def write_again(self, context: Context, call: StepCall, token: str, note: str) -> bool: ...
     async def recorded(self, context: Context, call: StepCall, token: str, result: FinishedStep | None) -> bool: ...
 
@@ -77,7 +78,10 @@ class FileUndo(Protocol):
     async def preview(
         self, turns: Sequence[Trees], *, overwrite: bool
     ) -> tuple[dict[str, dict[str, Any]], list[FileConflict]]: ...
-    async def revert(self, turns: Sequence[Trees], why: str, *, overwrite: bool) -> FileResult: ...
+    async def revert(
+        self, turns: Sequence[Trees], why: str, *, overwrite: bool, skip: Container[str] = ()
+    ) -> FileResult: ...
+    async def report(self, result: FileResult) -> FileReport: ...
     async def present(self) -> dict[str, str]: ...
     async def export_trees(self, trees: Iterable[str]) -> bytes: ...
     async def copy(self, handle: bytes, trees: dict[str, str]) -> FileResult: ...
@@ -133,12 +137,21 @@ class AgentFiles:
         """The trees at the start of the latest handler run, including external edits."""
         self.change_sets: dict[str, list[tuple[str, str]]] = {}
         """What the turn that is about to commit has changed."""
+        self.contested: dict[str, list[bytes]] = {}
+        """See `Trees.contested`."""
+        self.unrecorded_inputs: dict[str, str] = {}
+        """By step id, `Effect.inputs` of the newest steps that raised or were cancelled, and so have no notes."""
         self.for_undo: Callable[[], tuple[Iterable[str], Iterable[bytes]]] = lambda: ((), ())
         """Gives the trees that can be undone or redone, and the messages among them that have not committed."""
         self.stored = Files()
         """The workspace record of the epoch that was last committed or loaded."""
         self.committed: FilesAtCut | None = None
         self.loads = self.writes = 0
+
+    @property
+    def shared(self) -> set[str]:
+        """The names of the workspaces with ``shared=True``."""
+        return {name for name, cell in self.cells.items() if cast("WorkspaceField", cell.spec).shared}
 
     def load(self, stored: Files | None) -> None:
         """Reset the tracking after the agent's state was loaded."""
@@ -155,7 +168,7 @@ class AgentFiles:
             others.update(digest.decode() for digest in re.findall(rb"b3:[0-9a-f]{64}", host.mailbox[0][0].body))
         messages = [message.id for message, _ in host.unhandled()]
         messages += [letter.message.id for letter in host.dead_letters.all()]
-        if any(cast("WorkspaceField", cell.spec).shared for cell in self.cells.values()):
+        if self.shared:
             messages += uncommitted
         trees = {name: cell.committed for name, cell in self.cells.items() if cell.committed}
         if host.carried_state is not None:

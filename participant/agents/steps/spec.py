@@ -37,6 +37,8 @@ class StepSpec(msgspec.Struct, kw_only=True):
     """The function is a graph's node, which ``cleancut check --run-nodes`` replays."""
     no_files: bool = False
     """The step writes no files, so changes to a workspace during it are external edits."""
+    external: bool = False
+    """It is declared as an external effect, so changed files do not make it a new call after an undo."""
 
 
 NO_SPEC: Final = StepSpec()

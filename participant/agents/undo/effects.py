@@ -20,7 +20,7 @@ from participant.agents.steps.interrupted import resumable_tools
 from participant.agents.steps.owners import is_another
 from participant.effects.entries import UNKNOWN_ARGUMENTS, Kind, State, plain_name, same_objects, took_effect
 from protocol.calls import chat_message_id
-from protocol.epochs.journal import WROTE, note_in
+from protocol.epochs.journal import GIVEN, WROTE, note_in
 from protocol.undo.records import Effect, UndoneTask
 
 if TYPE_CHECKING:
@@ -80,6 +80,7 @@ def effects_of(
         elif end.state == State.DONE:
             effect.done = True
             effect.files = note_in(end.reason, WROTE)
+            effect.inputs = note_in(end.reason, GIVEN)
             if len(end.result) <= bytes_max:
                 bytes_max -= len(end.result)
                 effect.result = end.result

@@ -32,12 +32,12 @@ from protocol.errors import Refused, describe
 from protocol.history.records import REDONE, UNDONE
 from protocol.limits import UNDO_PAUSES, UNDO_QUERY_SECONDS, UNDO_ROWS_MAX
 from protocol.undo.cascade import Cascade, require_undo, start_of
-from protocol.undo.orders import Copy, Look, Move, Redo, Rewind, Undo, Whole, read_answer, refusal
+from protocol.undo.orders import Copy, Look, Move, Redo, RestoreFiles, Rewind, Undo, Whole, read_answer, refusal
 from protocol.undo.records import Trees
-from protocol.undo.report import AgentChange, UndoReport
+from protocol.undo.report import AgentChange, FileReport, UndoReport
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterator
+    from collections.abc import Awaitable, Callable, Container, Iterator
 
     from participant.agents.context import Context
     from participant.agents.undo.manager import UndoHost, UndoManager
@@ -45,7 +45,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("cleancut.participant.turns")
 
-_COMMANDS: Final = {cls.__cleancut_message__[0]: cls for cls in (Undo, Redo, Rewind, Copy, Move)}
+_COMMANDS: Final = {cls.__cleancut_message__[0]: cls for cls in (Undo, Redo, Rewind, RestoreFiles, Copy, Move)}
 _OUTDATED: Final = "outdated"
 _COPY_SECONDS: Final = 600
 """A copy of files waits for an epoch."""
@@ -60,18 +60,21 @@ def handler_of(name: str) -> tuple[Callable[[bytes], Any], Handler] | None:
     )
 
 
-async def _handle_command(_agent: object, ctx: Context, command: Undo | Redo | Rewind | Copy | Move) -> Any:  # noqa: ANN401 - plain data
+async def _handle_command(
+    _agent: object, ctx: Context, command: Undo | Redo | Rewind | RestoreFiles | Copy | Move
+) -> Any:  # noqa: ANN401 - plain data
     host = cast("UndoHost", ctx.host)
     if isinstance(command, Move) == (ctx.source == OUTSIDE):
         return refusal(Refused("bad-message", f"{ctx.source} is not allowed to send this command"))
     try:
         require_undo(host.id, host.agent.__cleancut_undo__)
         turn = _CommandTurn(host, ctx)
+        if isinstance(command, Rewind):
+            return msgspec.to_builtins(await turn.rewind(command))
+        if isinstance(command, RestoreFiles):
+            return msgspec.to_builtins(await turn.restore_files(command))
         if isinstance(command, Copy):
             changes = await turn.copy(command)
-        elif isinstance(command, Rewind):
-            await turn.rewind(command)
-            changes = []
         else:
             changes = await (turn.move(command) if isinstance(command, Move) else turn.lead(command))
     except Refused as error:
@@ -113,7 +116,7 @@ class _CommandTurn:
             await self._ctx.sleep(delay)
         raise Refused("tied", f"nothing has changed: {why}. To change only {self._host.id}, pass alone=True")
 
-    async def rewind(self, command: Rewind) -> None:
+    async def rewind(self, command: Rewind) -> FileReport:
         """Undo a chat's messages at this agent alone."""
         agent = self._host.id
         view = self._stack.view()
@@ -130,7 +133,37 @@ class _CommandTurn:
             records = self._stack.goal(start.first).records
         if any(effect.kind == "output" for record in records for effect in record.world):
             raise Refused("tied", f"{agent} has emitted an output, which a new reply would emit again")
-        await self.move(Move(bytes(self._ctx.message_id), [start]))
+        skipped = self._skipped_workspaces(command)
+        _, reverted = await self._move(Move(bytes(self._ctx.message_id), [start]), skipped)
+        if self._host.files is None:
+            return FileReport()
+        if reverted.before != reverted.after:
+            self._stack.add_rewound(Trees(command.before, self._ctx.wall(), reverted.before, reverted.after))
+        report = await self._host.files.manager.undo.report(reverted)
+        return replace(report, id=command.before, skipped=sorted(skipped))
+
+    def _skipped_workspaces(self, command: Rewind) -> set[str]:
+        files = self._host.files
+        if files is None or command.revert_files:
+            return set()
+        if command.revert_files is False:
+            return set(files.cells)
+        # A chat has no preview, and what a person saved while a tool ran would be reverted with the tool's work.
+        return files.shared if self._ctx.strict else set()
+
+    async def restore_files(self, command: RestoreFiles) -> FileReport:
+        """Reverse what a rewind has done to the files. To later undos, that is like a person's edit."""
+        files = self._host.files
+        rewinds = [row for row in self._stack.rewound() if row.origin == command.before]
+        if files is None or not rewinds:
+            raise Refused(
+                "not-kept", f"{self._host.id} keeps no files from that edit. See `cleancut files list --trees`"
+            )
+        with self._or_refused():
+            restored = await files.manager.undo.revert(rewinds, "a chat's request for earlier files", overwrite=False)
+            report = await files.manager.undo.report(restored)
+        self._apply([], {}, restored)
+        return replace(report, id=command.before)
 
     def _is_outdated(self, stamp: bytes) -> bool:
         # The stamp does not reflect everything that can delay a move: `on_restored` leaves it unchanged, and after a
@@ -139,6 +172,11 @@ class _CommandTurn:
         return (held_up or stamp != self._stack.head.stamp or bool(self._host.retries)) and not self._manager.is_bound()
 
     async def move(self, move: Move) -> list[AgentChange]:
+        """Undo or redo at this agent, and at those after it in the chain."""
+        changes, _ = await self._move(move, ())
+        return changes
+
+    async def _move(self, move: Move, skip: Container[str]) -> tuple[list[AgentChange], FileResult]:
         host = self._host
         past = self._stack
         files = self._host.files
@@ -153,7 +191,7 @@ class _CommandTurn:
             # Writing files can fail, so it comes before the next agent moves.
             if files is not None:
                 why = "an undo" if is_undo else "a redo"
-                reverted = await files.manager.undo.revert(goal.files, why, overwrite=bool(move.overwrite))
+                reverted = await files.manager.undo.revert(goal.files, why, overwrite=bool(move.overwrite), skip=skip)
         if index == 0:
             move = replace(move, timer_tasks=goal.timer_tasks())
         others = await self._pass_on(move, index + 1)
@@ -161,7 +199,7 @@ class _CommandTurn:
         past.move_to(goal, move, self._manager.timers(goal.timers), Trees("", 0, reverted.before, reverted.after))
         self._apply(writes, goal.timers, reverted)
         self._manager.moved = self._ctx, past, outcome, messages_in(goal.records)
-        return [add_conflicts(summary(host, goal), reverted.conflicts), *others]
+        return [add_conflicts(summary(host, goal), reverted.conflicts), *others], reverted
 
     async def _pass_on(self, move: Move, index: int) -> list[AgentChange]:
         if index == len(move.places):

@@ -206,13 +206,17 @@ class UndoManager:
         for position, step in unended.items():
             if counted and step.course is not None:
                 started[position] = bool(step.course.token or step.course.runs or not step.course.exact)
-        return effects_of(
+        effects = effects_of(
             self._calls(message, steps, calls),
             {step.position: step for step in steps},
             started,
             partial(host.steps.token_of, host.lineage, message.turn_id),
             UNDO_RESULTS_BYTES_MAX if self._may_store_values else 0,  # results are not redacted
         )
+        if host.files is not None:
+            for effect in effects:
+                effect.inputs = effect.inputs or host.files.unrecorded_inputs.get(effect.token, "")
+        return effects
 
     def _unfinished_steps(self, message: Envelope, journal: Collection[FinishedStep]) -> dict[Position, Step]:
         """The steps that raised, were abandoned or still run. They are not in the journal, but may have happened."""
@@ -303,7 +307,7 @@ class UndoManager:
             trees = None
             if files is not None:
                 after = {name: cell.current for name, cell in files.cells.items()}
-                trees = Trees("", 0, files.at_start, after, files.change_sets)
+                trees = Trees("", 0, files.at_start, after, files.change_sets, contested=files.contested)
             idle = not (record.changes or record.timers or context.calls or context.sends or context.outputs)
             if idle and message.timer is not None and not (files and any(files.change_sets.values())):
                 return  # a schedule has found nothing to do

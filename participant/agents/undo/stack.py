@@ -9,6 +9,7 @@ Rows:
     * `TASK`, by origin: the number of the task's first record.
     * `REDO`: how to revert an undo. `HOOK`: what ``on_restored`` changed while a redo was possible.
     * `UNDONE`: the results of undone steps, which later turns may reuse.
+    * `REWOUND`: the files that a chat's edits have reverted, which its page can bring back.
 """
 
 from __future__ import annotations
@@ -30,6 +31,7 @@ from protocol.undo.records import (
     HEAD,
     HOOK,
     REDO,
+    REWOUND,
     TASK,
     TURN,
     UNDONE,
@@ -42,6 +44,7 @@ from protocol.undo.records import (
     Timers,
     Trees,
     UndoneTask,
+    file_inputs,
     written_trees,
 )
 
@@ -166,6 +169,9 @@ class UndoStack:
             earlier = self._get(f"{FILES}{head.newest}", Trees)
             trees.changes = {name: _joined(earlier.change_sets(name), trees.change_sets(name)) for name in trees.after}
             trees.before = earlier.before
+            trees.contested = trees.contested | {
+                name: sorted({*paths, *trees.contested.get(name, ())}) for name, paths in earlier.contested.items()
+            }
         else:
             head.newest = head.end
         self._draft[f"{FILES}{head.newest}"] = encode(trees)
@@ -239,6 +245,8 @@ class UndoStack:
                     message.begins for message in messages_in(self._records(head.first, head.first + 1))
                 ):
                     break
+            if self._has(REWOUND):
+                self._draft[REWOUND] = encode([row for row in self.rewound() if row.at >= head.dropped])
 
     # --- undo and redo ------------------------------------------------------------------------------------------------
 
@@ -296,6 +304,14 @@ class UndoStack:
         head.hooks = 0
         head.newest = -1
 
+    def rewound(self) -> list[Trees]:
+        """What a chat's newest edits have done to the files, the oldest first."""
+        return self._get(REWOUND, list[Trees]) if self._has(REWOUND) else []
+
+    def add_rewound(self, files: Trees) -> None:
+        """Keep the files that a chat's edit has reverted. The new message ends the redo that has them now."""
+        self._draft[REWOUND] = encode([*self.rewound(), files][-self._keeps :])
+
     def files(self) -> tuple[set[str], set[bytes]]:
         """The trees that the committed rows name, and the messages whose change sets only the journal has."""
         trees: set[str] = set()
@@ -313,6 +329,9 @@ class UndoStack:
                 trees.update(redo.trees.values(), (redo.undone_trees or {}).values())
             elif key.startswith(TURN):
                 effects += self._get(key, Record).effects
+        for row in self.rewound():
+            trees.update(row.before.values(), row.after.values())
         for effect in effects:
             trees.update(*written_trees(effect.files).values())
+            trees.update(given.tree for given in file_inputs(effect.inputs).values() if given.tree)
         return trees, messages

@@ -328,6 +328,8 @@ class Wiring(ABC):
             epoch_writer=self.epoch_writer,
             sleepers=self.sleepers,
             retention=self.retention,
+            steps=self.steps,
+            has_left=lambda: self.departure.over,
             simulated=self.observer is not None,
         )
         self._workspaces = service

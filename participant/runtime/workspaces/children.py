@@ -78,6 +78,11 @@ def wait_for_children(folder: Path, process: str, since: int, *, end: bool) -> N
         time.sleep(0.02)
 
 
+def any_left(folder: Path, process: str, since: int) -> bool:
+    """Whether `wait_for_children` would wait."""
+    return bool(process and _leftover_processes(folder, process, since))
+
+
 def _leftover_processes(folder: Path, process: str, since: int) -> list[tuple[int, str, bool]]:
     """Return (pid, name, certainly descends from `process`) for each leftover process, parents first."""
     running = {int(pid): info for pid in os.listdir("/proc") if pid.isdecimal() and (info := _process(pid))}

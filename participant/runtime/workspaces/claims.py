@@ -23,6 +23,7 @@ from protocol.errors import ConfigError
 from protocol.ids import agent_id
 from protocol.settings import read_path
 from protocol.system.descriptors import keep_from_children
+from protocol.trees.authors import Activity
 
 _SETTING: Final = "workspace"
 _ADVICE: Final = (
@@ -128,13 +129,19 @@ class Claim:
         """Held during a save or a checkout. All claims of this process on one folder have the same."""
         self.written_for_others: set[bytes] = set()
         """The paths that Cleancut has written for other agents since this one's last save."""
+        self.activity = Activity()
+
+    def others(self) -> list[Claim]:
+        """The claims of this process's other agents on the same folder."""
+        with _guard:
+            if self.path not in _locks:
+                return []
+            return [other for other in _locks[self.path].claims if other.owner != self.owner]
 
     def announce_writes(self, paths: set[bytes]) -> None:
         """Keep a checkout from counting as the work of other agents in this folder. The caller holds `mutex`."""
-        with _guard:
-            for other in _locks[self.path].claims if self.path in _locks else ():
-                if other.owner != self.owner:
-                    other.written_for_others |= paths
+        for other in self.others():
+            other.written_for_others |= paths
 
     def folder_has_running_steps(self) -> bool:
         """Whether any agent of this process runs a step in the folder."""

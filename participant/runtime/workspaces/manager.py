@@ -18,17 +18,17 @@ from participant.agents.hosting.cancelling import why_left_out
 from participant.agents.hosting.reading import ReadContext
 from participant.agents.steps.rules import Parking
 from participant.runtime.execution.replay.run import run_of
+from participant.runtime.workspaces.access import current_access
 from participant.runtime.workspaces.agent_folders import AgentFolders
 from participant.runtime.workspaces.claims import folder_of
-from participant.runtime.workspaces.note import read_note
+from participant.runtime.workspaces.note import PARKED, read_note
 from participant.runtime.workspaces.steps import StepHooks
-from participant.runtime.workspaces.tracker import PARKED, ChangeTracker
+from participant.runtime.workspaces.tracker import ChangeTracker, PreparedCommit
 from participant.runtime.workspaces.undo import FileUndo
 from participant.state.fields import TURN_CONTEXT
 from protocol.calls import UNDO_PREFIX
 from protocol.envelope import START_TYPE
 from protocol.errors import SnapshotError, describe
-from protocol.trees.merge import ChangeSet
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -41,7 +41,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("cleancut.participant.files")
 
-_Saved: TypeAlias = dict[str, tuple[str, list[ChangeSet]]]
+_Saved: TypeAlias = dict[str, PreparedCommit]
 """By field, the result of `ChangeTracker.commit`."""
 
 
@@ -93,6 +93,8 @@ class WorkspaceManager:
             pattern = self.folders.site.pattern(self.folders.field(name))
             for root in (self.folders.path(name), pattern.resolve(), folder_of(pattern, self._agent)):
                 if given.is_relative_to(root):
+                    if (access := current_access()) is not None:
+                        access.give(name)
                     return self.folders.path(name) / given.relative_to(root)
         return None
 
@@ -133,6 +135,19 @@ class WorkspaceManager:
             await self._begin(b"", b"")
         else:
             await self.folders.for_all(ChangeTracker.save_outside_edits)
+
+    async def save_at_shutdown(self) -> None:
+        """After a graceful stop has ended the agent's code, mark its folders idle."""
+        if not self.folders.trackers or self._left_clean or not await self.steps.have_ended():
+            return
+        try:
+            await self.folders.for_all(lambda tracker: tracker.copy.save_at_shutdown())
+        except (SnapshotError, OSError) as error:
+            log.warning(
+                "agent %s: cannot save its files at shutdown, so the next start treats them as after a crash: %s",
+                self._agent,
+                describe(error),
+            )
 
     async def _begin(self, turn: bytes, message: bytes, *, idle: bool = True) -> None:
         if self._cleanup is not None and not self._cleanup.done():
@@ -228,7 +243,8 @@ class WorkspaceManager:
         self.steps.new_turn(enabled=True)
         self._start_handler(context)
         try:
-            await handle()
+            with self.steps.new_access().observing() if files.shared else nullcontext():
+                await handle()
             context.check_open()
             if context.calls is not None and context.calls.parking is not None:
                 raise context.calls.parking  # noqa: TRY301 - the handler has swallowed it
@@ -248,7 +264,7 @@ class WorkspaceManager:
         self._left_clean = True
 
         def ended(_: object) -> None:
-            commit_failed = any(files.cells[name].committed != tree for name, (tree, _) in saved.items())
+            commit_failed = any(files.cells[name].committed != commit.tree for name, commit in saved.items())
             if commit_failed and files.host.turn is None and self._is_synced:
                 self._cleanup = self.folders.spawn(self._clean_up(None, parks=False))
 
@@ -265,8 +281,10 @@ class WorkspaceManager:
         return self.folders.for_all(lambda tracker: tracker.commit(assigned.get(tracker.name, ""), last=last))
 
     def _assign(self, saved: _Saved) -> None:
+        self.files.contested = {name: commit.contested for name, commit in saved.items() if commit.contested}
         for name, cell in self.files.cells.items():
-            tree, self.files.change_sets[name] = saved[name]
+            tree = saved[name].tree
+            self.files.change_sets[name] = saved[name].change_sets
             if cell.current != tree:
                 cell.set(tree)
 
@@ -287,5 +305,5 @@ class WorkspaceManager:
         self._assign(saved)
         commit()
         turn = context.turn_id
-        self.folders.submit_to_all(lambda tracker: tracker.committed(saved[tracker.name][0], turn))
+        self.folders.submit_to_all(lambda tracker: tracker.committed(saved[tracker.name].tree, turn))
         return None

@@ -27,6 +27,8 @@ if TYPE_CHECKING:
 # All extended attributes of a folder share 4 kB.
 STEPS_MAX: Final = 50
 UNSAVED_MAX: Final = 200
+PARKED: Final = b"parked"
+"""The place of the wait for a decision about a step, or for the next process."""
 FORGOTTEN: Final = "forgotten:"
 """Precedes `FolderNote.cluster` once the agent is deleted. Older releases ignore the note, as another cluster's."""
 _ATTRIBUTE: Final = "user.cleancut"

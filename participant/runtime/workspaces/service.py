@@ -74,7 +74,7 @@ def root_for(config: ParticipantConfig) -> Path | None:
 
 
 class WorkspaceService(WorkspaceEnvironment, Part):
-    """The workspaces of one participant. `simulated`: it runs in the simulator."""
+    """The workspaces of one participant. `has_left`: it has stopped gracefully. `simulated`: it is simulated."""
 
     def __init__(
         self,
@@ -86,6 +86,8 @@ class WorkspaceService(WorkspaceEnvironment, Part):
         epoch_writer: EpochWriter,
         sleepers: Sleepers,
         retention: Retention,
+        steps: Part | None,
+        has_left: Callable[[], bool],
         simulated: bool,
     ) -> None:
         super().__init__(resources.store)
@@ -95,6 +97,8 @@ class WorkspaceService(WorkspaceEnvironment, Part):
         self._writer = epoch_writer
         self._sleepers = sleepers
         self._retention = retention
+        self._steps = steps
+        self._has_left = has_left
         self.is_trial = simulated or program.hooks.instead is not None
         fork = resources.fork
         self.repeats = fork is None or not fork.dry_run or fork.do_repeatable is True
@@ -156,6 +160,9 @@ class WorkspaceService(WorkspaceEnvironment, Part):
     def last_restore(self) -> int:
         ancestry = self._core.machine.ancestry
         return 0 if ancestry is None else ancestry.last_restore
+
+    def is_closing(self) -> bool:
+        return self.stopped or self._core.lifetime.closed
 
     def cluster(self) -> str:
         return self._core.cluster_identity()
@@ -302,6 +309,16 @@ class WorkspaceService(WorkspaceEnvironment, Part):
         self.stopped = True
 
     async def close(self) -> None:
+        if self._has_left() and not self.stopped:
+            if self._steps is not None:
+                self._steps.stop()  # it is closed later, and its steps could write until then
+            try:
+                async with asyncio.timeout(_CLOSE_SECONDS):
+                    await asyncio.gather(*(manager.save_at_shutdown() for manager in self._managers.values()))
+            except TimeoutError:
+                log.warning(
+                    "%s had no time to save all workspaces; the next start treats them as after a crash", self._core.id
+                )
         self.stop()
         if tasks := [task for manager in self._managers.values() for task in manager.folders.tasks]:
             await asyncio.wait(tasks, timeout=_CLOSE_SECONDS)

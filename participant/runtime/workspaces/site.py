@@ -87,6 +87,10 @@ class WorkspaceEnvironment:
         """See `Ancestry.last_restore`."""
         return 0
 
+    def is_closing(self) -> bool:
+        """Whether the participant has ended, so that no turn continues."""
+        return self.stopped
+
     def cluster(self) -> str:
         """Return the cluster's identity."""
         return ""

@@ -10,29 +10,31 @@ import asyncio
 import logging
 import sys
 import threading
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from functools import partial
+from subprocess import CalledProcessError
 from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
 import msgspec
 from blake3 import blake3
 
-from participant.agents.steps.arguments import replace_text
+from participant.agents.steps.arguments import replace_text, values_bound_to
 from participant.agents.steps.nested import InnerContext, top_of
 from participant.agents.steps.rules import NotDone, StepCall, finished_of
 from participant.agents.steps.spec import spec_of
 from participant.effects.entries import intent_digest, plain_name
 from participant.runtime.base.threads import in_thread
 from participant.runtime.execution.replay.run import run_of
+from participant.runtime.workspaces.access import FileAccess, current_access
 from participant.runtime.workspaces.tracker import ChangeTracker, Step
 from participant.runtime.workspaces.tree_store import LOST, TreeStore
-from protocol.epochs.journal import WROTE, note_in
+from protocol.epochs.journal import GIVEN, WROTE, note_in
 from protocol.errors import RecoveryError, SnapshotError, StoreError, describe
 from protocol.limits import LEFT_PROGRAMS_SECONDS
-from protocol.undo.records import UNATTRIBUTED, written_trees
+from protocol.undo.records import UNATTRIBUTED, FileInput, file_inputs, written_trees
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
+    from collections.abc import Awaitable, Callable, Container
 
     from participant.agents.context import Context
     from participant.agents.steps.rules import Call
@@ -46,6 +48,10 @@ T = TypeVar("T")
 
 _SAVED: Final = "files "
 """Prefix of the annotation on a step's result that lists the workspaces it changed, in brackets."""
+_UNRECORDED_MAX: Final = 256
+"""Limits `AgentFiles.unrecorded_inputs`. An entry is needed only until its turn has ended."""
+_ENDING_SECONDS: Final = 1.0
+"""How long a shutdown waits for cancelled steps to end."""
 
 
 class StepHooks:
@@ -59,6 +65,8 @@ class StepHooks:
         self.enabled = False
         """False in turns that do not use the folders, such as a migration."""
         self._threads: set[threading.Event] = set()
+        self._has_lost_thread = False
+        """An adapter's tool was cancelled in this run, and its framework may still be calling it in a thread."""
         self._calling: dict[Step, str] = {}
         """Steps whose functions run, each with its `StepCall.nesting_id`."""
         self._overlapped: set[Step] = set()
@@ -72,6 +80,17 @@ class StepHooks:
         """Reset for a new run of a turn."""
         self.enabled = enabled
         self._waits.clear()
+        self._has_lost_thread = False
+
+    def new_access(self, outer: FileAccess | None = None) -> FileAccess:
+        """An observer for one call of a step or handler."""
+        return FileAccess({name: tracker.copy.claim for name, tracker in self._folders.trackers.items()}, outer)
+
+    async def have_ended(self) -> bool:
+        """Wait briefly for cancelled steps, and return whether none can write any more."""
+        if self.tasks:
+            await asyncio.wait(self.tasks, timeout=_ENDING_SECONDS)
+        return not (self.tasks or self._threads or self._has_lost_thread)
 
     async def wait_for_leftovers(self) -> None:
         """Wait for the steps of a turn that is over. They would write into the folder after its rollback."""
@@ -102,7 +121,7 @@ class StepHooks:
     async def suspend(self, context: Context, call: StepCall, wait: Callable[[], Awaitable[None]]) -> None:
         """Wait while a drain holds a step back. What changes in the folders meanwhile is an outside edit."""
         if not (self.enabled and self._may_write(call)):
-            await wait()  # a model request is a wait already
+            await wait()  # a model request or a read-only tool is a wait already
             return
         place = _place(call.turn_id, call.position)
         self._suspended.append(place)
@@ -120,7 +139,7 @@ class StepHooks:
     async def _end_wait(self, context: Context, place: bytes) -> None:
         # The garbage collector ends the coroutines of a loop that is gone.
         is_collected = isinstance(sys.exception(), GeneratorExit)
-        if top_of(context).closed or self._folders.site.stopped or is_collected:
+        if top_of(context).closed or self._folders.site.is_closing() or is_collected:
             return
         self._waits.pop(place, None)
         with suppress(SnapshotError, OSError):  # A persistent error is raised again at commit.
@@ -140,7 +159,7 @@ class StepHooks:
     # --- steps --------------------------------------------------------------------------------------------------------
 
     async def enter(self, context: Context, call: StepCall) -> None:
-        """Called when the turn reaches a step. A model request counts as a wait, including its retry delays."""
+        """Called when the turn reaches a step. One that writes no files counts as a wait, with its retry delays."""
         if not self.enabled:
             return
         if not self._may_write(call):
@@ -170,8 +189,7 @@ class StepHooks:
                 call.legacy_encoded_intent = replace_text(call.legacy_encoded_intent, str(path), f"<workspace {name}>")
 
     def _may_write(self, call: StepCall) -> bool:
-        asks_a_model = spec_of(call.function).no_files
-        return not (asks_a_model or self._folders.files.host.migrating)
+        return not (spec_of(call.function).no_files or self._folders.files.host.migrating)
 
     def claims(self, call: StepCall) -> None:
         """Register the current task as the one that executes this step."""
@@ -216,22 +234,35 @@ class StepHooks:
             self._overlapped.update([step, *concurrent])
         self._calling[step] = call.nesting_id
         before: dict[str, str] = {}
+        files = self._folders.files
+        is_external = _is_external(call)
+        access = self.new_access(None if is_external else current_access())
+        is_observed = files.host.undo is not None or bool(files.shared)
+        if is_observed:
+            access.give_arguments([*call.arguments, *call.keywords.values(), *values_bound_to(call.function)])
         try:
             try:
                 await self._folders.for_all(lambda tracker: tracker.call(step, has_retries=has_retries))
-                if self._folders.files.host.undo is not None and not (call.harmless or call.key):
+                if files.host.undo is not None and not (call.harmless or call.key):
                     before = await self._folders.for_all(ChangeTracker.present_tree)
             except (SnapshotError, OSError) as error:
                 raise NotDone(f"its workspace is not ready: {describe(error)}") from error
             try:
-                value = await make(function if call.is_async else partial(self._in_thread, function))
+                with access.observing() if is_observed else nullcontext():
+                    value = await make(function if call.is_async else partial(self._in_thread, function))
             except Exception as error:
+                # A failed build is a known outcome, but leaves no result to reuse.
+                has_exited = isinstance(error, CalledProcessError)
+                self._keep_inputs(token, _inputs_note(access, before, unknown=before if has_exited else ()))
                 await self._returned(call, step, error)
                 raise
             await self._returned(call, step, None)
             if before:
-                await self._note_written(call, step, before)
-        except (asyncio.CancelledError, NotDone):
+                await self._note_files(call, step, access, before)
+        except (asyncio.CancelledError, NotDone) as error:
+            if isinstance(error, asyncio.CancelledError):
+                self._has_lost_thread |= call.is_async and call.needs_thread
+                self._keep_inputs(token, _inputs_note(access, before, unknown=()))
             self._folders.submit_to_all(lambda tracker: tracker.given_up(step))
             raise
         finally:
@@ -240,13 +271,41 @@ class StepHooks:
         await self._mark_idle_if_waiting(context)
         return value
 
-    async def _note_written(self, call: StepCall, step: Step, before: dict[str, str]) -> None:
-        """Record the function's own writes for `write_again`. The step's change set also includes the handler's."""
+    def _keep_inputs(self, token: str, note: str) -> None:
+        unrecorded = self._folders.files.unrecorded_inputs
+        if note:
+            unrecorded[token] = note
+        if len(unrecorded) > _UNRECORDED_MAX:
+            del unrecorded[next(iter(unrecorded))]
+
+    async def _note_files(self, call: StepCall, step: Step, access: FileAccess, before: dict[str, str]) -> None:
+        """Record what `is_stale` and `write_again` need. The step's change set also has the handler's writes."""
         after = await self._folders.for_all(lambda tracker: tracker.copy.tree)
         written = {name: (before[name], tree) for name, tree in after.items() if tree != before[name]}
         if written:
             note = UNATTRIBUTED if step in self._overlapped else msgspec.json.encode(written).decode()
             call.files += f"\n{WROTE}{note}"
+        # If files changed beside another step, nobody knows which version this one has read.
+        if inputs := _inputs_note(access, before, unknown=written if step in self._overlapped else ()):
+            call.files += f"\n{GIVEN}{inputs}"
+
+    async def is_stale(self, call: StepCall, note: str) -> bool:
+        """Whether an undone step that equals `call` was given other files than there are now. See `Effect.inputs`."""
+        if _is_external(call):
+            return False
+        if spec_of(call.function).no_files:
+            return True  # what a read-only tool reads is not recorded, because repeating it is harmless
+        inputs = file_inputs(note)
+        if (outer := current_access()) is not None:
+            for name, given in inputs.items():
+                for path in given.paths:
+                    outer.give(name, path)
+
+        def differs(tracker: ChangeTracker) -> bool:
+            given = inputs.get(tracker.name)
+            return given is not None and tracker.differs_from(given.tree, given.paths)
+
+        return any((await self._folders.for_all(differs)).values())
 
     async def write_again(self, context: Context, call: StepCall, token: str, note: str) -> bool:
         """Make the changes of an undone step as those of `call`, path by path, without calling its function.
@@ -361,6 +420,21 @@ class StepHooks:
                 folders.store.fetch(change.after, original.get)
             return changes
         return []
+
+
+def _is_external(call: StepCall) -> bool:
+    """Whether the program has declared what identifies this step, so that files are no part of that."""
+    return bool(call.key) or call.wants_token or call.declares_intent or spec_of(call.function).external
+
+
+def _inputs_note(access: FileAccess, before: dict[str, str], *, unknown: Container[str]) -> str:
+    """Encode `Effect.inputs`. `unknown` names the workspaces that no later content equals."""
+    inputs = {
+        name: FileInput("" if name in unknown else tree, sorted(access.inputs[name]))
+        for name, tree in before.items()
+        if name in access.inputs
+    }
+    return msgspec.json.encode(inputs).decode() if inputs else ""
 
 
 def _wait_place(context: Context, position: Position) -> bytes:

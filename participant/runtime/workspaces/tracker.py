@@ -21,22 +21,23 @@ import msgspec
 from msgspec.structs import replace
 
 from participant.runtime.workspaces import children
-from participant.runtime.workspaces.note import STEPS_MAX
+from participant.runtime.workspaces.access import WHOLE
+from participant.runtime.workspaces.note import PARKED, STEPS_MAX
 from participant.runtime.workspaces.tree_store import LOST
 from participant.runtime.workspaces.working_copy import shown_paths
 from protocol.epochs.manifest import FileChange
 from protocol.trees import journal, merge
 from protocol.trees.journal import CHECKOUT, COMMIT, FAILED, HANDLER, IN_LINE, INTERRUPTED, OUTSIDE, STEP, Entangled
 from protocol.trees.merge import ChangeSet
+from protocol.trees.revert import Change, Reverted, revert_safely
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Container, Sequence
+    from collections.abc import Callable, Collection, Container, Sequence
 
     from participant.runtime.workspaces.working_copy import WorkingCopy
     from protocol.trees.merge import Merged
+    from protocol.undo.report import ConflictReason
 
-PARKED: Final = b"parked"
-"""The place of the wait for a decision about a step."""
 _UNDO: Final = b"undo"
 """The place of the checkout of an undo, a redo or a copy."""
 
@@ -50,6 +51,14 @@ class Step(msgspec.Struct, frozen=True):
     repeatable: bool
     around: tuple[bytes, ...] = ()
     """The places of its enclosing steps."""
+
+
+class PreparedCommit(msgspec.Struct, frozen=True):
+    """The tree that a turn is about to commit, and what an undo needs to know of it."""
+
+    tree: str
+    change_sets: list[ChangeSet]
+    contested: list[bytes]
 
 
 class _RunState(msgspec.Struct):
@@ -146,8 +155,8 @@ class ChangeTracker:
         if checkpoint is None or checkpoint is not self.copy.journal.head:
             self.copy.record(kind, token=committed)
 
-    def commit(self, assigned: str, *, last: bool) -> tuple[str, list[ChangeSet]]:
-        """Prepare a commit, and return the tree and the turn's change sets.
+    def commit(self, assigned: str, *, last: bool) -> PreparedCommit:
+        """Prepare a commit.
 
         Args:
             assigned: A tree that the handler has assigned to the field, if any.
@@ -167,12 +176,16 @@ class ChangeTracker:
         else:
             copy.write_note(idle=last, steps=(), since=())
         change_sets = [*self._run.superseded, *self.change_sets(copy.note.message, copy.note.turn)]
-        return copy.tree, merge.coalesce(change_sets)
+        return PreparedCommit(copy.tree, merge.coalesce(change_sets), self.contested(copy.note.message, copy.note.turn))
 
     def change_sets(self, message: bytes, turn: bytes) -> list[ChangeSet]:
         """What a turn has changed, as far as it has not been reverted."""
         changes = self.copy.journal.unreverted(message, turn)
         return merge.coalesce((change.before, change.after) for change in changes)
+
+    def contested(self, message: bytes, turn: bytes) -> list[bytes]:
+        """The paths in a turn's change sets that another agent may have written."""
+        return sorted({path for change in self.copy.journal.unreverted(message, turn) for path in change.kept})
 
     def committed(self, tree: str, next_turn: bytes) -> None:
         """The handler continues after `Context.commit`."""
@@ -309,6 +322,16 @@ class ChangeTracker:
             self.copy.save_own_changes()
             self.copy.write_note()
         return self.copy.tree
+
+    def differs_from(self, tree: str, paths: Collection[bytes]) -> bool:
+        """Whether any of these paths, or what is below them, differs from `tree` now. True if that cannot be told."""
+        if not tree:
+            return True
+        try:
+            changed = merge.changed_paths(self._store.get, tree, self.copy.scan())
+        except LOST:
+            return True
+        return bool(changed if WHOLE in paths else merge.overlapping(changed, paths))
 
     def conflicts_with(self, change_set: ChangeSet) -> bool:
         """Whether `write` would skip a reverted path, or restore a commit of other files. Raises one of `LOST`."""
@@ -556,7 +579,19 @@ class ChangeTracker:
         changes = self.copy.journal.by_message.get(self.copy.note.message, ())
         return [change for change in changes if change.place == _UNDO]
 
-    def undo(self, change_sets: Sequence[ChangeSet], why: str, *, overwrite: bool) -> tuple[ChangeSet, list[bytes]]:
+    def plan_undo(
+        self, change_sets: Sequence[ChangeSet], tree: str, keep: Collection[bytes], *, overwrite: bool
+    ) -> Reverted:
+        """What an undo makes of `tree`. The paths in `keep` stay even with `overwrite`."""
+        if overwrite:
+            target, conflicts = merge.revert(self._store, change_sets, tree, overwrite=True, keep=keep)
+            return Reverted(target, dict.fromkeys(conflicts, "changed"))
+        changes = [Change(before, after, self.copy.shared, keep) for before, after in merge.coalesce(change_sets)]
+        return revert_safely(self._store, changes, tree)
+
+    def undo(
+        self, change_sets: Sequence[ChangeSet], why: str, *, overwrite: bool, contested: Collection[bytes] = ()
+    ) -> tuple[ChangeSet, dict[bytes, ConflictReason]]:
         """Revert change sets, and prepare the commit. Returns the change that this has made, and the conflicts."""
         copy = self.copy
         copy.save_outside_edits()
@@ -565,14 +600,13 @@ class ChangeTracker:
                 # Crash recovery has kept its result, and that of later turns.
                 copy.record(COMMIT, token=undo.after)
                 copy.write_note()
-                return (undo.before, undo.after), []
+                return (undo.before, undo.after), {}
         # After a restore the command runs again, but permission to overwrite was given only for what was there.
         keep = {path for undo in self.earlier_undos() for path in copy.journal.superseded(self._store.get, undo)}
         before = copy.tree
-        target, conflicts = merge.revert(
-            self._store, change_sets, before, overwrite=overwrite, keep=keep, shared=copy.shared
-        )
-        conflicts += copy.checkout(target, why, CHECKOUT, place=_UNDO)
+        target, conflicts = self.plan_undo(change_sets, before, keep.union(contested), overwrite=overwrite)
+        for path in copy.checkout(target, why, CHECKOUT, place=_UNDO):
+            conflicts[path] = "changed"
         copy.record(COMMIT, token=target)
         copy.write_note()
-        return (before, target), sorted(set(conflicts))
+        return (before, target), conflicts

@@ -29,7 +29,7 @@ from protocol.ids import Digest
 from protocol.limits import MIB
 from protocol.trees.journal import OUTSIDE, Journal, newest_edits, paths_of
 from protocol.trees.merge import revert
-from protocol.trees.nodes import blobs, is_node, nodes
+from protocol.trees.nodes import EMPTY, blobs, is_node, nodes
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
@@ -154,6 +154,17 @@ class TreeStore:
         if field not in self._journals:
             self._journals[field] = Journal()
         return self._journals[field]
+
+    def first_trees(self) -> dict[str, str]:
+        """See `Files.first`."""
+        trees = {field: journal.first_tree for field, journal in self._journals.items()}
+        return {field: tree for field, tree in trees.items() if tree not in {"", EMPTY}} | self.stored.first
+
+    def once_had(self, field: str, tree: str) -> bool:
+        """Whether a workspace is known to have had exactly this content."""
+        if tree == self.first_trees().get(field) or tree in self.stored.kept:
+            return True
+        return any(tree == change.after for change in self.journal(field).after(0))
 
     # --- blobs --------------------------------------------------------------------------------------------------------
 
@@ -314,6 +325,7 @@ class TreeStore:
             edited={field: tree for field, tree in edited.items() if tree in trees},
             edits=tuple(self._restorable_edits()),
             kept=tuple(sorted(trees)),
+            first=self.first_trees(),
             shelves=shelves,
             changes=tuple(change for change in changes if trees >= {change.before, change.after}),
             replaced=tuple(displaced for displaced in replaced if displaced.tree in trees),

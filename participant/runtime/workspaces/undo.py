@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
 import msgspec
 
@@ -18,20 +18,23 @@ from protocol.epochs.packs import ChunkReader
 from protocol.epochs.shelves import Shelves
 from protocol.errors import Refused
 from protocol.ids import Digest
+from protocol.limits import UNDO_ROWS_MAX
 from protocol.trees import merge
 from protocol.trees.diff import as_text, differences
 from protocol.trees.git import GIT
 from protocol.trees.nodes import EMPTY, content, walk
-from protocol.undo.report import FileConflict
+from protocol.undo.report import ChangedFile, ConflictReason, FileConflict, FileReport
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Container, Iterable, Sequence
 
     from participant.runtime.workspaces.agent_folders import AgentFolders
     from participant.runtime.workspaces.tracker import ChangeTracker
     from protocol.trees.merge import ChangeSet
     from protocol.trees.nodes import Get
     from protocol.undo.records import Trees
+
+    _Undone: TypeAlias = tuple[ChangeSet, dict[bytes, ConflictReason]]
 
 
 class CopyRequest(NamedTuple):
@@ -63,21 +66,49 @@ class FileUndo:
             change_sets = _change_sets(tracker, turns)
             if working.tree and not working.note.idle:
                 change_sets.append((working.tree, present))
-            target, paths = merge.revert(
-                working.store, change_sets, present, overwrite=overwrite, shared=working.shared
-            )
-            conflicts.extend(FileConflict(tracker.name, as_text(path)) for path in paths)
+            contested = set() if overwrite else _contested(tracker, turns)
+            target, left = tracker.plan_undo(change_sets, present, contested, overwrite=overwrite)
+            conflicts.extend(_conflicts(tracker.name, left))
             return differences(working.store.get, Digest(present), Digest(target))
 
         return await self._folders.for_all(preview), conflicts
 
-    async def revert(self, turns: Sequence[Trees], why: str, *, overwrite: bool) -> FileResult:
-        """Revert what these turns have changed. That is rolled back unless the command assigns the new trees."""
+    async def revert(
+        self, turns: Sequence[Trees], why: str, *, overwrite: bool, skip: Container[str] = ()
+    ) -> FileResult:
+        """Revert what these turns have changed, except in the workspaces that `skip` names.
+
+        That is rolled back unless the command assigns the new trees.
+        """
+
+        def revert(tracker: ChangeTracker) -> _Undone:
+            change_sets = [] if tracker.name in skip else _change_sets(tracker, turns)
+            contested = set() if overwrite else _contested(tracker, turns)
+            return tracker.undo(change_sets, why, overwrite=overwrite, contested=contested)
+
         self._check_available()
-        results = await self._folders.for_all(
-            lambda tracker: tracker.undo(_change_sets(tracker, turns), why, overwrite=overwrite)
-        )
-        return _result(results)
+        return _result(await self._folders.for_all(revert))
+
+    async def report(self, result: FileResult) -> FileReport:
+        """List the paths that `revert` has changed or left alone."""
+
+        def changed(tracker: ChangeTracker) -> list[ChangedFile]:
+            name = tracker.name
+            files = []
+            for path, old, new in merge.changed_entries(
+                tracker.copy.store.get, result.before[name], result.after[name]
+            ):
+                file = ChangedFile(name, as_text(path), "changed")
+                if old is None:
+                    file.change = "added"
+                elif new is None:
+                    file.change = "removed"
+                files.append(file)
+            return files
+
+        files = [file for listed in (await self._folders.for_all(changed)).values() for file in listed]
+        more = len(files[UNDO_ROWS_MAX:]) + len(result.conflicts[UNDO_ROWS_MAX:])
+        return FileReport(files=files[:UNDO_ROWS_MAX], conflicts=result.conflicts[:UNDO_ROWS_MAX], more=more)
 
     def _check_available(self) -> None:
         if self.unavailable is not None:
@@ -111,7 +142,7 @@ class FileUndo:
         shelves = Shelves(ChunkReader(self._folders.site.store), exported.shelves)
         return _result(await self._folders.for_all(partial(self._copy, trees, shelves.get)))
 
-    def _copy(self, trees: dict[str, str], get: Get, tracker: ChangeTracker) -> tuple[ChangeSet, list[bytes]]:
+    def _copy(self, trees: dict[str, str], get: Get, tracker: ChangeTracker) -> _Undone:
         working = tracker.copy
         tree = trees.get(tracker.name)
         has_same_folder = "{name}" not in self._folders.field(tracker.name).pattern and not self._folders.site.root()
@@ -138,11 +169,24 @@ def _change_sets(tracker: ChangeTracker, turns: Sequence[Trees]) -> list[ChangeS
     return change_sets
 
 
-def _result(results: dict[str, tuple[ChangeSet, list[bytes]]]) -> FileResult:
+def _contested(tracker: ChangeTracker, turns: Sequence[Trees]) -> set[bytes]:
+    paths: set[bytes] = set()
+    for turn in turns:
+        paths.update(turn.contested.get(tracker.name, ()))
+        if turn.uncommitted is not None:
+            paths.update(tracker.contested(*turn.uncommitted))
+    return paths
+
+
+def _conflicts(workspace: str, reasons: dict[bytes, ConflictReason]) -> list[FileConflict]:
+    return [FileConflict(workspace, as_text(path), reason) for path, reason in sorted(reasons.items())]
+
+
+def _result(results: dict[str, _Undone]) -> FileResult:
     result = FileResult({}, {}, [])
     for name, (change_set, conflicts) in results.items():
         result.before[name], result.after[name] = change_set
-        result.conflicts.extend(FileConflict(name, as_text(path)) for path in conflicts)
+        result.conflicts.extend(_conflicts(name, conflicts))
     return result
 
 

@@ -23,6 +23,7 @@ from msgspec.structs import replace
 from participant.runtime.workspaces import attribution, children
 from participant.runtime.workspaces.folder import Save
 from participant.runtime.workspaces.note import (
+    PARKED,
     UNSAVED_MAX,
     FolderNote,
     JournalGap,
@@ -35,8 +36,11 @@ from participant.runtime.workspaces.tree_store import LOST
 from participant.state.warn_once import warn_once
 from protocol.epochs.manifest import FileChange, Replaced
 from protocol.errors import ConfigError
+from protocol.ids import Digest
 from protocol.trees import merge
+from protocol.trees.authors import Authorship
 from protocol.trees.diff import as_text
+from protocol.trees.git import GIT
 from protocol.trees.journal import (
     CHECKOUT,
     HANDLER,
@@ -48,7 +52,8 @@ from protocol.trees.journal import (
     by_agent,
     paths_of,
 )
-from protocol.trees.nodes import EMPTY
+from protocol.trees.nodes import EMPTY, find
+from protocol.trees.revert import Change, Reverted, revert_safely
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Container, Sequence
@@ -139,6 +144,7 @@ class WorkingCopy:
 
     def _record_outside(self) -> None:
         self.claim.written_for_others.clear()
+        self.claim.activity.rivals.clear()
         present = self._scanned.tree
         with suppress(*LOST):
             if hidden := attribution.hidden(self.store.get, self.tree, self._scanned):
@@ -151,11 +157,31 @@ class WorkingCopy:
     def save_own_changes(self, place: bytes = b"") -> FileChange | None:
         """Record all that has changed as the agent's work."""
         self.scan()
-        change = self._record_own(place, self.claim.written_for_others)
+        foreign, contested = self._authorship()
+        change = self._record_own(place, foreign | self.claim.written_for_others, contested)
         self.claim.written_for_others.clear()
+        self.claim.activity.rivals.clear()
+        if not self.claim.running_steps:
+            self.claim.activity.tools_ended()
         return change
 
-    def _record_own(self, place: bytes = b"", outside: Collection[bytes] = ()) -> FileChange | None:
+    def _authorship(self) -> Authorship:
+        """Find the unsaved changes that other agents may have made, and tell those agents about this one's."""
+        if not self.shared:
+            return Authorship(set(), set())
+        own = self.claim.activity
+        changed = merge.changed_paths(self.store.get, self.tree, self._scanned.tree)
+        for other in self.claim.others():
+            if (since := other.activity.running_since) is not None:
+                # A write in the same tick of the clock may have come after that save.
+                overlap = attribution.changed_after(self.folder.path, changed, since - 1)
+                own.add_rival(other.activity, overlap)
+                other.activity.add_rival(own, overlap)
+        return own.authorship(changed)
+
+    def _record_own(
+        self, place: bytes = b"", outside: Collection[bytes] = (), contested: Collection[bytes] = ()
+    ) -> FileChange | None:
         present = self._scanned.tree
         if present != self.tree:
             exempt = attribution.not_by_agent(self.store.get, self.folder.path, self._recorded, self._scanned)
@@ -166,7 +192,7 @@ class WorkingCopy:
             if exempt or outside:
                 without = merge.revert(self.store, [(self.tree, present)], present, keep={*exempt, *outside})
                 self.record(OUTSIDE, without.tree)
-        change = self.record(HANDLER, present, place) if present != self.tree else None
+        change = self.record(HANDLER, present, place, kept=tuple(sorted(contested))) if present != self.tree else None
         self._recorded = self._scanned
         return change
 
@@ -210,6 +236,9 @@ class WorkingCopy:
             merged = replace(note, number=number, fetched=fetched, resumed=resumed, origin=origin)
             write_note(path, merged, durably=durably)
         self.note = note
+        self.claim.activity.running_since = None if note.idle else note.saved_at
+        if note.idle:
+            self.claim.activity.tools_ended()
         if note.idle or self.shared:
             self._heartbeat.stop(path)
         else:
@@ -268,31 +297,32 @@ class WorkingCopy:
         """Revert the agent's changes that the state `committed` does not include."""
         if not rollback.change_sets:
             return
-        target = self.tree
-        conflicts: set[bytes] = set()
+        changes = []
         unknown = False
         # For a gap in the journal, only the paths of outside edits are known. Data format 4 has not even these.
         edited = {edit.path for edit in self.store.edits if edit.field == self.name and edit.number > rollback.since}
         # A checkout contains no one else's commits, so a failed undo or redo is rolled back completely.
         by_code = {(change.before, change.after) for change in rollback.changes if change.kind == HANDLER}
-        for before, after in reversed(rollback.change_sets):
+        for before, after in rollback.change_sets:
             try:
                 if (before, after) not in rollback.gaps:
-                    shared = self.shared and (before, after) in by_code
-                    target, new_conflicts = merge.revert(self.store, [(before, after)], target, shared=shared)
-                    conflicts.update(new_conflicts)
+                    merge.changed_paths(self.store.get, before, after)  # a lost tree must not block the others
+                    changes.append(Change(before, after, self.shared and (before, after) in by_code))
                 elif b"" in edited or (self.shared and not rollback.since):
                     unknown = True
                 else:
                     changed = merge.file_changes_only(self.store, before, after)
-                    target, new_conflicts = merge.revert(
-                        self.store, [(before, changed)], target, keep=edited, shared=self.shared
-                    )
-                    paths = merge.changed_paths(self.store.get, before, changed)
-                    conflicts.update(new_conflicts, merge.overlapping(paths, edited))
+                    changes.append(Change(before, changed, self.shared, edited))
             except LOST:
                 unknown = True
-        conflicts.update(self.checkout(target, why, ROLLBACK, since=rollback.since))
+        try:
+            reverted = revert_safely(self.store, changes, self.tree, may_replay=True)
+        except LOST:
+            reverted = Reverted(self.tree, {})
+            unknown = True
+        kept = tuple(sorted(path for path, reason in reverted.conflicts.items() if reason != "changed"))
+        blocked = self.checkout(reverted.tree, why, ROLLBACK, since=rollback.since, kept=kept)
+        conflicts = {*reverted.conflicts, *blocked}
         if unknown:
             command = self._set_aside(committed or EMPTY, "changes of unknown origin")
             self.notices.append(f"Changes of unknown origin stay, so the saved files may differ. {command}.")
@@ -307,6 +337,19 @@ class WorkingCopy:
             since = min(ticks for _, ticks, _ in note.steps)
             repeatable = all(repeatable for _, _, repeatable in note.steps)
             children.wait_for_children(self.folder.path, note.process, since, end=repeatable)
+
+    def save_at_shutdown(self) -> None:
+        """Save the work of a turn that a graceful stop has interrupted, so that all later changes are outside edits."""
+        note = self.note
+        if note.idle or not note.tree:
+            return
+        started = [ticks for _, ticks, _ in note.steps]
+        if started and children.any_left(self.folder.path, note.process, min(started)):
+            return
+        self.save_own_changes()
+        for (place, _, _), since in zip(note.steps, note.since, strict=True):
+            self.record(INTERRUPTED, place=place, since=since)
+        self.write_note(idle=True, wait=PARKED, steps=(), since=(), durably=True)
 
     # --- attaching ----------------------------------------------------------------------------------------------------
 
@@ -350,7 +393,9 @@ class WorkingCopy:
         elif self.shared and present == EMPTY:
             self.note = replace(self.note, origin=head.number if is_new else head.origin)
         gap = on_disk.gap_at(head.number) if on_disk and self.shared else None
-        if on_disk is None and (present != EMPTY or (is_new and self.shared)):
+        if on_disk is None and present not in {EMPTY, self.tree} and not self.shared:
+            self._restore_saved_files(head)
+        elif on_disk is None and (present != EMPTY or (is_new and self.shared)):
             self._adopt()
             if self.shared:  # other agents may have saved files that this one does not know
                 base = EMPTY if present == EMPTY else ""
@@ -393,6 +438,28 @@ class WorkingCopy:
         self._recorded = Save(tree)
         return self.record(IN_LINE, token=committed)
 
+    def _restore_saved_files(self, head: FileChange) -> None:
+        """Bring the saved files into a private folder of unknown history, such as one from a container image."""
+        present = self._scanned.tree
+        self.store.secure(self.tree)
+        if not self.store.once_had(self.name, present):
+            self.record(OUTSIDE, self._with_saved_files(present))
+        # From here on the folder is merely behind the journal, so the next process can finish the checkout.
+        self.note = replace(self.note, tree=present, steps=(), since=(), begun_from=(), idle=True)
+        self._catch_up(present, head)
+
+    def _with_saved_files(self, present: str) -> str:
+        """Lay the saved files over a folder. A new clone of an unchanged repository keeps its newer files."""
+        get = self.store.get
+        first = self.store.first_trees().get(self.name, EMPTY)
+        with suppress(*LOST):
+            are_clones = all(find(get, Digest(tree), GIT) for tree in (first, present))
+            if are_clones and GIT not in merge.changed_paths(get, first, self.tree):
+                updated = merge.apply(self.store, (first, self.tree), present, overwrite=True)
+                if not updated.conflicts:
+                    return merge.overlay(self.store, self.tree, updated.tree)
+        return merge.overlay(self.store, present, self.tree)
+
     def _adopt(self) -> None:
         """Accept a folder of unknown history as it is, recording all differences as outside edits."""
         if self.tree not in {EMPTY, self._scanned.tree}:
@@ -426,7 +493,10 @@ class WorkingCopy:
                 present = merge.revert(self.store, [(base, changed)], present, keep=keep).tree
             target, conflicts = merge.apply(self.store, (base, self.tree), present, resume=bool(note.begun_from))
         except LOST:
-            self._adopt()
+            if self.shared:
+                self._adopt()
+            else:
+                self._restore_saved_files(head)
             return
         if conflicts:
             command = self._set_aside(self.tree, "outside edits")

@@ -242,7 +242,8 @@ async def test_a_copy_reports_its_timers_or_leaves_them_out(caplog):
         assert Bank.paid == [5, 5]
 
 
-def print_invoice(folder: Path) -> None:
+def print_invoice(folder: Path, token: str) -> None:
+    """With its token it is an external effect, whatever the files are."""
     Bank.paid.append(int((folder / "amount").read_text()))
     (folder / "invoice").write_text(str(Bank.paid[-1]))
 

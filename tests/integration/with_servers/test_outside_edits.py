@@ -28,7 +28,7 @@ from cleancut import (
     handler,
     workspace,
 )
-from cleancut.adapters import model_step
+from cleancut.adapters import ToolRules, model_step, tool_step
 from cleancut.testing import Cluster
 from coordinator.cli.root import run
 from participant.runtime.workspaces import attribution, note
@@ -62,6 +62,11 @@ async def tool(command: str, folder: Path) -> str:
     return output
 
 
+async def write_file(path: Path) -> None:
+    path.write_text("written")
+    await pause()
+
+
 class Coder(Agent, kind="coder", undo=50):
     files = workspace("./projects/{name}")
     failure = DeadLetter()
@@ -89,11 +94,23 @@ class Coder(Agent, kind="coder", undo=50):
                 return await tool(command, self.files.path)
             case "once", _, command:
                 return await ctx.step(tool, command, self.files.path)
+            case "pay", _, command:
+                return await ctx.step(tool, command, self.files.path, intent=command)
+            case "write", _, name:
+                return await ctx.step(write_file, self.files / name)
+            case "search", _, _:
+                rules = ToolRules()
+                rule = rules.of("search", hints={"readOnlyHint": True})
+                return await tool_step("search", "id", {}, pause, cut_off=rule, rules=rules)
         return await ctx.step(tool, line, self.files.path, repeatable=True)
 
 
 class Shared(Coder, kind="coder", undo=50):
     files = workspace("./projects/ann", shared=True)
+
+
+class WithoutUndo(Coder, kind="coder", undo=0):
+    """Its epochs do not keep its earlier trees."""
 
 
 both_kinds = pytest.mark.parametrize("kind", [Coder, Shared])
@@ -160,10 +177,10 @@ async def test_undo_in_a_shared_folder_keeps_a_commit_made_while_a_tool_ran(repo
         Path("continue").touch()
         await team.idle()
 
-        assert conflicts(await team.undo(ANN, check=True)) == [".git"]
+        assert conflicts(await team.undo(ANN, check=True)) == ([".git"] if "stash" in command else [".git", "a"])
         assert ".git: left alone, because it may hold" in str(await team.undo(ANN))
         assert shell("git rev-list --all", repository) == commits
-        assert not (repository / "b").exists()
+        assert shell("git status -s", repository) == ""
 
         await team.redo(ANN)
         assert conflicts(await team.undo(ANN, overwrite=True)) == []
@@ -183,7 +200,7 @@ async def test_undo_in_a_shared_folder_reverts_git_commands_that_commit_nothing(
 
 @both_kinds
 async def test_a_log_written_during_a_payment_neither_repeats_it_nor_puts_it_in_doubt(ann, kind):
-    payment = "once: echo paid | tee -a ../bank receipt # pause"
+    payment = "pay: echo paid | tee -a ../bank receipt # pause"
     async with start(kind) as team:
         await until_paused(team, payment)
         shell("echo during >> log", ann)
@@ -198,10 +215,10 @@ async def test_a_log_written_during_a_payment_neither_repeats_it_nor_puts_it_in_
 
 async def test_a_step_whose_file_was_overwritten_by_the_undo_is_in_doubt_on_other_content(ann):
     async with start() as team:
-        await do(team, "once: echo agent >> a")
+        await do(team, "pay: echo agent >> a")
         shell("echo person >> a", ann)
         await team.undo(ANN, overwrite=True)
-        await team.send(ANN, Script(["echo other > a", "once: echo agent >> a"]))
+        await team.send(ANN, Script(["echo other > a", "pay: echo agent >> a"]))
         await team.idle()
         assert len(parked(team)) == 1
 
@@ -212,10 +229,7 @@ async def test_an_undone_commit_does_not_stand_in_for_a_commit_of_other_content(
     async with start(kind) as team:
         await do(team, "echo first try > a", commit)
         await team.undo(ANN)
-        await team.send(ANN, Script(["echo second try > a", commit]))
-        await team.idle()
-        (step,) = parked(team)
-        await team.participants["p1"].settle(step, DidNotHappen())
+        await do(team, "echo second try > a", commit, timeout=20)
         assert await do(team, "git show HEAD:a") == "second try\n"
 
 
@@ -320,9 +334,43 @@ async def test_the_only_copy_of_an_ignored_file_is_never_lost(repository, comman
 # --- failures and crashes ---------------------------------------------------------------------------------------------
 
 
-async def test_an_edit_during_a_model_request_survives_the_failure_of_the_turn(ann):
+@pytest.mark.parametrize("running", ["model", "search", "handler:echo 2 >> b # pause", "echo 2 >> b # pause"])
+async def test_an_edit_right_after_a_graceful_stop_stays(ann, running):
+    async with Participant(hosts=[Coder], folder="data") as team:
+        await team.ingest(ANN, Script(["echo 1 >> a", running]))
+        await until(Path("paused").exists)
+        await team.leave(timeout=3)
+    write(ann, {"mine": b"3"})
+    async with Participant(hosts=[Coder], folder="data") as team:
+        assert await do(team, "cat *") == ("1\n2\n3" if "echo" in running else "1\n3")
+
+
+@pytest.mark.parametrize(
+    ("command", "edit", "content"),
+    [
+        ("echo 1 | tee -a a b", "echo mine >> a", "1\n2\n"),
+        ("mv a b", "echo mine > a", "old\n2\n"),
+        ("echo 1 > b; git add b; git commit -m agent", "git commit -am mine", "1\n2\n"),
+    ],
+)
+async def test_a_replay_does_not_write_twice_to_a_file_that_its_rollback_kept(repository, command, edit, content):
     async with start() as team:
-        await until_paused(team, "touch a", "model", "reject")
+        await team.send(ANN, Script([command, "echo 2 >> b", "ask"]))
+        await team.idle()
+        shell(edit, repository)
+        for _ in range(2):
+            await restart(team)
+        await team.answer(team.questions()[0].token, "yes")
+        assert await do(team, "cat b") == content
+        await team.undo(ANN)
+        await team.undo(ANN)
+        assert "old" in shell("cat a b", repository)
+
+
+@pytest.mark.parametrize("wait", ["model", "search"])
+async def test_an_edit_during_a_step_that_writes_no_files_survives_the_failure_of_the_turn(ann, wait):
+    async with start() as team:
+        await until_paused(team, "touch a", wait, "reject")
         write(ann, {"mine": b"1"})
         Path("continue").touch()
         await team.idle()
@@ -494,6 +542,24 @@ async def test_files_restored_for_another_conversation_are_not_the_work_of_a_run
             await do(team, "echo own > b")
 
 
+@pytest.mark.parametrize(
+    ("slow", "quick", "contested"),
+    [("touch a # pause", "write:b", []), ("write:a", "touch b", []), ("touch a # pause", "touch b", ["b"])],
+)
+async def test_undo_leaves_the_file_of_a_conversation_whose_tool_ran_at_the_same_time(ann, slow, quick, contested):
+    async with start(Shared) as team:
+        await until_paused(team, slow)
+        await do(team, quick, agent="coder/bob")
+        Path("continue").touch()
+        await team.idle()
+        await restart(team)
+        assert conflicts(await team.undo(ANN)) == contested
+        assert [*read(ann)] == ["b"]
+        assert conflicts(await team.undo("coder/bob", check=True)) == contested
+        await team.undo("coder/bob", overwrite=bool(contested))
+        assert read(ann) == {}
+
+
 async def test_a_refused_agent_holds_no_lock(ann):
     class Private(Coder, kind="coder"):
         files = workspace("./projects/ann")
@@ -509,16 +575,48 @@ async def test_a_refused_agent_holds_no_lock(ann):
 # --- unknown folders --------------------------------------------------------------------------------------------------
 
 
-async def test_an_unknown_folder_is_adopted_and_is_refused_as_the_target_of_a_copy(ann):
+@pytest.mark.parametrize("keeps_log", [True, False])
+@pytest.mark.parametrize("is_known", [True, False])
+async def test_saved_files_come_back_into_the_folder_of_a_container_image(ann, caplog, is_known, keeps_log):
+    image = {"notes": b"starter\n", "sample": b"1"}
+    write(ann, image)
+    async with start(WithoutUndo) as team:
+        await do(team, "echo saved >> notes; rm sample; touch report")
+        saved = read(ann)
+        for _ in range(2):
+            epoch = await team.epoch()
+        await team.crash("p1")
+        shutil.rmtree(ann)
+        if not keeps_log:
+            shutil.rmtree("local/p1/workspaces")
+        write(ann, image if is_known else image | {"notes": b"newer starter"})
+        await team.restore(epoch)
+        await do(team, "true")
+        assert read(ann) == (saved if is_known else saved | {"sample": b"1"})
+        assert "retrieves them: notes" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("command", "content"), [("true", "newer\nagent\n"), ("git add b; git commit -m b", "old\nagent\n")]
+)
+async def test_a_newer_clone_stays_unless_the_saved_repository_has_changed(repository, command, content):
+    shell("git clone -q ann clone; cd clone; echo newer > a; git commit -qam newer", repository.parent)
+    async with start() as team:
+        await do(team, "echo agent > b", command)
+        shell("rm -rf ann; mv clone ann", repository.parent)
+        assert await do(team, "git status -s -uno; cat a b") == content
+
+
+async def test_an_unknown_folder_gets_the_saved_files_and_is_refused_as_the_target_of_a_copy(ann):
     async with start() as team:
         await do(team, "touch a")
         shell("rm -r ann; mkdir ann shop; touch ann/clone shop/work", ann.parent)
-        assert await do(team, "ls") == "clone\n"
+        assert await do(team, "ls") == "a\nclone\n"
         with pytest.raises(Refused, match="is not empty"):
             await team.copy(ANN, "coder/shop")
         (ann.parent / "shop/work").unlink()
         await team.copy(ANN, "coder/shop")
-        assert read(ann.parent / "shop") == {"clone": b""}
+        assert read(ann.parent / "shop") == {"a": b"", "clone": b""}
 
 
 async def test_an_agent_that_returns_to_an_old_folder_brings_its_work_and_keeps_edits(ann):

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from participant.agents.hosting.host import files_of
 from participant.agents.steps.table import Reuse
 from participant.effects.entries import DONE_BUT, State
-from protocol.epochs.journal import REUSED, WROTE, note_in
+from protocol.epochs.journal import GIVEN, REUSED, WROTE, note_in
 
 if TYPE_CHECKING:
     from participant.agents.context import Context
@@ -30,6 +30,7 @@ async def take_undone(
     old, certainly_equal = undone
     result = old.result
     files = old.files
+    inputs = old.inputs
     if result is None:
         step = running.by_token.get(old.token)
         if step is not None:
@@ -37,16 +38,24 @@ async def take_undone(
         entry = await ledger.ask(lambda: ledger.backend.entry(old.token))
         if entry is None and not old.started:
             return Reuse()
-        if entry is None or entry.state is State.CLAIMED or entry.reason.startswith(DONE_BUT):
-            return Reuse(doubt="its result is not recorded")
-        if entry.state is not State.DONE:
-            return Reuse()
-        result = entry.result
-        files = note_in(entry.reason, WROTE)
+        if entry is not None and entry.state is not State.CLAIMED and not entry.reason.startswith(DONE_BUT):
+            if entry.state is not State.DONE:
+                return Reuse()
+            result = entry.result
+            files = note_in(entry.reason, WROTE)
+            inputs = note_in(entry.reason, GIVEN)
 
+    if context.host.files is not None:
+        inputs = inputs or files_of(context).unrecorded_inputs.get(old.token, "")
+        if await files_of(context).manager.steps.is_stale(call, inputs):
+            return Reuse()
+    if result is None:
+        return Reuse(doubt="its result is not recorded")
     if not certainly_equal:
         return Reuse(doubt="not all arguments and objects are known to be the same")
     notes = REUSED + old.token
+    if inputs:
+        notes += f"\n{GIVEN}{inputs}"
     if files and context.host.files is not None:
         if not await files_of(context).manager.steps.write_again(context, call, token, files):
             return Reuse(doubt="the files that it may have written have changed since, or cannot be restored")

@@ -3,7 +3,7 @@
 import pytest
 
 from participant.runtime.workspaces.folder import Folder
-from protocol.trees.merge import apply, revert
+from protocol.trees.merge import apply, overlay, revert
 from tests.folders import FOLDER, Blobs, write
 
 A, B, C = b"a", b"bb", b"ccc"
@@ -46,20 +46,12 @@ def test_overwrite_destroys_no_repository_and_no_other_path(tmp_path, before, af
     assert revert(blobs, [(before, after)], present, overwrite=True) == (present, [conflict])
 
 
-@pytest.mark.parametrize(
-    ("before", "after", "edit", "conflicts"),
-    [
-        ({".git/x": A, "a": A}, {".git/refs/stash": A, "a": B}, {"a": C}, [b".git", b"a"]),
-        ({".git/x": A, "a": A}, {".git/refs/heads/other": A, "a": B}, {"a": C}, [b".git", b"a"]),
-        ({".git/logs/refs/heads/gone": A, "a": B}, {".git/x": A, "a": A}, {".git/y": B}, [b".git", b"a"]),
-        ({"a": A}, {"b": A}, {"a": B}, [b"a", b"b"]),
-        ({".git/logs/refs/stash": A, "a": B}, {".git/x": A, "a": A}, {".git/y": B}, [b".git", b"a"]),
-    ],
-)
-def test_content_that_cannot_move_back_stays_where_it_is(tmp_path, before, after, edit, conflicts):
+def test_overlay_has_all_paths_but_never_mixes_two_repositories(tmp_path):
     blobs = Blobs()
-    before, after, present = trees(tmp_path, blobs, before, after, after | edit)
-    assert revert(blobs, [(before, after)], present) == (present, conflicts)
+    under = {"d/x": A, "d/y": A, "e/z": A, ".git/x": A}
+    over = {"d/x": B, "e": B, ".git/y": B}
+    lower, upper, both = trees(tmp_path, blobs, under, over, over | {"d/y": A})
+    assert overlay(blobs, lower, upper) == both
 
 
 def test_an_edit_between_two_change_sets_comes_back(tmp_path):

@@ -71,12 +71,13 @@ function Details({ report, redo }) {
       ]}
     />
     <${Rows}
-      title="Conflicts: changed by somebody else, and left alone"
+      title="Conflicts: left alone"
       rows=${rowsOfAllAgents(report, "conflicts")}
       columns=${[
         agent,
         ["Workspace", (row) => row.workspace],
         ["Path", (row) => html`<span class="mono breaks">${row.path}</span>`],
+        ["Reason", (row) => row.reason],
       ]}
     />
     <${Rows}

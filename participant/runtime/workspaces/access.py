@@ -1,0 +1,151 @@
+"""Observes how an agent's code uses its workspaces.
+
+Two decisions need this. After an undo, a step's recorded result is stale if the files that it was given have changed.
+In a shared folder, a file that changes while two agents run tools belongs to the one that wrote it.
+
+A step was *given* a whole workspace if it has a path there as an argument, asks a `Workspace` for its path, or starts a
+program there. If it only opens files by paths of its own, it was given those that it reads.
+
+Python's audit events report programs and files, however their paths were obtained. What another process does for the
+step, such as an MCP server, is not seen.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import sys
+from contextlib import contextmanager, suppress
+from functools import cache
+from itertools import islice
+from pathlib import PurePath
+from typing import TYPE_CHECKING, Any, Final, cast
+
+from participant.state.workspace import FILE_ACCESS, Workspace
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator, Mapping
+
+    from participant.runtime.workspaces.claims import Claim
+
+WHOLE: Final = b""
+"""The path that stands for a whole workspace."""
+_READS_MAX: Final = 32
+"""The paths are stored with the step's result. With more of them, it counts as given the whole workspace."""
+_ITEMS_MAX: Final = 100
+"""Each step's arguments are searched for paths, so a long list is searched only this far."""
+_PROGRAM_EVENTS: Final = frozenset({"subprocess.Popen", "os.system"})
+_LIST_EVENTS: Final = frozenset({"os.listdir", "os.scandir"})
+_EVENTS: Final = _PROGRAM_EVENTS | _LIST_EVENTS | {"open", "os.remove", "os.rename", "os.truncate", "shutil.rmtree"}
+_SHELL_SEPARATORS: Final = re.compile(r"""[\s;&|<>()='"]+""")
+
+
+class FileAccess:
+    """What one call of a step or handler has used.
+
+    Args:
+        claims: The agent's hold on each workspace, by field.
+        outer: The access of the enclosing step, whose result depends on this one's.
+    """
+
+    def __init__(self, claims: Mapping[str, Claim], outer: FileAccess | None = None) -> None:
+        self._claims = claims
+        self._outer = outer
+        self.inputs: dict[str, set[bytes]] = {}
+        """By field, the paths that it was given."""
+
+    @contextmanager
+    def observing(self) -> Iterator[None]:
+        """Observe the current task, and the tasks and threads that inherit its context."""
+        _install_hook()
+        outer = FILE_ACCESS.get()
+        FILE_ACCESS.set(self)
+        try:
+            yield
+        finally:
+            FILE_ACCESS.set(outer)  # `reset` would raise if the garbage collector ends the coroutine
+
+    def give(self, field: str, path: bytes = WHOLE) -> None:
+        """Record that a path, with all that is below it, is part of the input."""
+        paths = self.inputs.setdefault(field, set())
+        paths.add(path)
+        if WHOLE in paths or len(paths) > _READS_MAX:
+            self.inputs[field] = {WHOLE}
+        if self._outer is not None:
+            self._outer.give(field, path)
+
+    def give_arguments(self, arguments: Iterable[object]) -> None:
+        """Record the workspaces that these values, or their items, point into."""
+        for argument in arguments:
+            items: Iterable[object] = [argument]
+            if type(argument) is dict:
+                items = argument.values()
+            elif type(argument) is list or type(argument) is tuple:
+                items = argument
+            for item in islice(items, _ITEMS_MAX):
+                if isinstance(item, Workspace | PurePath) or (type(item) is str and os.path.isabs(item)):
+                    self._give_workspace_of(item)
+
+    def _give_workspace_of(self, path: str | bytes | os.PathLike[str]) -> None:
+        for field, _ in self._locate(path):
+            self.give(field)
+
+    def _locate(self, path: str | bytes | os.PathLike[str] | int | None) -> Iterator[tuple[str, bytes]]:
+        """Yield the field and the relative path, if a path lies in a workspace."""
+        if isinstance(path, int):  # a descriptor, which was seen when it was opened
+            return
+        with suppress(OSError, ValueError):  # no file has such a path
+            absolute = os.fsencode(os.path.realpath(path or ".")) + b"/"
+            for field, claim in self._claims.items():
+                root = bytes(claim.path) + b"/"
+                if absolute.startswith(root):
+                    yield field, absolute[len(root) : -1]
+
+    def audit(self, event: str, arguments: tuple[Any, ...]) -> None:
+        """Handle one of Python's audit events."""
+        if event == "subprocess.Popen":
+            self._started(command=arguments[1], directory=arguments[2])
+        elif event == "os.system":
+            self._started(command=arguments, directory=None)
+        elif event == "open" and arguments[2] & os.O_ACCMODE == os.O_RDONLY:
+            self._read(arguments[0])
+        elif event in _LIST_EVENTS:
+            if arguments[0] not in sys.path_importer_cache:  # a payment's lazy import is not its input
+                self._read(arguments[0])
+        else:
+            self._wrote(arguments[0])
+            if event == "os.rename":
+                self._wrote(arguments[1])
+
+    def _started(self, command: Iterable[str | bytes], directory: str | None) -> None:
+        for claim in self._claims.values():
+            claim.activity.has_program = True
+        self._give_workspace_of(directory or ".")
+        for argument in map(os.fsdecode, command):
+            for word in {argument, *_SHELL_SEPARATORS.split(argument)[:_ITEMS_MAX]}:
+                self._give_workspace_of(os.path.join(os.fsdecode(directory or "."), word))
+
+    def _read(self, path: str) -> None:
+        for field, relative in self._locate(path):
+            self.give(field, relative)
+
+    def _wrote(self, path: str) -> None:
+        for field, relative in self._locate(path):
+            self._claims[field].activity.written.add(relative)
+
+
+def current_access() -> FileAccess | None:
+    """The access of the running step or handler, if it is observed."""
+    return cast("FileAccess | None", FILE_ACCESS.get())
+
+
+@cache
+def _install_hook() -> None:
+    """An audit hook cannot be removed, so only a process with a workspace that can be undone or is shared gets it."""
+
+    def hook(event: str, arguments: tuple[Any, ...]) -> None:
+        if event in _EVENTS and (access := current_access()) is not None:
+            with suppress(TypeError):  # the audited call reports an invalid argument itself
+                access.audit(event, arguments)
+
+    sys.addaudithook(hook)

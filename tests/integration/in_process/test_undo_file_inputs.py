@@ -1,0 +1,176 @@
+"""After an undo, the files are part of the input of a step that was given the workspace."""
+
+import asyncio
+import subprocess
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from cleancut import Agent, CallFailed, Context, DeadLetter, Say, current, current_workspace, handler, workspace
+from cleancut.adapters import once, tool_step
+from cleancut.testing import Cluster
+from tests.folders import shell
+from tests.waiting import until
+
+ANN = "builder/ann"
+CALLS = []
+
+
+@pytest.fixture(autouse=True)
+def _here(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    CALLS.clear()
+
+
+def count(*_arguments: object, paths: object = ()) -> int:
+    CALLS.append(None)
+    return len(CALLS)
+
+
+def with_token(folder: Path, token: str) -> int:
+    return count(folder, token)
+
+
+def ask_for_path() -> int:
+    return count(current_workspace().path)
+
+
+def run(command: str, folder: str = ".") -> int:
+    return count(shell(command, folder))
+
+
+def read(path: str) -> int:
+    return count(Path(path).read_text())
+
+
+def pay_with_receipt() -> int:
+    return count(Path("project/receipt").write_text("paid"))
+
+
+def build() -> int:
+    number = count()
+    subprocess.run(["sh", "-c", "grep -q good code"], cwd="project", check=True)
+    return number
+
+
+async def slow(folder: Path) -> int:
+    number = count(folder)
+    await until(Path("continue").exists)
+    return number
+
+
+async def nested() -> int:
+    return await current().step(ask_for_path)
+
+
+async def tool() -> int:
+    return await asyncio.to_thread(ask_for_path)
+
+
+def closure(folder, command="test"):
+    return lambda: count(command, folder)
+
+
+async def beside_a_write(ctx, files):
+    write = ctx.step(shell, "touch other ../continue", files.path, repeatable=True)
+    return (await asyncio.gather(ctx.step(slow, files.path), write))[0]
+
+
+GIVEN = {
+    "path": lambda ctx, files: ctx.step(count, files.path),
+    "workspace": lambda ctx, files: ctx.step(count, files),
+    "keyword": lambda ctx, files: ctx.step(count, paths=[str(files / "other")]),
+    "partial": lambda ctx, files: ctx.step(partial(count, files.path), "test"),
+    "closure": lambda ctx, files: ctx.step(closure(files.path), name="closure"),
+    "current": lambda ctx, files: ctx.step(ask_for_path),
+    "directory": lambda ctx, files: ctx.step(run, "true", "project"),
+    "command": lambda ctx, files: ctx.step(run, "cd project && true"),
+    "read": lambda ctx, files: ctx.step(read, "project/code"),
+    "nested": lambda ctx, files: ctx.step(nested, repeatable=True),
+    "tool": lambda ctx, files: tool_step("test", "id", {}, tool, cut_off="tell"),
+    "nested-in-tool": lambda ctx, files: tool_step("test", "id", {}, nested),
+}
+PAYMENTS = {
+    "plain": lambda ctx, files: ctx.step(count),
+    "program": lambda ctx, files: ctx.step(run, "true"),
+    "settings": lambda ctx, files: ctx.step(read, "project/settings"),
+    "receipt": lambda ctx, files: ctx.step(pay_with_receipt),
+    "key": lambda ctx, files: ctx.step(count, files.path, key="order"),
+    "intent": lambda ctx, files: ctx.step(count, files.path, 5, intent="order"),
+    "token": lambda ctx, files: ctx.step(with_token, files.path),
+    "once": lambda ctx, files: once(tool)(),
+}
+OTHERS = {
+    "build": lambda ctx, files: ctx.step(build),
+    "slow": lambda ctx, files: ctx.step(slow, files.path),
+    "beside": beside_a_write,
+}
+
+
+class Builder(Agent, kind="builder", undo=5):
+    files = workspace("./project")
+    failure = DeadLetter()
+
+    @handler
+    async def on_say(self, ctx: Context, say: Say) -> int:
+        spelling, code = say.text.split()
+        (self.files / "settings").write_text("fixed")
+        (self.files / "code").write_text(code)
+        return await (GIVEN | PAYMENTS | OTHERS)[spelling](ctx, self.files)
+
+
+class Discreet(Builder, kind="builder", undo=5, history=False):
+    """Its results are only in the effect ledger."""
+
+
+def start(kind=Builder):
+    return Cluster(hosts=[kind], local="local", durability="turn")
+
+
+@pytest.mark.parametrize("spelling", [*GIVEN, *PAYMENTS])
+async def test_other_files_make_a_new_call_only_of_a_step_that_was_given_them(spelling):
+    async with start() as team:
+        results = []
+        for code in ("good", "good", "broken", "broken"):
+            results.append(await team.call(ANN, Say(f"{spelling} {code}"), timeout=20))
+            await team.undo(ANN)
+    assert results == ([1, 1, 2, 2] if spelling in GIVEN else [1, 1, 1, 1])
+
+
+@pytest.mark.parametrize("kind", [Builder, Discreet])
+async def test_inputs_survive_a_restart_and_include_a_persons_edit(kind):
+    async with start(kind) as team:
+        for edit, result in (("true", 1), ("true", 1), ("touch project/mine", 2)):
+            shell(edit, Path())
+            assert await team.call(ANN, Say("path good"), timeout=20) == result
+            await team.undo(ANN)
+            await team.epoch()
+            await team.crash("p1")
+            await team.resume()
+
+
+async def test_failed_build_runs_again_without_an_operator():
+    async with start() as team:
+        for _ in range(2):
+            with pytest.raises(CallFailed, match="CalledProcessError"):
+                await team.call(ANN, Say("build broken"), timeout=20)
+            await team.undo(ANN)
+        assert await team.call(ANN, Say("build good"), timeout=20) == 3
+
+
+async def test_edit_while_the_tests_run_gets_a_new_result():
+    async with start() as team:
+        await team.send(ANN, Say("slow good"))
+        await until(lambda: CALLS)
+        await team.participant_of(ANN).cancel(ANN)
+        shell("touch continue", Path())
+        await team.undo(ANN, when_busy="wait")
+        assert await team.call(ANN, Say("slow broken"), timeout=20) == 2
+
+
+async def test_step_that_ran_beside_a_write_runs_again_without_an_operator():
+    async with start() as team:
+        await team.call(ANN, Say("beside good"))
+        await team.undo(ANN)
+        assert await team.call(ANN, Say("slow good"), timeout=20) == 2
