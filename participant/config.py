@@ -129,7 +129,7 @@ class ParticipantConfig:
     max_steps: int = STEPS_MAX
     """Steps that may run here at the same time. Further work waits as messages."""
     strict: bool = False
-    """Turn on the checks that would stop some programs of earlier releases. Set it in every new program."""
+    """Stop with an error where a program is probably wrong, and might be right. Set it in new programs."""
     strict_await: bool = False
     """Part of `strict`: fail a turn that uses a step, call or question as a condition, and runs another first."""
     idle_after: float | None = IDLE_AFTER_SECONDS

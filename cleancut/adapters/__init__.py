@@ -42,6 +42,7 @@ if TYPE_CHECKING:
         record_model_calls as record_model_calls,
         watch_model_calls as watch_model_calls,
     )
+    from cleancut.adapters.once_steps import once as once
     from cleancut.adapters.tools import (
         UNKNOWN as UNKNOWN,
         Approval as Approval,
@@ -50,7 +51,6 @@ if TYPE_CHECKING:
         approval as approval,
         approved as approved,
         as_tool as as_tool,
-        once as once,
         rules_around as rules_around,
         tool_failure as tool_failure,
         tool_step as tool_step,
@@ -82,6 +82,7 @@ else:
             "cleancut.adapters.messages": ("Attachment", "History", "Line", "Say", "SayWith"),
             "cleancut.adapters.models": ("model_step", "model_step_blocking", "refusal"),
             "cleancut.adapters.recording.clients": ("record_model_calls", "watch_model_calls"),
+            "cleancut.adapters.once_steps": ("once",),
             "cleancut.adapters.tools": (
                 "UNKNOWN",
                 "Approval",
@@ -90,7 +91,6 @@ else:
                 "approval",
                 "approved",
                 "as_tool",
-                "once",
                 "rules_around",
                 "tool_failure",
                 "tool_step",

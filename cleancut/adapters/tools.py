@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import functools
-import inspect
 import json
 import logging
 import re
@@ -19,33 +18,22 @@ from contextlib import AbstractContextManager, contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
 from importlib import import_module
-from itertools import chain
-from pathlib import PurePath
-from typing import Any, Final, Literal, TypeAlias, TypeVar, cast, get_args, overload
+from typing import Any, Final, Literal, TypeAlias, TypeVar, cast, get_args
 
 import msgspec
 
-from cleancut.adapters.identity.bound import BoundDigester, bound_parts, bound_scope
-from cleancut.adapters.identity.parts import Parts, parts_of
 from cleancut.adapters.identity.scope import current_scope
-from cleancut.adapters.identity.watches import Watch
-from cleancut.adapters.inputs import Input, stay_awake_in_step
 from cleancut.adapters.limits import tool_limit
 from cleancut.adapters.messages import Say
 from cleancut.adapters.models import noted_failure
-from cleancut.adapters.pinned import is_secret
 from cleancut.adapters.resumable_tools import SafeSection, record, record_blocking
 from cleancut.adapters.tool_code import MADE_OF_STEPS, Analysis, read
 from cleancut.adapters.turns import Work, awaited, in_turn, setting
 from participant import CallFailed, CallTimeout, Codec, NotDone, Rejected, current
 from participant.agents.failures.retry_after import errors_in
-from participant.agents.steps.arguments import values_bound_to
 from participant.agents.steps.demand import Limited
 from participant.agents.steps.rules import PLAIN, Parking, WithSteps, is_async
 from participant.effects.entries import shown_arguments
-from participant.state.encoding.models import is_pydantic
-from participant.state.fields import TURN_CONTEXT
-from participant.state.warn_once import warn_once
 from protocol import LocalProtocolError
 from protocol.errors import FencedError, StoreError, describe
 from protocol.ids import agent_id
@@ -54,7 +42,6 @@ from protocol.limits import QUESTION_BYTES_MAX
 log = logging.getLogger("cleancut.adapters")
 
 T = TypeVar("T")
-F = TypeVar("F", bound=Callable[..., Any])
 
 CutOff: TypeAlias = Literal["doubt", "tell", "repeat"]
 """What happens to an interrupted tool call. ``doubt``: the turn waits until an operator settles the step. ``tell``: the
@@ -81,7 +68,8 @@ class _DefaultRule(str):  # noqa: SLOT000 - a str can have no slots
     reading: Analysis
 
 
-def _checked(rule: object) -> CutOff:
+def checked_rule(rule: object) -> CutOff:
+    """Return a valid rule, or raise `ValueError`."""
     if rule not in get_args(CutOff):
         raise ValueError(f"cut_off= must be 'doubt', 'tell' or 'repeat', got {rule!r}")
     return cast("CutOff", rule)
@@ -102,7 +90,7 @@ class ToolRules:
         if cut_off is None:
             cut_off = {}
         given = cut_off if isinstance(cut_off, Mapping) else {"*": cut_off}
-        self.declared = {name: _checked(rule) for name, rule in given.items()}
+        self.declared = {name: checked_rule(rule) for name, rule in given.items()}
         """The rules that the program has given, by tool name."""
         self.limited: dict[str, Limited | None] = {}
         """The marks that `of` has found on `cleancut.limited` functions, by tool name."""
@@ -171,12 +159,14 @@ def step_name_of(tool: str) -> str:
     return f"tool {ascii(tool)[1:-1][:100]}"
 
 
-def _settings(name: str, cut_off: CutOff, unknown: object, codec: Codec | None) -> dict[str, Any]:
+def step_options(name: str, cut_off: CutOff, unknown: object, codec: Codec | None) -> dict[str, Any]:
+    """Return the options of `Context.step` for a tool with this rule."""
+
     async def tell(_token: str) -> object:
         return unknown
 
     rules: dict[str, dict[str, Any]] = {"doubt": {}, "tell": {"resolve": tell}, "repeat": {"repeatable": True}}
-    return {"name": step_name_of(name), "codec": codec, "timeout": None, **rules[_checked(cut_off)]}
+    return {"name": step_name_of(name), "codec": codec, "timeout": None, **rules[checked_rule(cut_off)]}
 
 
 def _parsed(arguments: object) -> object:
@@ -211,7 +201,7 @@ class _Call(Work):
         _load_adapters()
 
     def settings(self, unknown: object, codec: Codec | None) -> dict[str, Any]:
-        settings = _settings(self._name, self._cut_off, unknown, codec)
+        settings = step_options(self._name, self._cut_off, unknown, codec)
         if self._cut_off != "repeat":
             settings["resolve"] = WithSteps(self._stretch.again, settings.get("resolve"))
         return settings
@@ -371,184 +361,6 @@ def shortened(text: str, most: int = 1000) -> str:
     start = text[: most - most // 4]
     end = text[len(text) - most // 4 :]
     return f"{start}\n[{len(text) - most} characters are left out here]\n{end}"
-
-
-def _all_fields(value: Any) -> Any:
-    """A hook for msgspec that, unlike ``model_dump``, neither omits nor masks anything."""
-    if isinstance(value, PurePath):
-        return str(value)
-    if not is_pydantic(type(value)):
-        raise TypeError(type(value).__name__)
-    fields = parts_of(value)
-    extra = fields.pop("__pydantic_extra__", None) or {}
-    private = fields.pop("__pydantic_private__", None) or {}
-    return fields | extra | private
-
-
-def _is_complete(dump: object, model: object) -> bool:
-    """Whether a model's dump has all its values."""
-    try:
-        return msgspec.json.encode(dump) == msgspec.json.encode(model, enc_hook=_all_fields)
-    except (TypeError, ValueError, RecursionError):
-        return False
-
-
-class _Arguments:
-    """The arguments of a call of a `once` function."""
-
-    def __init__(self, tool: str, given: dict[str, Any]) -> None:
-        self._tool = tool
-        self.objects: list[object] = []
-        """The arguments that are not plain data."""
-        self.hidden: dict[str, list[object]] = {}
-        """By parameter: the secrets, and the models of which `plain` lacks some values."""
-        self.earlier: dict[str, str] = {}
-        """The class names of the arguments that release 0.3.0 did not treat as plain data."""
-        self.plain = {parameter: self._plain(parameter, value) for parameter, value in given.items()}
-        """Operators see these."""
-
-    def _plain(self, parameter: str, value: Any) -> Any:
-        """Convert an argument to plain data, or else to its class name."""
-        hidden = []
-
-        def convert(part: Any) -> Any:
-            if isinstance(part, str):  # a subclass, such as the text of a LangChain message
-                self.earlier[parameter] = type(value).__name__
-                return str.__str__(part)
-            if is_secret(part):
-                self.earlier[parameter] = type(value).__name__
-                hidden.append(part)
-                return type(part).__name__
-            dump = part.model_dump(mode="json")
-            if not _is_complete(dump, part):
-                hidden.append(part)
-            return dump
-
-        try:
-            plain = msgspec.to_builtins(value, enc_hook=convert, order="deterministic")
-        except Exception:  # noqa: BLE001 - any object, with any code of its own
-            warn_once(
-                f"tool {self._tool}: its argument {parameter} is a {type(value).__name__} that is not plain data, so "
-                "it cannot identify a call. On replay, calls that differ only in it are matched by position. Pass an "
-                f"id or a dataclass, or write @once(ignore=({parameter!r},)) if it is a framework's context"
-            )
-            self.objects.append(value)
-            return type(value).__name__
-        if hidden:
-            self.hidden[parameter] = hidden
-        return plain
-
-
-class _Once:
-    """Turns the calls of a `once` function into steps."""
-
-    def __init__(
-        self, function: Callable[..., Any], cut_off: CutOff, ignore: tuple[str, ...], *, compare_objects: bool
-    ) -> None:
-        self._function = function
-        self._compare_objects = compare_objects
-        self._name = function.__name__
-        self._signature = inspect.signature(function)
-        self._repeats = cut_off == "repeat"
-        self._ignore = ignore
-        self._home = bound_scope()
-        """Watches its closure for as long as the function lives. None if no turn has created the function."""
-        if unknown := set(ignore) - {*self._signature.parameters, *bound_parts(function)}:
-            raise ValueError(f"once: {self._name} has no parameter {min(unknown)!r} to ignore")
-
-    def prepare(self, tool: object, arguments: tuple[Any, ...], keywords: dict[str, Any]) -> tuple[Work, list[object]]:
-        """Return the function and the arguments of a call's step. `tool` is the decorated function."""
-        function = self._function
-        if TURN_CONTEXT.get() is None:
-            warn_once(
-                f"tool {self._name} is called outside of a turn, so it is not recorded. If a handler caused the call, "
-                "a thread has not copied the context variables: start it with contextvars.copy_context().run"
-            )
-        bound = self._signature.bind(*arguments, **keywords).arguments
-        given = {key: value for key, value in bound.items() if key not in self._ignore}
-        owner = {"self": given.pop("self")} if "self" in given else {}
-        call = _Arguments(self._name, given)
-        watches: dict[int, Watch] = {}
-        rest = self._digest(tool, call.hidden | (owner if self._compare_objects else {}), watches)
-        topic = ""
-        if self._repeats:
-            topic = Input([call.plain, *rest] if rest else call.plain).digest({}).literal
-            stay_awake_in_step()
-        objects = (*values_bound_to(function), *owner.values(), *call.objects, *chain(*call.hidden.values()))
-        run = functools.partial(function, *arguments, **keywords)
-        work = Work(run, objects, function, shown_arguments((call.plain,)), topic)
-        work.spec.external = True
-        work.hide_changes_to(watches)
-        if (limited := getattr(function, "__cleancut_limit__", None)) is not None:
-            work.spec.limit = Limited(*limited.demand(function, arguments, keywords))
-        if call.earlier or rest:
-            work.spec.earlier_arguments = (call.plain | call.earlier,)
-        if rest:
-            # An undo compares the objects by its own rule, which asks an operator if they may be equal.
-            work.spec.equal_by = ((call.plain,), {})
-        return work, [call.plain, *rest]
-
-    def _digest(self, tool: object, parts: Parts, watches: dict[int, Watch]) -> list[str]:
-        """Digest `parts` and what the function holds. The result is empty if there is nothing to compare."""
-        scope = bound_scope()
-        held = bound_parts(self._function, self._ignore) if self._compare_objects else {}
-        if scope is None or not (parts or held):
-            return []
-        digester = BoundDigester(scope, watches)
-        try:
-            digests = [digester.objects(parts).literal] if parts else []
-            if held and self._home is not None:
-                digests.append(BoundDigester(self._home, watches).objects(held).literal)
-            elif held and (name := digester.name_of(tool)):
-                digests.append(name)
-        except Exception as error:  # noqa: BLE001 - too deep, or an object's own method has failed
-            warn_once(
-                f"tool {self._name}: cannot read its objects ({type(error).__name__}). On replay, calls that differ "
-                "only in them are matched by position. Pass an id as an argument"
-            )
-            return []
-        return digests
-
-
-@overload
-def once(function: F, /) -> F: ...
-@overload
-def once(
-    *, cut_off: CutOff = "doubt", ignore: tuple[str, ...] = (), compare_objects: bool = False
-) -> Callable[[F], F]: ...
-def once(
-    function: Any = None, /, *, cut_off: CutOff = "doubt", ignore: tuple[str, ...] = (), compare_objects: bool = False
-) -> Any:
-    """Make each call of a tool a step, in any framework. Put it below the framework's own decorator.
-
-    A replay recognizes the call by its arguments, and gets the recorded result. The function may be ``async``; a
-    synchronous one must be called in a thread. Outside a turn it is called directly, and one warning is logged.
-
-    Args:
-        function: The tool.
-        cut_off: See `CutOff`.
-        ignore: Parameters and closure variables that vary between runs and do not identify the call.
-        compare_objects: Its ``self`` and its closure identify the call too, as in ``invoice.pay()``.
-    """
-    if function is None:
-        return functools.partial(once, cut_off=_checked(cut_off), ignore=ignore, compare_objects=compare_objects)
-    calls = _Once(function, cut_off, ignore, compare_objects=compare_objects)
-    settings = _settings(function.__name__, cut_off, UNKNOWN, None)
-
-    async def awaiting(*arguments: Any, **keywords: Any) -> Any:
-        ctx = in_turn()
-        work, identity = calls.prepare(tool, arguments, keywords)
-        return await (work.awaiting() if ctx is None else awaited(ctx.step, work.awaiting, *identity, **settings))
-
-    def blocking(*arguments: Any, **keywords: Any) -> Any:
-        ctx = in_turn()
-        work, identity = calls.prepare(tool, arguments, keywords)
-        return work.blocking() if ctx is None else ctx.blocking.step(work.blocking, *identity, **settings)
-
-    tool = functools.wraps(function)(awaiting if inspect.iscoroutinefunction(function) else blocking)
-    setattr(tool, MADE_OF_STEPS, True)
-    setattr(tool, ONCE_RULE, cut_off)
-    return tool
 
 
 def as_tool(

@@ -157,7 +157,7 @@ class Participant(Lifecycle, UndoMethods):
         in_flight_bytes_max: Bytes in mailboxes and outgoing channels.
         input_log_bytes_max: Bytes of outside input that are kept in `local`.
         max_steps: Steps that may run here at the same time. Further work waits as messages.
-        strict: Turn on the checks that would stop some programs of earlier releases. Set it in every new program.
+        strict: Stop with an error where a program is probably wrong, and might be right. Set it in new programs.
         strict_await: Part of `strict`: fail a turn that uses a step, call or question as a condition, and runs
             another first.
         idle_after: Idle time after which on-demand agents are evicted from memory: seconds, or a duration such as

@@ -62,6 +62,8 @@ class FinishedStep(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_
     ended: int = 0
     course: Course | None = None
     """How the outcome was reached, for the history."""
+    identity: bytes = b""
+    """The encoded identity of the call (`participant.agents.steps.identity`). Empty below data format 6."""
 
     @property
     def position(self) -> Position:

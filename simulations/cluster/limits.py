@@ -39,8 +39,10 @@ import protocol.history.compaction as history_compaction
 import protocol.history.segments as segments
 from coordinator.retention import Retention
 from coordinator.runtime.logs import refusals
+from participant.agents.steps.fresh import Now
 from participant.machine.machine import ParticipantMachine
 from participant.machine.peers import ChannelLimits
+from participant.runtime.execution.replay import clocks as handler_clocks
 from participant.snapshots.packing import PACK_BYTES_MIN, EncodingLimits
 from protocol.limits import LOG_BATCH_TARGET_BYTES, MIB, SCRUB_AT_REST, SCRUB_NS, SLEEPERS_FILED_AT
 from simulations.world.event_queue import MS
@@ -170,6 +172,7 @@ class Limits:
                 (module, "read_clocks", clocks)
                 for module in (listeners, failures, arrival, failure_records, replay_run)
             ),
+            (handler_clocks, "read_now", lambda: Now(clocks().wall / 1e9)),
             (driver, "STORE_SECONDS_MAX", self.store_seconds),
             (driver, "OWN_STORE_THREADS", self.store_threads),
             (parts, "STORE_SECONDS_MAX", 2 * self.store_seconds),

@@ -4,6 +4,7 @@ import dataclasses
 import functools
 import secrets
 import threading
+import uuid
 
 import msgspec
 import pytest
@@ -12,7 +13,6 @@ from pydantic import BaseModel, Field, PrivateAttr, SecretBytes, SecretStr, fiel
 from cleancut import Agent, Context, Say, current, handler, once
 from cleancut.testing import Cluster
 from participant.runtime.execution.replay import records
-from participant.state.warn_once import warn_once
 
 PAID = []
 
@@ -195,22 +195,18 @@ class Invoice:
 @pytest.mark.parametrize(
     "pay", [lambda number: Invoice(number).pay(), lambda number: current().step(Invoice(number).plain_pay)]
 )
-@pytest.mark.parametrize("replayed_number", ["A", "B"])
-async def test_by_default_another_object_gets_the_record_with_a_warning(tmp_path, caplog, pay, replayed_number):
-    warn_once.cache_clear()
-    assert await replayed(tmp_path, pay, "A", replayed_number) == ["receipt A"]
-    assert ("whose self or closure had other values" in caplog.text) == (replayed_number == "B")
+async def test_by_default_another_object_does_not_get_the_record(tmp_path, pay):
+    assert "--did-not-happen" in await replayed(tmp_path, pay, "A", "B")
+    assert PAID == ["A"]
 
 
-async def test_arguments_outside_a_declared_intent_cause_no_warning(tmp_path, caplog):
-    warn_once.cache_clear()
+async def test_arguments_outside_a_declared_intent_do_not_count(tmp_path):
     assert await replayed(tmp_path, lambda number: current().step(plain, number, intent=1), "A", "B") == ["receipt A"]
-    assert "had other values" not in caplog.text
 
 
-async def test_by_default_a_random_value_in_a_closure_needs_no_operator(tmp_path):
+async def test_by_default_a_new_uuid_in_a_closure_needs_no_operator(tmp_path):
     def traced(number):
-        request = secrets.token_hex()
+        request = uuid.uuid4().hex
 
         @once
         async def pay(number) -> str:
@@ -320,7 +316,9 @@ async def test_a_record_of_release_0_3_still_matches(tmp_path, monkeypatch, name
     """That release recorded only these arguments, and no code version."""
     traits = records.Traits
     monkeypatch.setattr(
-        records, "Traits", lambda *given, **named: msgspec.structs.replace(traits(*given, **named), code_version=0)
+        records,
+        "Traits",
+        lambda *given, **named: msgspec.structs.replace(traits(*given, **named), code_version=0, identity=b""),
     )
 
     def pay_in_both(number):

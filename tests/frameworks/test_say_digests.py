@@ -6,7 +6,8 @@ import pytest
 
 from cleancut import Agent, Context, Say, handler
 from cleancut.testing import Cluster
-from participant.agents.steps.arguments import encoded_intent, without_empty_parts
+from participant.agents.steps.arguments import encoded_intent
+from participant.agents.steps.legacy import without_empty_parts
 
 
 @dataclass(frozen=True)

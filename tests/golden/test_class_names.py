@@ -6,8 +6,8 @@ import cleancut
 import cleancut.sinks
 import cleancut.testing
 import participant
-from participant.agents.steps.arguments import compared
 from participant.agents.steps.errors import stored_module
+from participant.agents.steps.legacy import compared
 from participant.agents.steps.owners import owner_of
 
 

@@ -82,6 +82,7 @@ if TYPE_CHECKING:
     from participant.agents.messaging.messages import MessageRegistry
     from participant.agents.persistence.history import TurnRecorder
     from participant.agents.persistence.migrations import SavedField
+    from participant.agents.steps.step_changes import StepChanges
     from participant.agents.undo.manager import UndoManager
     from participant.agents.versions.policy import Hold
     from participant.effects.undone import UndoneEffects
@@ -190,6 +191,7 @@ class AgentHost:
         "sinks",
         "state",
         "state_is_logged",
+        "step_changes",
         "steps",
         "stop_cause",
         "stopped",
@@ -305,6 +307,7 @@ class AgentHost:
         """Digest of the messages that used the state (`participant.agents.replay.history.next_history_digest`)."""
         self.may_step = any(entry.may_await or entry.blocking for entry in agent.__cleancut_handlers__.values())
         """Whether any handler can take steps. `history_digest` is maintained only if so."""
+        self.step_changes: StepChanges | None = None
         self.fixtures: Fixtures | None = None
         """The objects that the agent held before its first message, used to compare steps. Set only if `may_step`."""
         self.files: AgentFiles | None = None

@@ -151,6 +151,8 @@ class Turn(msgspec.Struct, eq=False):
     """The task in which the driver awaits the handler."""
     began: int = 0
     """Driver time."""
+    handler_began: int | None = None
+    """After a commit: when the handler's first turn began."""
     unclassified_error: BaseException | None = None
     """A possibly transient error for which an adapter will reject the call (`participant.agents.calls.retry_point`)."""
     stays_awake: bool = False
@@ -441,6 +443,8 @@ def begin_next(host: TurnHost, turn: Turn, *, progress: bool) -> None:
             commits and then fails would be retried forever.
     """
     turn.failed_before = 0 if progress else turn.failed_before + turn.context.attempt - 1
+    if turn.handler_began is None:
+        turn.handler_began = turn.began
     turn.envelope, turn.data = count_commit(host)
     turn.context.begin_after_commit(turn.envelope)
     if host.capture_cell is not None:

@@ -85,6 +85,10 @@ class Traits(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_defaul
     """Digest of what was declared to identify it after an undo: ``intent=``, or a tool call without its id."""
     disputed: bool = False
     """It has ended, and a call with another input waits for an operator's decision about that result."""
+    identity: bytes = b""
+    """The encoded `participant.agents.steps.identity.Identity`. Empty below data format 6."""
+    needs_equal_call: bool = False
+    """A run gave this record to another call, and then made the equal call too. So no other call may get it."""
 
 
 class RecordedCall(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -161,6 +165,11 @@ decode_traits: Final = msgspec.msgpack.Decoder(Traits).decode
 def owner_in(traits: bytes) -> str:
     """The owner in the traits of an entry of the effect ledger; "": it has none."""
     return decode_traits(traits).owner if traits else ""
+
+
+def identity_in(traits: bytes) -> bytes:
+    """The encoded identity in an entry's encoded traits, or empty."""
+    return decode_traits(traits).identity if traits else b""
 
 
 def objects_in(traits: bytes) -> bytes:
@@ -283,6 +292,13 @@ class ReplayHistory:
         self.events.insert(self.at, event)
         self.at += 1
         self.due = self.due or event.raced
+
+    def count_added_call(self) -> None:
+        """Register a call that new code has added. Each event that is still to be replayed now follows one more."""
+        if self.at < len(self.events):
+            later = self.events[self.at :]
+            self.events[self.at :] = [msgspec.structs.replace(event, begun=event.begun + 1) for event in later]
+            self._changed(self.at)
 
     def time(self, position: Position, first: int) -> int:
         """The time recorded at this position. If there is none, record and return `first`."""

@@ -6,8 +6,8 @@ Rules:
       A field at its default does not count, so a deploy may add one.
     * An instance of a plain class counts by its attributes. Properties are not read, as they could reach a database.
     * A *client* counts by its class, because its pool and its counters differ in each process. That is an object that
-      holds a lock or a socket, or a library's object that can be closed or has private attributes. If the program
-      defines the class, its public strings and ids count too.
+      holds a lock or a socket, or a library's object that can be closed or has private attributes, or a library's
+      record that holds a client. If the program defines the class, its public strings and ids count too.
     * A *long-lived* object, such as a module's variable, counts by its name. Other turns change it all the time.
     * A function counts by its name and its bound values.
 
@@ -23,6 +23,7 @@ import functools
 import sys
 from array import array
 from collections import ChainMap, UserDict, UserList, deque
+from collections.abc import MappingView
 from contextlib import suppress
 from datetime import date, time, timedelta
 from decimal import Decimal
@@ -54,11 +55,14 @@ CLASS: Final = "(class)"
 DEFAULTS: Final = "(defaults)"
 """In a record's form: the name of its class, and the names of the fields that are at their defaults."""
 
+_TEXT_CHARS_MAX: Final = 100_000
+"""A longer string counts by its digest, because searching it for fresh values would block the event loop."""
+_BULK_ITEMS_MIN: Final = 16
 _PRINTED: Final = (Decimal, UUID, PurePath, date, time, timedelta, complex, range)
 _BINARY: Final = (bytes, bytearray, memoryview, array)
 _SCALARS: Final = (str, int, float, Enum, *_PRINTED, *_BINARY)
 _MAPPINGS: Final = (dict, MappingProxyType, UserDict, ChainMap)
-_SEQUENCES: Final = (list, tuple, deque, UserList, type({}.keys()), type({}.values()), type({}.items()))
+_SEQUENCES: Final = (list, tuple, deque, UserList, MappingView)
 _CONTAINERS: Final = (*_MAPPINGS, *_SEQUENCES, set, frozenset)
 _FUNCTIONS: Final = (FunctionType, MethodType, BuiltinFunctionType, functools.partial)
 _OWN_PACKAGES: Final = frozenset({"cleancut", "coordinator", "participant", "protocol"})
@@ -81,7 +85,9 @@ def is_at_default(record: object, name: str, value: object) -> bool:
     return type(value) is type(default) and (value is default or difference(value, default, "") is None)
 
 
-def bound_values(function: Any, ignore: Collection[str] = ()) -> Iterator[tuple[object, object]]:
+def bound_values(
+    function: Any, ignore: Collection[str], name_of: Callable[[object], str]
+) -> Iterator[tuple[object, object]]:
     """Yield the values that reach a function beside its arguments, each with its closure cell if it has one."""
     if isinstance(function, functools.partial):
         yield from ((value, None) for value in function.args)
@@ -89,14 +95,18 @@ def bound_values(function: Any, ignore: Collection[str] = ()) -> Iterator[tuple[
             if name not in ignore:
                 yield name, None
                 yield value, None
-        yield from bound_values(function.func, ignore)
+        yield from bound_values(function.func, ignore, name_of)
     elif type(function) is not FunctionType:
         owner = function.__self__ if isinstance(function, _FUNCTIONS) else function  # type: ignore[union-attr]
         if not (owner is None or isinstance(owner, type | ModuleType) or "self" in ignore):
             yield owner, None
+    elif "<" in function.__qualname__ and (variable := name_of(function)):
+        # Its closure is as long-lived as it is. Only the variable tells it from others that one factory has made.
+        if variable != function.__name__:
+            yield variable, None
     elif hasattr(function, "__wrapped__"):
         # A decorator's closure has its settings and statistics.
-        yield from bound_values(function.__wrapped__, ignore)
+        yield from bound_values(function.__wrapped__, ignore, name_of)
     elif "<" in function.__qualname__:
         for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
             if name not in ignore and name != "__class__":
@@ -117,9 +127,18 @@ class FormReader:
         name_of: Returns the name of a long-lived object, and "" for any other.
         package: The program's top-level package, which is not a library even if it is installed like one.
         compare_objects: Also compare the public strings and ids of a library's objects, unless they can be closed.
+        dumped_only: Omit private fields, and list the records whose dump may hide a value in `partly_hidden`.
     """
 
-    def __init__(self, name_of: Callable[[object], str], package: str, *, compare_objects: bool = False) -> None:
+    def __init__(
+        self,
+        name_of: Callable[[object], str],
+        package: str,
+        *,
+        compare_objects: bool = False,
+        dumped_only: bool = False,
+    ) -> None:
+        self._dumped_only = dumped_only
         self._name_of = name_of
         self._package = package
         self._compare_objects = compare_objects
@@ -129,10 +148,13 @@ class FormReader:
         self.clients: list[tuple[str, str]] = []
         """Two descriptions of each client or long-lived object. A replay must keep at least one."""
         self.has_records = False
+        self.partly_hidden: list[object] = []
 
     def read(self, value: Any) -> Form:
         """Return the form of a value."""
         cls: Any = type(value)
+        if cls is str and len(value) > _TEXT_CHARS_MAX:
+            return self.read(value.encode(errors="surrogatepass"))
         if cls in PRIMITIVES:
             return value
         if hasattr(cls, "__cleancut_parts__"):
@@ -187,7 +209,7 @@ class FormReader:
         if isinstance(value, _MAPPINGS):
             return {ascii(self.read(key)): self.read(item) for key, item in list(value.items())}
         items = list(value)
-        if not PRIMITIVES.issuperset(map(type, items)):
+        if len(items) < _BULK_ITEMS_MIN or not PRIMITIVES.issuperset(map(type, items)):
             items = [self.read(item) for item in items]
         if isinstance(value, set | frozenset):
             items.sort(key=lambda item: as_text(without_defaults(item)))
@@ -198,16 +220,23 @@ class FormReader:
         fields = {name: getattr(record, name, None) for name in field_defaults(cls)}
         if is_pydantic(cls):
             fields |= record.__pydantic_extra__ or {}
-        form = self._each(fields)
+        outer_count = len(self.partly_hidden)
+        shown = {name: value for name, value in fields.items() if not (self._dumped_only and name.startswith("_"))}
+        client_count = len(self.clients)
+        form = self._each(shown)
+        if len(self.clients) > client_count and not self._dumped_only and _is_library(cls, self._package):
+            # Such as a framework's model, or the context of its run.
+            del self.clients[client_count:]
+            return self._client(cls, "", "")
         form[CLASS] = cls.__name__
         form[DEFAULTS] = {name: True for name, value in fields.items() if is_at_default(record, name, value)}
+        if self._dumped_only and (is_pydantic(cls) or fields.keys() - shown.keys() - form[DEFAULTS].keys()):
+            self.partly_hidden[outer_count:] = [record]  # it includes the records in its fields
         return form
 
     def _function(self, function: Any) -> Form:
-        if type(function) is FunctionType and self._name_of(function):
-            return [function.__name__, "<" in function.__qualname__ and self._name_of(function)]
         name = getattr(getattr(function, "func", function), "__name__", "")
-        return [name, *(self.read_bound(value) for value, _ in bound_values(function))]
+        return [name, *(self.read_bound(value) for value, _ in bound_values(function, (), self._name_of))]
 
     def _object(self, value: Any, cls: Any) -> Form:
         is_library = _is_library(cls, self._package)

@@ -37,7 +37,7 @@ _DATE: Final = (
     rf"|{_MONTH} {{1,2}}\d\d?,? \d{{4}}|\d\d? {_MONTH},? \d{{4}}"
 )
 _VARIABLE: Final = (
-    rf"(?<![0-9A-Za-z])(?:(?P<uuid>{_HEX}{{8}}(?:-{_HEX}{{4}}){{3}}-{_HEX}{{12}}"
+    rf"(?=[0-9a-fA-Z])(?<![0-9A-Za-z])(?:(?P<uuid>{_HEX}{{8}}(?:-{_HEX}{{4}}){{3}}-{_HEX}{{12}}"
     # Without hyphens, only the version and the variant distinguish a UUID from a checksum.
     rf"|{_HEX}{{12}}[147]{_HEX}{{3}}[89abAB]{_HEX}{{15}})"
     rf"|(?:(?:Mon|Tue|Wed|Thu|Fri|Sat|Sun)[a-z]{{0,6}},? )?(?P<date>{_DATE})(?:(?:T|,? (?:at )?)(?P<at>{_TIME}))?"

@@ -50,6 +50,13 @@ class Fingerprint(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_d
     """Values are equal if they share one. Values that could not be read have none, and so equal nothing (P14)."""
     variables: Variables | None = None
 
+    @property
+    def stable_digest(self) -> bytes:
+        """A digest that fresh values do not change."""
+        if self.variables is None:
+            return b"".join(self.digests[:1])
+        return self.variables.template + b"".join(masked for _, masked in self.variables.parts)
+
 
 NOTHING: Final = Fingerprint((b"",))
 UNREADABLE: Final = Fingerprint(())
@@ -68,12 +75,9 @@ class Identity(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_defa
     """A bound object counts by its class or name. That is not enough to give the result to another turn."""
 
     @property
-    def bound_digest(self) -> bytes:
-        """A digest of the bound values that stays the same while an operator decides about the call."""
-        variables = self.bound.variables
-        if variables is None:
-            return b"".join(self.bound.digests[:1])
-        return variables.template + b"".join(masked for _, masked in variables.parts)
+    def stable_digest(self) -> bytes:
+        """Names the call in an operator's decision. It begins with the digest of the arguments."""
+        return self.arguments.stable_digest + self.bound.stable_digest
 
 
 def compare(recorded: Identity, call: Identity) -> Match:

@@ -1,18 +1,23 @@
 """Matches the steps and questions of a replay to those that earlier runs of the turn recorded. No I/O.
 
 Matching gives a call its *position* (kind, name, ordinal, key), from which its step id is derived. A *lane* is the
-handler or one of its tasks, and the *intent* is the digest of the arguments that must not change.
+handler or one of its tasks. `participant.agents.steps.identity.compare` says whether two calls are equal or similar.
 
 Calls are matched by content first, and by order second:
 
-1. An equal call in the same lane is the same call.
-2. If there is none, the call waits until the other lanes have had their chance, then takes an equal call of any lane.
-3. Otherwise it takes the next call with its name in its lane. The arguments differ, so it has diverged, unless it is
-   repeatable. For the requests and runs of a framework, `participant.agents.steps.inputs` decides that.
+1. A call takes an equal record of its own lane. If there is none, it waits until the other lanes have had their
+   chance, and then takes an equal record of any lane.
+2. If an equal record was given to another call, that match was wrong, and the run must not continue (`lent_record`).
+3. It takes the next record with its name in its lane. Unless that is similar, the call has diverged. A repeatable call
+   accepts that. Any other harmless step leaves a different record alone, and is new. For the requests and runs of a
+   framework, `participant.agents.steps.inputs` decides.
 4. Otherwise it is new, and gets an ordinal that no run has used.
 
 Rule 3 is a guess. A step that a timeout had prevented may be reached this time, and take the position of the fallback
 that follows it. So an abandoned call releases a guessed position for an equal call to take.
+
+A call that is equal or similar to its record continues under that record's *intent*, the digest by which the effect
+ledger knows it.
 
 Turns started by a release without replay histories are matched by call order alone, as their step ids were.
 """
@@ -21,21 +26,51 @@ from __future__ import annotations
 
 from collections import deque
 from functools import cached_property
+from itertools import islice
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from participant.agents.steps.arguments import without_empty_parts
+from participant.agents.steps.identity import Match, compare, decode_identity
+from participant.agents.steps.legacy import compare_with_legacy, legacy_intents
 from participant.agents.steps.owners import is_another, with_class
-from participant.effects.entries import erased_key, intent_digest
+from participant.effects.entries import erased_key
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
 
     from participant.agents.replay.history import RecordedCall, Traits
+    from participant.agents.steps.identity import Identity
     from participant.agents.steps.inputs import Inputs
     from participant.agents.steps.rules import Call
     from protocol.epochs.journal import Position
+
+
+def match_of(recorded: RecordedCall, call: Call) -> Match:
+    """Compare a call with a record of the same name, from any release."""
+    identity = decode_identity(recorded.traits.identity)
+    if identity is None or call.identity is None:
+        return compare_with_legacy(recorded, call)
+    match = compare(identity, call.identity)
+    if call.declares_intent and recorded.traits.bound_values_digest != call.bound_values_digest:
+        return min(match, Match.SIMILAR)  # another call with this intent may have the same arguments, too
+    return match
+
+
+def _digests(identity: Identity) -> list[Hashable]:
+    """The index keys of an identity. Equal identities share one."""
+    return [(arguments, bound) for arguments in identity.arguments.digests for bound in identity.bound.digests]
+
+
+def _template(identity: Identity) -> Hashable:
+    """An index key that similar identities share."""
+    parts = identity.arguments, identity.bound
+    return tuple(part.digests[-1:] if part.variables is None else part.variables.template for part in parts)
+
+
+def _recorded_digests(recorded: RecordedCall) -> list[Hashable]:
+    identity = decode_identity(recorded.traits.identity)
+    return [(recorded.intent, recorded.traits.bound_values_digest, None)] if identity is None else _digests(identity)
 
 
 def differs_only_in_name(recorded: RecordedCall, other: RecordedCall | Call) -> bool:
@@ -61,7 +96,8 @@ def replaces(new: RecordedCall | Call, old: RecordedCall, is_current: Callable[[
         return False
     if differs_only_in_name(old, new):
         return True
-    return new.traits.repeatable == old.traits.repeatable and is_current(new.traits) and not is_current(old.traits)
+    is_same_sort = (new.traits.repeatable, new.traits.harmless) == (old.traits.repeatable, old.traits.harmless)
+    return is_same_sort and is_current(new.traits) and not is_current(old.traits)
 
 
 class Matcher:
@@ -87,21 +123,32 @@ class Matcher:
         self.earlier = {recorded.position: recorded for recorded in earlier}
         self.unmatched = dict(self.earlier)
         """The earlier calls that this run has not matched yet."""
-        self.released_guesses: dict[Hashable, list[RecordedCall]] = {}
+        self.released_guesses: dict[Position, RecordedCall] = {}
         """Released guesses. They do not count as unmatched: the abandoned call may have been the same call."""
         self._by_order = by_order or not self.earlier
         self._alike: dict[Hashable, deque[RecordedCall]] = {}
         self._next: dict[tuple[str, str], int] = {}
         self._keyed: dict[Position, str] = {}
         """Owners of the calls with a key."""
+        self._lent: dict[Hashable, RecordedCall] = {}
+        """The finished records that rule 3 has given to calls that are not equal, by their index keys."""
+        self.inexact: set[Position] = set()
+        """The positions that were taken by a different call."""
+        self.has_legacy_records = False
         for (kind, name, _, key), recorded in sorted(self.earlier.items()):
             traits = recorded.traits
-            equal = kind, name, recorded.intent, traits.bound_values_digest, traits.owner
-            self._add(recorded, (kind, name, recorded.intent, bool(key)))
+            identity = decode_identity(traits.identity)
+            self.has_legacy_records |= identity is None
+            self._add(recorded, (kind, name, recorded.intent, bool(key)), ("name", kind, name))
             if key:
                 self._keyed[recorded.position] = traits.owner
             else:
-                self._add(recorded, equal, (*equal, traits.lane), (kind, name, traits.lane))
+                for digest in _recorded_digests(recorded):
+                    equal = kind, name, digest, traits.owner
+                    self._add(recorded, equal, (*equal, traits.lane))
+                self._add(recorded, (kind, name, traits.lane))
+                if identity is not None:
+                    self._add(recorded, ("similar", kind, name, _template(identity)))
             self._add(recorded, (kind, traits.lane))
             if traits.disputed:
                 self._add(recorded, ("disputed", name))
@@ -115,24 +162,58 @@ class Matcher:
 
     def match_in_lane(self, call: Call) -> bool:
         """Rule 1: match a call if no other lane could match better. Returns whether it now has its position."""
-        self._adopt_earlier_digest(call)
         if call.key:
             self._by_key(call)
+            self._adopt_intent(call, self.earlier.get(call.position))
             return True
         if self._by_order:
             if self.unmatched:
                 self.unmatched.pop(call.position, None)
+                self._adopt_intent(call, self.earlier.get(call.position))
             return True
         return self._take(call, self._equal(call, call.lane))
 
     def match_in_any_lane(self, call: Call) -> bool:
-        """Rule 2: match an equal call of any lane. Returns whether there was one."""
+        """Rule 1: match an equal call of any lane. Returns whether there was one."""
         return self._take(call, self._equal(call))
 
-    def candidates(self, call: Call) -> Iterator[RecordedCall]:
-        """The unmatched calls with this call's name in its lane, in order."""
-        in_lane = self._all((str(call.kind), call.name, call.lane))
-        return (recorded for recorded in in_lane if not is_another(recorded.traits.owner, call.owner))
+    def lent_record(self, call: Call) -> RecordedCall | None:
+        """Rule 2: return the record that equals this call, if another call has received its result."""
+        lent = (self._lent[key] for key in self._keys_of(call) if key in self._lent)
+        return next((recorded for recorded in lent if recorded.position not in self.released_guesses), None)
+
+    def next_if_similar(self, call: Call) -> RecordedCall | None:
+        """Return the next record with the call's name in its lane, if it is at least similar."""
+        recorded = next(self.candidates(call), None)
+        return recorded if recorded is not None and match_of(recorded, call) is not Match.DIFFERENT else None
+
+    def similar_in_any_lane(self, call: Call) -> Iterator[RecordedCall]:
+        """The similar records that are next in their lanes. An edit that adds a task renumbers the lanes."""
+        if call.identity is None:
+            return
+        for recorded in self._all(("similar", str(call.kind), call.name, _template(call.identity))):
+            is_next = next(self.candidates(call, recorded.traits.lane), None) is recorded
+            if is_next and match_of(recorded, call) is not Match.DIFFERENT:
+                yield recorded
+
+    def has_record_for(self, call: Call) -> bool:
+        """Whether an unmatched record is at least similar to this call."""
+        return any(match_of(recorded, call) is not Match.DIFFERENT for recorded in self.with_name_of(call))
+
+    def with_name_of(self, call: Call) -> Iterator[RecordedCall]:
+        """The unmatched calls with this call's name, in any lane."""
+        return self._all(("name", str(call.kind), call.name))
+
+    def candidates(self, call: Call, lane: str | None = None) -> Iterator[RecordedCall]:
+        """The unmatched calls that rule 3 may give to this call, in order. The default lane is its own."""
+        for recorded in self._all((str(call.kind), call.name, call.lane if lane is None else lane)):
+            traits = recorded.traits
+            if is_another(traits.owner, call.owner):
+                continue
+            # One function, or two lambdas, may serve a payment and a harmless step that an edit adds or removes.
+            is_unrelated = bool(traits.identity and traits.owner) and traits.harmless != call.harmless
+            if not (traits.needs_equal_call or is_unrelated) or match_of(recorded, call) is Match.EQUAL:
+                yield recorded
 
     def unmatched_in_lane(self, kind: str, name: str, lane: str) -> list[RecordedCall]:
         """The unmatched calls with this name in a lane, in order. It changes nothing, so a thread may call it."""
@@ -174,16 +255,16 @@ class Matcher:
             return None
         # After a crash, the replay history may hold the call that guessed instead of the one that was executed.
         recorded = self._claims.get(recorded.position, recorded)
-        if has_begun and recorded.position not in self._ends and (call.repeatable or call.intent == recorded.intent):
+        if (
+            has_begun
+            and recorded.position not in self._ends
+            and (call.repeatable or match_of(recorded, call) is not Match.DIFFERENT)
+        ):
             return None  # nothing has kept its function from running under that token
         recorded = replace(recorded, intent=self._ends.get(recorded.position, recorded.intent))
-        identity = recorded.intent, recorded.traits.bound_values_digest, recorded.traits.owner
-        equal = call.kind, call.name, *identity
-        if identity == (call.intent, call.bound_values_digest, call.owner) or recorded in self.released_guesses.get(
-            equal, ()
-        ):
+        if self._is_equal(recorded, call) or recorded.position in self.released_guesses:
             return None
-        self.released_guesses.setdefault(equal, []).append(recorded)
+        self.released_guesses[recorded.position] = recorded
         return recorded
 
     def unmatched_steps(self, counts: Callable[[RecordedCall], bool]) -> Iterator[RecordedCall]:
@@ -209,15 +290,12 @@ class Matcher:
         """Whether the turn has used this call's key with another function of the same name."""
         return bool(call.key) and is_another(self._keyed.get(call.position, ""), call.owner)
 
-    def _adopt_earlier_digest(self, call: Call) -> None:
-        """Give a call the digest under which an earlier release recorded it, so that it finds its record."""
-        declared = call.legacy_encoded_intent or call.encoded_intent
-        for form in {declared, without_empty_parts(declared)} - {call.encoded_intent}:
-            intent = intent_digest(form)
-            recorded = self._first((str(call.kind), call.name, intent, bool(call.key)))
-            # A record with a code version is of this release, so the less exact digest is that of another call.
-            if recorded is not None and not (call.legacy_encoded_intent and recorded.traits.code_version):
-                call.intent = intent
+    def _adopt_intent(self, call: Call, recorded: RecordedCall | None) -> Match:
+        """Compare a call with the record at its position. If they are the same call, it takes that intent."""
+        match = Match.DIFFERENT if recorded is None else match_of(recorded, call)
+        if recorded is not None and match is not Match.DIFFERENT:
+            call.intent = recorded.intent
+        return match
 
     def _by_key(self, call: Call) -> None:
         first = self._keyed.setdefault(call.position, call.owner)
@@ -238,20 +316,44 @@ class Matcher:
         ):
             del self.unmatched[recorded.position]
 
+    def _keys_of(self, call: Call) -> list[tuple[Hashable, ...]]:
+        """The index keys under which an equal record may be."""
+        digests = [] if call.identity is None else _digests(call.identity)
+        if self.has_legacy_records or self.released_guesses:
+            digests += [(intent, call.bound_values_digest, None) for intent in legacy_intents(call)]
+        return [(str(call.kind), call.name, digest, call.owner) for digest in digests]
+
+    @staticmethod
+    def _is_equal(recorded: RecordedCall, call: Call) -> bool:
+        is_same_function = (*recorded.position[:2], recorded.traits.owner) == (call.kind, call.name, call.owner)
+        return is_same_function and match_of(recorded, call) is Match.EQUAL
+
     def _equal(self, call: Call, *lane: str) -> RecordedCall | None:
-        equal = call.kind, call.name, call.intent, call.bound_values_digest, call.owner
-        for recorded in self.released_guesses.get(equal, ()):
-            if not lane or recorded.traits.lane in lane:
-                self.released_guesses[equal].remove(recorded)
-                return recorded
-        return self._first((*equal, *lane))
+        for recorded in self.released_guesses.values():
+            if (not lane or recorded.traits.lane in lane) and self._is_equal(recorded, call):
+                self._lent = {key: lent for key, lent in self._lent.items() if lent.position != recorded.position}
+                return self.released_guesses.pop(recorded.position)
+        oldest: list[RecordedCall] = []
+        for key in self._keys_of(call):
+            equal = (recorded for recorded in self._all((*key, *lane)) if self._is_equal(recorded, call))
+            oldest += islice(equal, 1)
+        return min(oldest, key=lambda recorded: recorded.position, default=None)
 
     def _take(self, call: Call, recorded: RecordedCall | None) -> bool:
-        if recorded is not None:
-            self.inputs.takes(call, recorded)
-            call.ordinal = recorded.position[2]
-            self.unmatched.pop(recorded.position, None)
-        return recorded is not None
+        if recorded is None:
+            return False
+        match = self._adopt_intent(call, recorded)
+        self.inputs.takes(call, recorded)
+        call.ordinal = recorded.position[2]
+        self.unmatched.pop(recorded.position, None)
+        if match is Match.DIFFERENT:
+            self.inexact.add(recorded.position)
+        is_guess = match is Match.SIMILAR or (match is Match.DIFFERENT and call.repeatable)
+        # The digests of earlier releases include what steps change, so an equal one proves nothing.
+        if is_guess and recorded.position in self._ends and recorded.traits.identity and not call.declares_intent:
+            for digest in _recorded_digests(recorded):
+                self._lent[str(call.kind), call.name, digest, recorded.traits.owner] = recorded
+        return True
 
     def _add(self, recorded: RecordedCall, *groups: Hashable) -> None:
         for group in groups:

@@ -98,6 +98,17 @@ class Fixtures:
         matches = (fixture for group in (self._own, self._module) for fixture in group if fixture.get() is value)
         return None if value is None else next(matches, None)
 
+    def name_of(self, value: object) -> str:
+        """The name of a fixture, or of one of its attributes. It is "" for any other object."""
+        if (fixture := self.find(value)) is not None:
+            return fixture.name
+        for fixture in (*self._own, *self._module):
+            part = fixture.parts.get(id(value))
+            # An index does not name an item, since a list may be sorted.
+            if part is not None and part.get() is value and "." not in part.place:
+                return f"{fixture.name}.{part.place}"
+        return ""
+
 
 @cache
 def _globals_of(module: str) -> list[_Fixture]:

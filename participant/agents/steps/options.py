@@ -21,8 +21,9 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from participant.agents.failures.policies import Retry
 from participant.agents.scheduling.schedules import NS_PER_SECOND, duration_ns
-from participant.agents.steps.arguments import compared, encoded_intent, encoded_key, is_distinctive
+from participant.agents.steps.arguments import encoded_intent, encoded_key, is_distinctive
 from participant.agents.steps.codec import Codec
+from participant.agents.steps.legacy import compared
 from participant.agents.steps.owners import owner_of
 from participant.agents.steps.results import schema_of_result, unsavable_class
 from participant.agents.steps.rules import (
@@ -216,7 +217,6 @@ def step_call(
     shown = spec.shown
     if shown is None:
         shown = shown_arguments((*arguments, *keywords.values()) if intent is EVERYTHING else intent)
-    earlier = spec.earlier_arguments
     equal_by = b""
     if not repeats and spec.equal_by is not None:
         equal_by = intent_digest(encoded_intent(agent, shown_name, spec.equal_by))
@@ -246,7 +246,8 @@ def step_call(
         intent=intent_digest(declared),
         declares_intent=intent is not EVERYTHING,
         encoded_intent=declared,
-        legacy_encoded_intent=encoded_intent(agent, shown_name, (earlier, {})) if earlier else b"",
+        intent_values=intent_values,
+        runs_if_different=idempotent and not wants_token and diverged is REFUSE and intent is EVERYTHING,
         arguments_digest=digests.arguments,
         bound_values_digest=digests.arguments + digests.defaults,
         objects_digest=digests.objects,
@@ -299,6 +300,8 @@ def ask_call(
         ordinal=calls.place(Kind.QUESTION, name, key_bytes),
         key=key_bytes,
         question=data,
+        intent_values=question if intent is EVERYTHING else intent,
+        declares_intent=intent is not EVERYTHING,
         shown=shown_arguments(question),
         result=schema,
         timeout_ns=limit,

@@ -40,9 +40,11 @@ import msgspec
 
 from participant.agents.failures.policies import Retry
 from participant.agents.messaging.messages import is_message_type
-from participant.agents.replay.history import Traits
+from participant.agents.replay.history import Traits, identity_in
 from participant.agents.steps.codec import Codec
 from participant.agents.steps.errors import decode_error
+from participant.agents.steps.identify import BoundValues
+from participant.agents.steps.identity import Identity
 from participant.agents.steps.results import encode_unannotated, read_result
 from participant.effects.entries import Kind, State, shown_call
 from participant.state.encoding.lenient import encode_equal, encode_plain
@@ -425,8 +427,14 @@ class Call(msgspec.Struct, kw_only=True):
     undo_identity: bytes = b""
     has_borrowed_record: bool = False
     """It was matched with the record of another input, which it gets only if an operator agrees."""
-    legacy_encoded_intent: bytes = b""
-    """`encoded_intent` as release 0.3.0 encoded it, if that differs."""
+    legacy_encodings: tuple[bytes, ...] = ()
+    """`encoded_intent` as earlier releases wrote it for an adapter's step, where that differs."""
+    intent_values: object = None
+    """The values that `encoded_intent` encodes."""
+    declares_intent: bool = False
+    """It has ``intent=``, so its author has said that nothing else identifies it."""
+    identity: Identity | None = None
+    """Set when the call starts. The runtime's own questions have none."""
     matches_by_input: bool = False
     """See `participant.agents.steps.inputs`."""
     traits: Traits | None = None
@@ -464,8 +472,9 @@ class StepCall(Call, kw_only=True):
     """Time limit of one call of the function."""
     default_seconds: float | None
     """The time limit if the author has set none for the step."""
-    declares_intent: bool = False
-    """It has ``intent=``, so its author has said that nothing else identifies it."""
+    runs_if_different: bool = False
+    """It is harmless, and its author has not said what a different record means."""
+    bound_values: BoundValues | None = None
     nesting_id: str = ""
     """The token with which the names of its own steps end (`participant.agents.steps.nested`)."""
     claim: bytes = b""
@@ -566,6 +575,7 @@ def finished_of(entry: Entry) -> FinishedStep:
         result=entry.result,
         reason=entry.reason,
         intent=entry.intent,
+        identity=identity_in(entry.traits),
         shown=entry.shown,
         key=entry.key,
         began=entry.claimed_at,

@@ -10,6 +10,19 @@ if TYPE_CHECKING:
     from collections.abc import Callable  # noqa: TC004 - never decoded
 
     from participant.agents.steps.demand import Limited  # noqa: TC004 - few programs use limits
+    from participant.agents.steps.identity import Identity  # noqa: TC004 - never decoded
+
+
+class WrappedCall(msgspec.Struct, kw_only=True):
+    """The call of the program's own function that an adapter's step makes. It is identified like any step."""
+
+    function: Callable[..., Any]
+    arguments: dict[str, object]
+    """The arguments that are plain data."""
+    objects: list[object]
+    """The others, including ``self``."""
+    ignore: tuple[str, ...]
+    compare_objects: bool
 
 
 class StepSpec(msgspec.Struct, kw_only=True):
@@ -19,6 +32,9 @@ class StepSpec(msgspec.Struct, kw_only=True):
     """The text to display instead of the step's arguments."""
     function: Callable[..., Any] | None = None
     """The user's function behind the adapter's wrapper. Its module is part of the step's code version."""
+    wrapped_call: WrappedCall | None = None
+    identity: Identity | None = None
+    """If neither this nor `wrapped_call` is given, the step's arguments alone identify it."""
     limit: Limited | None = None
     """The limit of which each attempt needs a permit."""
     needs_thread: bool = False
@@ -27,8 +43,8 @@ class StepSpec(msgspec.Struct, kw_only=True):
     """The repeatable step gets only a record with the same input (`participant.agents.steps.inputs`)."""
     equal_by: tuple[object, ...] | None = None
     """What identifies the step after an undo, in place of its arguments."""
-    earlier_arguments: tuple[object, ...] | None = None
-    """The step's arguments as release 0.3.0 recorded them, if they differ."""
+    earlier_arguments: Callable[[], list[tuple[object, ...]]] | None = None
+    """Returns the step's arguments as releases 0.3.0 and 0.4.0 recorded them, where they differ."""
     catches_up: bool = False
     """The function is replayed before a pending cancellation (`participant.runtime.execution.replay.cancellation`)."""
     only_delegates: bool = False

@@ -43,7 +43,9 @@ from typing import Final, TypeAlias
 import msgspec
 
 from participant.agents.failures.failed_steps import blocks_startup, round_of
-from participant.agents.replay.history import owner_in
+from participant.agents.replay.history import identity_in, owner_in
+from participant.agents.steps.identity import Match, compare, decode_identity
+from participant.agents.steps.legacy import LegacyEncoding
 from participant.agents.steps.owners import is_another, with_class
 from participant.agents.steps.rules import (
     PLAIN,
@@ -63,14 +65,6 @@ from protocol.epochs.journal import FinishedStep, Position
 
 COPYING: Final = b"copies a result."
 """The `Entry.claim_id` of a `Copy`. The claim contains the result, so the copy can be completed after a crash."""
-
-
-class LegacyEncoding(msgspec.Struct, frozen=True):
-    """A call as an earlier release encoded it: with the ``repr`` of a message id, or with a `Say` without ``parts``."""
-
-    name: str
-    key: bytes
-    intent: bytes
 
 
 class Reuse(msgspec.Struct, frozen=True):
@@ -275,7 +269,7 @@ def _claimed_before(call: Call, facts: Facts) -> Verdict | None:
     if entry.reason:
         return Park(_unclear(facts.agent, call, entry))
     asks_first = call.resolve is not None and not call.idempotent
-    same = _has_intent(call, facts, entry.intent) or call.intent == entry.accepted
+    same = _is_same_call(call, facts, entry.intent, identity_in(entry.traits)) or call.intent == entry.accepted
     if same or (call.diverged == "replay" and (asks_first or call.repeatable)):
         return Resolve(entry, facts.claimed.doubt or _why_in_doubt(entry))
     if facts.failed_before and call.harmless and not call.key:
@@ -340,7 +334,7 @@ def _key_changed(call: Call, facts: Facts) -> Verdict | None:
 
 def _unmatched(call: Call, facts: Facts) -> Verdict | None:
     """The new step may be an old one under another name, or do the same thing on another branch of the handler."""
-    if not facts.passes_steps or call.repeatable or not isinstance(call, StepCall) or facts.was_begun(facts.token):
+    if not facts.passes_steps or call.harmless or not isinstance(call, StepCall) or facts.was_begun(facts.token):
         return None
     if facts.left_over is None:
         return Need(Source.LEFT_OVER)
@@ -424,13 +418,23 @@ def _unless_next_round(call: Call, facts: Facts, end: FinishedStep, token: str) 
     return _with_outcome(call, facts, end, token)
 
 
-def _has_intent(call: Call, facts: Facts, recorded: bytes) -> bool:
-    return recorded == call.intent or (facts.spelling is not None and recorded == facts.spelling.intent)
+def _is_same_call(call: Call, facts: Facts, intent: bytes, identity: bytes) -> bool:
+    """Whether the call that was executed is this one. Its position does not prove that."""
+    has_intent = intent == call.intent or (facts.spelling is not None and intent == facts.spelling.intent)
+    recorded = decode_identity(identity)
+    if recorded is None or call.identity is None or call.matches_by_input:
+        return has_intent
+    if has_intent and isinstance(call, StepCall) and call.claim:
+        return True  # this very call has run, which needs no comparison
+    # Matching gives a call the intent of its record. The record of a key may be in another turn, which it does not see.
+    if not (has_intent or (call.key and isinstance(call, StepCall))):
+        return False
+    return compare(recorded, call.identity) is not Match.DIFFERENT
 
 
 def _with_outcome(call: Call, facts: Facts, end: FinishedStep, token: str) -> Verdict:
     """Use an outcome if the intent is the same, or if the step's options or an operator accept the difference."""
-    if _has_intent(call, facts, end.intent) or call.diverged == "replay":
+    if _is_same_call(call, facts, end.intent, end.identity) or call.diverged == "replay":
         return Recorded(end)
     if (entry := facts.entry(token)) is not None and entry.accepted == call.intent:
         return Recorded(end)
@@ -488,6 +492,18 @@ def _diverged(agent: str, call: Call, token: str, recorded: str) -> StepDiverged
         )
         error.saying(error.why, remedy, error.call)
     return error
+
+
+def wrongly_lent(agent: str, call: Call, token: str) -> StepDiverged:
+    """The error for a call whose record an earlier call of this run has received, because the two are similar."""
+    step = name_of(call)
+    error = StepDiverged(agent, step, token, LEFT_OVER, call.result, recorded=call.shown, wanted=call.shown)
+    return error.saying(
+        f"step {step} was done, but this replay gave its result to another call that differs only in a time or a UUID. "
+        "That other call has not run",
+        f"To run it, use `cleancut steps settle {token} --did-not-happen`. To prevent this, pass the value as an "
+        "argument, or set Participant(strict=True)",
+    )
 
 
 def _unclear(agent: str, call: StepCall, entry: Entry) -> StepUndecided:

@@ -18,7 +18,8 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 import msgspec
 from blake3 import blake3
 
-from participant.agents.steps.arguments import replace_text, values_bound_to
+from participant.agents.steps.arguments import replace_text
+from participant.agents.steps.legacy import values_bound_to
 from participant.agents.steps.nested import InnerContext, top_of
 from participant.agents.steps.rules import NotDone, StepCall, finished_of
 from participant.agents.steps.spec import spec_of
@@ -180,13 +181,21 @@ class StepHooks:
 
     def respell(self, call: Call) -> None:
         """Make the arguments of a step or question compare equal wherever the folders are."""
+        if (encoded := self.portable_intent(call.encoded_intent)) is not call.encoded_intent:
+            call.encoded_intent = encoded
+            call.intent = intent_digest(encoded)
+
+    def portable_intent(self, encoded: bytes) -> bytes:
+        """Replace the paths of the folders in encoded arguments."""
         for name, path in self._folders.paths.items():
-            if (
-                declared := replace_text(call.encoded_intent, str(path), f"<workspace {name}>")
-            ) is not call.encoded_intent:
-                call.encoded_intent = declared
-                call.intent = intent_digest(declared)
-                call.legacy_encoded_intent = replace_text(call.legacy_encoded_intent, str(path), f"<workspace {name}>")
+            encoded = replace_text(encoded, str(path), f"<workspace {name}>")
+        return encoded
+
+    def portable(self, text: str) -> str:
+        """Replace the paths of the folders in a text."""
+        for name, path in self._folders.paths.items():
+            text = text.replace(str(path), f"<workspace {name}>")
+        return text
 
     def _may_write(self, call: StepCall) -> bool:
         return not (spec_of(call.function).no_files or self._folders.files.host.migrating)

@@ -78,7 +78,7 @@ def field_defaults(cls: Any) -> dict[str, tuple[Any, Any]]:  # noqa: ANN401 - a 
         fields = cls.model_fields | cls.__private_attributes__
         return {name: (field.default, field.default_factory) for name, field in fields.items()}
     if issubclass(cls, tuple):
-        return {name: (cls._field_defaults.get(name, _ABSENT), None) for name in cls._fields}  # type: ignore[attr-defined]
+        return {name: (cls._field_defaults.get(name, _ABSENT), None) for name in cls._fields}
     return _defaults(cls)
 
 

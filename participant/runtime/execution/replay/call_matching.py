@@ -13,11 +13,16 @@ from collections import defaultdict
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
+from msgspec.structs import replace
+
 from participant.agents.steps.matching import differs_only_in_name
 from participant.agents.steps.rules import (
     StepCall,
 )
+from participant.agents.steps.spec import NO_SPEC, spec_of
+from participant.agents.steps.table import wrongly_lent
 from participant.effects.entries import Kind, State, in_step, step_around
+from participant.runtime.execution.replay.identities import add_legacy_encodings
 from participant.runtime.execution.replay.operation import Operation
 from participant.runtime.execution.replay.sequencer import UnmatchedCall
 
@@ -98,7 +103,12 @@ class CallMatching:
     def _match(self, operation: Operation) -> None:
         """Assign the call's position now if it is unambiguous. Otherwise wait for the other lanes."""
         assert operation.call is not None, "only steps and questions are matched"
+        if self._records.matcher.has_legacy_records:
+            add_legacy_encodings(self._context, operation.call)
         if self._records.matcher.match_in_lane(operation.call):
+            self._matched(operation)
+        elif self._is_added(operation.call):
+            self._records.matcher.match_by_position(operation.call, among=())
             self._matched(operation)
         else:
             operation.placed = operation.placed or self._run.sequencer.loop.create_future()
@@ -118,15 +128,51 @@ class CallMatching:
             self._matched(operation)
         return matched
 
+    def _is_added(self, call: Call) -> bool:
+        """Whether new code has added this harmless step. It must not wait, or a recorded timeout would cancel it."""
+        if not _is_own_harmless_step(call) or not self._records.has_other_code:
+            return False
+        matcher = self._records.matcher
+        return not (any(matcher.with_name_of(call)) or matcher.released_guesses or matcher.lent_record(call))
+
     def _match_similar(self, operation: Operation) -> bool:
-        if matched := bool(
-            operation.call and operation.call.matches_by_input and self._records.matcher.inputs.alike(operation.call)
-        ):
-            self._match_fallback(operation)
-        return matched
+        call = operation.call
+        assert call is not None, "only steps and questions are matched"
+        matcher = self._records.matcher
+        if call.matches_by_input:
+            if matched := bool(matcher.inputs.alike(call)):
+                self._match_fallback(operation)
+            return matched
+        if self._stop_if_lent(operation, call):
+            return True
+        if matcher.next_if_similar(call) is None:
+            return False
+        matcher.match_by_position(call)
+        self._matched(operation)
+        return True
+
+    def _stop_if_lent(self, operation: Operation, call: Call) -> bool:
+        """End the run if it has given this call's result to another call. Return whether it has ended."""
+        record = self._records.matcher.lent_record(call)
+        if record is None or operation.placed is None or operation.placed.done():
+            return False
+        if call.harmless and (self._context.within or not _is_own_harmless_step(call)):
+            return False  # a restart would interrupt the enclosing step. This call can run again instead
+        self._run.history.calls.append(replace(record, traits=replace(record.traits, needs_equal_call=True)))
+        if call.harmless:
+            self._run.postpone()
+            operation.placed.cancel()
+        else:
+            parking = wrongly_lent(self._host.id, call, self._records.step_id_of(record))
+            operation.placed.set_exception(parking)
+            self._run.park(parking)
+        return True
 
     def _match_fallback(self, operation: Operation) -> None:
         assert operation.call is not None, "only steps and questions are matched"
+        if not operation.call.matches_by_input and self._match_after_edit(operation.call):
+            self._matched(operation)
+            return
         from participant.runtime.execution.replay.guesses import (
             Disputes,
             is_contested,
@@ -154,6 +200,21 @@ class CallMatching:
             return
         self._matched(operation)
 
+    def _match_after_edit(self, call: Call) -> bool:
+        """Match a call that differs from the next record, if that needs no operator. Return whether it is matched."""
+        records = self._records
+        matcher = records.matcher
+        moved = (record for record in matcher.similar_in_any_lane(call) if not records.is_current(record.traits))
+        if records.has_other_code and (record := next(moved, None)) is not None:
+            matcher.match_by_position(call, among=[record])
+            return True
+        if not (isinstance(call, StepCall) and call.runs_if_different):
+            return False
+        # Nothing tells an edited step from an added one, and running it is right for both.
+        with_effects = (record for record in matcher.candidates(call) if not records.is_harmless(record))
+        matcher.match_by_position(call, among=with_effects)
+        return True
+
     def _matched(self, operation: Operation) -> None:
         """Record a call whose position is now known, and wake the task that waits for it."""
         call = operation.call
@@ -173,6 +234,10 @@ class CallMatching:
             and isinstance(call, StepCall)
         ):
             self._follow_former_name(operation, call)
+        is_new = position not in self._records.matcher.earlier and operation.position not in self._borrowed
+        if is_new and self._run.history.ahead and _is_own_harmless_step(call) and self._records.has_other_code:
+            operation.added = True
+            self._run.history.count_added_call()
         if operation.placed is not None and not operation.placed.done():
             operation.placed.set_result(None)
         elif operation.placed is not None:
@@ -201,7 +266,7 @@ class CallMatching:
             self._borrowed[old.position] = operation, operation.position
             operation.position = old.position
             self._renamed[old.position] = None
-        if is_new and not call.repeatable:
+        if is_new and not call.harmless:
             self._renamed[old.position] = operation
 
     def _reclaim_position(self, operation: Operation) -> None:
@@ -250,6 +315,8 @@ class CallMatching:
             other = None if call is None else self._renamed.get(record.position)
             if other is not None and other.call is not call and self._run.sequencer.calls.get(other.position) is other:
                 return False
+            if self._records.is_harmless(record):
+                return False
             traits = record.traits
             same_input = self._records.has_same_input(traits)
             changed = not self._records.is_current(traits) or (call is not None and differs_only_in_name(record, call))
@@ -259,9 +326,7 @@ class CallMatching:
                 and record.position not in self._records.earlier.failed
             )
             if traits.failed_attempts != history.failures and not succeeded:
-                # Nested steps get new ids when their enclosing step runs again, so they would be repeated.
-                harmless = traits.harmless and not self._run.nested.parent_ids - {""}
-                return changed and not harmless
+                return changed
             started = record.position in self._records.earlier.ranks or record.position in self._records.step_ids
             return started and (same_input or changed)
 
@@ -275,16 +340,37 @@ class CallMatching:
             and any(self.unmatched_steps(call))
         )
 
+    def overtaking(self, call: Call) -> tuple[HandlerRun, Call] | None:
+        """Return the run whose unmatched steps this call would overtake, and the call of that run that does so.
+
+        An idempotent step may overtake them, but a side effect inside it may not: an edit can wrap an old payment in
+        a new step.
+        """
+        run = self._run
+        if call.harmless or call.position in self._records.earlier.ranks:
+            return None
+        while not run.matching.passes_steps(call):
+            if run.step is None or run.step.repeatable or not run.step.harmless:
+                return None
+            call = run.step
+            run = run.outer
+        return run, call
+
     def warn_of_unreached_steps(self) -> None:
         """After the final commit, warn about steps that an earlier run executed and this run never reached."""
         if not self._records.earlier.ranks:
             return
         journal = self._host.journals.get(self._context.turn_id, {})
         asked = self._run.calls.asked
+        harmless = {
+            position
+            for position, record in self._records.matcher.unmatched.items()
+            if self._records.is_harmless(record)
+        }
         finished = {
             position: step.name
             for position, step in journal.items()
-            if step.kind == Kind.STEP and step.state == State.DONE
+            if step.kind == Kind.STEP and step.state == State.DONE and position not in harmless
         }
         finished |= {
             record.position: record.position[1]
@@ -292,7 +378,7 @@ class CallMatching:
             if record.position in self._records.earlier.ranks
         }
         names = [name for position, name in finished.items() if position not in asked and not step_around(name)]
-        returned = (record for records in self._records.matcher.released_guesses.values() for record in records)
+        returned = self._records.matcher.released_guesses.values()
         unclaimed = (record.position for record in returned if not record.traits.repeatable)
         if not names:
             names = [position[1] for position in unclaimed if position in self._records.earlier.ranks]
@@ -303,3 +389,8 @@ class CallMatching:
                 len(names),
                 names[0],
             )
+
+
+def _is_own_harmless_step(call: Call) -> bool:
+    """Whether the program itself makes this harmless step. An adapter's steps follow its framework's records."""
+    return call.harmless and isinstance(call, StepCall) and spec_of(call.function) is NO_SPEC

@@ -3,7 +3,7 @@
 If no recorded call has the same input, the call takes a remaining record or runs again, with a warning if that is a
 guess. `participant.agents.steps.inputs` has the rules.
 
-A payment in a node or a tool may also meet the record of other arguments. An operator then decides in the same way.
+A payment may also meet the record of a different call. An operator then decides in the same way.
 """
 
 from __future__ import annotations
@@ -13,6 +13,10 @@ import logging
 from typing import TYPE_CHECKING, Any, cast
 
 from participant.agents.calls.errors import Rejected
+from participant.agents.replay.history import identity_in
+from participant.agents.steps.identity import Match
+from participant.agents.steps.legacy import legacy_encoding, legacy_intents
+from participant.agents.steps.matching import match_of
 from participant.agents.steps.nested import InnerContext
 from participant.agents.steps.rules import Parking, StepCall
 from participant.effects.entries import Entry, InputDecisions, plain_name
@@ -47,7 +51,7 @@ def place_by_input(context: Context, call: Call) -> Rejected | None:
         return Rejected(reason)
     records = matcher.inputs.unclaimed(call)
     for record in records:
-        if _token_of(context, record) in run.top.nested.parent_ids:
+        if run.records.step_id_of(record) in run.top.nested.parent_ids:
             matcher.inputs.has_steps(record)
     match = matcher.match_by_position(call, has_acted=bool(records) and _may_have_acted(context))
     if call.has_borrowed_record:
@@ -75,8 +79,8 @@ def is_contested(context: Context, call: Call) -> bool:
 
 
 def is_contested_step(context: Context, call: Call, disputes: Disputes | None) -> bool:
-    """Whether a nested step with side effects would diverge. In a loop, it may be the next item's step."""
-    if not isinstance(context, InnerContext) or not isinstance(call, StepCall):
+    """Whether a step with side effects would diverge. In a loop, it may be the next item's step."""
+    if not isinstance(call, StepCall):
         return False
     if call.harmless or call.diverged != "refuse":
         return False
@@ -84,15 +88,6 @@ def is_contested_step(context: Context, call: Call, disputes: Disputes | None) -
         return True  # that call may hold this one's record
     run: Any = context.run
     return any(run.records.matcher.candidates(call)) or any(run.records.matcher.disputed(call))
-
-
-def _token_of(context: Context, record: RecordedCall) -> str:
-    run: Any = context.run
-    host: Any = context.host
-    token: str = run.records.step_ids.get(record.position) or host.steps.dispatcher.token_at(
-        host, context, record.position, 0
-    )
-    return token
 
 
 class Disputes:
@@ -165,7 +160,7 @@ class Disputes:
         host: Any = self._context.host
         entries = {}
         for record in records:
-            entry = await host.steps.entry(_token_of(self._context, record))
+            entry = await host.steps.entry(run.records.step_id_of(record))
             if entry is not None:
                 entries[record.position] = entry
                 run.records.matcher.inputs.decisions[record.position] = InputDecisions.decode(entry.accepted)
@@ -182,13 +177,22 @@ class Disputes:
         records = [*matcher.candidates(call), *matcher.disputed(call)]
         entries = await self._read_decisions(records)
         decisions = matcher.inputs.decisions
-        accepted = [record for record in records if decisions[record.position].same == call.intent]
-        possible = [record for record in records if call.intent not in decisions[record.position].different]
-        matcher.match_by_position(call, among=accepted or possible)
+        assert call.identity is not None, "the program's steps have one"
+        exact = call.identity.stable_digest
+        # An acceptance covers any bound values, or a step with a random one could never continue.
+        arguments = call.identity.arguments.stable_digest, call.intent
+        possible = [
+            record for record in records if {exact, call.intent}.isdisjoint(decisions[record.position].different)
+        ]
+        accepted = [record for record in possible if decisions[record.position].same.startswith(arguments)]
+        record = matcher.match_by_position(call, among=accepted or possible)
         entry = entries.get(call.position)
-        if entry is not None and entry.ended and call.intent not in {entry.intent, entry.accepted}:
+        if record is None or entry is None or not entry.ended or entry.accepted == call.intent:
+            return
+        if match_of(record, call) is Match.DIFFERENT and not _is_legacy_spelling(entry, call, self._context):
+            decided = decisions[call.position]
             call.has_borrowed_record = True
-            call.intent = InputDecisions(call.intent, decisions[call.position].different).encode()
+            call.intent = InputDecisions(decided.same if accepted else exact, decided.different).encode()
 
     async def _match_by_input(self, call: Call) -> None:
         run: Any = self._context.run
@@ -196,6 +200,13 @@ class Disputes:
         error = place_by_input(self._context, call)
         if error is not None:
             raise error
+
+
+def _is_legacy_spelling(entry: Entry, call: Call, context: Context) -> bool:
+    """Whether an earlier release has executed this call, which the decision table then recognizes."""
+    spelling = legacy_encoding(call, context.message_id)
+    intents = [legacy_intents(call)[0], spelling and spelling.intent]
+    return not identity_in(entry.traits) and entry.intent in intents
 
 
 def _may_have_acted(context: Context) -> bool:

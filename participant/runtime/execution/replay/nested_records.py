@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 from participant.effects.entries import Kind, plain_name, step_around
 from participant.runtime.execution.replay.earlier import begun_in
+from protocol.calls import CALL
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -40,6 +41,13 @@ class NestedRecords:
             self._summary = begun_in(self._host.journals.get(self._context.turn_id, {}).values(), self.entries)
             self._summary.holds_for = {*self.parent_ids}
         return self._summary
+
+    def has_effects_inside(self, step_id: str) -> bool:
+        """Whether a step may have made nested steps, questions or calls."""
+        if step_id in self.parent_ids:
+            return True
+        journal = self._host.journals.get(self._context.turn_id, {})
+        return any(entry.kind == CALL and entry.shown == step_id for entry in journal.values())
 
     def step_ended(self, step_id: str) -> None:
         """Record that a step's function has ended after running nested steps."""

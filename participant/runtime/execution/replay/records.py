@@ -6,20 +6,23 @@ version. A later run compares these with its own, to tell whether it may legitim
 
 from __future__ import annotations
 
+from functools import cached_property
 from typing import TYPE_CHECKING, Final
 from zlib import crc32
 
+from msgspec.structs import replace
+
 from participant.agents.persistence.code_digest import code_version
 from participant.agents.replay.history import RecordedCall, ReplayHistory, Traits
-from participant.agents.steps.matching import Matcher
+from participant.agents.steps.identity import Match, encode_identity
+from participant.agents.steps.matching import Matcher, match_of
 from participant.agents.steps.owners import module_of
 from participant.agents.steps.rules import (
     StepCall,
 )
-from participant.effects.entries import Kind, State, plain_name, same_objects, step_around
+from participant.effects.entries import Kind, State, step_around
 from participant.runtime.execution.replay.earlier import EarlierRuns, read_earlier
 from participant.runtime.execution.replay.patches import note_new_call
-from participant.state.warn_once import warn_once
 from protocol.calls import CALL
 
 if TYPE_CHECKING:
@@ -151,13 +154,39 @@ class RunRecords:
             if earlier is None
             else earlier.traits.code_version,
             recovers_automatically=isinstance(call, StepCall) and (call.idempotent or call.resolve is not None),
+            identity=b"" if call.identity is None else encode_identity(call.identity),
+            needs_equal_call=earlier is not None and earlier.traits.needs_equal_call,
         )
-        if earlier is not None and isinstance(call, StepCall):
-            _warn_of_other_objects(call, earlier)
         if earlier is not None and call.has_borrowed_record:
             history.calls.append(self.matcher.inputs.disputed(earlier))
+        elif earlier is not None and self._has_result_of_another_call(earlier, call):
+            # The record must keep describing the call that ran, so that a later run can still find it by that call.
+            traits = replace(
+                call.traits, identity=earlier.traits.identity, bound_values_digest=earlier.traits.bound_values_digest
+            )
+            history.calls.append(RecordedCall(call.position, earlier.intent, traits))
         else:
             history.calls.append(RecordedCall(call.position, call.intent, call.traits))
+
+    def _has_result_of_another_call(self, record: RecordedCall, call: Call) -> bool:
+        if call.matches_by_input or record.position not in self.earlier.ranks:
+            return False
+        return match_of(record, call) is not Match.EQUAL
+
+    def step_id_of(self, record: RecordedCall) -> str:
+        """Return the id under which an earlier run made a call."""
+        assert self._host.steps is not None, "calls have been recorded"
+        known = self.step_ids.get(record.position)
+        return known or self._host.steps.token_of(self._host.lineage, self._context.turn_id, record.position, 0)
+
+    def is_harmless(self, record: RecordedCall) -> bool:
+        """Whether a recorded step may run again under a new id. Its nested steps would get new ids, too."""
+        return record.traits.harmless and not self._run.nested.has_effects_inside(self.step_id_of(record))
+
+    @cached_property
+    def has_other_code(self) -> bool:
+        """Whether another code version has made some of the recorded calls."""
+        return not all(self.is_current(record.traits) for record in self.matcher.earlier.values())
 
     def record_reply(self, answer: bytes) -> None:
         """Fold a reply into the input checksum. After a rollback the reply may differ."""
@@ -188,28 +217,10 @@ class RunRecords:
         call = operation.call
         error = self._run.history.errors.get(operation.position)
         record = None if call is None or error is None else self.matcher.earlier.get(call.position)
-        if call is None or record is None or record.intent == call.intent or call.diverged == "replay":
+        if call is None or record is None or call.diverged == "replay" or match_of(record, call) is not Match.DIFFERENT:
             return error
         return None
 
     def reached_before(self, operation: Operation) -> bool:
         """Whether an earlier run reached this call."""
         return operation.sent if operation.call is None else operation.call.position in self.matcher.earlier
-
-
-def _warn_of_other_objects(call: StepCall, record: RecordedCall) -> None:
-    """Warn if a step gets the record of a call with equal arguments on a different object.
-
-    The turn continues, because the difference may be harmless, such as a timestamp in a closure.
-    """
-    if call.repeatable or call.declares_intent or record.intent != call.intent:
-        return
-    if (
-        record.traits.bound_values_digest != call.bound_values_digest
-        or same_objects(record.traits.objects_digest, call.objects_digest) is False
-    ):
-        warn_once(
-            f"in a replay, step {plain_name(call.name)} gets the result of a call whose self or closure had other "
-            "values, and does not run. If such calls do different things, pass an id as an argument, or use "
-            "@once(compare_objects=True)"
-        )

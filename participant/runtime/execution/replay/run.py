@@ -99,7 +99,7 @@ class HandlerRun:
         self.ended_uncommitted = False
         """Whether the run has failed or was abandoned."""
         self.postponed = False
-        """Whether the handler needed a recorded value before the effect ledger was loaded. The turn is then rerun."""
+        """Whether `postpone` has aborted the run."""
         self.has_threads = False
         self.last_call = b""
         """The id of the latest request to another agent, including requests sent inside steps."""
@@ -346,15 +346,19 @@ class HandlerRun:
             self.sequencer.stalled.pop(future, None)
             operation.parks = False
 
+    def postpone(self) -> None:
+        """Abort the run without a failure. The handler starts again once the effect ledger is loaded."""
+        self.postponed = True
+        self.sequencer.close()
+        for task in list(self.sequencer.tasks):
+            task.cancel()
+
     def history_or_postpone(self) -> ReplayHistory:
         """Return the replay history to a caller that cannot await it."""
         history = self.store.load()
         if history is None:
             # The caller is synchronous and cannot wait for the ledger, so abort the run and start it again later.
-            self.postponed = True
-            self.sequencer.close()
-            for task in list(self.sequencer.tasks):
-                task.cancel()
+            self.postpone()
             raise asyncio.CancelledError
         return history
 

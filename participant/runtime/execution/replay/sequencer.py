@@ -58,7 +58,19 @@ _POLL_GAP_SECONDS_MAX: Final = 0.05
 class Wait:
     """A call that the handler has made, or a timer that it has set."""
 
-    __slots__ = ("deliver", "error", "limited", "parks", "position", "racy", "rank", "released", "seconds", "task")
+    __slots__ = (
+        "added",
+        "deliver",
+        "error",
+        "limited",
+        "parks",
+        "position",
+        "racy",
+        "rank",
+        "released",
+        "seconds",
+        "task",
+    )
 
     def __init__(self, of: Position, seconds: float = 0.0) -> None:
         self.position = of
@@ -78,6 +90,8 @@ class Wait:
         """Whether the call races against a short timeout of its own."""
         self.task: asyncio.Task[Any] | None = None
         """The task that awaits the call, while it is in progress."""
+        self.added = False
+        """Whether it is a harmless step that new code has added ahead of recorded events."""
         self.released = False
         """Whether the call was held by a cancellation and may now proceed."""
 
@@ -443,6 +457,11 @@ class Sequencer:
         expected = [wait for wait in expected if not wait.parks]
         if any(self.waits_indefinitely or wait.rank is not None for wait in expected):
             return False
+        # The recorded events may follow an added step. Skipping them would let later races end differently.
+        if added := [wait for wait in self.calls.values() if wait.added and not wait.parks]:
+            if finished := [wait for wait in added if wait.position in self._ready]:
+                return self._deliver_new(finished)
+            expected += added
         return self._catch_up(
             history, missing, expects=bool(expected) or any(event.of in self.timers for event in missing)
         )

@@ -18,10 +18,10 @@ import msgspec
 from participant.agents.context import Context
 from participant.agents.failures.failed_steps import next_round, round_of
 from participant.agents.hosting.host import AgentHost
-from participant.agents.steps.arguments import with_legacy_message_id, without_empty_parts
 from participant.agents.steps.binding import binding_error
 from participant.agents.steps.courses import at_end
 from participant.agents.steps.errors import decode_error
+from participant.agents.steps.legacy import legacy_encoding
 from participant.agents.steps.nested import top_of
 from participant.agents.steps.options import ask_call, step_call
 from participant.agents.steps.rules import AskCall, Call, StepCall, StepUndecided, TurnSteps, outcome_of
@@ -31,7 +31,6 @@ from participant.agents.steps.table import (
     Copy,
     Do,
     Facts,
-    LegacyEncoding,
     Move,
     Need,
     Park,
@@ -50,7 +49,6 @@ from participant.effects.entries import (
     State,
     effect_token,
     in_step,
-    intent_digest,
     round_token,
     took_effect,
 )
@@ -147,7 +145,8 @@ class Dispatcher:
         if host.undo is not None:
             state.undone = host.undo.undone_step(call)
         may_be_known = run.records.exist or call.key or host.undone_effects or host.unreachable_ledgers or state.undone
-        if may_be_known or may_be_held or host.in_lifecycle_turn or self.gaps.open:
+        may_overtake = context.within and run.top.records.exist and run.matching.overtaking(call)
+        if may_be_known or may_be_held or may_overtake or host.in_lifecycle_turn or self.gaps.open:
             self._enter(state)
         else:
             state.token = call.position_id = self.token_at(host, context, position, 0)
@@ -222,17 +221,7 @@ class Dispatcher:
         state.calls.tokens[call.position_id] = None
         state.facts = self._new_facts(state)
         state.claimed = None
-        # Earlier releases encoded some names, keys and arguments differently. The table also looks for those forms.
-        key = without_empty_parts(call.key)
-        declared = without_empty_parts(call.encoded_intent)
-        if key != call.key or declared != call.encoded_intent:
-            state.facts.spelling = LegacyEncoding(call.name, key, intent_digest(declared))
-        elif (printed := context.message_id.hex()) in call.name or printed.encode() in call.key + call.encoded_intent:
-            name = call.name.replace(printed, repr(bytes(context.message_id)))
-            spelled = with_legacy_message_id
-            key = spelled(call.key, context.message_id)
-            declared = spelled(call.encoded_intent, context.message_id)
-            state.facts.spelling = LegacyEncoding(name, key, intent_digest(declared))
+        state.facts.spelling = legacy_encoding(call, context.message_id)
         self._facts(state)
 
     def _new_facts(self, state: _CallState) -> Facts:
@@ -261,7 +250,7 @@ class Dispatcher:
                 facts.error = run.records.error_of(operation)
                 facts.shares_position = run.records.may_share_key(operation)
                 facts.has_ended = run.matching.has_ended(operation)
-                facts.passes_steps = run.matching.passes_steps(state.call)
+                facts.passes_steps = run.matching.overtaking(state.call) is not None
                 facts.renamed = run.matching.is_renamed(operation)
         return facts
 
@@ -287,10 +276,10 @@ class Dispatcher:
             facts.reuse = await self._reuse(state)
             await run.store.persist(durable=False)  # the copied result depends on the replay history, like a claim
         elif source is Source.LEFT_OVER:
-            await run.stall(state.operation, lambda: not run.matching.passes_steps(call))
-            facts.left_over = await self._unmatched_entries(
-                host, context, call, list(run.matching.unmatched_steps(call))
-            )
+            behind, step = run.matching.overtaking(call) or (run, call)
+            await behind.stall(state.operation, lambda: not behind.matching.passes_steps(step))
+            unmatched = list(behind.matching.unmatched_steps(step))
+            facts.left_over = await self._unmatched_entries(host, behind.context, call, unmatched)
         elif not facts.token and call.position in run.records.step_ids:
             # Prefer what an earlier run started at this position to a result from another turn.
             await self._read(state, facts, Source.TOKEN)
@@ -460,6 +449,8 @@ class Dispatcher:
                     state.facts = state.facts or self._new_facts(state)
                     return
             step, ended = self._begin_or_join(state, call, do, existing, slot, permit)
+            if call.bound_values is not None:
+                call.bound_values.step_starts()
             try:
                 await ended
             except asyncio.CancelledError:
@@ -467,6 +458,8 @@ class Dispatcher:
                 raise
             finally:
                 self._running.leave(step, ended)
+                if call.bound_values is not None:
+                    call.bound_values.step_ends()
             if not step.task.done():
                 await asyncio.wait({step.task})  # another task factory has wrapped the coroutine
             if (
@@ -481,7 +474,7 @@ class Dispatcher:
             self._check_key_reuse(state, known.entry)
         state.claimed = known
         state.token = known.entry.token
-        if state.facts is None and (known.entry.intent != call.intent or not known.entry.ended):
+        if state.facts is None and not _is_own_outcome(known.entry, call):
             state.facts = self._new_facts(state)  # the ledger has an earlier execution after all
 
     def _begin_or_join(
@@ -549,6 +542,8 @@ class Dispatcher:
         entry = ledger.new_entry(state.host.id, state.context, state.call, token)
         entry.intent = outcome.intent
         entry.shown = outcome.shown
+        if (traits := state.call.traits) is not None:
+            entry.traits = msgspec.msgpack.encode(msgspec.structs.replace(traits, identity=outcome.identity))
         entry.claim_id = COPYING
         entry.result = outcome.result
         if isinstance(await ledger.ask(lambda: ledger.backend.claim(entry, ledger.fence())), Claimed):
@@ -736,6 +731,11 @@ class Dispatcher:
         if step.unwanted and not (context.closed and run_of(context).ended_uncommitted):
             self._running.stop(step)
         step.unwanted = False
+
+
+def _is_own_outcome(entry: Entry, call: Call) -> bool:
+    """Whether a ledger entry is finished, and certainly describes this call."""
+    return entry.intent == call.intent and entry.ended and (call.traits is None or call.traits.identity in entry.traits)
 
 
 async def _in_own_task(function: Coroutine[Any, Any, Any]) -> Any:  # noqa: ANN401 - the step's own

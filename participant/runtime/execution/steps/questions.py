@@ -218,6 +218,8 @@ class Questions:
             if same := old.get((context.turn_id, call.ordinal, call.question)):
                 _inherit(host, same.token, token)
         shown = host.questions.get(token)
+        if shown is not None and intent_digest(shown.question) == call.intent:
+            entry.payload = call.question = shown.question  # the same question, perhaps with yesterday's date
         if shown is not None and shown.question != call.question:
             # Users have seen this token with different text, perhaps at a participant with another ledger.
             entry.payload = shown.question
@@ -234,6 +236,8 @@ class Questions:
             known = answer.entry
             if shown is not None and not known.ended:
                 await self.dormant_entries.reopen(known)
+            if intent_digest(known.payload) == call.intent:
+                call.question = known.payload
             alone = all(waiter is future or waiter.done() for waiter in self.awaited[token])
             if not known.ended and known.payload != call.question and alone:
                 # With another text it is another question. An answer counts only for what the person saw.

@@ -26,6 +26,7 @@ from participant.agents.steps.rules import DoubtfulStep, encode_given, finished_
 from participant.effects.entries import Kind, State, declined, effect_token, round_token, step_around
 from participant.effects.undone import RecoveryHistory
 from participant.runtime.base.part import Part
+from participant.runtime.execution.replay.identities import identify
 from participant.runtime.execution.replay.pending import PendingResult
 from participant.runtime.execution.replay.run import is_busy, run_of
 from participant.runtime.execution.steps.attempts import StepCaller
@@ -196,6 +197,7 @@ class StepRunner(Part):
         files = None if context.host.files is None else files_of(context)
         if files is not None:
             files.manager.steps.respell(call)
+        call.identity = identify(context, call)
         operation = run.matching.begin(call)
         work = functools.partial(self.dispatcher.dispatch, context, calls, run, operation, call)
         return PendingResult(context, run.execute(operation, work), call)

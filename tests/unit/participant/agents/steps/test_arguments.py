@@ -8,8 +8,8 @@ import msgspec
 import pydantic
 import pytest
 
-from participant.agents.steps.arguments import compared as arguments_of
 from participant.agents.steps.arguments import encoded_intent
+from participant.agents.steps.legacy import compared as arguments_of
 from participant.effects.entries import UNKNOWN_ARGUMENTS
 
 

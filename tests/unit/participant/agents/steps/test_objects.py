@@ -16,7 +16,8 @@ import msgspec
 import pydantic
 import pytest
 
-from participant.agents.steps.arguments import compared, encoded_key, with_legacy_message_id
+from participant.agents.steps.arguments import encoded_key
+from participant.agents.steps.legacy import compared, with_legacy_message_id
 from participant.agents.steps.objects import Fixtures, digest_of
 from participant.effects.entries import same_objects
 

@@ -1,0 +1,183 @@
+"""Builds the `Identity` of a call from its values. No I/O.
+
+Today's date is fresh wherever it is, since a turn may wait overnight. Clock readings and UUIDs are fresh only in bound
+values. A program that passes one as an argument has asked for it to be compared.
+"""
+
+from __future__ import annotations
+
+import marshal
+import re
+from typing import TYPE_CHECKING, Any, Final, Protocol
+
+from participant.agents.steps.forms import (
+    FormReader,
+    as_text,
+    bound_values,
+    is_immutable,
+    without_classes,
+    without_defaults,
+)
+from participant.agents.steps.fresh import Fresh, find_variables
+from participant.agents.steps.identity import NOTHING, UNREADABLE, Fingerprint, Identity
+from participant.effects.entries import intent_digest
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterable
+
+    from participant.agents.steps.forms import Form
+    from participant.agents.steps.fresh import Now
+    from participant.agents.steps.step_changes import Change, StepChanges
+
+YEAR: Final = re.compile(rb"20\d\d")
+"""Encoded arguments without this have no date."""
+
+
+class Surroundings(Protocol):
+    """What identifying a call needs to know about its turn."""
+
+    strict: bool
+    package: str
+    """The top-level package of the agent's class."""
+
+    def now(self) -> Now: ...
+
+    def name_of(self, value: object) -> str:
+        """Return the name of a long-lived object, and "" for any other."""
+        ...
+
+    def step_changes(self) -> StepChanges: ...
+
+    def portable(self, text: str) -> str:
+        """Replace what differs between hosts, which is the paths of workspaces."""
+        ...
+
+
+def identify_arguments(
+    values: object, encoded: bytes, surroundings: Surroundings, *, has_dates: bool = True
+) -> tuple[Fingerprint, list[object]]:
+    """Return the fingerprint of a call's arguments, and the records among them whose dump may hide a value."""
+    digests = [intent_digest(encoded)]
+    has_dates = has_dates and _may_have_today(encoded, surroundings)
+    if not has_dates and _is_builtin(values):
+        return Fingerprint(tuple(digests)), []
+    reader = FormReader(lambda _: "", surroundings.package, dumped_only=True)
+    try:
+        text = surroundings.portable(as_text(without_defaults(reader.read(values))))
+    except RecursionError:
+        return Fingerprint(tuple(digests)), [values]
+    if reader.has_records:
+        digests.append(intent_digest(text.encode()))
+    variables = find_variables(text, surroundings.now(), Fresh.DATE) if has_dates else None
+    return Fingerprint(tuple(digests), variables), reader.partly_hidden
+
+
+def _may_have_today(encoded: bytes, surroundings: Surroundings) -> bool:
+    return bool(YEAR.search(encoded)) and any(b"%d" % day.year in encoded for day in surroundings.now().days())
+
+
+def _is_builtin(values: Any) -> bool:  # noqa: ANN401 - any arguments
+    """Whether there are only built-in types. `marshal` finds that out many times faster than a loop."""
+    try:
+        marshal.dumps(values)
+    except ValueError:
+        return False
+    return True
+
+
+class BoundValues:
+    """The values of one step that its encoded arguments do not show.
+
+    Args:
+        function: The program's function, or None if its bound values do not count.
+        surroundings: The step's turn.
+        hidden: Arguments that were not encoded with all their values.
+        objects: More objects that the function gets, such as the ``self`` of a `cleancut.once` method.
+        ignore: Names of variables that do not count.
+        compare_objects: Compare as under ``strict``.
+    """
+
+    def __init__(
+        self,
+        function: object,
+        surroundings: Surroundings,
+        hidden: Iterable[object] = (),
+        objects: Iterable[object] = (),
+        ignore: Collection[str] = (),
+        *,
+        compare_objects: bool = False,
+    ) -> None:
+        self._function = function
+        self._surroundings = surroundings
+        self._is_strict = compare_objects or surroundings.strict
+        self._values: list[tuple[Any, Any]] = [(value, None) for value in hidden]
+        """Each value, with its closure cell if it has one."""
+        self._argument_count = len(self._values)
+        found = [*((value, None) for value in objects), *bound_values(function, ignore, surroundings.name_of)]
+        self._values += [(value, cell) for value, cell in found if not _is_ignored(value)]
+        self._forms: list[Form] = []
+        self._running: list[tuple[int, Change]] = []
+        self._changes = surroundings.step_changes()
+
+    def identity(self, arguments: Fingerprint, *, declared: bool, has_variables: bool) -> Identity:
+        """Read the values, and return the step's identity."""
+        if not self._values:
+            return Identity(arguments, NOTHING, declared)
+        reader = self._reader()
+        try:
+            self._forms = [self._read(reader, index, value) for index, (value, _) in enumerate(self._values)]
+            bound = self._fingerprint(reader, has_variables=has_variables)
+        except Exception:  # noqa: BLE001 - too deep, or the program's own container has failed. Its replay stops
+            self._forms = []
+            bound = UNREADABLE
+        return Identity(arguments, bound, declared, has_clients=bool(reader.clients))
+
+    def _fingerprint(self, reader: FormReader, *, has_variables: bool) -> Fingerprint:
+        unchanged = []
+        for index, form in enumerate(self._forms):
+            change = self._changes.find(self._holder(index), self._function, index)
+            unchanged.append(form if change is None else change.undo(form))
+        # A step's change may have been saved with the agent's state. A replay then sees the changed value too.
+        versions = [unchanged] if unchanged == self._forms else [unchanged, self._forms]
+        if reader.has_records:
+            versions = [*map(without_defaults, versions), *map(without_classes, versions)]
+        texts = [self._surroundings.portable(as_text(version)) for version in versions]
+        clients = ascii([description for description, _ in reader.clients])
+        digests = tuple([intent_digest((text + clients).encode()) for text in texts])
+        if not has_variables:
+            return Fingerprint(digests)
+        kinds = ~Fresh.UUID if self._is_strict else ~Fresh(0)
+        return Fingerprint(digests, find_variables(texts[0], self._surroundings.now(), kinds, reader.clients))
+
+    def step_starts(self) -> None:
+        """Attribute all changes of the values to the step, until `step_ends`."""
+        for index, form in enumerate(self._forms):
+            if not is_immutable(holder := self._holder(index)):
+                self._running.append((index, self._changes.begin(holder, self._function, index, form)))
+
+    def step_ends(self) -> None:
+        """Record what the step has changed."""
+        reader = self._reader()
+        for index, change in self._running:
+            value, cell = self._values[index]
+            try:
+                form = self._read(reader, index, value if cell is None else cell.cell_contents)
+            except Exception:  # noqa: BLE001 - as in `identity`. No change is hidden then
+                form = change.before
+            self._changes.end(self._holder(index), change, form)
+        self._running = []
+
+    def _reader(self) -> FormReader:
+        return FormReader(self._surroundings.name_of, self._surroundings.package, compare_objects=self._is_strict)
+
+    def _read(self, reader: FormReader, index: int, value: object) -> Form:
+        return reader.read(value) if index < self._argument_count else reader.read_bound(value)
+
+    def _holder(self, index: int) -> object:
+        value, cell = self._values[index]
+        return cell if cell is not None and is_immutable(value) else value
+
+
+def _is_ignored(value: Any) -> bool:  # noqa: ANN401 - any value
+    """Whether a value identifies nothing, as the agent and its context. An edit may then start to use it."""
+    return hasattr(type(value), "__cleancut_parts__") and not value.__cleancut_parts__()

@@ -1,0 +1,98 @@
+"""Gives each step and question its identity, from the turn in which it is made."""
+
+from __future__ import annotations
+
+from types import FunctionType
+from typing import TYPE_CHECKING
+
+from participant.agents.steps.arguments import encoded_intent
+from participant.agents.steps.forms import PRIMITIVES
+from participant.agents.steps.identify import YEAR, BoundValues, identify_arguments
+from participant.agents.steps.identity import NOTHING, Fingerprint, Identity
+from participant.agents.steps.long_lived import long_lived_name
+from participant.agents.steps.rules import StepCall
+from participant.agents.steps.spec import NO_SPEC, spec_of
+from participant.agents.steps.step_changes import StepChanges
+from participant.runtime.execution.replay import clocks
+
+if TYPE_CHECKING:
+    from participant.agents.context import Context
+    from participant.agents.steps.fresh import Now
+    from participant.agents.steps.rules import Call
+
+
+class TurnSurroundings:
+    """Implements `participant.agents.steps.identify.Surroundings`. `module` is that of the step's function."""
+
+    def __init__(self, context: Context, module: str = "") -> None:
+        self._context = context
+        self._host = context.host
+        self._module = module
+        self.strict = context.strict
+        self.package = type(self._host.agent).__module__.partition(".")[0]
+
+    def now(self) -> Now:
+        return clocks.now_of(self._context)
+
+    def name_of(self, value: object) -> str:
+        return long_lived_name(self._host.agent, self._host.fixtures, self._module, value)
+
+    def step_changes(self) -> StepChanges:
+        host = self._host
+        if host.step_changes is None or host.step_changes.message_id != self._context.message_id:
+            host.step_changes = StepChanges(self._context.message_id)
+        return host.step_changes
+
+    def portable(self, text: str) -> str:
+        files = self._host.files
+        return text if files is None else files.manager.steps.portable(text)
+
+
+def identify(context: Context, call: Call) -> Identity:
+    """Return a call's identity. This also sets `StepCall.bound_values`."""
+    declared = call.declares_intent or bool(call.key)
+    if not isinstance(call, StepCall):
+        arguments, _ = identify_arguments(call.intent_values, call.encoded_intent, TurnSurroundings(context))
+        return Identity(arguments, NOTHING, declared)
+    function = call.function
+    is_unbound = type(function) is FunctionType and not function.__closure__ and "<" not in function.__qualname__
+    is_flat = is_unbound and not (declared or call.keywords) and PRIMITIVES.issuperset(map(type, call.arguments))
+    if is_flat and not YEAR.search(call.encoded_intent):
+        return Identity(Fingerprint((call.intent,)))  # the same result as below, for the most common step
+    spec = spec_of(function)
+    if spec.identity is not None:
+        return spec.identity
+    # A repeatable step takes the next record in any case, so its long prompt need not be searched.
+    has_variables = not (call.repeatable and call.diverged == "replay")
+    surroundings = TurnSurroundings(context, getattr(spec.function or function, "__module__", None) or "")
+    wrapped = spec.wrapped_call
+    values = call.intent_values if wrapped is None else wrapped.arguments
+    arguments, hidden = identify_arguments(values, call.encoded_intent, surroundings, has_dates=has_variables)
+    if wrapped is not None:
+        bound = BoundValues(
+            wrapped.function,
+            surroundings,
+            hidden,
+            wrapped.objects,
+            wrapped.ignore,
+            compare_objects=wrapped.compare_objects,
+        )
+    elif spec is NO_SPEC and not (is_unbound or call.declares_intent):
+        bound = BoundValues(function, surroundings, hidden)
+    elif hidden:
+        bound = BoundValues(None, surroundings, hidden)
+        declared = bool(call.key)  # these are part of the intent
+    else:
+        return Identity(arguments, NOTHING, declared)
+    call.bound_values = bound
+    return bound.identity(arguments, declared=declared, has_variables=has_variables)
+
+
+def add_legacy_encodings(context: Context, call: Call) -> None:
+    """Set `Call.legacy_encodings`. Only a turn with records of an earlier release pays for computing them."""
+    if not isinstance(call, StepCall) or (earlier := spec_of(call.function).earlier_arguments) is None:
+        return
+    encodings = [encoded_intent(context.self_id, call.name, (arguments, {})) for arguments in earlier()]
+    if (files := context.host.files) is not None:
+        encodings = [files.manager.steps.portable_intent(encoded) for encoded in encodings]
+    call.legacy_encodings = tuple(encodings)
