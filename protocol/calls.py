@@ -95,6 +95,8 @@ class CallNote(msgspec.Struct, frozen=True, omit_defaults=True):
     """Stable name of the handler or child task that made the call. Distinguishes otherwise identical calls."""
     read: bool = False
     """Sent as a read-only request. Those can be lost, so the turn resends it until the answer arrives."""
+    after_cancel: bool = False
+    """Sent after the handler received its turn's cancellation, which therefore does not apply to this call."""
 
 
 encode: Final = msgspec.msgpack.Encoder().encode

@@ -16,14 +16,14 @@ from typing import TYPE_CHECKING, NamedTuple
 import msgspec
 from blake3 import blake3
 
-from participant.agents.hosting.cancelling import apply_cancellation
+from participant.agents.hosting.cancelling import CLEANUP_SUFFIX, apply_cancellation
 from protocol.calls import ANSWER_TYPE, CALL, CANCEL_TYPE, SIGNAL, decode_answer, decode_note
 from protocol.epochs.journal import with_call_note
 from protocol.ids import MESSAGE_ID_BYTES
 
 if TYPE_CHECKING:
     from participant.agents.hosting.host import AgentHost
-    from protocol.calls import Answer
+    from protocol.calls import Answer, CallNote
     from protocol.envelope import Envelope
     from protocol.epochs.journal import FinishedStep
 
@@ -53,15 +53,32 @@ class RequestIds:
         self._equal: dict[Request, deque[bytes]] = {}
         self._in_lane: dict[tuple[Request, str], deque[bytes]] = {}
         self._placed: dict[str, deque[bytes]] = {}
+        self._cleanup: list[tuple[bytes, CallNote]] = []
         for entry in host.journals.get(message, {}).values():
             if entry.kind == CALL and entry.shown == within:
                 note = decode_note(entry.result)
-                request = self.unclaimed[entry.key] = Request(note.target, entry.name, entry.intent)
-                self._equal.setdefault(request, deque()).append(entry.key)
-                self._in_lane.setdefault((request, note.lane), deque()).append(entry.key)
-                if note.placed:
-                    self._placed.setdefault(entry.name, deque()).append(entry.key)
+                self.unclaimed[entry.key] = Request(note.target, entry.name, entry.intent)
+                if note.lane.endswith(CLEANUP_SUFFIX):
+                    self._cleanup.append((entry.key, note))
+                else:
+                    self._index(entry.key, note)
         self._used = frozenset(self.unclaimed)
+
+    def _index(self, request_id: bytes, note: CallNote) -> None:
+        request = self.unclaimed[request_id]
+        self._equal.setdefault(request, deque()).append(request_id)
+        self._in_lane.setdefault((request, note.lane), deque()).append(request_id)
+        if note.placed:
+            self._placed.setdefault(request.name, deque()).append(request_id)
+
+    def include_cleanup(self) -> None:
+        """Let calls match an earlier run's cleanup, now that this run has received the cancellation too.
+
+        The cancellation may have stopped a call before it was sent. That call has no entry, and must not take one.
+        """
+        for request_id, note in self._cleanup:
+            self._index(request_id, note)
+        self._cleanup.clear()
 
     def find_equal(self, request: Request, lane: str) -> bytes | None:
         """An unclaimed call that equals this one, of the same lane if there is one."""

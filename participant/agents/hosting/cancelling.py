@@ -10,6 +10,8 @@ Rules:
     * A commit after the handler has seen the cancellation means that it has *cleaned up*, and the mark records that.
       A restarted handler would clean up twice, so it does not run again unless it has started more work since.
     * After a rollback, a request may arrive before its message. Its mark then waits for the message.
+    * The cancellation is forwarded to the calls that were sent before the handler received it. Every replay forwards it
+      again, but never to later calls: those are the cleanup.
 """
 
 from __future__ import annotations
@@ -20,7 +22,7 @@ import msgspec
 
 from participant.agents.messaging.messages import RESERVED_PREFIX
 from participant.agents.scheduling.timers import is_tick
-from protocol.calls import UNDO_PREFIX
+from protocol.calls import CALL, UNDO_PREFIX, decode_note
 from protocol.envelope import OUTSIDE
 from protocol.epochs.journal import CANCEL, FinishedStep, Position
 from protocol.errors import Refused
@@ -28,7 +30,7 @@ from protocol.headers import LEFT_OUT, ORDERED_BY
 from protocol.limits import CANCEL_COMMITS_MAX, EARLY_CANCELS_MAX
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Container, Iterable, Iterator
 
     from participant.agents.hosting.interface import MailboxHost
     from protocol.envelope import Envelope
@@ -41,6 +43,9 @@ CancelTarget: TypeAlias = tuple[bytes, int]
 
 MARK: Final[Position] = (CANCEL, "order", 0, b"")
 """The position of the mark in a journal, and of the cancellation in a replay history."""
+
+CLEANUP_SUFFIX: Final = " tidying"
+"""Ends the lane of a call by code that has received the cancellation, so that a refund never matches a payment."""
 
 _ORDERED: Final = "ordered"
 _CLEANED_UP: Final = "tidied up"
@@ -110,6 +115,27 @@ def is_due(host: MailboxHost, message: Envelope) -> bool:
     """Whether a message is marked, and has repeated all the commits that it made before the request."""
     mark = mark_of(host, message)
     return mark is not None and message.commits >= msgspec.msgpack.decode(mark.result, type=int)
+
+
+def calls_to_cancel(entries: Iterable[FinishedStep], unreached: Container[bytes] = ()) -> dict[str, list[CancelTarget]]:
+    """Select the requests to which a turn forwards its cancellation, by their target.
+
+    Args:
+        entries: Entries of the turn's journal, in order.
+        unreached: If the cancellation is being replayed, the requests that this run has not made yet.
+    """
+    requests: dict[str, list[CancelTarget]] = {}
+    follows_mark = False
+    for entry in entries:
+        follows_mark = follows_mark or entry.kind == CANCEL
+        if entry.kind != CALL:
+            continue
+        note = decode_note(entry.result)
+        # Releases before 0.5.0 did not set the flag, so their cleanup shows only in the order of the journal.
+        is_cleanup = note.after_cancel or (follows_mark and entry.key in unreached)
+        if note.answer is None and not note.read and not is_cleanup:
+            requests.setdefault(note.target, []).append((entry.key, 0))
+    return requests
 
 
 def later_turns(host: MailboxHost, message: Envelope) -> Iterator[bytes]:

@@ -408,6 +408,7 @@ class AgentHost:
             self.mailbox.insert(before, restored_message(self.id, cluster, what, number))
 
     def forget_refused(self) -> str:
+        """The reason why the running turn cannot delete the agent, or "" if it can."""
         if not self.on_demand:
             return "the program has declared it by its name; only agents of hosts=[...] can be"
         if self.mailbox[0][0].type == START_TYPE:

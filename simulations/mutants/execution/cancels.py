@@ -96,7 +96,7 @@ def cleanup_never_runs(patcher: Patcher) -> None:
 
 def calls_not_cancelled(patcher: Patcher) -> None:
     """The calls of a cancelled turn are not cancelled."""
-    patcher.method(CallRunner, "_cancel_calls", lambda _: lambda self, host, entries: None)
+    patcher.method(CallRunner, "_cancel_calls", lambda _: lambda self, host, requests: None)
 
 
 def questions_stay(patcher: Patcher) -> None:

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
+from participant.agents.hosting.cancelling import CLEANUP_SUFFIX
 from participant.agents.steps.matching import differs_only_in_name
 from participant.agents.steps.rules import (
     StepCall,
@@ -38,8 +39,6 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("cleancut.participant.turns")
 
-_CLEANUP_SUFFIX: Final = " tidying"
-"""Lane suffix for cleanup calls after a cancellation, so that a refund is never matched to an earlier step."""
 _NO_POSITION: Final[Position] = ("", "", 0, b"")
 
 
@@ -72,7 +71,7 @@ class CallMatching:
         call.lane = self._context.current_lane().name
         cancellation = self._run.cancelling.event
         if cancellation is not None and cancellation.is_known_to(asyncio.current_task(self._run.sequencer.loop)):
-            call.lane += _CLEANUP_SUFFIX
+            call.lane += CLEANUP_SUFFIX
         if self._context.within:
             call.name = in_step(call.name, self._context.within)
         operation = Operation(_NO_POSITION, call)

@@ -45,7 +45,7 @@ class Cancellation(Wait):
         seen: The handler already received it before the commit that started this turn.
     """
 
-    __slots__ = ("_calls_at_delivery", "_interrupt", "_sequencer", "came_late", "seen", "was_seen")
+    __slots__ = ("_calls_at_delivery", "_interrupt", "_sequencer", "came_late", "is_inherited", "seen", "was_seen")
 
     def __init__(self, sequencer: Sequencer, interrupt: Callable[[], None], *, seen: bool) -> None:
         super().__init__(MARK)
@@ -53,6 +53,8 @@ class Cancellation(Wait):
         self._interrupt = interrupt
         self._calls_at_delivery = 0
         self.seen = seen
+        self.is_inherited = seen
+        """Whether it was delivered before this turn began, and so has no place in its replay history."""
         self.came_late = sequencer.calls_started > 0
         """Whether the run had already started calls, so that not all of them were blocked."""
         self.was_seen = False

@@ -95,6 +95,7 @@ class HistoryStore:
             self.load()
 
     async def wait_until_loaded(self) -> None:
+        """Wait until `load` has a result. Raises if the turn ends meanwhile."""
         while self.load() is None:
             assert self.ledger is not None, "only a ledger takes time"
             await self.ledger.wait_earlier(self._host, self._context.turn_id)

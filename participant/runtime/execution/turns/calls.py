@@ -32,7 +32,7 @@ from participant.agents.calls.deadlocks import Probe, Prober, Wait, decode_probe
 from participant.agents.calls.errors import CallCancelled, CallDeadlock, CallFailed, CallTimeout
 from participant.agents.calls.journal import Request, RequestIds
 from participant.agents.context import Context
-from participant.agents.hosting.cancelling import new_mark
+from participant.agents.hosting.cancelling import CLEANUP_SUFFIX, CancelTarget, calls_to_cancel, new_mark
 from participant.agents.hosting.host import AgentHost
 from participant.agents.messaging.messages import too_long
 from participant.agents.steps.errors import decode_error
@@ -73,7 +73,7 @@ from protocol.limits import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator
+    from collections.abc import Awaitable, Callable, Container, Coroutine, Iterator
 
     from participant.agents.context import CallSettings
     from participant.agents.failures.policies import DeadLettered
@@ -261,6 +261,12 @@ class CallRunner:
         request = Request(target, name, intent_digest(host.registry.known_encodings(name, version, body)[0]))
         placed = self._in_handler()
         lane = context.current_lane().name
+        run = run_of(context)
+        cancellation = run.cancelling.event
+        if cancellation is not None and cancellation.is_known_to(asyncio.current_task(run.sequencer.loop)):
+            positions.include_cleanup()
+            if not cancellation.is_inherited:
+                lane += CLEANUP_SUFFIX
         request_id = self._made_before(host, positions, request, settings.diverged, lane, placed=placed)
         send_request = None
         if request_id is None:
@@ -281,7 +287,6 @@ class CallRunner:
             context.origin,
             context.outgoing_headers(),
         )
-        run = run_of(context)
         operation = run.matching.begin_other((CALL, "", 0, request_id))
         operation.request = envelope
         operation.sent = send_request is None
@@ -327,16 +332,16 @@ class CallRunner:
         """Deliver a cancellation to the handler, and forward it to the agents that it is calling."""
         host = context.host
         self._cancelling.interrupt(context)
-        self._cancel_calls(host, host.journals.get(context.turn_id, {}).values())
+        entries = host.journals.get(context.turn_id, {}).values()
+        cancellation = run_of(context).cancelling.event
+        unreached: Container[bytes] = ()
+        if cancellation is not None and cancellation.was_seen:
+            caller = self._callers.get(host.id)
+            positions = None if caller is None else caller.positions.get(context)
+            unreached = (positions or RequestIds(host, context.turn_id)).unclaimed
+        self._cancel_calls(host, calls_to_cancel(entries, unreached))
 
-    def _cancel_calls(self, host: AgentHost, entries: Iterable[FinishedStep]) -> None:
-        requests: dict[str, list[tuple[bytes, int]]] = {}
-        for entry in entries:
-            if entry.kind != CALL:
-                continue
-            note = decode_note(entry.result)
-            if note.answer is None and not note.read:
-                requests.setdefault(note.target, []).append((entry.key, 0))
+    def _cancel_calls(self, host: AgentHost, requests: dict[str, list[CancelTarget]]) -> None:
         if requests and not self.closed:
             self._write(host, None, [signal(host.id, target, CANCEL_TYPE, ids) for target, ids in requests.items()])
 
@@ -377,7 +382,9 @@ class CallRunner:
             raise CallDeadlock(f"{host.id} calls itself with {request.type}: call the method, or use ctx.send")
         if problem := self.environment.routing_problem(request.target):
             raise CallFailed(f"{host.id} cannot call {request.target}: {problem}")
-        note = encode(CallNote(request.target, self._stamp(), placed, lane=lane, read=read))
+        note = encode(
+            CallNote(request.target, self._stamp(), placed, lane=lane, read=read, after_cancel=caller.context.cancelled)
+        )
         entry = FinishedStep(
             caller.context.turn_id, CALL, request.type, 0, "open", note, "", intent, within, request.id
         )
@@ -413,7 +420,7 @@ class CallRunner:
             self._update_entry(caller, name, request_id, answer=decode_answer(recorded_reply))
         if not context.cancelled and run.cancelling.holds(operation):
             # The request is still sent: the callee may have started on it before a rollback, and may need to clean up.
-            self._cancel_calls(caller.host, [caller.entry(name, request_id)])
+            self._cancel_calls(caller.host, calls_to_cancel([caller.entry(name, request_id)]))
             await run.cancelling.hold(operation)
         run.last_call = request_id
         # Errors of undo requests are not replayed: after a rollback the callee may be able to undo after all.

@@ -82,6 +82,8 @@ class Canceller:
             # The replay history may continue after a question that is open again, and will never be answered.
             run.sequencer.waits_indefinitely &= not turn.context.host.questions
         run.cancelling.request()
+        if run.cancelling.event is not None and has_cleaned_up(turn.context.host, turn.envelope):
+            run.cancelling.event.was_seen = True  # before a commit, so this turn's replay history does not show it
         if self._steps is not None and self._steps.gate.controls is not None:
             self._steps.gate.review_soon()  # a paused turn receives nothing until it leaves the gate
 
