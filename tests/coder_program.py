@@ -15,6 +15,7 @@ from pathlib import Path
 import msgspec
 
 from cleancut import Agent, Context, Participant, Rejected, handler, value, workspace
+from cleancut.adapters import ToolRules, tool_step
 
 fuse = [0]
 """The process kills itself when it has passed so many more points."""
@@ -26,8 +27,27 @@ def point():
         os.kill(os.getpid(), signal.SIGKILL)
 
 
+def let_person_save(moment):
+    """If a test has a file of this name with a person's command, run that once."""
+    script = Path(f"during {moment}")
+    if script.exists():
+        command = script.read_text()
+        script.unlink()
+        run_command(command, Path("projects/ann"))
+
+
+def run_command(command: str, folder: Path) -> str:
+    return subprocess.run(["sh", "-c", command], cwd=folder, capture_output=True, text=True, check=False).stdout
+
+
+async def search() -> None:
+    let_person_save("search")
+
+
 def watch(event, arguments):
     """Cleancut's own writes to a workspace are points too. Only they name a folder by its descriptor."""
+    if event == "os.setxattr" and b"begun_from" in arguments[2]:  # a checkout is planned, and about to begin
+        let_person_save("checkout")
     if event == "os.setxattr" or (event in {"os.rename", "os.remove", "os.mkdir", "os.rmdir"} and arguments[-1] >= 0):
         point()
 
@@ -70,12 +90,18 @@ class Task(msgspec.Struct):
     fails: bool = False
 
 
+class Commands(msgspec.Struct):
+    """A read-only tool, and then these commands as steps that are not repeatable."""
+
+    lines: list[str]
+
+
 class Delegate(msgspec.Struct):
     to: str
 
 
 class Coder(Agent, kind="coder", undo=50):
-    files = workspace("./projects/{name}")
+    files = workspace("./projects/{name}", shared=bool(os.environ.get("CODER_SHARES_FOLDER")))
     helper = value(str, default="")
 
     @handler
@@ -95,6 +121,14 @@ class Coder(Agent, kind="coder", undo=50):
         if task.fails:
             raise Rejected("as told")
 
+    @handler
+    async def on_commands(self, ctx: Context, commands: Commands) -> list[str]:
+        rules = ToolRules()
+        await tool_step(
+            "search", "id", {}, search, cut_off=rules.of("search", hints={"readOnlyHint": True}), rules=rules
+        )
+        return [await ctx.step(run_command, line, self.files.path) for line in commands.lines]
+
 
 async def serve(durability):
     async with Participant(hosts=[Coder], folder="data", durability=durability) as team:
@@ -104,6 +138,8 @@ async def serve(durability):
             try:
                 if order == "task":
                     await team.call("coder/ann", msgspec.convert(given[1], Task), token=given[0])
+                elif order == "commands":
+                    answer = json.dumps(await team.call("coder/ann", Commands(given[1]), token=given[0]))
                 elif order != "rest":
                     await getattr(team, order)("coder/ann", *given[1:], token=given[0], when_busy="wait")
             except Rejected:

@@ -24,6 +24,12 @@ def has_new_commits(get: Get, before: Digest, after: Digest) -> bool:
     return any(b"/objects/" in path for path in written) and any(map(_LOCAL_REF.search, written))
 
 
+def has_only_lost_objects(get: Get, before: Digest, after: Digest) -> bool:
+    """Whether objects were removed and none added, as by the undo of a commit or a stash."""
+    objects = [entry for path, _, entry in changes(get, before, after) if b"/objects/" in b"/" + path]
+    return bool(objects) and not any(objects)
+
+
 def has_lost_history(get: Get, before: Digest, after: Digest) -> bool:
     """Whether a stash or a branch was dropped. Their logs only grow otherwise."""
     local_logs = b"logs/refs/stash", b"logs/refs/heads/"

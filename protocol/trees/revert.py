@@ -26,7 +26,7 @@ from protocol.limits import MIB
 from protocol.trees.git import GIT
 from protocol.trees.merge import apply, changed_entries, changed_paths, is_repository, overlapping, parents
 from protocol.trees.nodes import below, content, find
-from protocol.trees.repository import committed_since, has_lost_history, has_new_commits
+from protocol.trees.repository import committed_since, has_lost_history, has_new_commits, has_only_lost_objects
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Sequence
@@ -48,6 +48,8 @@ class Change(NamedTuple):
     """A person may have committed while it was made."""
     foreign: Collection[bytes] = ()
     """Paths that may have somebody else's changes, although they are as in `after`."""
+    committed: Collection[bytes] = ()
+    """Paths that match ``HEAD`` of a repository which is not in the trees."""
 
 
 class Reverted(NamedTuple):
@@ -82,6 +84,10 @@ def revert_safely(blobs: Blobs, changes: Sequence[Change], tree: str, *, may_rep
         edited = edited.difference(*(change.foreign for change in changes))  # the agent may not have changed those
         keeps_created = not may_replay and bool(overlapping(dict(unrestored), edited))
         found = _last_copies(blobs.get, unrestored, tree, result, keeps_created=keeps_created)
+        for repository in [*filter(is_repository, found)]:
+            # The rollback of an interrupted undo must bring back the stash that this undo has dropped.
+            if may_replay and has_only_lost_objects(blobs.get, *_subtrees(blobs.get, repository, result, tree)):
+                found.remove(repository)
         if found <= last_copies:
             return Reverted(result, conflicts)
         last_copies |= found
@@ -95,6 +101,7 @@ def _revert_one(
     backwards = change.after, change.before
     kept: dict[bytes, ConflictReason] = {}
     kept.update((path, "last-copy") for path in last_copies.intersection(paths))
+    kept.update((path, "committed") for path in paths if path in change.committed)
     kept.update((path, "changed") for path in overlapping(paths, change.foreign))
     for repository in filter(is_repository, paths):
         if change.shared and has_new_commits(get, *_subtrees(get, repository, change.before, change.after)):

@@ -1,7 +1,9 @@
-"""Random file changes, kills, restores and undos in a real program, beside a second writer. There are two oracles:
+"""Random file changes, kills, restores and undos in a real program, beside a second writer. There are three oracles:
 
 * `Play`: a dict says exactly what the folder must hold. The second writer has paths of their own.
 * `GitPlay`: both write to the same files and run git. No byte that the agent did not write is ever lost.
+* `EditPlay`: the same while messages are edited, and the second writer also saves during read-only tools and undos.
+  Each tool's result and files equal those of its command in a copy of the folder.
 
 A failure prints its moves. They come from a seed and are not shrunk, because each kill costs the start of a process.
 """
@@ -211,6 +213,67 @@ class GitPlay(Play):
             assert self.lines - set(found.split()) == set()
 
 
+TOOLS = [
+    "echo agent >> a",
+    "sort -o b b",
+    "cat a >> b; echo moved > a",
+    "cat b >> c; echo moved > b",
+    "git add -A; git commit -qm agent > /dev/null",
+    "git stash -q",
+]
+INSPECTION = "cat a b c; git status -s; git log --format=%s"
+
+
+class EditPlay(GitPlay):
+    def __init__(self, root, seed, capsys):
+        super().__init__(root, seed, capsys)
+        self.tools = self.draw.sample(TOOLS, 2)
+
+    def plan_save(self, moment):
+        """Perhaps have the person append a line at that moment. Returns the command."""
+        if self.draw.random() < 0.5:
+            return "true"
+        line = f"person-{len(self.moves)}"
+        command = f"echo {line} >> {self.draw.choice('ab')}"
+        self.moves.append((moment, command))
+        self.lines.add(line)
+        (self.program.root / f"during {moment}").write_text(command)
+        return command
+
+    def send(self):
+        shell("rm -rf twin; cp -a projects/ann twin", self.program.root)
+        twin = self.program.root / "twin"
+        shell(self.plan_save("search"), twin)
+        token = f"m{len(self.moves)}"
+        lines = [*self.tools, INSPECTION]
+        # A kill would leave these steps in doubt.
+        assert json.loads(self.order("commands", token, lines, kills=0)) == [shell(line, twin) for line in lines]
+        assert shell(INSPECTION, self.program.work) == shell(INSPECTION, twin)
+        self.inputs = [*self.inputs, (token, {})]
+
+    def regenerate(self):
+        self.plan_save("checkout")
+        token, _ = self.inputs.pop()
+        self.order("undo", f"u{len(self.moves)}", token)
+        script = self.program.root / "during checkout"
+        if script.exists():  # the undo has written nothing
+            shell(script.read_text(), self.program.work)
+            script.unlink()
+        self.check(self.program.work)
+        self.send()
+
+    def edit_message(self):
+        self.tools[self.draw.randrange(2)] = self.draw.choice(TOOLS)
+        self.regenerate()
+
+
+@pytest.fixture
+def _git(monkeypatch):
+    program("git")
+    for name, value in GIT_ENVIRONMENT.items():
+        monkeypatch.setenv(name, value)
+
+
 @pytest.mark.timeout(600)
 @pytest.mark.thorough(but=["0"])
 @pytest.mark.parametrize("seed", range(7))
@@ -225,11 +288,21 @@ def test_the_folder_and_each_epoch_hold_what_the_model_says(tmp_path, seed, caps
 @pytest.mark.timeout(600)
 @pytest.mark.thorough(but=["0"])
 @pytest.mark.parametrize("seed", range(7))
-def test_no_byte_that_the_agent_did_not_write_is_lost(tmp_path, seed, capsys, monkeypatch):
-    program("git")
-    for name, value in GIT_ENVIRONMENT.items():
-        monkeypatch.setenv(name, value)
+@pytest.mark.usefixtures("_git")
+def test_no_byte_that_the_agent_did_not_write_is_lost(tmp_path, seed, capsys):
     play = GitPlay(tmp_path, seed, capsys)
     moves = ["task", "task", "edit", "edit", "undo"] * (5 if seed else 2) + ["redo", "restore", "run_again", "epoch"]
+    play.draw.shuffle(moves)
+    play.run(moves)
+
+
+@pytest.mark.timeout(600)
+@pytest.mark.thorough(but=["0"])
+@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.usefixtures("_git")
+def test_edited_messages_get_current_results_and_lose_nothing(tmp_path, seed, capsys, monkeypatch):
+    monkeypatch.setenv("CODER_SHARES_FOLDER", "1" if seed % 2 else "")
+    play = EditPlay(tmp_path, seed, capsys)
+    moves = ["send", "edit", "regenerate", "edit_message", "edit_message"] * (5 if seed else 3) + ["kill", "epoch"]
     play.draw.shuffle(moves)
     play.run(moves)

@@ -5,9 +5,10 @@ from pathlib import Path
 
 import pytest
 
-from cleancut import Agent, Context, handler, simulate, value, workspace
+from cleancut import Agent, Context, DidNotHappen, handler, simulate, value, workspace
 from participant.runtime.workspaces.tracker import ChangeTracker
 from participant.runtime.workspaces.working_copy import WorkingCopy
+from protocol.undo.orders import Undo
 from tests.folders import read, write
 from tests.generated_files import append
 
@@ -79,3 +80,70 @@ def test_a_mutant_is_found(monkeypatch, bug):
     monkeypatch.setattr(*bug)
     with pytest.raises(AssertionError, match="the folder has"):
         run(range(40))
+
+
+# --- edited messages --------------------------------------------------------------------------------------------------
+
+VERSIONS = ["good", "good", "broken", "good", "last"]
+PAYMENTS = set()
+
+
+def build(folder: Path) -> str:
+    return (folder / "code").read_text()
+
+
+def pay(folder: Path, token: str) -> None:
+    PAYMENTS.add(token)
+
+
+class Builder(Agent, kind="builder", undo=5):
+    files = workspace("projects/{name}")
+    built = value(list[tuple[str, str]], default=[])
+
+    @handler
+    async def on_word(self, ctx: Context, word: Word) -> None:
+        (self.files / "code").write_text(word.text)
+        self.built.append((word.text, await ctx.step(build, self.files.path)))
+        await ctx.sleep(0.4)
+        await ctx.step(pay, self.files.path, idempotent=True)
+
+
+def no_result_is_stale(cut):
+    for code, result in cut.state("builder/a")["built"]:
+        assert code == result, "a result is stale"
+
+
+def only_the_last_edit_remains(cut):
+    assert [code for code, _ in cut.state("builder/a")["built"]] == ["last"]
+    assert len(PAYMENTS) == 1, "the payment is repeated"
+
+
+def edit_messages(seeds):
+    messages = [message for text in VERSIONS for message in (Undo(), Word(text, 0))]
+    simulate(
+        lambda: [Builder("a"), Builder("b")],
+        start=[("builder/a", message) for message in messages[1:]],
+        invariant=no_result_is_stale,
+        eventually=only_the_last_edit_remains,
+        settle=lambda _: DidNotHappen(),
+        reset=PAYMENTS.clear,
+        seeds=seeds,
+    )
+
+
+@pytest.mark.thorough(but=["2"])
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("seeds", [2, 40])
+def test_edited_messages_build_their_own_files_and_pay_once(seeds):
+    edit_messages(range(seeds))
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize(
+    ("function", "violation"),
+    [("tracker.ChangeTracker.differs_from", "is stale"), ("steps._is_external", "is repeated")],
+)
+def test_a_mutant_of_file_inputs_is_found(monkeypatch, function, violation):
+    monkeypatch.setattr(f"participant.runtime.workspaces.{function}", lambda *_: False)
+    with pytest.raises(AssertionError, match=violation):
+        edit_messages(range(10))

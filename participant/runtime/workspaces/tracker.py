@@ -24,11 +24,15 @@ from participant.runtime.workspaces import children
 from participant.runtime.workspaces.access import WHOLE
 from participant.runtime.workspaces.note import PARKED, STEPS_MAX
 from participant.runtime.workspaces.tree_store import LOST
+from participant.runtime.workspaces.unsaved_repository import committed_files
 from participant.runtime.workspaces.working_copy import shown_paths
 from protocol.epochs.manifest import FileChange
+from protocol.ids import Digest
 from protocol.trees import journal, merge
+from protocol.trees.git import GIT
 from protocol.trees.journal import CHECKOUT, COMMIT, FAILED, HANDLER, IN_LINE, INTERRUPTED, OUTSIDE, STEP, Entangled
 from protocol.trees.merge import ChangeSet
+from protocol.trees.nodes import EMPTY, below, find
 from protocol.trees.revert import Change, Reverted, revert_safely
 
 if TYPE_CHECKING:
@@ -586,7 +590,13 @@ class ChangeTracker:
         if overwrite:
             target, conflicts = merge.revert(self._store, change_sets, tree, overwrite=True, keep=keep)
             return Reverted(target, dict.fromkeys(conflicts, "changed"))
-        changes = [Change(before, after, self.copy.shared, keep) for before, after in merge.coalesce(change_sets)]
+        get = self._store.get
+        change_sets = merge.coalesce(change_sets)
+        committed: set[bytes] = set()
+        if below(find(get, Digest(tree), GIT)) == EMPTY:
+            paths = {path for change_set in change_sets for path in merge.changed_paths(get, *change_set)}
+            committed = committed_files(self.copy.folder.path, paths)
+        changes = [Change(before, after, self.copy.shared, keep, committed) for before, after in change_sets]
         return revert_safely(self._store, changes, tree)
 
     def undo(
@@ -604,9 +614,14 @@ class ChangeTracker:
         # After a restore the command runs again, but permission to overwrite was given only for what was there.
         keep = {path for undo in self.earlier_undos() for path in copy.journal.superseded(self._store.get, undo)}
         before = copy.tree
-        target, conflicts = self.plan_undo(change_sets, before, keep.union(contested), overwrite=overwrite)
-        for path in copy.checkout(target, why, CHECKOUT, place=_UNDO):
-            conflicts[path] = "changed"
+        keep.update(contested)
+        target, conflicts = self.plan_undo(change_sets, before, keep, overwrite=overwrite)
+        if blocked := copy.checkout(target, why, CHECKOUT, place=_UNDO):
+            # Somebody has saved these files since the plan was made. Put back what must stay with them.
+            planned = target
+            target, conflicts = self.plan_undo(change_sets, before, keep.union(blocked), overwrite=overwrite)
+            copy.checkout(merge.apply(self._store, (planned, target), copy.tree, keep=blocked, resume=True).tree, "")
+            conflicts.update((path, "changed") for path in blocked)
         copy.record(COMMIT, token=target)
         copy.write_note()
         return (before, target), conflicts

@@ -295,6 +295,21 @@ async def test_an_undo_that_cannot_be_done_is_refused_and_never_retried(ann, mon
         assert sorted(read(ann)) == ["a", "b", "c"]
 
 
+@both_kinds
+@pytest.mark.parametrize("command", ["mv a b; touch a", "git stash"])
+async def test_a_save_in_the_middle_of_an_undo_loses_no_moved_content(repository, monkeypatch, kind, command):
+    def save_first(*arguments, checkout=Folder.checkout):
+        shell("grep -q typo a || echo typo >> a", repository)
+        return checkout(*arguments)
+
+    write(repository, {"a": b"precious"})
+    async with start(kind) as team:
+        await do(team, command)
+        monkeypatch.setattr(Folder, "checkout", save_first)
+        assert "a" in conflicts(await team.undo(ANN))
+        assert await do(team, "tail -1 a; cat b || git show stash:a") == "typo\nprecious"
+
+
 async def test_permissions_are_restored_and_a_persons_chmod_stays(ann):
     shell("mkdir -m 700 keys; touch keys/a b c; chmod 600 keys/a; chmod 664 b", ann)
     async with start() as team:
@@ -667,6 +682,21 @@ async def test_a_replayed_undo_brings_back_an_ignored_file_that_the_agent_had_st
         await team.undo(ANN, "m1")
         await team.restore(epoch)
         assert await do(team, "cat .env") == "secret"
+
+
+@pytest.mark.parametrize(
+    "setup", ["git worktree add ../bob", "mkdir ../bob; mv .git ..; cd ..; git add -A; git commit -m up"]
+)
+async def test_committed_files_stay_with_a_repository_outside_the_workspace(repository, setup):
+    shell(setup, repository)
+    bob = "coder/bob"
+    async with start() as team:
+        await do(team, "echo 1 | tee b c; git add b; git commit -m agent", agent=bob)
+        assert conflicts(await team.undo(bob)) == ["b"]
+        assert await do(team, "git status -s; echo draft > b", agent=bob) == ""
+        await do(team, "git restore b", agent=bob)
+        await team.undo(bob)
+        assert await do(team, "cat b", agent=bob) == "draft\n"
 
 
 async def test_a_linked_worktree_is_not_copied(repository):
