@@ -6,6 +6,7 @@ import re
 import pytest
 
 from tests.prerequisites import program
+from tests.waiting import block_until
 
 
 @pytest.mark.thorough(but=["langgraph"])
@@ -49,4 +50,6 @@ def test_edited_message_runs_the_tests_again_but_not_the_payment(rig, framework)
 def test_edited_and_regenerated_messages_of_a_deepagents_coder_match_a_plain_shell(rig, count, shared):
     program("git")
     rig.model.script = make_the_listed_calls
-    assert rig.run("tests.frameworks.editing_programs:edit_messages", count, shared) == [*range(count)]
+    process = rig.start("tests.frameworks.editing_programs:edit_messages", count, shared)
+    block_until(process.ended, "all messages are edited", seconds=800)
+    assert process.result() == [*range(count)]

@@ -53,6 +53,8 @@ class FileAccess:
         self._outer = outer
         self.inputs: dict[str, set[bytes]] = {}
         """By field, the paths that it was given."""
+        self.written: dict[str, set[bytes]] = {}
+        """By field, the paths that it has opened for writing, renamed or removed."""
 
     @contextmanager
     def observing(self) -> Iterator[None]:
@@ -132,6 +134,7 @@ class FileAccess:
     def _wrote(self, path: str) -> None:
         for field, relative in self._locate(path):
             self._claims[field].activity.written.add(relative)
+            self.written.setdefault(field, set()).add(relative)
 
 
 def current_access() -> FileAccess | None:

@@ -32,6 +32,7 @@ from participant.runtime.workspaces.tree_store import LOST, TreeStore
 from protocol.epochs.journal import GIVEN, WROTE, note_in
 from protocol.errors import RecoveryError, SnapshotError, StoreError, describe
 from protocol.limits import LEFT_PROGRAMS_SECONDS
+from protocol.trees.merge import changed_paths
 from protocol.undo.records import UNATTRIBUTED, FileInput, file_inputs, written_trees
 
 if TYPE_CHECKING:
@@ -70,8 +71,9 @@ class StepHooks:
         """An adapter's tool was cancelled in this run, and its framework may still be calling it in a thread."""
         self._calling: dict[Step, str] = {}
         """Steps whose functions run, each with its `StepCall.nesting_id`."""
-        self._overlapped: set[Step] = set()
-        """The running steps that have overlapped with another step."""
+        self._accesses: dict[Step, FileAccess] = {}
+        self._overlapped: dict[Step, list[FileAccess]] = {}
+        """For each running step that has overlapped with others, what those have used."""
         self._waits: dict[bytes, tuple[bytes, ...]] = {}
         """Maps the place of each active wait to the places of its enclosing steps."""
         self._suspended: list[bytes] = []
@@ -238,18 +240,16 @@ class StepHooks:
         step = self._step(context, call, token)
         has_retries = call.repeatable and call.retry.attempts > 1
         call.files_in_doubt = False
-        concurrent = [other for other in self._calling if other.place not in step.around]
-        if concurrent:
-            self._overlapped.update([step, *concurrent])
         self._calling[step] = call.nesting_id
         before: dict[str, str] = {}
         files = self._folders.files
         is_external = _is_external(call)
         access = self.new_access(None if is_external else current_access())
         is_observed = files.host.undo is not None or bool(files.shared)
-        if is_observed:
-            access.give_arguments([*call.arguments, *call.keywords.values(), *values_bound_to(call.function)])
+        self._add_access(step, access)
         try:
+            if is_observed:
+                access.give_arguments([*call.arguments, *call.keywords.values(), *values_bound_to(call.function)])
             try:
                 await self._folders.for_all(lambda tracker: tracker.call(step, has_retries=has_retries))
                 if files.host.undo is not None and not (call.harmless or call.key):
@@ -276,9 +276,31 @@ class StepHooks:
             raise
         finally:
             self._calling.pop(step, None)
-            self._overlapped.discard(step)
+            self._accesses.pop(step, None)
+            self._overlapped.pop(step, None)
         await self._mark_idle_if_waiting(context)
         return value
+
+    def _add_access(self, step: Step, access: FileAccess) -> None:
+        for other, other_access in self._accesses.items():
+            if other.place not in step.around:
+                self._overlapped.setdefault(step, []).append(other_access)
+                self._overlapped.setdefault(other, []).append(access)
+        self._accesses[step] = access
+
+    async def _only_others_wrote(self, step: Step, access: FileAccess, changes: dict[str, tuple[str, str]]) -> bool:
+        """Whether a step has not used the workspaces, and the steps beside it were seen to make all these changes."""
+        others = self._overlapped.get(step)
+        if not others or access.inputs or access.written:
+            return False
+
+        def is_explained(tracker: ChangeTracker) -> bool:
+            if tracker.name not in changes:
+                return True
+            seen = set[bytes]().union(*(other.written.get(tracker.name, ()) for other in others))
+            return changed_paths(tracker.copy.store.get, *changes[tracker.name]) <= seen
+
+        return all((await self._folders.for_all(is_explained)).values())
 
     def _keep_inputs(self, token: str, note: str) -> None:
         unrecorded = self._folders.files.unrecorded_inputs
@@ -291,7 +313,7 @@ class StepHooks:
         """Record what `is_stale` and `write_again` need. The step's change set also has the handler's writes."""
         after = await self._folders.for_all(lambda tracker: tracker.copy.tree)
         written = {name: (before[name], tree) for name, tree in after.items() if tree != before[name]}
-        if written:
+        if written and not await self._only_others_wrote(step, access, written):
             note = UNATTRIBUTED if step in self._overlapped else msgspec.json.encode(written).decode()
             call.files += f"\n{WROTE}{note}"
         # If files changed beside another step, nobody knows which version this one has read.

@@ -22,6 +22,7 @@ from cleancut import (
     testing,
     workspace,
 )
+from tests.folders import shell
 from tests.waiting import until
 
 ANN = "payer/ann"
@@ -257,11 +258,13 @@ class Printer(Agent, kind="printer", undo=3):
         if do.words == "pay":
             await ctx.step(pay, 1)
             return (self.files.path / "amount").read_text()
-        if do.words == "beside":
+        if do.words.startswith("beside"):
             Bank.open.clear()
             payment = asyncio.ensure_future(ctx.step(pay, 1))
             await until(lambda: Bank.paid)
             await ctx.step(print_invoice, self.files.path, repeatable=True)
+            if do.words.endswith("program"):
+                await ctx.step(shell, "touch unexplained", self.files.path, repeatable=True)
             Bank.open.set()
             return str(await payment)
         await ctx.step(print_invoice, self.files.path)
@@ -306,10 +309,11 @@ async def test_what_the_handler_wrote_before_a_payment_does_not_make_it_another_
             await team.undo("printer/ann")
 
 
-async def test_a_payment_beside_a_step_that_wrote_files_is_in_doubt():
+@pytest.mark.parametrize(("words", "in_doubt"), [("beside a write", 0), ("beside a program", 1)])
+async def test_a_payment_beside_another_step_is_in_doubt_only_if_it_may_have_written_files(words, in_doubt):
     async with Cluster(hosts=[Printer]) as team:
-        await team.call("printer/ann", Do("beside"))
+        await team.call("printer/ann", Do(words))
         await team.undo("printer/ann")
         await team.send("printer/ann", Do("pay", 6))
         await team.idle()
-        assert (len(team.participant_of("printer/ann").parked), Bank.paid) == (1, [1, 5])
+        assert (len(team.participant_of("printer/ann").parked), Bank.paid) == (in_doubt, [1, 5])
