@@ -1,6 +1,6 @@
-"""Computes the digests that identify a model request or nested run inside a node or a tool.
+"""Identifies a model request or nested run inside a node or a tool.
 
-On replay, `participant.agents.steps.inputs` uses them to find the call's record even if the order has changed.
+On replay, `participant.agents.steps.inputs` uses the identity to find the call's record even if the order has changed.
 
 A *lane* is the handler or one of its asyncio tasks, with a name that stays the same on replay.
 """
@@ -18,15 +18,19 @@ from uuid import NAMESPACE_OID, uuid5
 
 from cleancut.adapters.identity import legacy
 from cleancut.adapters.identity.digest import Digest, Digester, combine
+from cleancut.adapters.identity.fingerprints import identity_of
 from cleancut.adapters.identity.scope import assigned_context_variables, current_scope, enter_call
 from cleancut.adapters.identity.watches import Watch
 from cleancut.adapters.pinned import is_system_message, prompts_and_functions
 from cleancut.adapters.turns import Work, awaited, setting
-from participant import current
+from participant import Context, current
+from participant.agents.persistence.code_digest import code_version
 from participant.agents.replay.lanes import LANE
+from participant.agents.steps.identity import Identity
 from participant.agents.steps.nested import InnerContext, top_of
 from participant.agents.steps.rules import INNER
 from participant.effects.entries import plain_name
+from participant.runtime.execution.replay import clocks
 from participant.state.fields import TURN_CONTEXT
 from participant.state.warn_once import warn_once
 
@@ -59,6 +63,16 @@ def _declared_key() -> tuple[object, ...]:
     return declared[1:] if declared is not None and declared[0] is INNER.get() else ()
 
 
+class Identified(NamedTuple):
+    """What the step of a request or a run is matched by."""
+
+    identity: Identity
+    literal: str
+    """See `Digest.literal`."""
+    argument: str
+    """The step's argument. Only the records of earlier releases are found by it."""
+
+
 class Input(NamedTuple):
     """Everything that is passed to a request or a run."""
 
@@ -68,9 +82,23 @@ class Input(NamedTuple):
     """Its agent, model, tools and settings."""
     deps: object = None
 
+    def identify(self, watches: dict[int, Watch]) -> Identified:
+        """Identify a call with this input in the current turn, and add its mutable objects to `watches`."""
+        turn = cast("Context", TURN_CONTEXT.get())
+        digester = Digester(current_scope(), watches)
+        digest = self._read(digester)
+        version = code_version(turn.host.agent.__cleancut_program__(), "") if digester.tools else 0
+        identity = identity_of(digest, digester.tools, clocks.now_of(turn), version)
+        argument = digest.literal
+        if _has_records_without_identity():
+            argument = self._read(legacy.TimelessDigester(current_scope(), watches)).literal
+        return Identified(identity, digest.literal, argument)
+
     def digest(self, watches: dict[int, Watch]) -> Digest:
         """Digest the input, and add its mutable objects to `watches`."""
-        digester = Digester(current_scope(), watches)
+        return self._read(Digester(current_scope(), watches))
+
+    def _read(self, digester: Digester) -> Digest:
         try:
             if key := _declared_key():
                 return combine("declared", [digester.data(self.data), digester.data(key)])
@@ -84,17 +112,27 @@ class Input(NamedTuple):
             return combine(secrets.token_hex())
 
 
-def identify_request(given: Input, legacy_values: Callable[[], tuple[object, ...]]) -> Digest:
-    """Digest the model request that this task makes next. `legacy_values` returns what release 0.3.0 digested."""
+def identify_request(given: Input, legacy_values: Callable[[], tuple[object, ...]]) -> Identified:
+    """Identify the model request that this task makes next. `legacy_values` returns what release 0.3.0 digested."""
     watches: dict[int, Watch] = {}
     enter_call(watches)
-    digest = given.digest(watches)
+    request = given.identify(watches)
     if _is_legacy_turn():
-        return digest._replace(timeless=legacy.argument(*legacy_values()))
-    return digest
+        return request._replace(argument=legacy.argument(*legacy_values()))
+    return request
+
+
+def _has_records_without_identity() -> bool:
+    """Whether this call may have a record of release 0.4.0."""
+    step = INNER.get()
+    if isinstance(step, InnerContext):
+        return step.before is not None and step.before.has_legacy_records
+    run = cast("Context", TURN_CONTEXT.get()).run
+    return run is not None and run.records.matcher.has_legacy_records
 
 
 def _is_legacy_turn() -> bool:
+    """Whether a release before 0.4.0 began this turn."""
     run = top_of(cast("Any", TURN_CONTEXT.get())).run
     return run is not None and run.records.has_unversioned_records()
 
@@ -185,18 +223,21 @@ class Naming:
         if not recorded:
             stay_awake_in_step()
         given = given or Input((main, *also))
-        digest = given.digest(self._watches)
+        run = given.identify(self._watches)
         memo = json.dumps(self.memo) if self.memo else ""
         shown = "()" if secret else _preview(main, given, agent)
-        work = _Name(lambda: memo, shown=shown, topic=digest.literal)
+        work = _Name(lambda: memo, shown=shown)
+        work.match_by_input(run.literal, run.identity)
         work.spec.no_files = True
         function = work.drawn
-        argument = intent = digest.timeless
+        argument = run.argument
+        options: dict[str, Any] = {"name": self._step, "repeatable": True, "diverged": "replay"}
         if _is_legacy_turn():
             argument = legacy.argument(main, *also)
-            intent = legacy.intent((main, *also), settings)
-        self._warn_of_equal_runs(intent, agent)
-        options: dict[str, Any] = {"name": self._step, "repeatable": True, "intent": intent, "diverged": "replay"}
+            options["intent"] = legacy.intent((main, *also), settings)
+        elif _has_records_without_identity():
+            options["intent"] = argument
+        self._warn_of_equal_runs(run.identity.stable_digest.hex(), agent)
         with setting(LANE, self._lane):
             if blocks:
                 record: str = current().blocking.step(function, argument, **options)

@@ -17,9 +17,8 @@ from typing import Any, TypeVar, overload
 
 import msgspec
 
-from cleancut.adapters.identity.bound import BoundDigester, bound_parts, bound_scope
+from cleancut.adapters.identity.legacy import BoundDigester, bound_parts, bound_scope
 from cleancut.adapters.identity.parts import Parts, parts_of
-from cleancut.adapters.identity.watches import Watch
 from cleancut.adapters.inputs import Input, stay_awake_in_step
 from cleancut.adapters.pinned import is_secret
 from cleancut.adapters.tool_code import MADE_OF_STEPS
@@ -167,28 +166,24 @@ class _Once:
         given = {key: value for key, value in bound.items() if key not in self._ignore}
         owner = {"self": given.pop("self")} if "self" in given else {}
         call = _Arguments(given)
-        watches: dict[int, Watch] = {}
         parts = call.hidden | (owner if self._compare_objects else {})
-        rest = self._digest(tool, parts, watches) if self._repeats else []
-        topic = ""
         if self._repeats:
-            topic = Input([call.plain, *rest] if rest else call.plain).digest({}).literal
             stay_awake_in_step()
         objects = (*values_bound_to(function), *owner.values(), *call.objects.values(), *chain(*call.hidden.values()))
         run = functools.partial(function, *arguments, **keywords)
-        work = Work(run, objects, function, shown_arguments((call.plain,)), topic)
+        work = Work(run, objects, function, shown_arguments((call.plain,)))
+        if self._repeats:
+            work.match_by_input(Input(call.plain).digest({}).literal)
         work.spec.external = True
-        work.hide_changes_to(watches)
         if (limited := getattr(function, "__cleancut_limit__", None)) is not None:
             work.spec.limit = Limited(*limited.demand(function, arguments, keywords))
-        if not self._repeats:
-            work.spec.wrapped_call = self._wrapped_call(tool, given, [*owner.values()], call)
+        work.spec.wrapped_call = self._wrapped_call(tool, given, [*owner.values()], call)
 
         def earlier_arguments() -> list[tuple[object, ...]]:
-            return [(call.plain, *(rest or self._digest(tool, parts, {}))), (call.plain | call.earlier,)]
+            return [(call.plain, *self._digest(tool, parts)), (call.plain | call.earlier,)]
 
         work.spec.earlier_arguments = functools.partial(copy_context().run, earlier_arguments)
-        return work, [call.plain, *rest]
+        return work, [call.plain]
 
     def _wrapped_call(self, tool: Any, given: dict[str, Any], owner: list[object], call: _Arguments) -> WrappedCall:
         ignore = self._ignore
@@ -207,17 +202,17 @@ class _Once:
             compare_objects=self._compare_objects,
         )
 
-    def _digest(self, tool: object, parts: Parts, watches: dict[int, Watch]) -> list[str]:
+    def _digest(self, tool: object, parts: Parts) -> list[str]:
         """Digest `parts` and what the function holds. The result is empty if there is nothing to compare."""
         scope = bound_scope()
         held = bound_parts(self._function, self._ignore) if self._compare_objects else {}
         if scope is None or not (parts or held):
             return []
-        digester = BoundDigester(scope, watches)
+        digester = BoundDigester(scope, {})
         try:
             digests = [digester.objects(parts).literal] if parts else []
             if held and self._home is not None:
-                digests.append(BoundDigester(self._home, watches).objects(held).literal)
+                digests.append(BoundDigester(self._home, {}).objects(held).literal)
             elif held and (name := digester.name_of(tool)):
                 digests.append(name)
         except Exception as error:  # noqa: BLE001 - too deep, or an object's own method has failed

@@ -73,6 +73,7 @@ _MESSAGE_FIELDS: Final = (
 )
 """The other fields of a message hold ids, timestamps and usage."""
 _PROMPT_FIELDS: Final = ("instructions", "instruction", "_instructions", "_system_prompts", "template")
+_TOOLS: Final = ("agents.FunctionTool", "langchain_core.BaseTool", "pydantic_ai.Tool", "pydantic_ai.ToolDefinition")
 _OWN_PACKAGES: Final = ("cleancut.", "participant.", "protocol.")
 _OBJECTS_MAX: Final = 2_000
 _PROGRAMS: Final[dict[int, list[object]]] = {}
@@ -140,6 +141,35 @@ def is_system_message(value: object) -> bool:
             return role in {"system", "developer"}
         case _:
             return type(value).__name__ in {"SystemMessage", "SystemPromptPart"}
+
+
+def tool_name(value: Any) -> str:  # noqa: ANN401 - any part of an input
+    """Return the name of a framework's tool, or of its definition in a provider's format. Otherwise return ""."""
+    cls: Any = type(value)
+    if cls is not dict:
+        return str(value.name) if _is_tool_class(cls) else ""
+    match value:
+        case {"type": "function", "function": {"name": str(name), "parameters": dict()}}:
+            return name
+        case {"name": str(name), "parameters": {"type": "object"}} | {
+            "name": str(name),
+            "input_schema": {"type": "object"},
+        }:
+            return name
+        case _:
+            return ""
+
+
+@lru_cache(1024)
+def _is_tool_class(cls: type) -> bool:
+    return any(f"{str(base.__module__).partition('.')[0]}.{base.__name__}" in _TOOLS for base in cls.__mro__)
+
+
+def behind_tool(tool: object) -> list[object]:
+    """Return the functions and the agent that a tool calls, and its metadata."""
+    if type(tool) is dict:
+        return []
+    return [*prompts_and_functions(tool), getattr(tool, "_agent_instance", None), getattr(tool, "metadata", None)]
 
 
 def prompt_keys(value: object) -> tuple[object, ...]:

@@ -11,8 +11,9 @@ from contextvars import ContextVar, copy_context
 from typing import Any, TypeVar, cast
 
 from cleancut.adapters.identity.scope import CONTEXT_AT_START, watches_of_call
-from cleancut.adapters.identity.watches import Watch, hiding_changes
+from cleancut.adapters.identity.watches import hiding_changes
 from participant import BlockingContext, Context, current
+from participant.agents.steps.identity import Identity
 from participant.agents.steps.spec import StepSpec
 from participant.state.fields import TURN_CONTEXT
 
@@ -59,7 +60,6 @@ class Work:
         objects: Distinguish it from another turn's step with the same arguments, such as a method's instance.
         function: The underlying user function, whose module is part of the step's code version.
         shown: The text to display instead of the step's arguments, if those are only ids.
-        topic: The topic digest of a repeatable step that is matched by its input (`cleancut.adapters.inputs`).
     """
 
     def __init__(
@@ -68,17 +68,18 @@ class Work:
         objects: tuple[object, ...] = (),
         function: Callable[..., Any] | None = None,
         shown: str | None = None,
-        topic: str = "",
     ) -> None:
         self._watches = watches_of_call()
-        self.spec = StepSpec(shown=shown, function=function, by_input=bool(topic), catches_up=True)
+        self.spec = StepSpec(shown=shown, function=function, catches_up=True)
         self.__cleancut_step__ = self.spec
         self._run = run
-        self._objects = (*objects, topic) if topic else objects
+        self._objects = objects
 
-    def hide_changes_to(self, watches: dict[int, Watch]) -> None:
-        """Also hide the changes that the step makes to these objects."""
-        self._watches = watches | {id(watch): watch for watch in self._watches.values()}
+    def match_by_input(self, literal: str, identity: Identity | None = None) -> None:
+        """Give this repeatable step only a record of the same input. `literal` is that input's `Digest.literal`."""
+        self._objects = (*self._objects, literal)
+        self.spec.by_input = True
+        self.spec.identity = identity
 
     def __cleancut_parts__(self) -> tuple[object, ...]:
         return self._objects

@@ -252,7 +252,7 @@ class Context:
     transcript: Any
     """Internal: a conversation's live items (`cleancut.adapters.following`). It is unset in other turns."""
     bound_scope: Any
-    """Internal: see `cleancut.adapters.identity.bound`. It is unset until that module needs it."""
+    """Internal: see `cleancut.adapters.identity.legacy`. It is unset until that module needs it."""
 
     within = ""
     """The id of the step that owns this context (`participant.agents.steps.nested`), or "" for a handler's context."""

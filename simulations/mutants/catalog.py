@@ -1670,6 +1670,11 @@ MUTANTS: Final[dict[str, Mutant]] = {
         patch=at_replay.restarts_before_inner_decision,
         **_SUB_AGENTS,
     ),
+    "new-tool-needs-operator": Mutant(
+        what="a request that offers one more tool does not get its record",
+        patch=at_replay.new_tool_needs_operator,
+        **_ANY_ORDER,
+    ),
     "new-token-loses-record": Mutant(
         what="a run with the same topic and another intent pays again",
         patch=at_replay.new_token_loses_record,

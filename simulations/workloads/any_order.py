@@ -12,6 +12,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
 from participant import DidNotHappen, TakeRecorded, current
+from participant.agents.steps.identity import Fingerprint, Identity, OfferedTool, OfferedTools, Variables
 from participant.agents.steps.spec import StepSpec
 from protocol.errors import SnapshotError
 from simulations.workloads.cancels import Cancels
@@ -39,12 +40,25 @@ _VARIANTS: Final = (
     "objects",  # a `gather` with one prompt, and configuration for each person
     "tokens",  # a `gather` whose intents change in each run, while the topics stay
     "direct",  # like "unpaid", but the node pays without asking a model
+    "tools",  # each attempt offers one more tool
 )
 
 
+def _identity(topic: str, reading: str) -> Identity:
+    """The identity of a request that is similar to all others with its topic, and equal if `reading` is too."""
+    variables = Variables(topic.encode(), ((reading.encode(), b"clock"),), b"", b"")
+    return Identity(Fingerprint((f"{topic} {reading}".encode(),), variables))
+
+
+def _with_tools(identity: Identity, count: int) -> Identity:
+    tools = tuple(OfferedTool(b"%d" % number, b"", b"") for number in range(count))
+    whole = Fingerprint((identity.stable_digest + b" %d tools" % count,))
+    return Identity(whole, tools=OfferedTools(tools, identity.arguments, code_version=1))
+
+
 class _Request:
-    def __init__(self, topic: str, who: str, seconds: float, begins: Callable[[], None]) -> None:
-        self.__cleancut_step__ = StepSpec(shown=f"(<{who}>)", by_input=True)
+    def __init__(self, topic: str, identity: Identity, who: str, seconds: float, begins: Callable[[], None]) -> None:
+        self.__cleancut_step__ = StepSpec(shown=f"(<{who}>)", by_input=True, identity=identity)
         self._topic = topic
         self._who = who
         self._seconds = seconds
@@ -143,14 +157,20 @@ class AnyOrder(Cancels):
             intent = {"objects": who, "system": who, "tokens": f"{who} {self._random.between(0, 10**9)}"}.get(variant)
             options: dict[str, Any] = {"intent": intent, "diverged": "replay"} if intent else {}
             topic = who if variant == "ids" else f"{prompt} for {who}"
-            request = _Request(topic, who, self._seconds(300), lambda: self._answers.update(unsynced))
+            identity = _identity(topic, reading=f"{prompt} {intent}")
+            if variant == "tools":
+                identity = _with_tools(identity, count=ctx.attempt)
+            request = _Request(topic, identity, who, self._seconds(300), lambda: self._answers.update(unsynced))
             about, token, asked = await current().step(request.ask, prompt, name="model", repeatable=True, **options)
             expect(about == who, f"{job} ({variant}) asks about {who}, and gets the answer about {about}")
             is_allowed = variant == "ids" or asked == prompt or token in self._accepted
             expect(is_allowed, f"{job} gets the answer to another prompt, and no operator has agreed")
             first = self._answers.get((job, who), token)
             (unsynced if variant == "ids" else self._answers)[job, who] = first
-            expect(first == token or variant in {"reworded", "tokens"}, f"{job} ({variant}) asks about {who} twice")
+            expect(
+                first == token or variant in {"reworded", "tokens", "tools"},
+                f"{job} ({variant}) asks about {who} twice",
+            )
             if variant not in {"shuffled", "ids"}:
                 clerk = Part(lambda: pay(who))
                 with current().lane(token):

@@ -22,15 +22,23 @@ from starlette import datastructures
 from cleancut.adapters import pinned
 from cleancut.adapters.identity.definitions import definitions_of
 from cleancut.adapters.identity.digest import Digester
+from cleancut.adapters.identity.fingerprints import identity_of
+from cleancut.adapters.identity.legacy import TimelessDigester
 from cleancut.adapters.identity.scope import Scope
 from cleancut.adapters.identity.watches import hiding_changes
 from cleancut.adapters.inputs import Input
+from participant.agents.steps.identity import Match, compare, has_edited_tools
+from participant.runtime.execution.replay.clocks import read_now
 
 
 @dataclasses.dataclass(slots=True)
 class Deps:
     customer: object
     client: object = None
+
+
+def identity(digest):
+    return identity_of(digest, [], read_now(), 0)
 
 
 def database_row(number):
@@ -92,12 +100,30 @@ def ring(number):
 def test_values_count_and_addresses_do_not(make):
     first, again, other = (Input("pay", deps=make(number)).digest({}) for number in (0, 0, 1))
     assert first == again
-    assert not {*first} & {*other}
+    assert compare(identity(first), identity(other)) is Match.DIFFERENT
 
 
 def test_the_order_of_keys_and_the_current_time_do_not_count():
     first, second = (Input([f"It is {datetime.now(UTC):%T.%f}.", dict.fromkeys(keys)]) for keys in ("ab", "ba"))
-    assert first.digest({}).timeless == second.digest({}).timeless
+    assert compare(identity(first.digest({})), identity(second.digest({}))) is not Match.DIFFERENT
+
+
+@pytest.mark.parametrize("rows", [1, 1500])
+@pytest.mark.parametrize("name", ["a_first", "c_between", "z_last"])
+def test_a_new_field_counts_only_if_it_is_not_at_its_default(rows, name):
+    def order(*new_fields, **values):
+        cls = dataclasses.make_dataclass("Order", ["b", "d", ("a", int, 0), *new_fields])
+        return identity(Input("pay", deps=[cls(1, 2, **values)] * rows).digest({}))
+
+    assert compare(order(), order((name, str, "none"))) is Match.EQUAL
+    assert compare(order(), order((name, list, dataclasses.field(default_factory=list)))) is Match.EQUAL
+    assert compare(order(), order((name, str, "none"), **{name: "some"})) is Match.DIFFERENT
+
+
+def test_the_digests_of_release_0_4_0_are_unchanged():
+    value = [f"It is {datetime.now(UTC):%T}.", {"due": "2020-01-02"}, Deps(1.5), table(1), [*"ab" * 40]]
+    assert TimelessDigester(Scope(), {}).deps(value).literal == "1d7da0aaecd4eed404d092a90cf47f3d"
+    assert Digester(Scope(), {}).data(value[1:]).literal == "80f5b9555cb6147e6b69ffc41aeaf8d9"
 
 
 def test_a_table_needs_one_watch_which_hides_the_rows_that_steps_add():
@@ -171,3 +197,27 @@ def test_old_messages_are_digested_again_only_if_they_were_edited(monkeypatch):
     messages[40].content[0]["text"] = "bob"
     assert Input(messages).digest({}) != first
     assert len(read) == 32
+
+
+def test_only_the_list_of_tools_may_be_edited():
+    from langchain_core.tools import StructuredTool
+
+    def paying(name, invoice=1):
+        return StructuredTool.from_function(lambda: invoice, name=name, description="Pay.")
+
+    def request(code_version, tools, **settings):
+        digester = Digester(Scope(), {})
+        digest = digester.objects({"tools": tools, **settings})
+        return identity_of(digest, digester.tools, read_now(), code_version)
+
+    tools = [paying(f"tool_{number}") for number in range(33)]
+    assert has_edited_tools(request(1, tools[:32]), request(1, tools))
+    assert has_edited_tools(request(1, tools[:2]), request(2, tools[1:3]))
+    other_calls = [
+        (request(1, [paying("pay", 1), *tools]), request(2, [paying("pay", 2), *tools])),
+        (request(1, tools, chosen=tools[0]), request(2, tools, chosen=tools[1])),
+        (request(1, tools), request(2, tools, tool_choice={"type": "function", "function": {"name": "tool_0"}})),
+    ]
+    for recorded, call in other_calls:
+        assert compare(recorded, call) is Match.DIFFERENT
+        assert not has_edited_tools(recorded, call)

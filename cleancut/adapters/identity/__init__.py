@@ -2,6 +2,6 @@
 
 `parts` reads one object, and `digest` combines the parts. `definitions` names what existed at startup. `watches` hides
 the changes that a replay does not repeat. `scope` holds this state for one node or tool. `tables` and
-`library_objects` read large containers and the objects of common libraries. `bound` applies all this to
-the objects of a `cleancut.once` function.
+`library_objects` read large containers and the objects of common libraries. `fingerprints` builds the
+result, and `legacy` has the digests of earlier releases.
 """

@@ -6,8 +6,8 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Iterator
-from datetime import datetime
 from enum import Enum
+from itertools import chain
 from typing import Any, Final, NamedTuple
 
 from blake3 import blake3
@@ -17,34 +17,51 @@ from cleancut.adapters.identity import message_cache
 from cleancut.adapters.identity.definitions import Definition
 from cleancut.adapters.identity.parts import (
     MISSING,
+    DefaultRecord,
     Parts,
     Shape,
     beyond_text,
     changed_keys,
+    defaults_of,
     is_label,
     parts_of,
     shape_of,
 )
 from cleancut.adapters.identity.scope import Inherited, Scope
-from cleancut.adapters.identity.tables import ROWS_MIN, table_text
+from cleancut.adapters.identity.tables import ROWS_MIN, table_texts
 from cleancut.adapters.identity.watches import Watch
-from cleancut.adapters.recording.requests import without_current_time
 from cleancut.adapters.values import is_user_defined, unpacked
+from participant.agents.steps.fresh import split_variables
 
 _CONTAINERS: Final = (Shape.SEQUENCE, Shape.SET, Shape.MAPPING)
 _DATA: Final = (*_CONTAINERS, Shape.MESSAGE, Shape.RECORD, Shape.BINARY)
 _ADDRESS: Final = re.compile(r" at 0x[0-9a-fA-F]+")
+_TOOL: Final = "(tool) "
+"""With its name, the template of a tool."""
+_DIGITS: Final = re.compile(r"[0-9][0-9]")
+_WORD_CHARS_MAX: Final = 100_000
+_VARIABLES_MAX: Final = 2_000
+"""A value with more dates and times counts literally, because each is compared with the clock for every request."""
 
 
 class Digest(NamedTuple):
-    """Two fingerprints of a value. Values are the same if either is equal.
+    """What the fingerprint of a value is made of. Unlike a `Fingerprint`, it does not depend on the clock."""
 
-    A replay has another current time, which changes `literal`. A fixed timestamp stops being the current time, which
-    changes `timeless`.
-    """
-
-    timeless: str
     literal: str
+    """Covers everything. The records of release 0.4.0 depend on how this is computed."""
+    template: str
+    """Omits the `variables`, fields at their defaults, and the tools in lists and dicts."""
+    variables: tuple[str, ...] = ()
+    """The parts that have the form of a date or a clock reading."""
+
+
+class ToolDigest(NamedTuple):
+    """A tool that a request or a run offers to its model."""
+
+    name: str
+    definition: Digest
+    bound: Digest
+    """What its function acts on, such as an invoice in its closure."""
 
 
 def _hash(text: str) -> str:
@@ -53,15 +70,30 @@ def _hash(text: str) -> str:
 
 def combine(label: str, digests: Iterable[Digest] = ()) -> Digest:
     """Digest a label and a sequence of digests."""
-    timeless, literal = map("\n".join, zip((label, label), *digests, strict=True))
-    hashed = _hash(literal)
-    return Digest(hashed if timeless == literal else _hash(timeless), hashed)
+    literals, templates, groups = zip((label, label, ()), *digests, strict=True)
+    literal = _hash("\n".join(literals))
+    if templates == literals:
+        return Digest(literal, literal)
+    template = "\n".join(filter(None, templates))
+    variables = tuple(chain.from_iterable(groups))
+    if len(variables) > _VARIABLES_MAX:
+        return Digest(literal, _hash("\n".join([template, *variables])))
+    return Digest(literal, _hash(template), variables)
 
 
 def _blocks(sequence: Iterable[Any]) -> list[list[Any]]:
     items = list(sequence)
     size = message_cache.BLOCK_ITEMS
     return [items[start : start + size] for start in range(0, len(items), size)]
+
+
+def _sequence(items: list[Digest]) -> Digest:
+    blocks = [combine("sequence", block) for block in _blocks(items)]
+    whole = blocks[0] if len(blocks) == 1 else combine("blocks", blocks)
+    without_tools = [item for item in items if not item.template.startswith(_TOOL)]
+    if len(without_tools) == len(items):
+        return whole
+    return _sequence(without_tools)._replace(literal=whole.literal)
 
 
 class Digester:
@@ -72,7 +104,9 @@ class Digester:
         self._watches = watches
         self._in_deps: set[int] = set()
         self._tables: dict[Watch, Digest | None] = {}
-        self._now = datetime.now().astimezone()
+        self._defaults: dict[type, dict[str, Digest]] = {}
+        self.tools: list[ToolDigest] = []
+        """The tools that were read. They are compared one by one, so that a deploy may add or edit some."""
         self._seen: dict[tuple[int, bool, bool], tuple[object, Digest]] = {}
         """The reference to each value keeps its `id` from being reused."""
 
@@ -105,7 +139,10 @@ class Digester:
         key = id(value), as_data, is_prompt
         if key not in self._seen:
             self._seen[key] = value, Digest("cycle", "cycle")
-            self._seen[key] = value, self._composite(value, shape, as_data=as_data, is_prompt=is_prompt)
+            digest = self._composite(value, shape, as_data=as_data, is_prompt=is_prompt)
+            if not as_data and id(value) not in self._in_deps and (name := pinned.tool_name(value)):
+                digest = self._set_tool_aside(name, value, digest)
+            self._seen[key] = value, digest
         return self._seen[key][1]
 
     def _prompt(self, text: str) -> Digest:
@@ -116,12 +153,16 @@ class Digester:
             return combine("rendered", [self.objects(template), self.data(variables)])
         return self._text(text)
 
+    def _literal(self, text: str) -> str:
+        return f"{len(text)}:{text}"
+
     def _text(self, text: str, label: str = "") -> Digest:
-        literal = f"{label}{len(text)}:{text}"
-        if ":" not in text:
+        literal = label + self._literal(text)
+        is_encoded_file = len(text) > _WORD_CHARS_MAX and " " not in text
+        if is_encoded_file or not _DIGITS.search(text):
             return Digest(literal, literal)
-        timeless = without_current_time(text, self._now)
-        return Digest(f"{label}{len(timeless)}:{timeless}", literal)
+        template, variables = split_variables(text)
+        return Digest(literal, f"{label}{len(template)}:{template}", variables)
 
     def _scalar(self, value: Any) -> Digest:
         if isinstance(value, str):
@@ -154,14 +195,16 @@ class Digester:
         else:
             digests = self._watched_parts(value, is_prompt=is_prompt)
         if shape is Shape.SEQUENCE:
-            blocks = [combine("sequence", block) for block in _blocks(digests.values())]
-            return blocks[0] if len(blocks) == 1 else combine("blocks", blocks)
+            return _sequence(list(digests.values()))
         label = shape.name if shape in _CONTAINERS else type(value).__name__
-        return self._mapping(label, digests)
+        return self._mapping(label, digests, value)
 
     def _table(self, shape: Shape, rows: Parts) -> Digest | None:
-        text = table_text(shape, rows)
-        return None if text is None else combine("table", [self._text(text)])
+        texts = table_texts(shape, rows)
+        if texts is None:
+            return None
+        whole, without_defaults = texts
+        return combine("table", [self._text(without_defaults)._replace(literal=self._literal(whole))])
 
     def _watched_table(self, value: object) -> Digest | None:
         """Digest a value if it is a table. Rows that steps add or remove are hidden, but edits inside a row are not."""
@@ -175,18 +218,53 @@ class Digester:
 
     def _block(self, items: list[object]) -> Digest:
         if cached := message_cache.lookup(items):
-            return Digest(cached, cached)
+            return Digest(*cached)
         digest = combine("sequence", map(self.data, items))
-        if digest.timeless == digest.literal:  # otherwise it depends on the clock
-            message_cache.store(items, digest.literal)
+        message_cache.store(items, digest)
         return digest
 
     def _each(self, parts: Parts, prompts: Iterable[object] = (), *, as_data: bool = False) -> dict[Any, Digest]:
         return {key: self._digest(part, as_data=as_data, is_prompt=key in prompts) for key, part in parts.items()}
 
-    def _mapping(self, label: str, digests: dict[Any, Digest]) -> Digest:
-        entries = sorted((self.data(key), digest) for key, digest in digests.items())
-        return combine(label, [digest for entry in entries for digest in entry])
+    def _mapping(self, label: str, digests: dict[Any, Digest], owner: object = None) -> Digest:
+        """Digest the entries of a dict, or the attributes of `owner`."""
+        omitted = self._at_defaults(owner, digests)
+        entries = []
+        for key, digest in digests.items():
+            name = self.data(key)
+            if key in omitted or (type(key) is str and digest.template == _TOOL + key):
+                entries.append((Digest(name.literal, ""), Digest(digest.literal, "")))
+            else:
+                entries.append((name, digest))
+        return combine(label, chain.from_iterable(sorted(entries)))
+
+    def _at_defaults(self, owner: object, digests: dict[Any, Digest]) -> set[object]:
+        """Return the fields at their defaults. This compares digests, which hide the changes that steps have made."""
+        shape = shape_of(owner)
+        if shape is Shape.OBJECT:
+            # A plain class declares no defaults, and None is how one adds an optional attribute.
+            return {name for name, digest in digests.items() if digest == self.data(None)}
+        if shape is not Shape.RECORD:
+            return set()
+        cls: Any = type(owner)
+        if cls not in self._defaults:
+            self._defaults[cls] = {name: self._default(default) for name, default in defaults_of(cls).items()}
+        return {
+            name
+            for name, default in self._defaults[cls].items()
+            if name in digests
+            and (digests[name].template, digests[name].variables) == (default.template, default.variables)
+        }
+
+    def _default(self, default: object) -> Digest:
+        return combine(default.class_name) if type(default) is DefaultRecord else self.data(default)
+
+    def _set_tool_aside(self, name: str, tool: object, definition: Digest) -> Digest:
+        bound = combine("nothing")
+        if self._scope.definition_of(tool) is None:
+            bound = definition if is_user_defined(type(tool)) else self.objects(pinned.behind_tool(tool))
+        self.tools.append(ToolDigest(name, definition, bound))
+        return Digest(definition.literal, _TOOL + name)
 
     def _watch(self, value: object) -> Watch:
         watch = self._scope.watch(value)
@@ -215,7 +293,7 @@ class Digester:
             parts = dict(self._edits(definition, set()))
         elif shape in {Shape.RECORD, Shape.OBJECT, Shape.MAPPING, Shape.CELL}:
             parts = {key: part for key, part in parts_of(value).items() if is_label(value, key, part)}
-        return self._mapping(f"defined {definition.name}", self._each(parts))
+        return self._mapping(f"defined {definition.name}", self._each(parts), value)
 
     def _edits(self, definition: Definition, seen: set[int]) -> Iterator[tuple[str, object]]:
         """Yield what the program has assigned in a framework's object since startup, such as an agent's prompt."""
@@ -248,7 +326,7 @@ class Digester:
         changes = {}
         for key, digest in self._watched_parts(value).items():
             encoded = inherited.saved.get(key)
-            has_changed = key in replaced if encoded is None else digest != self.data(unpacked(encoded))
+            has_changed = key in replaced if encoded is None else digest.literal != self.data(unpacked(encoded)).literal
             if has_changed:
                 changes[key] = digest
         return changes

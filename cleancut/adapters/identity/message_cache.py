@@ -23,14 +23,14 @@ class _Entry(NamedTuple):
     """Removes the entry when the conversation leaves memory."""
     fields: list[object]
     """Copies of the messages' fields. Comparing them detects in-place edits, and is much faster than digesting."""
-    digest: str
+    digest: tuple[Any, ...]
 
 
 _ENTRIES: Final[OrderedDict[int, _Entry]] = OrderedDict()
 """By the `id` of a block's first message, the oldest first."""
 
 
-def lookup(block: list[object]) -> str | None:
+def lookup(block: list[object]) -> tuple[Any, ...] | None:
     """Return the digest of a block that is unchanged since `store`."""
     entry = _ENTRIES.get(id(block[0]))
     with suppress(TypeError, ValueError):  # an item is no longer a message with plain fields
@@ -39,7 +39,7 @@ def lookup(block: list[object]) -> str | None:
     return None
 
 
-def store(block: list[object], digest: str) -> None:
+def store(block: list[object], digest: tuple[Any, ...]) -> None:
     """Cache a full block of plain messages, unless it has a system prompt, whose digest depends on the kind."""
     if len(block) < BLOCK_ITEMS or any(
         shape_of(item) is not Shape.MESSAGE or is_system_message(item) for item in block

@@ -38,6 +38,8 @@ from blake3 import blake3
 from cleancut.adapters import pinned
 from cleancut.adapters.identity import library_objects
 from cleancut.adapters.values import is_user_defined
+from participant.state.encoding.canonical import field_defaults
+from participant.state.encoding.models import is_pydantic
 
 Parts: TypeAlias = dict[Any, Any]
 MISSING: Final = object()
@@ -71,6 +73,7 @@ class Shape(Enum):
     """A module, or a part of Cleancut's runtime."""
 
 
+_PLAIN: Final = (Shape.SCALAR, Shape.SEQUENCE, Shape.SET, Shape.MAPPING, Shape.RECORD)
 _BY_BASE: Final[dict[Shape, tuple[type, ...]]] = {
     Shape.SCALAR: (*_SCALARS, GenericAlias, UnionType),
     Shape.SEQUENCE: (list, tuple, deque, MappingView),
@@ -140,6 +143,28 @@ def parts_of(value: Any) -> Parts:
         case Shape.SCALAR | Shape.OPAQUE:
             pass
     return parts
+
+
+class DefaultRecord(msgspec.Struct, frozen=True):
+    """Stands for a record whose fields all have their defaults."""
+
+    class_name: str
+
+
+@lru_cache(1024)
+def defaults_of(cls: type) -> dict[str, object]:
+    """Return the defaults of a record's fields. The program's factories are not called, as one may draw an id."""
+    if not (is_dataclass(cls) or is_pydantic(cls) or issubclass(cls, msgspec.Struct)):
+        return {}
+    defaults: dict[str, object] = {}
+    for name, (default, factory) in field_defaults(cls).items():
+        if factory in (list, dict, set, tuple, frozenset, str, int):
+            defaults[name] = factory()
+        elif isinstance(factory, type) and _shape_of_class(factory) is Shape.RECORD:
+            defaults[name] = DefaultRecord(factory.__name__)
+        elif factory is None and shape_of(default) in _PLAIN:
+            defaults[name] = default
+    return defaults
 
 
 def beyond_text(scalar: Any) -> str:

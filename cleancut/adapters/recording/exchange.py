@@ -1,6 +1,6 @@
 """Records one HTTP request to a model and its response as a step, independent of the HTTP client.
 
-A request's *shape* is its digest without dates, times and ids. Its *lane* is the task or thread that sends it.
+A request's *shape* is its digest without tools, dates, times and ids. Its *lane* is the task or thread that sends it.
 
 Rules:
     * The step's name contains the shape, and its argument is the digest without the current time. So a replay first
@@ -8,6 +8,7 @@ Rules:
     * A changed id may be random, or may refer to another order. The recorded response is then used only if the request
       is the only one of its shape in all runs, and follows the same tool call (or, without one, has the same lane).
       Otherwise the request is sent again. Both outcomes are logged.
+    * The same holds for an edited list of tools.
     * Only complete responses are recorded, so that a replay can get past a failure. Failures are redacted.
     * A stream is forwarded live, but its final event is held back until the response is recorded.
 """
@@ -26,7 +27,7 @@ from cleancut.adapters.keys import hide_keys, without_keys
 from cleancut.adapters.limits import MODEL, limit_of_kind
 from cleancut.adapters.models import shown_request
 from cleancut.adapters.recording import answers, shown
-from cleancut.adapters.recording.requests import Request, only_today_differs
+from cleancut.adapters.recording.requests import Request, fits_tools, only_today_differs
 from participant import Context, Rejected, report_usage
 from participant.agents.persistence.history import show_results
 from participant.agents.replay.lanes import LANE
@@ -73,6 +74,8 @@ class Answer(msgspec.Struct, frozen=True):
     status: int
     headers: dict[str, str]
     body: bytes
+    tools: tuple[str, ...] | None = None
+    """None before release 0.5.0, whose step names covered the tools."""
 
 
 show_results(_NAME, shown.answer)
@@ -98,6 +101,7 @@ class Exchange:
         self._put = put
         self._turn = cast("Any", TURN_CONTEXT.get())
         self._name = _NAME + request.shape
+        self._earlier_name = request.shape_with_tools and _NAME + request.shape_with_tools
         self._from = request.call or self._turn.current_lane().name
         with ctx.lane(_LANE):
             self._lane = cast("Any", LANE.get())
@@ -117,6 +121,7 @@ class Exchange:
         """Yield the step's options, inside a named lane, since frameworks start their tasks in varying order."""
         self._steps += 1
         spec = StepSpec(shown=shown_request(without_keys(self._request.asked, self._keys)), no_files=True)
+        spec.earlier_name = self._earlier_name
         if (limit := limit_of_kind(MODEL) or self.limit) is not None:
             spec.limit = limited_by(limit, self._request.tokens)
         vars(function)["__cleancut_step__"] = spec
@@ -134,7 +139,7 @@ class Exchange:
     def asking(self) -> Iterator[None]:
         """Wrap the real request, and keep its error for the client."""
         unmatched = {name for _, name, _, _ in list(self._turn.run.records.matcher.unmatched) if name.startswith(_NAME)}
-        if unmatched and self._name not in unmatched:
+        if unmatched and unmatched.isdisjoint({self._name, self._earlier_name}):
             self._warn("is like none that the turn had made before, as after a change of the prompt")
         try:
             yield
@@ -171,7 +176,7 @@ class Exchange:
         if self._error is None and self._head.status < 300:
             if reading.whole:
                 exact, timeless, _, dates, *_ = self._request
-                return Answer(exact, timeless, dates, self._from, *self._head, body)
+                return Answer(exact, timeless, dates, self._from, *self._head, body, self._request.tools)
             warn_once(
                 "a model has answered with the status 200, but with an error or only a part of its answer. That is not "
                 "recorded, so a replay sends the request again"
@@ -205,10 +210,13 @@ class Exchange:
             return True
         earlier = self._turn.run.records.matcher.earlier.values()
         same_shape = sum(
-            record.position[1] == self._name and record.traits.lane == self._lane.name for record in earlier
+            record.position[1] in {self._name, self._earlier_name} and record.traits.lane == self._lane.name
+            for record in earlier
         )
         if not only_today_differs(answer.dates, self._request.dates, datetime.now(UTC).date()):
             self._warn("has another date than the one that the turn had made before")
+        elif answer.tools is not None and not fits_tools(answer.tools, self._request.tools, answer.body):
+            self._warn("no longer offers the tools that it had")
         # The records that this request skipped were its own failures.
         elif same_shape > self._steps or self._lane.count(self._name) > 1 or answer.origin != self._from:
             self._warn(
@@ -217,7 +225,7 @@ class Exchange:
             )
         else:
             self._warn(
-                "differs from the one at its place only in ids or times, which are taken for random ones",
+                "differs from the one at its place only in tools, or in ids or times that are taken for random ones",
                 "It gets the recorded answer. If such an id identifies the request, use `with ctx.lane(id):`",
             )
             return True

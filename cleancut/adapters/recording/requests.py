@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+from collections.abc import Collection, Iterator
 from datetime import UTC, date, datetime, timedelta
 from functools import lru_cache
 from itertools import groupby
@@ -63,15 +64,19 @@ class Request(NamedTuple):
     timeless: str
     """The same without the current time."""
     shape: str
-    """The same without the port, dates, times and ids."""
+    """The same without the port, tools, dates, times and ids."""
     dates: list[str]
-    call: str
+    call: str = ""
     """The id of the tool call whose result is the last message, or ""."""
     asked: str = ""
     """The text of the last message, for the history."""
     model: str = ""
     tokens: int = 0
     """An estimate of the prompt's tokens."""
+    tools: tuple[str, ...] = ()
+    """The names of the tools that it offers."""
+    shape_with_tools: str = ""
+    """The `shape` of releases before 0.5.0, if it differs."""
 
 
 def goes_to_a_model(url: str, body: bytes, more: re.Pattern[str] | None) -> bool:
@@ -89,13 +94,47 @@ def _fields(body: bytes) -> dict[str, object]:
 
 def model_request(url: str, body: bytes, now: datetime) -> Request:
     """Compute the digests of a POST to a model. `now` must be in the local time zone."""
-    address = urlsplit(url)
     try:
         document = json.loads(body, object_hook=_with_sorted_results)
         text = json.dumps(document, sort_keys=True, ensure_ascii=False)
     except ValueError:
         document = None
         text = body.decode("latin-1")
+    request = _digests(url, text, now)._replace(
+        call=_last_call(document), asked=shown.asked(document), tokens=estimate_tokens(document)
+    )
+    if not isinstance(document, dict):
+        return request
+    request = request._replace(model=str(document.get("model", "")))
+    # Bedrock has its tools one level down, beside the choice among them.
+    holder = document if "tools" in document else document.get("toolConfig")
+    if not isinstance(holder, dict) or not (names := tuple(_tool_names(holder.pop("tools", None)))):
+        return request
+    rest = _digests(url, json.dumps(document, sort_keys=True, ensure_ascii=False), now)
+    return request._replace(shape=rest.shape, dates=rest.dates, tools=names, shape_with_tools=request.shape)
+
+
+def _tool_names(part: object) -> Iterator[str]:
+    """Yield the names in a list of tool definitions. Each provider nests them differently."""
+    if isinstance(part, dict) and isinstance(part.get("name"), str):
+        yield part["name"]
+    elif isinstance(part, dict | list):
+        for item in part.values() if isinstance(part, dict) else part:
+            yield from _tool_names(item)
+
+
+def fits_tools(recorded: Collection[str], offered: Collection[str], answer: bytes) -> bool:
+    """Whether the answer to a request with the `recorded` tools can serve one that differs only in its tools."""
+    if (recorded or offered) and set(recorded).isdisjoint(offered):
+        return False
+    missing = set(recorded).difference(offered)
+    # A framework could not execute the call of a renamed tool. Asked again, the model uses the new name.
+    may_be_renamed = not set(offered).issubset(recorded)
+    return not (may_be_renamed and any(json.dumps(name).encode() in answer for name in missing))
+
+
+def _digests(url: str, text: str, now: datetime) -> Request:
+    address = urlsplit(url)
     # Everything that varies contains a digit. The patterns are slow, so they skip other lines and embedded images.
     lines = _PICTURE.sub(lambda match: f"<{_digest(match[0])}>".translate(_NO_DIGITS), text).split("\\n")
     prose = _digest("\n".join("" if _DIGIT.search(line) else line for line in lines))
@@ -115,10 +154,6 @@ def model_request(url: str, body: bytes, now: datetime) -> Request:
         _digest(f"{prefix} {address.port} {''.join(without_now)}"),
         _digest(prefix + "".join([shape for shape, _, _ in analyses])),
         [day for _, dates, _ in analyses for day in dates],
-        _last_call(document),
-        shown.asked(document),
-        str(document.get("model", "")) if isinstance(document, dict) else "",
-        estimate_tokens(document),
     )
 
 
@@ -200,4 +235,6 @@ def only_today_differs(recorded: list[str], wanted: list[str], today: date) -> b
         numbers = {*map(int, re.findall(r"\d+", text)), *(n for n, name in enumerate(_MONTHS, 1) if name in text)}
         return any(numbers - {day.year} == {day.month, day.day} for day in days)
 
+    if len(recorded) != len(wanted):  # an earlier release also listed the dates in the tools' descriptions
+        return False
     return all(old == new or is_today(new) for old, new in zip(recorded, wanted, strict=True))

@@ -108,6 +108,19 @@ def find_variables(text: str, now: Now, kinds: Fresh, extra: Iterable[tuple[str,
     return Variables(_digest((template, len(parts))), tuple(groups), _digest(now.days()), _digest(dates))
 
 
+def split_variables(text: str) -> tuple[str, tuple[str, ...]]:
+    """Take out of a text whatever may be a date or a clock reading. This needs no clock, so it can be cached."""
+    variables = []
+
+    def take(match: re.Match[str]) -> str:
+        if match["uuid"]:
+            return match[0]
+        variables.append(match[0])
+        return "\0"
+
+    return re.sub(_VARIABLE, take, text), tuple(variables)
+
+
 def _digest(value: object) -> bytes:
     return blake3(ascii(value).encode()).digest(length=8)
 

@@ -62,6 +62,23 @@ NOTHING: Final = Fingerprint((b"",))
 UNREADABLE: Final = Fingerprint(())
 
 
+class OfferedTool(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """Digests of one tool of a model request or a nested run."""
+
+    name: bytes
+    definition: bytes
+    bound: bytes
+    """Its function, with the values in its closure."""
+
+
+class OfferedTools(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """Lets `has_edited_tools` compare the tools of a call apart from its other input."""
+
+    tools: tuple[OfferedTool, ...]
+    other_input: Fingerprint
+    code_version: int
+
+
 class Identity(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_defaults=True):
     """What identifies a call, beside its name. Fields may only be appended."""
 
@@ -73,6 +90,7 @@ class Identity(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_defa
     """``key=`` or ``intent=`` identifies the call, so `bound` only chooses among several records."""
     has_clients: bool = False
     """A bound object counts by its class or name. That is not enough to give the result to another turn."""
+    tools: OfferedTools | None = None
 
     @property
     def stable_digest(self) -> bytes:
@@ -103,6 +121,24 @@ def compare_values(recorded: Fingerprint, current: Fingerprint) -> Match:
         if old_literal != new_literal and old_masked != new_masked:
             return Match.DIFFERENT
     return Match.SIMILAR
+
+
+def has_edited_tools(recorded: Identity, call: Identity) -> bool:
+    """Whether two different calls are one request or run whose list of tools has been edited.
+
+    Tools may be added or hidden at any time. If the same code replaces or changes one, it has built that from other
+    data, as for the next invoice.
+    """
+    old = recorded.tools
+    new = call.tools
+    if old is None or new is None or compare_values(old.other_input, new.other_input) is Match.DIFFERENT:
+        return False
+    if set(old.tools) < set(new.tools) or set(new.tools) < set(old.tools):
+        return True
+    kept = {tool.name for tool in old.tools} & {tool.name for tool in new.tools}
+    old_values = {(tool.name, tool.bound) for tool in old.tools if tool.name in kept}
+    new_values = {(tool.name, tool.bound) for tool in new.tools if tool.name in kept}
+    return old.code_version != new.code_version and bool(kept) and old_values == new_values
 
 
 encode_identity: Final = msgspec.msgpack.Encoder().encode

@@ -6,11 +6,11 @@ still open. So a call's position does not prove that it is the same as an earlie
 Terms:
     * A *record* is a call of an earlier run of the turn. It is *unclaimed* until a call of this run is matched to it.
     * A *lane* is the task or thread that makes a call.
-    * A call's *topic* (`Traits.objects_digest`) digests its whole input. Its *intent* omits the current time, so it
-      changes when a timestamp in the input stops being current.
+    * A call's *intent* names it in an operator's decision. Clock readings and today's date do not change it.
 
 Rules:
-    1. A call takes a record with the same topic.
+    1. A call takes a similar record (`participant.agents.steps.identity`). If a side effect may depend on the next
+       record in its lane, it also takes that one although its tools have been edited.
     2. Otherwise, if the turn may have had side effects and a finished record is unclaimed, an operator decides. The
        call may be a reworded version, which must not pay again, or a different call, which must not get that result.
     3. Otherwise the call is new. It takes over the *slot* (position) of the next record in its lane. Later steps
@@ -24,6 +24,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
+from participant.agents.steps.identity import Identity, Match, compare, decode_identity, has_edited_tools
 from participant.effects.entries import InputDecisions
 
 if TYPE_CHECKING:
@@ -39,6 +40,7 @@ def _slot(record: RecordedCall) -> int:
 
 
 def _is_alike(call: Call, record: RecordedCall) -> bool:
+    """Whether two runs have the same prompt, by the partial digest of release 0.3.0."""
     return bool(call.bound_values_digest) and call.bound_values_digest == record.traits.bound_values_digest
 
 
@@ -62,14 +64,7 @@ class Inputs:
         newest = {(name, _slot(record)): record for (_, name, _, key), record in sorted(earlier.items()) if not key}
         for (name, slot), record in sorted(newest.items()):
             self._ahead[name, record.traits.lane][slot] = record
-        self._alike: defaultdict[tuple[str, bytes], dict[Position, RecordedCall]] = defaultdict(dict)
-        """By name and `Traits.bound_values_digest`: the unclaimed records, except those that were replaced before they
-        finished."""
-        for position, record in sorted(earlier.items()):
-            if record.traits.bound_values_digest and (
-                position in ends or newest.get((position[1], _slot(record))) is record
-            ):
-                self._alike[position[1], record.traits.bound_values_digest][position] = record
+        self._identities: dict[Position, Identity | None] = {}
         self._replaced = earlier.keys() - {record.position for record in newest.values()}
         self._spare_slot = min([0, *map(_slot, earlier.values())])
         """Counts down, so that it collides with no ordinal."""
@@ -88,10 +83,9 @@ class Inputs:
         """Register that a record has nested steps, which must be protected like a result."""
         self._ends.setdefault(record.position, record.intent)
 
-    def alike(self, call: Call) -> RecordedCall | None:
-        """Return a record that differs only in objects or settings, preferably from the call's lane."""
-        records = self._alike[call.name, call.bound_values_digest].values()
-        return min(records, key=lambda record: record.traits.lane != call.lane, default=None)
+    def alike(self, call: Call) -> bool:
+        """Whether the call has a record that it must get before a different call can."""
+        return any(self._is_similar(call, record) or _is_alike(call, record) for record in self.unclaimed(call))
 
     def unclaimed(self, call: Call) -> list[RecordedCall]:
         """Return the records that may belong to this call, the most likely first."""
@@ -103,7 +97,7 @@ class Inputs:
         def distance(record: RecordedCall) -> tuple[bool, ...]:
             return (
                 self.decisions[record.position].same != call.intent,
-                record.traits.objects_digest not in {call.objects_digest, b""},
+                bool(record.traits.objects_digest) and not self._is_similar(call, record),
                 not _is_alike(call, record),
             )
 
@@ -127,12 +121,12 @@ class Inputs:
         if not records:
             return None
         nearest = records[0]
-        if not nearest.traits.objects_digest:  # releases before 0.3.0 recorded no topic
+        if not nearest.traits.objects_digest:  # releases before 0.3.0 recorded no input
             return nearest
         with_steps = [record for record in records if record.position in self._ends]
         if self._is_same(call, nearest, has_acted=has_acted):
             # An unfinished claim keeps its intent, so reusing it would store this call's result under the old input.
-            if nearest.position in self._ends:
+            if nearest.position in self._ends or nearest.intent == call.intent:
                 return nearest
         elif has_acted and with_steps:
             # An unfinished call has no result to give. Its function runs, and its nested steps are matched one by one.
@@ -144,13 +138,27 @@ class Inputs:
         self._replaced.add(nearest.position)
         return None
 
+    def _identity_of(self, record: RecordedCall) -> Identity | None:
+        if record.position not in self._identities:
+            self._identities[record.position] = decode_identity(record.traits.identity)
+        return self._identities[record.position]
+
+    def _is_similar(self, call: Call, record: RecordedCall) -> bool:
+        identity = self._identity_of(record)
+        if identity is None or call.identity is None:
+            return record.traits.objects_digest == call.objects_digest  # earlier releases put the whole input here
+        return compare(identity, call.identity) is not Match.DIFFERENT
+
     def _is_same(self, call: Call, record: RecordedCall, *, has_acted: bool) -> bool:
         """Whether the call may take the record without an operator (rule 1)."""
-        if record.traits.objects_digest == call.objects_digest:
+        if self._is_similar(call, record):
             return True
+        if call.identity is not None and (identity := self._identity_of(record)) is not None:
+            # Without side effects, asking again with the new tools is safe, and needs no guess.
+            return has_acted and record is self.at_place(call) and has_edited_tools(identity, call.identity)
         if record.traits.code_version:
             return False
-        # Release 0.3.0 computed topics differently, so the turns that it started follow its rule.
+        # Release 0.3.0 digested inputs differently, so the turns that it started follow its rule.
         # Of two equal calls, the first may have taken the second's record without having moved.
         moved = call.name in self._moved and (call.name, call.intent) not in self._found
         return _is_alike(call, record) or (has_acted and not moved and record is self.at_place(call))
@@ -175,7 +183,6 @@ class Inputs:
 
     def _claim(self, record: RecordedCall) -> None:
         name = record.position[1]
-        self._alike[name, record.traits.bound_values_digest].pop(record.position, None)
         if record.position not in self._replaced:
             self._ahead[name, record.traits.lane].pop(_slot(record), None)
 

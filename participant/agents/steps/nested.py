@@ -41,6 +41,8 @@ class EarlierNestedCalls(msgspec.Struct):
     """The full name and the lane of each call."""
     acts: set[str] = set()
     """The steps that contain a question, or a step that must not be repeated."""
+    has_legacy_records: bool = False
+    """A release before 0.5.0 has recorded some of the calls."""
     has_called: bool = False
     """The turn has called an agent."""
     holds_for: set[str] = set()

@@ -45,6 +45,8 @@ class StepSpec(msgspec.Struct, kw_only=True):
     """What identifies the step after an undo, in place of its arguments."""
     earlier_arguments: Callable[[], list[tuple[object, ...]]] | None = None
     """Returns the step's arguments as releases 0.3.0 and 0.4.0 recorded them, where they differ."""
+    earlier_name: str = ""
+    """The step's name in releases before 0.5.0, if it differs."""
     catches_up: bool = False
     """The function is replayed before a pending cancellation (`participant.runtime.execution.replay.cancellation`)."""
     only_delegates: bool = False

@@ -154,6 +154,11 @@ def restarts_before_inner_decision(patcher: Patcher) -> None:
     patcher.method(inner, "undecided_inside", lambda _: lambda *_: iter(()))
 
 
+def new_tool_needs_operator(patcher: Patcher) -> None:
+    """A request with an edited list of tools counts as another request."""
+    patcher.method(inputs, "has_edited_tools", lambda _: lambda *_: False)
+
+
 def known_by_place(patcher: Patcher) -> None:
     """A request reuses the next record of its task regardless of the input."""
     patcher.method(Inputs, "choose", lambda _: lambda self, call, *, has_acted: self.at_place(call))

@@ -23,7 +23,7 @@ from participant.agents.steps.rules import (
 from participant.agents.steps.spec import NO_SPEC, spec_of
 from participant.agents.steps.table import wrongly_lent
 from participant.effects.entries import Kind, State, in_step, step_around
-from participant.runtime.execution.replay.identities import add_legacy_encodings
+from participant.runtime.execution.replay.identities import add_legacy_encodings, adopt_earlier_name
 from participant.runtime.execution.replay.operation import Operation
 from participant.runtime.execution.replay.sequencer import UnmatchedCall
 
@@ -102,6 +102,7 @@ class CallMatching:
     def _match(self, operation: Operation) -> None:
         """Assign the call's position now if it is unambiguous. Otherwise wait for the other lanes."""
         assert operation.call is not None, "only steps and questions are matched"
+        adopt_earlier_name(self._context, operation.call, self._records.matcher)
         if self._records.matcher.has_legacy_records:
             add_legacy_encodings(self._context, operation.call)
         if self._records.matcher.match_in_lane(operation.call):
@@ -139,7 +140,7 @@ class CallMatching:
         assert call is not None, "only steps and questions are matched"
         matcher = self._records.matcher
         if call.matches_by_input:
-            if matched := bool(matcher.inputs.alike(call)):
+            if matched := matcher.inputs.alike(call):
                 self._match_fallback(operation)
             return matched
         if self._stop_if_lent(operation, call):

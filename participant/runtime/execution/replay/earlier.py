@@ -105,6 +105,9 @@ def begun_in(journal: Collection[FinishedStep], entries: Collection[Entry]) -> E
         summary.names.setdefault(step_around(name), set()).add(plain_name(name))
     summary.lanes = {(record.position[1], record.traits.lane) for page in pages for record in page.calls}
     summary.lanes.update((entry.name, decode_traits(entry.traits).lane) for entry in entries if entry.traits)
+    traits = [record.traits for page in pages for record in page.calls]
+    traits += [decode_traits(entry.traits) for entry in entries if entry.traits]
+    summary.has_legacy_records = not all(record.identity for record in traits)
     summary.acts = {step_around(name) for name, repeatable in calls if not repeatable}
     summary.has_called = any(step.kind == CALL for step in journal) or any(
         LAST_CALL in entry.reason for entry in entries

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any
 
 from participant.agents.calls.errors import Rejected
 from participant.agents.replay.history import identity_in
@@ -28,20 +28,26 @@ if TYPE_CHECKING:
 
     from participant.agents.context import Context
     from participant.agents.replay.history import RecordedCall
-    from participant.agents.steps.matching import Matcher
     from participant.agents.steps.rules import Call
+    from participant.runtime.execution.replay.operation import Operation
+    from participant.runtime.execution.replay.run import HandlerRun
     from protocol.epochs.journal import Position
 
 log = logging.getLogger("cleancut.participant.turns")
 
 
+def _run_of(context: Context) -> HandlerRun:
+    assert context.run is not None, "it has begun a call"
+    return context.run
+
+
 def place_by_input(context: Context, call: Call) -> Rejected | None:
     """Assign a position to a call that equals no remaining record. Return an error if the call must not run."""
-    run: Any = context.run
-    matcher: Matcher = run.records.matcher
+    run = _run_of(context)
+    matcher = run.records.matcher
     scope = context.step_name if isinstance(context, InnerContext) else "a handler"
     label = f"`{plain_name(call.name)}` in {plain_name(scope)}"
-    if matcher.inputs.was_lent(call):
+    if matcher.inputs.was_lent(call) or matcher.lent_record(call):
         reason = (
             f"{label} already ran, but its recorded result was given to a call with different input. That other call "
             "did not run, whatever its result says. Check what happened before you repeat anything, and make such "
@@ -74,7 +80,7 @@ def place_by_input(context: Context, call: Call) -> Rejected | None:
 
 def is_contested(context: Context, call: Call) -> bool:
     """Whether matching this call depends on an operator's decision."""
-    run: Any = context.run
+    run = _run_of(context)
     return bool(run.records.matcher.inputs.contested(call, has_acted=True)) and _may_have_acted(context)
 
 
@@ -84,9 +90,9 @@ def is_contested_step(context: Context, call: Call, disputes: Disputes | None) -
         return False
     if call.harmless or call.diverged != "refuse":
         return False
-    if disputes is not None and any(other.call.name == call.name for other in disputes.deferred):
+    if disputes is not None and any(other.call and other.call.name == call.name for other in disputes.deferred):
         return True  # that call may hold this one's record
-    run: Any = context.run
+    run = _run_of(context)
     return any(run.records.matcher.candidates(call)) or any(run.records.matcher.disputed(call))
 
 
@@ -101,23 +107,25 @@ class Disputes:
         on_placed: Registers a call that has received its position.
     """
 
-    def __init__(self, context: Context, on_placed: Callable[[Any], None]) -> None:
+    def __init__(self, context: Context, on_placed: Callable[[Operation], None]) -> None:
         self._context = context
         self._on_placed = on_placed
-        self.deferred: list[Any] = []
+        self.deferred: list[Operation] = []
         """The calls that must go through `place`."""
         self.queue: list[asyncio.Future[None]] = []
         """One future for each call in `place`. It completes when the next call may continue."""
 
     async def place(
         self,
-        operation: Any,  # noqa: ANN401 - importing its class would create a cycle
+        operation: Operation,
         work: Callable[[], Coroutine[Any, Any, Any]],
     ) -> Callable[[], Coroutine[Any, Any, Any]]:
         """Give a deferred call its position, and return the function to run instead of `work`."""
         if not any(deferred is operation for deferred in self.deferred):
             return work
-        run: Any = self._context.run
+        run = _run_of(self._context)
+        call = operation.call
+        assert call is not None, "only steps are deferred"
         ahead = list(self.queue)
         finished: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.queue.append(finished)
@@ -140,27 +148,28 @@ class Disputes:
         try:
             if ahead:
                 await asyncio.wait(ahead)
-            if operation.call.matches_by_input:
-                await self._match_by_input(operation.call)
+            if call.matches_by_input:
+                await self._match_by_input(call)
             else:
-                await self._match_step(operation.call)
+                await self._match_step(call)
             operation.placed = None
             self._on_placed(operation)
         except BaseException:
             release()
             raise
-        if operation.call.has_borrowed_record:
+        if call.has_borrowed_record:
             return work_then_release
         release()
         return work
 
     async def _read_decisions(self, records: list[RecordedCall]) -> dict[Position, Entry]:
         """Update `Inputs.decisions`, and return the ledger entries of these records."""
-        run: Any = self._context.run
-        host: Any = self._context.host
+        run = _run_of(self._context)
+        steps = self._context.host.steps
+        assert steps is not None, "calls have been recorded"
         entries = {}
         for record in records:
-            entry = await host.steps.entry(run.records.step_id_of(record))
+            entry = await steps.entry(run.records.step_id_of(record))
             if entry is not None:
                 entries[record.position] = entry
                 run.records.matcher.inputs.decisions[record.position] = InputDecisions.decode(entry.accepted)
@@ -171,8 +180,8 @@ class Disputes:
 
     async def _match_step(self, call: Call) -> None:
         """Match a step to the record that an operator has accepted for it, or else to the next one not ruled out."""
-        run: Any = self._context.run
-        matcher: Matcher = run.records.matcher
+        run = _run_of(self._context)
+        matcher = run.records.matcher
         # A record with a decision no longer parks new steps as an unmatched one, so it counts in every lane.
         records = [*matcher.candidates(call), *matcher.disputed(call)]
         entries = await self._read_decisions(records)
@@ -195,7 +204,7 @@ class Disputes:
             call.intent = InputDecisions(decided.same if accepted else exact, decided.different).encode()
 
     async def _match_by_input(self, call: Call) -> None:
-        run: Any = self._context.run
+        run = _run_of(self._context)
         await self._read_decisions(run.records.matcher.inputs.unclaimed(call))
         error = place_by_input(self._context, call)
         if error is not None:
@@ -212,7 +221,7 @@ def _is_legacy_spelling(entry: Entry, call: Call, context: Context) -> bool:
 def _may_have_acted(context: Context) -> bool:
     """Whether a side effect may depend on this run's records. Enclosing steps count only if they have finished."""
     if not isinstance(context, InnerContext):
-        run: Any = context.run
+        run = _run_of(context)
         has_nested_work = bool(run.nested.parent_ids - {""}) or any(
             position[0] == CALL for position in run.records.earlier.ended
         )
@@ -221,7 +230,7 @@ def _may_have_acted(context: Context) -> bool:
         return True
     enclosing: set[str] = set()
     while isinstance(context, InnerContext):
-        step = cast("Any", context.run).step
+        step = _run_of(context).step
         if step is None or not step.claim:
             return True
         context = context.outer

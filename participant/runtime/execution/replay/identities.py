@@ -13,11 +13,13 @@ from participant.agents.steps.long_lived import long_lived_name
 from participant.agents.steps.rules import StepCall
 from participant.agents.steps.spec import NO_SPEC, spec_of
 from participant.agents.steps.step_changes import StepChanges
+from participant.effects.entries import in_step
 from participant.runtime.execution.replay import clocks
 
 if TYPE_CHECKING:
     from participant.agents.context import Context
     from participant.agents.steps.fresh import Now
+    from participant.agents.steps.matching import Matcher
     from participant.agents.steps.rules import Call
 
 
@@ -63,7 +65,7 @@ def identify(context: Context, call: Call) -> Identity:
     if spec.identity is not None:
         return spec.identity
     # A repeatable step takes the next record in any case, so its long prompt need not be searched.
-    has_variables = not (call.repeatable and call.diverged == "replay")
+    has_variables = call.matches_by_input or not (call.repeatable and call.diverged == "replay")
     surroundings = TurnSurroundings(context, getattr(spec.function or function, "__module__", None) or "")
     wrapped = spec.wrapped_call
     values = call.intent_values if wrapped is None else wrapped.arguments
@@ -96,3 +98,12 @@ def add_legacy_encodings(context: Context, call: Call) -> None:
     if (files := context.host.files) is not None:
         encodings = [files.manager.steps.portable_intent(encoded) for encoded in encodings]
     call.legacy_encodings = tuple(encodings)
+
+
+def adopt_earlier_name(context: Context, call: Call, matcher: Matcher) -> None:
+    """Give a step the name under which an earlier release has recorded it, if there is such a record."""
+    if not isinstance(call, StepCall) or not (name := spec_of(call.function).earlier_name):
+        return
+    name = in_step(name, context.within)
+    if any(position[1] == name for position in matcher.unmatched):
+        call.name = name

@@ -169,7 +169,7 @@ class RunRecords:
             history.calls.append(RecordedCall(call.position, call.intent, call.traits))
 
     def _has_result_of_another_call(self, record: RecordedCall, call: Call) -> bool:
-        if call.matches_by_input or record.position not in self.earlier.ranks:
+        if record.position not in self.earlier.ranks or (call.matches_by_input and not record.traits.identity):
             return False
         return match_of(record, call) is not Match.EQUAL
 

@@ -23,7 +23,7 @@ from participant.agents.hosting.host import files_of
 from participant.agents.replay.history import decode_page, is_dormant
 from participant.agents.steps.drain import is_portable
 from participant.agents.steps.rules import DoubtfulStep, encode_given, finished_of
-from participant.effects.entries import Kind, State, declined, effect_token, round_token, step_around
+from participant.effects.entries import Kind, State, declined, effect_token, intent_digest, round_token, step_around
 from participant.effects.undone import RecoveryHistory
 from participant.runtime.base.part import Part
 from participant.runtime.execution.replay.identities import identify
@@ -198,6 +198,9 @@ class StepRunner(Part):
         if files is not None:
             files.manager.steps.respell(call)
         call.identity = identify(context, call)
+        if call.matches_by_input:
+            # An operator's decision names the call by its intent, which must be the same in the next run.
+            call.intent = intent_digest(call.identity.stable_digest)
         operation = run.matching.begin(call)
         work = functools.partial(self.dispatcher.dispatch, context, calls, run, operation, call)
         return PendingResult(context, run.execute(operation, work), call)
