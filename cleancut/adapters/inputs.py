@@ -30,7 +30,6 @@ from participant.agents.steps.identity import Identity
 from participant.agents.steps.nested import InnerContext, top_of
 from participant.agents.steps.rules import INNER
 from participant.effects.entries import plain_name
-from participant.runtime.execution.replay import clocks
 from participant.state.fields import TURN_CONTEXT
 from participant.state.warn_once import warn_once
 
@@ -85,10 +84,11 @@ class Input(NamedTuple):
     def identify(self, watches: dict[int, Watch]) -> Identified:
         """Identify a call with this input in the current turn, and add its mutable objects to `watches`."""
         turn = cast("Context", TURN_CONTEXT.get())
+        assert turn.host.steps is not None, "the call is about to become a step"
         digester = Digester(current_scope(), watches)
         digest = self._read(digester)
         version = code_version(turn.host.agent.__cleancut_program__(), "") if digester.tools else 0
-        identity = identity_of(digest, digester.tools, clocks.now_of(turn), version)
+        identity = identity_of(digest, digester.tools, turn.host.steps.now_of(turn), version)
         argument = digest.literal
         if _has_records_without_identity():
             argument = self._read(legacy.TimelessDigester(current_scope(), watches)).literal

@@ -14,7 +14,6 @@ from participant import Context
 from participant.agents.steps.nested import InnerContext
 from participant.agents.steps.rules import INNER
 from participant.effects.entries import Kind, in_step
-from participant.runtime.execution.replay.run import run_of
 from participant.state.fields import TURN_CONTEXT
 
 if TYPE_CHECKING:
@@ -51,20 +50,21 @@ class Progress(NamedTuple):
 def progress_of(tool: str, call_id: str) -> Progress:
     """Look up a call that a model request of the running handler or step has returned."""
     steps = records_ahead(Kind.STEP, step_name_of(tool), call_id)
+    run = _context().run
     return Progress(
         was_asked=bool(records_ahead(Kind.QUESTION, "", call_id)),
         has_started=bool(steps),
-        has_finished=bool(steps) and steps[0].position in run_of(_context()).records.earlier.ended,
+        has_finished=run is not None and bool(steps) and steps[0].position in run.records.earlier.ended,
     )
 
 
 def records_ahead(kind: Kind, name: str, lane: str) -> list[RecordedCall]:
     """Return the records that this run has not reached, of calls with this name under ``ctx.lane(lane)``."""
     context = _context()
-    if context.run is None or not run_of(context).records.exist:
+    if context.run is None or not context.run.records.exist:
         return []
     lane_name = context.current_lane().named(lane).name
-    return run_of(context).records.matcher.unmatched_in_lane(kind.value, in_step(name, context.within), lane_name)
+    return context.run.records.matcher.unmatched_in_lane(kind.value, in_step(name, context.within), lane_name)
 
 
 def was_started_in_step(tool: str, call_id: str) -> bool:

@@ -64,8 +64,10 @@ if TYPE_CHECKING:
     from collections.abc import Collection
 
     from participant.agents.hosting.host import AgentHost
+    from participant.agents.steps.fresh import Now
     from participant.agents.steps.rules import Call
     from participant.agents.streaming import Streamer, TurnSource
+    from participant.effects.entries import Entry
     from participant.runtime.execution.replay.history_store import HistoryLedger
     from participant.runtime.execution.replay.run import HandlerRun
     from protocol.epochs.journal import Position
@@ -173,6 +175,14 @@ class Steps(Protocol):
 
     def step(self, context: Context, calls: TurnSteps, call: Call) -> Awaitable[Any]:
         """Execute a step or ask a question, or return its recorded outcome."""
+        ...
+
+    async def entry(self, token: str) -> Entry | None:
+        """Return the effect ledger's entry with this step id, if any."""
+        ...
+
+    def now_of(self, context: Context) -> Now:
+        """Return the clocks that a handler can read without its context."""
         ...
 
     def token_of(self, lineage: str, turn_id: bytes, position: Position, number: int) -> str:

@@ -205,7 +205,10 @@ class CallMatching:
         records = self._records
         matcher = records.matcher
         moved = (record for record in matcher.similar_in_any_lane(call) if not records.is_current(record.traits))
-        if records.has_other_code and (record := next(moved, None)) is not None:
+        # An adapter names its lanes, so no edit renumbers them. Only the lane tells the nodes of two graphs apart.
+        spec = spec_of(call.function) if isinstance(call, StepCall) else NO_SPEC
+        may_move = spec is NO_SPEC or spec.wrapped_call is not None
+        if may_move and records.has_other_code and (record := next(moved, None)) is not None:
             matcher.match_by_position(call, among=[record])
             return True
         if not (isinstance(call, StepCall) and call.runs_if_different):

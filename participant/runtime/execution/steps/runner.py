@@ -26,6 +26,7 @@ from participant.agents.steps.rules import DoubtfulStep, encode_given, finished_
 from participant.effects.entries import Kind, State, declined, effect_token, intent_digest, round_token, step_around
 from participant.effects.undone import RecoveryHistory
 from participant.runtime.base.part import Part
+from participant.runtime.execution.replay import clocks
 from participant.runtime.execution.replay.identities import identify
 from participant.runtime.execution.replay.pending import PendingResult
 from participant.runtime.execution.replay.run import is_busy, run_of
@@ -61,6 +62,7 @@ if TYPE_CHECKING:
     from participant.agents.context import Context
     from participant.agents.hosting.host import AgentHost
     from participant.agents.replay.history import ReplayHistory
+    from participant.agents.steps.fresh import Now
     from participant.agents.steps.rules import Call, TurnSteps
     from participant.effects.backend import EffectBackend
     from participant.effects.entries import Entry
@@ -204,6 +206,9 @@ class StepRunner(Part):
         operation = run.matching.begin(call)
         work = functools.partial(self.dispatcher.dispatch, context, calls, run, operation, call)
         return PendingResult(context, run.execute(operation, work), call)
+
+    def now_of(self, context: Context) -> Now:
+        return clocks.now_of(context)
 
     def token_of(self, lineage: str, turn_id: bytes, position: Position, number: int) -> str:
         kind, name, ordinal, key = position
