@@ -130,6 +130,8 @@ class StepRequest(NamedTuple):
     """It is a retry of a failed step, so it must not be given a failure from another position."""
     is_another: Callable[[Entry], bool] = lambda _: False
     """Whether an entry of the same name is that of another function."""
+    has_other_identity: Callable[[Entry], bool] = lambda _: False
+    """Whether an entry differs in values that the intent omits, such as a model's hidden fields."""
     objects: bytes = b""
     """See `same_objects`."""
     objects_of: Callable[[Entry], bytes] = lambda _: b""
@@ -144,7 +146,8 @@ class StepRequest(NamedTuple):
             return False
         # Within a turn, lanes and order tell calls apart.
         own = entry.assignments[-1].message_id == self.message_id
-        return own or same_objects(self.objects_of(entry), self.objects)
+        has_same_objects = own or same_objects(self.objects_of(entry), self.objects)
+        return has_same_objects and not self.has_other_identity(entry)
 
 
 class Assignment(NamedTuple):
@@ -264,9 +267,13 @@ class UndoneEffects:
         if any(entry.token in self._unassigned for entry in entries):
             self._over.add(message_id)
 
+    def has_entry_at(self, place: str, intent: bytes) -> bool:
+        """Whether an undone entry with this intent has had this position."""
+        return any(entry.intent == intent for entry in self._by_place.get(place, ()))
+
     def may_match(self, wanted: StepRequest) -> bool:
         """Whether a call may be given an entry from another position."""
-        if any(entry.intent == wanted.intent for entry in self._by_place.get(wanted.place, ())):
+        if self.has_entry_at(wanted.place, wanted.intent):
             return False
         logged = self._history is not None and bool(self._history.participant)
         return wanted.again or logged or wanted.place in self._by_place or wanted.place in self._taken

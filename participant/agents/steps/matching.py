@@ -131,7 +131,7 @@ class Matcher:
         self._keyed: dict[Position, str] = {}
         """Owners of the calls with a key."""
         self._lent: dict[Hashable, RecordedCall] = {}
-        """The finished records that rule 3 has given to calls that are not equal, by their index keys."""
+        """The executed records that rule 3 has given to calls that are not equal, by their index keys."""
         self.inexact: set[Position] = set()
         """The positions that were taken by a different call."""
         self.has_legacy_records = False
@@ -181,6 +181,10 @@ class Matcher:
         """Rule 2: return the record that equals this call, if another call has received its result."""
         lent = (self._lent[key] for key in self._keys_of(call) if key in self._lent)
         return next((recorded for recorded in lent if recorded.position not in self.released_guesses), None)
+
+    def forget_lent(self, position: Position) -> None:
+        """Record that the call which took this position has not received the result of another."""
+        self._lent = {key: lent for key, lent in self._lent.items() if lent.position != position}
 
     def next_if_similar(self, call: Call) -> RecordedCall | None:
         """Return the next record with the call's name in its lane, if it is at least similar."""
@@ -331,7 +335,7 @@ class Matcher:
     def _equal(self, call: Call, *lane: str) -> RecordedCall | None:
         for recorded in self.released_guesses.values():
             if (not lane or recorded.traits.lane in lane) and self._is_equal(recorded, call):
-                self._lent = {key: lent for key, lent in self._lent.items() if lent.position != recorded.position}
+                self.forget_lent(recorded.position)
                 return self.released_guesses.pop(recorded.position)
         oldest: list[RecordedCall] = []
         for key in self._keys_of(call):
@@ -349,8 +353,9 @@ class Matcher:
         if match is Match.DIFFERENT:
             self.inexact.add(recorded.position)
         is_guess = match is Match.SIMILAR or (match is Match.DIFFERENT and call.repeatable)
+        has_acted = recorded.position in self._ends or (recorded.position in self._claims and not call.harmless)
         # The digests of earlier releases include what steps change, so an equal one proves nothing.
-        if is_guess and recorded.position in self._ends and recorded.traits.identity and not call.declares_intent:
+        if is_guess and has_acted and recorded.traits.identity and not call.declares_intent:
             for digest in _recorded_digests(recorded):
                 self._lent[str(call.kind), call.name, digest, recorded.traits.owner] = recorded
         return True

@@ -12,9 +12,11 @@ import logging
 from typing import TYPE_CHECKING, Final
 
 import msgspec
+from msgspec.structs import replace
 
 from participant.agents.failures.failed_steps import round_of
 from participant.agents.replay.history import Page, RecordedCall, ReplayHistory, decode_page, decode_traits
+from participant.agents.steps.identity import Match, compare, decode_identity
 from participant.agents.steps.matching import Matcher
 from participant.agents.steps.nested import EarlierNestedCalls
 from participant.effects.entries import WITHDRAWN, Kind, State, plain_name, step_around, took_effect
@@ -88,11 +90,39 @@ def read_earlier(
         if position not in known:
             known[position] = record
             history.calls.append(record)
+        elif entry.kind is Kind.STEP and entry.state is not State.FAILED and _is_displaced(record, known[position]):
+            known[position] = _describing(record, known[position])
+            history.calls.append(known[position])
     earlier.ranks = {position: (rank, intent) for rank, (position, intent) in enumerate(finished.items())}
     earlier.ended.update(finished, ((CALL, "", 0, step.key) for step in journal.values() if _has_answer(step)))
     raised = {position: known[position].intent for position in history.errors.keys() & known.keys()}
     by_order = by_order or not finished.keys() <= known.keys()
     return earlier, history, Matcher(known.values(), raised | finished, claims, by_order=by_order)
+
+
+def _is_displaced(claim: RecordedCall, record: RecordedCall) -> bool:
+    """Whether the history has another call at the position of a side effect.
+
+    A run that wants another call there records it before it stops. A restored epoch may also have such a call from
+    before the claim. The claim says what reached the outside world, and a call that cannot find it would be repeated.
+    """
+    claimed = decode_identity(claim.traits.identity)
+    recorded = decode_identity(record.traits.identity)
+    if claim.traits.harmless or claimed is None or recorded is None:
+        return False
+    return compare(claimed, recorded) is not Match.EQUAL
+
+
+def _describing(claim: RecordedCall, record: RecordedCall) -> RecordedCall:
+    """Return the record with the identity of the call that was claimed."""
+    traits = replace(
+        record.traits,
+        identity=claim.traits.identity,
+        bound_values_digest=claim.traits.bound_values_digest,
+        owner=claim.traits.owner,
+        lane=claim.traits.lane,
+    )
+    return replace(claim, traits=traits)
 
 
 def begun_in(journal: Collection[FinishedStep], entries: Collection[Entry]) -> EarlierNestedCalls:

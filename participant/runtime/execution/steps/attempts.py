@@ -40,9 +40,11 @@ from participant.agents.calls.errors import Rejected
 from participant.agents.hosting.host import files_of
 from participant.agents.hosting.in_threads import call_hooked, renew_for_async
 from participant.agents.hosting.running import watched
+from participant.agents.replay.history import identity_in
 from participant.agents.replay.lanes import LANE, NO_LANE
 from participant.agents.steps.courses import merge_claim
 from participant.agents.steps.errors import encode_error
+from participant.agents.steps.identity import Match, compare, decode_identity
 from participant.agents.steps.nested import release_threads
 from participant.agents.steps.rules import (
     IN_STEP,
@@ -219,11 +221,15 @@ class StepCaller:
         outcome_or_claim = await self._reconcile(
             step, context, claim.claim_id, f"raised {error}" if error else verdict.doubt
         )
-        return (
-            await self._attempts(step, context, outcome_or_claim, _LONG_AGO)
-            if isinstance(outcome_or_claim, bytes)
-            else outcome_or_claim
-        )
+        if not isinstance(outcome_or_claim, bytes):
+            return outcome_or_claim
+        claim_id = outcome_or_claim
+        if not call.idempotent and _is_only_similar(claim, call):
+            # The claimed call did not happen. Replace its entry, or a replay of it would get this call's result.
+            run_of(context).records.matcher.forget_lent(call.position)
+            released = await self._record_outcome(token, claim_id, State.RELEASED)
+            claim_id = await self._claim_if_awaited(step, context, released.entry)
+        return await self._attempts(step, context, claim_id, _LONG_AGO)
 
     async def _wait_for_inner_decisions(self, step: RunningStep, context: Context) -> None:
         """Park on a nested step that is in doubt. This precedes the claim, which would use up this step's decision."""
@@ -511,10 +517,14 @@ class StepCaller:
                 await self._running.pause_until(step, permit.changed())
         if released is None:
             return claim_id
+        return await self._claim_if_awaited(step, context, released.entry)
+
+    async def _claim_if_awaited(self, step: RunningStep, context: Context, released: Entry) -> bytes:
+        """Claim a step again that has released its own claim. Raises `StepSuspended` if it must not run."""
         if not _is_awaited(step):
             # A rollback or a cancellation has taken the released claim as proof that the call is not made.
             raise StepSuspended("its turn had stopped waiting, so the call was not made")
-        new_claim_id = await self._claim_again(step, context, released.entry)
+        new_claim_id = await self._claim_again(step, context, released)
         if new_claim_id is None:
             raise StepSuspended  # the turn reads what became of the step
         return new_claim_id
@@ -816,3 +826,8 @@ def _taken_over(entry: Entry) -> FencedError:
         f"step {entry.name} of {entry.agent} is running here, but session {entry.session} of {entry.participant} "
         "has taken it over"
     )
+
+
+def _is_only_similar(claim: Entry, call: StepCall) -> bool:
+    claimed = decode_identity(identity_in(claim.traits))
+    return claimed is not None and call.identity is not None and compare(claimed, call.identity) is Match.SIMILAR

@@ -171,6 +171,11 @@ class Dispatcher:
                         raise
                     self._enter(state)
                 verdict = decide(call, self._facts(state) if state.facts else state.claimed)
+            undone = host.undone_effects
+            if undone is not None and undone.has_entry_at(call.position_id, call.intent):
+                # The journal had the outcome, but the ledger takes it for undone, as when the epoch was committed
+                # after a crash. Unless this turn claims the entry, a later equal step would take it and not run.
+                await self._places.token(host, context, call)
             outcome = (
                 verdict.end if state.claimed is None else self._with_course(state, state.claimed.entry, verdict.end)
             )
