@@ -42,7 +42,6 @@ class AsyncContext(Protocol):
     source: AgentId
     input_token: str
     attempt: int
-    committed: int
     closed: bool
 
     def wait_task(self, token: str, *, timeout: float | str | timedelta | None = None) -> Awaitable[TaskStatus]: ...
@@ -62,6 +61,8 @@ class AsyncContext(Protocol):
     def cancelled(self) -> bool: ...
     @property
     def strict(self) -> bool: ...
+    @property
+    def committed(self) -> int: ...
     @property
     def random(self) -> Random: ...
     @property

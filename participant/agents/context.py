@@ -243,9 +243,10 @@ class Context:
         "calls",
         "carried",
         "closed",
-        "committed",
+        "commit_count",
         "epoch_requests",
         "forgets",
+        "has_read_committed",
         "host",
         "input_token",
         "outputs",
@@ -286,8 +287,9 @@ class Context:
         self._message_id = message_id
         self.turn_id = message_id
         """See `Envelope.turn_id`."""
-        self.committed = 0
-        """How often `commit` has taken effect for this message, in this run of the handler and in earlier ones."""
+        self.commit_count = 0
+        """Internal: `committed`, for the runtime."""
+        self.has_read_committed = False
         self.input_token = message.token
         """The idempotency key of the external input that is being handled or that started this call chain, or ""."""
         self.carried: Headers = message.headers
@@ -318,6 +320,12 @@ class Context:
     def message_id(self) -> bytes:
         """Id of the message being handled: the same whenever it is handled again. It prints as hexadecimal digits."""
         return PrintedId(self._message_id)
+
+    @property
+    def committed(self) -> int:
+        """How often `commit` has taken effect for this message, in this run of the handler and in earlier ones."""
+        self.has_read_committed = True
+        return self.commit_count
 
     @property
     def headers(self) -> Mapping[str, str]:
@@ -766,7 +774,8 @@ class Context:
             keywords: More arguments of the function. An argument with the name of a setting above needs
                 `functools.partial`; only ``key``, ``timeout``, ``repeatable`` and a ``codec`` that is no `Codec` are
                 passed on to a function that has such an argument itself, or ``**keywords``. The others are passed on
-                only if the function cannot be called without them.
+                only if the function cannot be called without them. Under ``strict``, an option that would go to
+                ``**keywords`` raises `TypeError`.
 
         Returns:
             What the function returned, as it was recorded.
@@ -798,6 +807,7 @@ class Context:
             diverged=diverged,
             timeout=timeout,
             fixtures=self.host.fixtures,
+            strict=steps.strict,
         )
         return steps.step(self, calls, call)
 
@@ -950,7 +960,7 @@ class Context:
         lane = LANE.get() or self._lane
         if lane is None:
             lane = self._lane = Lane()
-        if not self.committed:
+        if not self.commit_count:
             return lane
         lanes = self._lanes = self._lanes or Lanes()
         return lanes.like(lane)
@@ -969,8 +979,9 @@ class Context:
         State, sends, timers and outputs take effect, and the turn's finished steps are discarded. The caller keeps
         waiting, and no other message is handled in between. After a crash, a rollback, a move or a failed attempt, the
         handler restarts from the top with the state of the last commit. It must work out where to resume from that
-        state, or from `committed`. The commit waits for any steps, questions, calls or `sleep` in the turn's other
-        tasks.
+        state, or from `committed`. If it repeats a committed side effect instead, it gets the recorded result or an
+        error, as far as its records show that. The commit waits for any steps, questions, calls or `sleep` in the
+        turn's other tasks.
 
         Raises:
             Unsavable: A part of the state cannot be saved. Nothing has taken effect.
@@ -987,7 +998,7 @@ class Context:
     def begin_after_commit(self, message: Envelope) -> None:
         """Internal: reset this context for the message's next turn."""
         self.turn_id = message.turn_id
-        self.committed = message.commits
+        self.commit_count = message.commits
         self.attempt = 1
         self.sends = []
         self._ordinal = 0

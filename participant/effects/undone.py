@@ -137,9 +137,14 @@ class StepRequest(NamedTuple):
     objects_of: Callable[[Entry], bytes] = lambda _: b""
     harmless: bool = False
     """It may be done again under any token."""
+    corrected: Callable[[Entry, bool | None], bool | None] = lambda _, by_digests: by_digests
+    """See `participant.agents.steps.other_turns.is_same_effect`."""
 
     def is_same(self, entry: Entry) -> bool | None:
         """Whether an entry of the same name and intent had the same arguments and objects. None: nobody can tell."""
+        return self.corrected(entry, self._has_same_digests(entry))
+
+    def _has_same_digests(self, entry: Entry) -> bool | None:
         if UNKNOWN_ARGUMENTS in (entry.arguments, self.arguments):
             return None
         if entry.arguments != self.arguments:
@@ -170,6 +175,8 @@ class UndoneEffects:
         """Undone entries by their own id, and by the id of each position that has owned them."""
         self._by_intent: dict[tuple[Kind, str, bytes], dict[str, Entry]] = {}
         """Undone entries without a key, by kind, name and intent."""
+        self._intents: dict[tuple[str, bytes], bytes] | None = None
+        """Their intents by name and canonical digest, once `recorded_intent` has needed them."""
         self._placed: dict[str, str] = {}
         """The id assigned to each position."""
         self._begun: dict[bytes, dict[str, Entry]] = {}
@@ -237,9 +244,19 @@ class UndoneEffects:
                     self._by_place.setdefault(token, []).append(entry)
                 if not entry.key and entry.state is not State.EXPIRED:
                     self._by_intent.setdefault((entry.kind, entry.name, entry.intent), {})[entry.token] = entry
+                    self._intents = None
             elif place.token != entry.token:
                 self._placed[place.token] = entry.token
                 self._taken.add(entry.token)
+
+    def recorded_intent(self, name: str, intent: bytes, digest: bytes, digest_of: Callable[[Entry], bytes]) -> bytes:
+        """The intent under which an undone step has these arguments. It differs if a deploy has added a field."""
+        if (Kind.STEP, name, intent) in self._by_intent:
+            return intent
+        if self._intents is None:
+            entries = (next(iter(alike.values())) for alike in self._by_intent.values())
+            self._intents = {(entry.name, digest_of(entry)): entry.intent for entry in entries}
+        return self._intents.get((name, digest), intent)
 
     def of_turn(self, message_id: bytes) -> list[Entry]:
         """The entries from earlier runs of a turn that no run has reached since."""

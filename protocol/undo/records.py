@@ -109,6 +109,8 @@ class Effect(msgspec.Struct, array_like=True):
     """False: its last run never started it, so it happened only if the effect ledger has it."""
     inputs: str = ""
     """The step's note of the files that it was given. See `file_inputs`."""
+    identity: bytes = b""
+    """Empty if the intent was declared, and below data format 6."""
 
 
 class FileInput(msgspec.Struct, array_like=True):

@@ -17,6 +17,7 @@ import msgspec
 from blake3 import blake3
 
 from participant.agents.hosting.cancelling import CLEANUP_SUFFIX, apply_cancellation
+from participant.agents.steps.identity import Identity, Match, compare, decode_identity
 from protocol.calls import ANSWER_TYPE, CALL, CANCEL_TYPE, SIGNAL, decode_answer, decode_note
 from protocol.epochs.journal import with_call_note
 from protocol.ids import MESSAGE_ID_BYTES
@@ -29,7 +30,7 @@ if TYPE_CHECKING:
 
 
 class Request(NamedTuple):
-    """The identity of a call, by which a replay matches it to its record."""
+    """The key by which a replay finds an equal call."""
 
     target: str
     name: str
@@ -53,21 +54,30 @@ class RequestIds:
         self._equal: dict[Request, deque[bytes]] = {}
         self._in_lane: dict[tuple[Request, str], deque[bytes]] = {}
         self._placed: dict[str, deque[bytes]] = {}
+        self._by_lane: dict[tuple[str, str], deque[bytes]] = {}
+        self._by_target: dict[tuple[str, str], deque[bytes]] = {}
+        """The calls that may have side effects, by name and target."""
+        self.identities: dict[bytes, bytes] = {}
+        """The encoded identities of the calls of earlier attempts."""
         self._cleanup: list[tuple[bytes, CallNote]] = []
         for entry in host.journals.get(message, {}).values():
             if entry.kind == CALL and entry.shown == within:
                 note = decode_note(entry.result)
                 self.unclaimed[entry.key] = Request(note.target, entry.name, entry.intent)
+                self.identities[entry.key] = entry.identity
                 if note.lane.endswith(CLEANUP_SUFFIX):
                     self._cleanup.append((entry.key, note))
                 else:
                     self._index(entry.key, note)
-        self._used = frozenset(self.unclaimed)
+        self.used = set(self.unclaimed)
 
     def _index(self, request_id: bytes, note: CallNote) -> None:
         request = self.unclaimed[request_id]
         self._equal.setdefault(request, deque()).append(request_id)
         self._in_lane.setdefault((request, note.lane), deque()).append(request_id)
+        if not note.read:
+            self._by_lane.setdefault((request.name, note.lane), deque()).append(request_id)
+            self._by_target.setdefault((request.name, request.target), deque()).append(request_id)
         if note.placed:
             self._placed.setdefault(request.name, deque()).append(request_id)
 
@@ -86,6 +96,33 @@ class RequestIds:
             return None
         return self._first(self._in_lane.get((request, lane))) or self._first(self._equal.get(request))
 
+    def find_same(self, request: Request, identity: Identity, lane: str, *, placed: bool) -> bytes | None:
+        """An unclaimed call that equals this one, or else the next one if it is similar."""
+        equal = self.find_equal(request, lane)
+        if equal is not None or not self.unclaimed:
+            return equal
+        following = (
+            self.find_by_position(request.name) if placed else self._first(self._by_lane.get((request.name, lane)))
+        )
+        return following if following is not None and self.is_same(following, request, identity) else None
+
+    def is_same(self, request_id: bytes, request: Request, identity: Identity) -> bool:
+        """Whether an unclaimed call is at least similar to this one."""
+        recorded = decode_identity(self.identities[request_id])
+        if recorded is None or self.unclaimed[request_id].target != request.target:
+            return False
+        return compare(recorded, identity) is not Match.DIFFERENT
+
+    def find_replaced(self, request: Request, lane: str, *, strict: bool) -> bytes | None:
+        """An unclaimed call that this one may be a changed version of: one to the same agent, preferably of its lane.
+
+        Under `strict`, the next call of its lane counts whatever its target.
+        """
+        in_lane = self._first(self._by_lane.get((request.name, lane)))
+        if in_lane is not None and (strict or self.unclaimed[in_lane].target == request.target):
+            return in_lane
+        return self._first(self._by_target.get((request.name, request.target)))
+
     def find_by_position(self, name: str) -> bytes | None:
         """The unclaimed call that the handler had made next with this type of message."""
         return self._first(self._placed.get(name))
@@ -102,7 +139,7 @@ class RequestIds:
         while True:
             self._counts[series] += 1
             identity = blake3(self._prefix + f"\0{series}\0{self._counts[series]}".encode()).digest(MESSAGE_ID_BYTES)
-            if identity not in self._used:
+            if identity not in self.used:
                 return identity
 
 

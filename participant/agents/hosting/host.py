@@ -567,7 +567,7 @@ class AgentHost:
         context = Context(self, envelope.id, envelope.source, envelope.attempts + 1, envelope.taken_in, envelope)
         if envelope.commits:
             context.turn_id = envelope.turn_id
-            context.committed = envelope.commits
+            context.commit_count = envelope.commits
         if envelope.headers and (RETRY_OF, envelope.turn_id.hex()) in envelope.headers:
             from participant.agents.calls import retry_point
 

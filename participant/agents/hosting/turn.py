@@ -210,7 +210,7 @@ class Turn(msgspec.Struct, eq=False):
         context = self.context
         calls = context.calls
         state = host.state
-        if calls is None and not (so_far or state.logged or host.may_step or context.committed or context.timers):
+        if calls is None and not (so_far or state.logged or host.may_step or context.commit_count or context.timers):
             # Fast path: the same as the code below, without the rare cases.
             state.commit()
             context.closed = True
@@ -231,7 +231,7 @@ class Turn(msgspec.Struct, eq=False):
             # A handler may have swallowed `Parking`, or left a payment running. Committing would drop the message, and
             # with it the only turn that can still learn the outcome.
             calls.check_over(host.id, run.abandoned_calls() if run is not None and calls.running else 0)
-        used_state = (host.may_step and bool(state.touched)) or so_far or context.committed
+        used_state = (host.may_step and bool(state.touched)) or so_far or context.commit_count
         # While a migration runs, the agent's state is still in that turn's message.
         logs_state = state.logged and not host.state_is_logged and not (so_far and host.migrating)
         base_state = committed_state(host.agent) if logs_state else b""
@@ -254,6 +254,8 @@ class Turn(msgspec.Struct, eq=False):
             if state.logged or host.history is not None:
                 steps = self.steps_for_log()
             host.end_calls(context, done=True)
+        elif context.commit_count:
+            host.journals.pop(context.turn_id, None)  # what it has inherited from its commits
         # `on_restored` runs again after each crash, so it must not change the history digest.
         if used_state and not self.envelope.type.startswith(RESERVED_PREFIX):
             host.history_digest = next_history_digest(host.history_digest, self.envelope)

@@ -21,6 +21,7 @@ A *lane* is the handler or one of its asyncio tasks, with a name that stays the 
 from __future__ import annotations
 
 from collections import Counter
+from itertools import islice
 from typing import TYPE_CHECKING, Final
 from zlib import crc32
 
@@ -99,6 +100,16 @@ class RecordedCall(msgspec.Struct, array_like=True, frozen=True, gc=False):
     traits: Traits
 
 
+class RecordedRequest(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """A call to another agent. A rollback erases its journal entry, but not what the other agent has paid."""
+
+    target: str
+    name: str
+    identity: bytes
+    lane: str
+    code_version: int
+
+
 class ReplayEvent(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_defaults=True):
     """A replay event: an outcome that was delivered to the handler, or one of its timers firing."""
 
@@ -143,15 +154,18 @@ class Page(msgspec.Struct, array_like=True, frozen=True):
     failed_calls: list[tuple[Position, Step]] = []
     patches: dict[str, PatchAnswer] = {}
     """All answers so far, since there are few."""
+    requests: list[tuple[bytes, RecordedRequest]] = []
+    before_commit: bytes = b""
+    """Only in the page that `participant.agents.replay.before_commit` writes."""
 
 
 class _Written:
     """How much of the history has been written to one destination: the journal or the effect ledger."""
 
-    __slots__ = ("calls", "events", "failed_calls", "reads", "stale", "times")
+    __slots__ = ("calls", "events", "failed_calls", "reads", "requests", "stale", "times")
 
     def __init__(self) -> None:
-        self.events = self.calls = self.times = self.reads = 0
+        self.events = self.calls = self.times = self.reads = self.requests = 0
         self.stale = False
         self.failed_calls: dict[Position, Step] = {}
         """The failures that have not been written yet."""
@@ -219,6 +233,8 @@ class ReplayHistory:
         self.reads: dict[bytes, bytes] = {}
         """Encoded answers, by the id and the content of their requests."""
         self.failed_calls: dict[Position, Step] = {}
+        self.requests: dict[bytes, RecordedRequest] = {}
+        """By request id."""
         self.patches: dict[str, PatchAnswer] = {}
         self._journal = _Written()
         self._ledger = _Written()
@@ -238,6 +254,7 @@ class ReplayHistory:
             self._times.update(page.times)
             self.reads.update(page.reads)
             self.failed_calls.update(page.failed_calls)
+            self.requests.update(page.requests)
             self.patches.update(page.patches)
             self.failures = max(self.failures, page.failures)
         self.pages = in_ledger[-1].number + 1 if ledger_is_newer else known
@@ -409,7 +426,11 @@ class ReplayHistory:
         failed_calls = list(written.failed_calls.items())
         written.failed_calls = {}
         written.stale = False
-        return encode(Page(self.pages, self.failures, self._past, first, *new, reads, failed_calls, self.patches))
+        requests = list(islice(self.requests.items(), written.requests, None))
+        written.requests = len(self.requests)
+        return encode(
+            Page(self.pages, self.failures, self._past, first, *new, reads, failed_calls, self.patches, requests)
+        )
 
 
 def calls_in(journal: Iterable[FinishedStep]) -> list[RecordedCall]:

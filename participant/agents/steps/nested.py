@@ -81,7 +81,7 @@ class InnerContext(Context):
         message = outer._message  # noqa: SLF001 - of this class
         super().__init__(host, bytes(message_id), outer.source, outer.attempt, outer.taken_in, message)
         self.turn_id = outer.turn_id
-        self.committed = outer.committed
+        self.commit_count = outer.commit_count
         self.carried = outer.carried
         self.outer = outer
         self.step_name = step

@@ -2,7 +2,8 @@
 
 A keyword may be both an option of the step and a parameter of its function. ``key``, ``timeout``, ``repeatable`` and
 ``codec`` go to the function if it accepts them. The others go to the step, unless the function requires them. If the
-author may have meant the opposite, a warning is logged once.
+author may have meant the opposite, a warning is logged once. Under ``strict``, it is an error to give an option to a
+function that takes it only through ``**keywords``.
 
 A new option must be of the first sort, because programs may already pass a keyword of its name to their functions.
 """
@@ -86,9 +87,15 @@ def accepted_options(parameters: Mapping[str, Parameter], bound: Container[str])
     return {name: taken for name, taken in accepted.items() if name not in bound}
 
 
-def goes_to_function(function: str, option: str, taken: AcceptedKeyword) -> bool:
+def goes_to_function(function: str, option: str, taken: AcceptedKeyword, *, strict: bool = False) -> bool:
     """Whether the function gets an option that was given, and that it could take."""
     if option in _FUNCTION_FIRST:
+        if strict and not taken.named:
+            raise TypeError(
+                f"step {function}: {option}= may be an option of the step, or belong to the function's **keywords. For "
+                f"the function, write functools.partial({function}, {option}=...). For the step, call it from a "
+                "function without **keywords"
+            )
         if option in {"key", "repeatable"} and not taken.named:
             _warn_once(
                 function,
@@ -140,6 +147,7 @@ def step_call(
     repeatable: object = NOT_GIVEN,
     codec: object = NOT_GIVEN,
     fixtures: Fixtures | None = None,
+    strict: bool = False,
 ) -> StepCall:
     """Validate a step before it has any effect, and assign its position in the turn.
 
@@ -169,7 +177,7 @@ def step_call(
             if given[option] is not _DEFAULTS[option]
             and len(arguments) <= taken.after
             and not isinstance(given[option], Codec)
-            and goes_to_function(signature.name, option, taken)
+            and goes_to_function(signature.name, option, taken, strict=strict)
         }
         if "timeout" in for_function and isinstance(timeout, int | float) and 0 < timeout < TIMEOUT_SECONDS_MAX:
             # Let the function's own timeout expire first. The default is a backstop in case it does not.

@@ -426,8 +426,8 @@ def _is_same_call(call: Call, facts: Facts, intent: bytes, identity: bytes) -> b
         return has_intent
     if has_intent and isinstance(call, StepCall) and call.claim:
         return True  # this very call has run, which needs no comparison
-    # Matching gives a call the intent of its record. The record of a key may be in another turn, which it does not see.
-    if not (has_intent or (call.key and isinstance(call, StepCall))):
+    # The intent of a question says which text the person saw, and that of a disputed call names a decision.
+    if not has_intent and (call.has_borrowed_record or isinstance(call, AskCall)):
         return False
     return compare(recorded, call.identity) is not Match.DIFFERENT
 

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING
 
 from participant.agents.failures.failed_steps import round_of
 from participant.agents.steps.interrupted import resumable_tools
+from participant.agents.steps.other_turns import has_equal_arguments, is_same_effect
 from participant.agents.steps.owners import is_another
 from participant.effects.entries import UNKNOWN_ARGUMENTS, Kind, State, plain_name, same_objects, took_effect
 from protocol.calls import chat_message_id
@@ -44,6 +45,7 @@ def effect_of(call: RecordedCall, token: str) -> Effect:
         traits.bound_values_digest,
         traits.objects_digest,
         declared=bool(traits.undo_identity),
+        identity=b"" if traits.undo_identity else traits.identity,
     )
 
 
@@ -90,8 +92,14 @@ def effects_of(
 
 def is_same(old: Effect, new: Effect) -> bool | None:
     """Whether two steps are equal. None if they have the same intent, but the rest cannot be compared."""
-    if (old.name, old.intent) != (new.name, new.intent) or is_another(old.owner, new.owner):
+    if old.name != new.name or is_another(old.owner, new.owner):
         return False
+    if old.intent != new.intent and not has_equal_arguments(old.identity, new.identity):
+        return False
+    return is_same_effect(old.identity, new.identity, by_digests=_has_same_digests(old, new))
+
+
+def _has_same_digests(old: Effect, new: Effect) -> bool | None:
     objects = same_objects(old.objects, new.objects)
     if objects is False:
         return False

@@ -29,6 +29,7 @@ from participant.agents.hosting.turn import count_commit
 from participant.agents.messaging.messages import RESERVED_PREFIX, encode_envelope
 from participant.agents.persistence.forgetting import forgotten_host, inherited_messages, pass_journals
 from participant.agents.persistence.shard_notes import RENEWED
+from participant.agents.replay import before_commit
 from participant.agents.scheduling import timers as timing
 from participant.logs.inputs import came_with_token, digests_with, message_digest
 from participant.logs.turns.records import (
@@ -365,7 +366,10 @@ class Replay:
             # The cancellation mark records whether the handler has already run its cleanup.
             logged = (step for step in record.steps if step.position == MARK)
             mark = next(logged, mark_of(agent.host, agent.mailbox[0][0]))
+            changed = (step for step in record.steps if step.position == before_commit.BEFORE_COMMIT)
+            effects = next(changed, before_commit.entry_of(agent.host, agent.mailbox[0][0].turn_id))
             count_commit(agent.host)
+            before_commit.pass_on(agent.host, agent.mailbox[0][0].turn_id, effects)
             put_mark(agent.host, agent.mailbox[0][0].turn_id, mark)
         else:
             self._take_message(agent, record)  # it raises, unless the message is that of `on_restored`

@@ -65,7 +65,7 @@ def in_own_lane(make: Callable[..., asyncio.Task[Any]], variables: contextvars.C
     lane = context.current_lane().task()
     lanes = sequencer.children.lanes
     # A task from before a commit keeps its name, as it would if the handler had restarted.
-    while context.committed and (other := lanes.get(lane.name)) is not None and not other.done():
+    while context.commit_count and (other := lanes.get(lane.name)) is not None and not other.done():
         lane = context.current_lane().task()
     if variables is not None:
         with contextlib.suppress(RuntimeError):  # the context is already entered: share the parent's lane

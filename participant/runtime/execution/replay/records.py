@@ -13,7 +13,8 @@ from zlib import crc32
 from msgspec.structs import replace
 
 from participant.agents.persistence.code_digest import code_version
-from participant.agents.replay.history import RecordedCall, ReplayHistory, Traits
+from participant.agents.replay.before_commit import BEFORE_COMMIT
+from participant.agents.replay.history import RecordedCall, RecordedRequest, ReplayHistory, Traits
 from participant.agents.steps.identity import Match, encode_identity
 from participant.agents.steps.matching import Matcher, match_of
 from participant.agents.steps.owners import module_of
@@ -63,6 +64,8 @@ class RunRecords:
         self.step_ids = self.earlier.tokens
         self.start_times = self.earlier.began
         """By position. This run adds the start times of its own calls."""
+        self.requests: dict[tuple[str, str], dict[bytes, RecordedRequest]] = {}
+        """The calls to other agents in the replay history of earlier runs, by name and target."""
         self.waits_reached: set[Position] = set()
         """The agent calls and sleeps that this run has begun."""
         self.patches_asked: set[str] = set()
@@ -82,6 +85,8 @@ class RunRecords:
         turn = self._host.turn
         self._input_digests[0 if turn is None else crc32(turn.envelope.body)] = None
         within = self._context.within
+        if BEFORE_COMMIT in journal:
+            journal = {position: entry for position, entry in journal.items() if position != BEFORE_COMMIT}
         self.exist = bool(journal or entries) and (not within or within in self._run.nested.parent_ids)
         if not self.exist:
             self.matcher = Matcher((), by_order=True)
@@ -99,6 +104,8 @@ class RunRecords:
         )
         self.step_ids = self.earlier.tokens
         self.start_times = self.earlier.began
+        for request_id, request in history.requests.items():
+            self.requests.setdefault((request.name, request.target), {})[request_id] = request
         # Pages from before a rollback are dropped when this run commits. If a crash loses that commit, only pages of
         # the current incarnation are recovered, so write one.
         ledger = self._run.store.ledger
@@ -125,6 +132,11 @@ class RunRecords:
     def has_unversioned_records(self) -> bool:
         """Whether a release before 0.4.0 recorded some of the earlier calls."""
         return any(not record.traits.code_version for record in self.matcher.earlier.values())
+
+    @property
+    def code_version(self) -> int:
+        """The version of the agent's own code."""
+        return self._versions[""]
 
     def is_current(self, traits: Traits) -> bool:
         """Whether the running code version first made a call. A record without a version counts as changed."""

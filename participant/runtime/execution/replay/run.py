@@ -28,6 +28,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 from participant.agents.calls.errors import CallFailed
 from participant.agents.hosting.cancelling import MARK
+from participant.agents.replay.before_commit import entry_of
 from participant.agents.replay.history import RecordedCall, ReplayHistory, decode_traits
 from participant.agents.replay.lanes import LANE, NO_LANE
 from participant.agents.steps.errors import encode_error
@@ -47,6 +48,7 @@ from participant.runtime.execution.replay.cancellation import RunCancelling
 from participant.runtime.execution.replay.history_store import HistoryStore
 from participant.runtime.execution.replay.nested_records import NestedRecords
 from participant.runtime.execution.replay.records import RunRecords
+from participant.runtime.execution.replay.repetitions import RestartedHandler
 from participant.runtime.execution.replay.sequencer import Sequencer
 from participant.runtime.execution.replay.supervision import end_parked, watch_child
 from participant.runtime.shared.user_code.hooks import WAITS
@@ -94,6 +96,11 @@ class HandlerRun:
         """The runs of running steps with nested steps -> a function that interrupts the step."""
         self.follows_commit = False
         """Whether this run continues from a commit, rather than from the start of the handler."""
+        self.restarted: RestartedHandler | None = None
+        """Set if the handler has restarted after a commit that followed side effects."""
+        is_restart = context.commit_count and context.run is None and not context.within
+        if is_restart and (inherited := entry_of(self._host, context.turn_id)) is not None:
+            self.restarted = RestartedHandler(inherited)
         self.is_committing = False
         """Whether the turn is ending with `Context.commit`."""
         self.ended_uncommitted = False
@@ -136,6 +143,7 @@ class HandlerRun:
         self._host.history_digest = self.records.digest_after_commit()
         run = self.context.run = HandlerRun(self.context)
         run.follows_commit = True
+        run.restarted = self.restarted
         run.has_threads = self.has_threads
         run.sequencer, self.sequencer = self.sequencer, run.sequencer
         self.sequencer.history = run.sequencer.history

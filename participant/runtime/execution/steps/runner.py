@@ -69,6 +69,7 @@ if TYPE_CHECKING:
     from participant.effects.ledger import Claimed, Known
     from participant.runtime.base.clock import Clock
     from participant.runtime.execution.permits.client import PermitClient
+    from participant.runtime.execution.replay.run import HandlerRun
     from participant.runtime.execution.steps.token_lookup import PendingLoad
     from participant.runtime.shared.lease import LeaseManager
     from participant.runtime.shared.user_code.hooks import Hooks
@@ -203,9 +204,16 @@ class StepRunner(Part):
         if call.matches_by_input:
             # An operator's decision names the call by its intent, which must be the same in the next run.
             call.intent = intent_digest(call.identity.stable_digest)
+        if run.restarted is None:
+            return PendingResult(context, self._start(run, calls, call), call)
+        start = functools.partial(self._start, run, calls, call)
+        return PendingResult(context, run.restarted.guard_step(run, call, start), call)
+
+    def _start(self, run: HandlerRun, calls: TurnSteps, call: Call) -> Coroutine[Any, Any, Any]:
         operation = run.matching.begin(call)
-        work = functools.partial(self.dispatcher.dispatch, context, calls, run, operation, call)
-        return PendingResult(context, run.execute(operation, work), call)
+        return run.execute(
+            operation, functools.partial(self.dispatcher.dispatch, run.context, calls, run, operation, call)
+        )
 
     def now_of(self, context: Context) -> Now:
         return clocks.now_of(context)

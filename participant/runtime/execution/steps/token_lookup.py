@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Final
 from participant.agents.failures.failed_steps import round_of
 from participant.agents.replay.history import identity_in, objects_in, owner_in
 from participant.agents.steps.identity import Match, compare, decode_identity
+from participant.agents.steps.other_turns import canonical_digest, is_same_effect
 from participant.agents.steps.owners import is_another
 from participant.effects.entries import State, next_token
 from participant.effects.undone import StepRequest, UndoneEffects
@@ -233,6 +234,12 @@ class TokenLookup:
         # What `on_restored` does, a login for instance, is new work after each restore. Only a key makes it the same.
         if undone is None or (host.restoring and not call.key):
             return call.position_id, ""
+        identity = b"" if call.traits is None or call.matches_by_input else call.traits.identity
+        is_new = context.run is None or call.position not in context.run.records.matcher.earlier
+        if is_new and not call.key and (digest := canonical_digest(identity)):
+            call.intent = undone.recorded_intent(
+                call.name, call.intent, digest, lambda entry: canonical_digest(identity_in(entry.traits))
+            )
         wanted = StepRequest(
             place=call.position_id,
             message_id=context.turn_id,
@@ -250,6 +257,7 @@ class TokenLookup:
             objects=call.objects_digest,
             objects_of=lambda entry: objects_in(entry.traits),
             harmless=call.harmless,
+            corrected=lambda entry, same: is_same_effect(identity_in(entry.traits), identity, by_digests=same),
         )
         if undone.partial:
             await self._read(host.id, undone, wanted)

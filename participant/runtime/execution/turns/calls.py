@@ -30,19 +30,22 @@ from participant.agents.calls.answer_types import schema_of
 from participant.agents.calls.answers import failure_message, signal, value_of
 from participant.agents.calls.deadlocks import Probe, Prober, Wait, decode_probe, format_cycle, oldest_by_target
 from participant.agents.calls.errors import CallCancelled, CallDeadlock, CallFailed, CallTimeout
-from participant.agents.calls.journal import Request, RequestIds
+from participant.agents.calls.journal import RequestIds
 from participant.agents.context import Context
 from participant.agents.hosting.cancelling import CLEANUP_SUFFIX, CancelTarget, calls_to_cancel, new_mark
 from participant.agents.hosting.host import AgentHost
 from participant.agents.messaging.messages import too_long
+from participant.agents.replay.before_commit import SideEffect
 from participant.agents.steps.errors import decode_error
+from participant.agents.steps.identity import encode_identity
 from participant.agents.steps.nested import top_of
 from participant.effects.entries import intent_digest
 from participant.runtime.base.clock import Cancellable
 from participant.runtime.execution.replay.patches import is_patched
 from participant.runtime.execution.replay.pending import PendingResult
-from participant.runtime.execution.replay.run import is_busy, run_of
+from participant.runtime.execution.replay.run import HandlerRun, is_busy, run_of
 from participant.runtime.execution.turns.other_threads import ThreadBridge
+from participant.runtime.execution.turns.outgoing_call import OutgoingCall
 from protocol.calls import (
     ANSWER_TYPE,
     CALL,
@@ -52,6 +55,7 @@ from protocol.calls import (
     MOVE_TYPE,
     PROBE_TYPE,
     READ_TYPE,
+    UNDO_PREFIX,
     Answer,
     CallNote,
     decode_answer,
@@ -62,6 +66,7 @@ from protocol.control.alerts import DEADLOCK, Alert, one_line
 from protocol.envelope import OUTSIDE, Envelope
 from protocol.epochs.journal import REPLAY_HISTORY, FinishedStep, with_call_note
 from protocol.errors import LimitExceeded, LocalProtocolError
+from protocol.ids import AgentId
 from protocol.limits import (
     CALL_SECONDS,
     CALLS_PER_TURN_MAX,
@@ -85,7 +90,6 @@ if TYPE_CHECKING:
     from participant.runtime.execution.turns.cancelling import Canceller
     from protocol.control.tasks import TaskStatus
     from protocol.epochs.sleeping_turns import SleepingTurn
-    from protocol.ids import AgentId
 
 log = logging.getLogger("cleancut.participant.turns")
 
@@ -249,7 +253,6 @@ class CallRunner:
         host = context.host
         if settings.answer is not None:
             schema_of(settings.answer)
-        name, version, body = host.registry.encode(message, host.id)
         caller = self._callers.get(host.id)
         if caller is None:
             caller = self._callers[host.id] = _Caller(host, top_of(context), Prober(host))
@@ -258,8 +261,6 @@ class CallRunner:
         caller.count += 1
         if caller.count > CALLS_PER_TURN_MAX:
             raise LimitExceeded(f"agent {host.id}: more than {CALLS_PER_TURN_MAX} calls in one turn")
-        request = Request(target, name, intent_digest(host.registry.known_encodings(name, version, body)[0]))
-        placed = self._in_handler()
         lane = context.current_lane().name
         run = run_of(context)
         cancellation = run.cancelling.event
@@ -267,18 +268,33 @@ class CallRunner:
             positions.include_cleanup()
             if not cancellation.is_inherited:
                 lane += CLEANUP_SUFFIX
-        request_id = self._made_before(host, positions, request, settings.diverged, lane, placed=placed)
-        send_request = None
-        if request_id is None:
-            request_id = positions.new(request, placed=placed)
-            send_request = partial(self._send_request, caller, request.intent, lane, context.within, placed=placed)
+        call = OutgoingCall(run, positions, target, message, lane, settings.diverged, placed=self._in_handler())
+        if run.restarted is None:
+            return PendingResult(context, self._start(caller, run, call, settings), "ctx.call(...)")
+
+        def result_of(entry: FinishedStep) -> object:
+            answer = decode_note(entry.result).answer
+            assert answer is not None, "only answered calls are kept"
+            module = type(host.agent).__module__
+            return value_of(answer, target, wanted=settings.answer, request=call.message_type, module=module)
+
+        effect = SideEffect(call.request.name, "", target, call.identity)
+        start = partial(self._start, caller, run, call, settings)
+        guarded = run.restarted.guard(run, effect, has_record=call.has_record, start=start, result_of=result_of)
+        return PendingResult(context, guarded, "ctx.call(...)")
+
+    def _start(
+        self, caller: _Caller, run: HandlerRun, call: OutgoingCall, settings: CallSettings
+    ) -> Coroutine[Any, Any, Any]:
+        context = run.context
+        request_id = call.assign_id()
         envelope = Envelope(
             request_id,
-            host.id,
-            target,
-            name,
-            -version,  # a negative version marks a request that expects a reply
-            body,
+            caller.host.id,
+            AgentId(call.request.target),
+            call.request.name,
+            -call.version,  # a negative version marks a request that expects a reply
+            call.body,
             context.taken_in,
             0,
             0,
@@ -289,10 +305,9 @@ class CallRunner:
         )
         operation = run.matching.begin_other((CALL, "", 0, request_id))
         operation.request = envelope
-        operation.sent = send_request is None
+        operation.sent = call.is_sent
         operation.limited = settings.timeout_ns is not None and settings.timeout_ns < _CALL_NS
-        work = partial(self._await_reply, caller, context, operation, send_request, type(message), settings)
-        return PendingResult(context, run.execute(operation, work), "ctx.call(...)")
+        return run.execute(operation, partial(self._await_reply, caller, context, operation, call, settings))
 
     def now(self, context: Context) -> int:
         """Return the wall-clock time, or the recorded time during replay."""
@@ -356,23 +371,7 @@ class CallRunner:
         """Timestamp a call. The newest call in a cycle fails, so stamps must increase even on a frozen test clock."""
         return cast("int", getattr(self._clock, "stamp", self.time_of_day)())
 
-    @staticmethod
-    def _made_before(
-        host: AgentHost, positions: RequestIds, request: Request, diverged: str, lane: str, *, placed: bool
-    ) -> bytes | None:
-        """The id of the request if an earlier attempt has sent it."""
-        request_id = positions.find_equal(request, lane)
-        if request_id is None and placed and diverged != "anew":
-            request_id = positions.find_by_position(request.name)
-            if request_id is not None and diverged == "refuse":
-                raise _diverged(host.id, request, positions.unclaimed[request_id])
-        if request_id is not None:
-            del positions.unclaimed[request_id]
-        return request_id
-
-    def _send_request(
-        self, caller: _Caller, intent: bytes, lane: str, within: str, request: Envelope, *, placed: bool, read: bool
-    ) -> None:
+    def _send_request(self, caller: _Caller, call: OutgoingCall, within: str, request: Envelope, *, read: bool) -> None:
         """Journal a new request and send it. Read-only requests are sent by `_wait` instead."""
         host = caller.host
         data = encode(request)
@@ -383,10 +382,27 @@ class CallRunner:
         if problem := self.environment.routing_problem(request.target):
             raise CallFailed(f"{host.id} cannot call {request.target}: {problem}")
         note = encode(
-            CallNote(request.target, self._stamp(), placed, lane=lane, read=read, after_cancel=caller.context.cancelled)
+            CallNote(
+                request.target,
+                self._stamp(),
+                call.placed,
+                lane=call.lane,
+                read=read,
+                after_cancel=caller.context.cancelled,
+            )
         )
         entry = FinishedStep(
-            caller.context.turn_id, CALL, request.type, 0, "open", note, "", intent, within, request.id
+            caller.context.turn_id,
+            CALL,
+            request.type,
+            0,
+            "open",
+            note,
+            "",
+            call.request.intent,
+            within,
+            request.id,
+            identity=encode_identity(call.identity),
         )
         self._write(host, entry, [] if read else [(request, data)])
 
@@ -395,8 +411,7 @@ class CallRunner:
         caller: _Caller,
         context: Context,
         operation: Operation,
-        send_request: Callable[..., None] | None,
-        request: type,
+        call: OutgoingCall,
         settings: CallSettings,
     ) -> Any:  # noqa: ANN401 - the other handler's own type
         """Send the request if it is new, then return its reply or raise its error."""
@@ -405,17 +420,24 @@ class CallRunner:
         envelope = operation.request
         assert envelope is not None, "it is a call"
         run = run_of(context)
-        request_id = envelope.id
         name = envelope.type
-        if send_request is not None:
-            read = self.environment.is_read(envelope, request) or _read_key(envelope) in run.history.reads
+        request = call.message_type
+        read = not call.is_sent and (
+            self.environment.is_read(envelope, request) or _read_key(envelope) in run.history.reads
+        )
+        if run.records.exist and not (call.is_sent or read or name.startswith(UNDO_PREFIX)):
+            confirmed = await call.confirm_id(operation, envelope.id)
+            envelope = operation.request = msgspec.structs.replace(envelope, id=confirmed)
+        request_id = envelope.id
+        if not call.is_sent:
             if not read:
+                call.record(request_id)
                 # The callee may act on the request, so everything that led to it must be durable first.
                 await run.store.persist(durable=True)
                 await run.store.record_beginning()
             if context.cancelled and run.cancelling.holds(operation):
                 await run.cancelling.hold(operation)
-            send_request(envelope, read=read)
+            self._send_request(caller, call, context.within, envelope, read=read)
         if run.history.reads and (recorded_reply := run.history.reads.get(_read_key(envelope))):
             self._update_entry(caller, name, request_id, answer=decode_answer(recorded_reply))
         if not context.cancelled and run.cancelling.holds(operation):
@@ -751,15 +773,6 @@ class CallRunner:
 def _read_key(request: Envelope) -> bytes:
     """The history key of a read. It covers the content, since after a rollback the same id may read something else."""
     return request.id + intent_digest(request.target.encode() + b"\0" + request.body)
-
-
-def _diverged(agent: str, now: Request, before: Request) -> LocalProtocolError:
-    earlier = f"another {now.name}" if now.target == before.target else f"{now.name} to {before.target}"
-    return LocalProtocolError(
-        f"agent {agent}: the call of {now.target} has diverged: an earlier attempt sent {earlier} at this position. "
-        'Compute varying values in a step, or pass diverged="replay" to use the earlier reply, or diverged="anew" to '
-        "call again"
-    )
 
 
 def _causes(error: BaseException | None, depth: int) -> Iterator[BaseException]:

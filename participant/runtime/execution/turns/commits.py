@@ -5,6 +5,8 @@ Rules:
       therefore happens at the same point in every run. Tasks that request a commit meanwhile share it.
     * A handler that restarted after a crash may reach the commit that began this turn. If it has done nothing by then,
       and an earlier run continued from there, the commit is skipped.
+    * So is the commit after a repeated side effect (`participant.agents.replay.before_commit`). If that would change
+      the state or send something a second time, the attempt fails.
     * Any other commit that would leave an *unmatched* step (one that an earlier run finished and this run has not
       reached) parks the turn for an operator, since the next turn could repeat that step.
     * During a handover the handler stays blocked in its commit, so that no step is interrupted. A cancelled handler
@@ -180,7 +182,15 @@ class Commits:
                 f"agent {host.id}: ctx.commit() after ctx.forget(), which ends the agent; call ctx.forget() after the "
                 "last commit"
             )
-        restarted = context.committed > 0 and not run.follows_commit
+        if run.restarted is not None and run.restarted.error is not None:
+            raise run.restarted.error
+        if run.restarted is not None and run.restarted.repeated:
+            if _has_pending_changes(host, context):
+                cause = f"{run.restarted.repeated} was done before ctx.commit(), which would apply its changes again"
+                raise run.restarted.stop(run, cause)
+            run.restarted.repeated = ""
+            return []
+        restarted = context.commit_count > 0 and not run.follows_commit
         behind = run.records.is_behind()
         nothing_done = (behind or host.turn.failed_before or context.attempt > 1) and not _has_changes(
             host, context, run
@@ -205,9 +215,11 @@ class Commits:
 
 def _has_changes(host: AgentHost, context: Context, run: HandlerRun) -> bool:
     """Whether there is anything to commit."""
-    return bool(run.sequencer.calls_started or context.sends or context.timers or context.outputs) or has_changed(
-        host.state
-    )
+    return bool(run.sequencer.calls_started) or _has_pending_changes(host, context)
+
+
+def _has_pending_changes(host: AgentHost, context: Context) -> bool:
+    return bool(context.sends or context.timers or context.outputs) or has_changed(host.state)
 
 
 def _warn_if_between_steps(context: Context, run: HandlerRun, committing: set[str]) -> None:

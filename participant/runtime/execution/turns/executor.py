@@ -21,7 +21,9 @@ from msgspec.structs import replace
 from participant.agents.failures.deaths import verdict
 from participant.agents.hosting.cancelling import MARK, cleaned_up_mark, mark_of, put_mark
 from participant.agents.hosting.turn import Turn, begin_next
+from participant.agents.replay import before_commit
 from participant.logs.turns.writer import Committed
+from participant.runtime.execution.replay.repetitions import entry_after_commit
 from participant.runtime.execution.replay.run import run_of
 from participant.runtime.execution.turns.guarded_tasks import LoopGuard
 from participant.runtime.execution.turns.handler_tasks import HandlerTask, HandlerTasks
@@ -271,6 +273,8 @@ class TurnExecutor:
             from participant.runtime.execution.turns import retryable
 
             retryable.save_with_commit(host, turn)
+        inherited = before_commit.entry_of(host, turn.context.turn_id)
+        effects = entry_after_commit(run, inherited)
         run.is_committing = True
         try:
             result = turn.commit(self._clock.now(), so_far=True)
@@ -281,12 +285,15 @@ class TurnExecutor:
             # restart in a new turn, whose steps have new ids, and would refund a second time.
             mark = cleaned_up_mark(turn.envelope.turn_id)
             result = replace(result, steps=(*(step for step in result.steps if step.position != MARK), mark))
+        if effects is not None and effects is not inherited:
+            result = replace(result, steps=(*result.steps, effects))  # in the commit's record, for the same reason
         run.after_commit()
         self.turns += 1
         # Record the turn before `begin_next`, which reuses the object and gives it the id of the next turn.
         self._committed(self._queue.agents[host.id], turn, replace(result, past=host.history_digest), so_far=True)
         begin_next(host, turn, progress=progress)
         turn.began = self._clock.now()
+        before_commit.pass_on(host, turn.envelope.turn_id, effects)
         put_mark(host, turn.envelope.turn_id, mark)
         run_of(turn.context).resume()
         self._cancelling.apply_pending(turn)

@@ -125,7 +125,7 @@ class Hooks(Part):
             or (turn.envelope.type == START_TYPE and type(host.agent).on_start is Agent.on_start)
             or (host.restoring and type(host.agent).on_restored is Agent.on_restored),
             incarnation=self.incarnation(),
-            again=bool(context.attempt > 1 or context.committed or host.journals.get(context.turn_id)),
+            again=bool(context.attempt > 1 or context.commit_count or host.journals.get(context.turn_id)),
         )
         before = current_trace()
         self._open[turn] = self._enter(self.turn_hooks, info)

@@ -1,0 +1,206 @@
+"""Collects the evidence for `participant.agents.replay.before_commit`, and acts on its verdict."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, cast
+
+from msgspec.structs import replace
+
+from participant.agents.replay import before_commit
+from participant.agents.replay.before_commit import BeforeCommit, Repetition, SideEffect
+from participant.agents.steps.identity import Match, decode_identity
+from participant.agents.steps.rules import Call, StepCall, outcome_of
+from participant.effects.entries import Kind, took_effect
+from participant.state.held import has_changed
+from protocol.calls import CALL, decode_note
+from protocol.errors import LocalProtocolError
+
+if TYPE_CHECKING:
+    import asyncio
+    from collections.abc import Callable, Coroutine, Iterator
+
+    from participant.runtime.execution.replay.operation import Operation
+    from participant.runtime.execution.replay.run import HandlerRun
+    from protocol.epochs.journal import FinishedStep
+
+_REMEDY = (
+    "After a commit, a handler restarts from its top. Put what it has committed under `if not ctx.committed:`. In a "
+    "loop, pass the number of the round as an argument. Then retry the message"
+)
+
+
+class RestartedHandler:
+    """Watches a handler that has restarted after a commit, through all its further commits."""
+
+    def __init__(self, entry: FinishedStep) -> None:
+        before = before_commit.from_entry(entry)
+        self._effects = list(before.effects)
+        """The committed side effects that it has not reached again."""
+        self._passed_records = before.passed_records
+        self._undecided = 0
+        self.error: LocalProtocolError | None = None
+        self.repeated = ""
+        """The name of a side effect whose result was replayed since the last commit."""
+
+    def guard_step(
+        self, run: HandlerRun, call: Call, start: Callable[[], Coroutine[Any, Any, Any]]
+    ) -> Coroutine[Any, Any, Any]:
+        """Like `guard`, for any step or question."""
+        if not isinstance(call, StepCall) or call.key or call.repeatable or call.identity is None:
+            return start()
+
+        def result_of(outcome: FinishedStep) -> object:
+            result = outcome_of(outcome, call.result, run.context.self_id)
+            return result if call.codec is None else call.codec.decode(result)
+
+        return self.guard(
+            run,
+            SideEffect(call.name, call.owner, "", call.identity),
+            has_record=lambda: run.records.matcher.has_record_for(call),
+            start=start,
+            result_of=result_of,
+        )
+
+    def guard(
+        self,
+        run: HandlerRun,
+        effect: SideEffect,
+        *,
+        has_record: Callable[[], bool],
+        start: Callable[[], Coroutine[Any, Any, Any]],
+        result_of: Callable[[FinishedStep], object],
+    ) -> Coroutine[Any, Any, Any]:
+        """Start a side effect, unless that would repeat a committed one.
+
+        Args:
+            run: The handler's current run.
+            effect: The new call.
+            has_record: Whether the current turn has a record of this call. The history must be loaded.
+            start: Makes the call.
+            result_of: Decodes an outcome.
+        """
+        if run.cancelled:
+            return start()
+        if self.error is not None:
+            return self._after_verdicts(run, start)
+        committed = max(self._effects, key=lambda old: old.match(effect), default=None)
+        if committed is None or committed.match(effect) is Match.DIFFERENT:
+            if self._undecided:
+                return self._after_verdicts(run, start)
+            return start()
+        if run.store.load() is not None and has_record():
+            return start()
+        self._effects.remove(committed)
+        self._undecided += 1
+
+        async def decide() -> object:
+            try:
+                await run.store.wait_until_loaded()
+                verdict = Repetition.RUN if has_record() else await self._judge(run, committed)
+            finally:
+                self._undecided -= 1
+            if verdict is Repetition.RUN:
+                return await start()
+            if verdict is Repetition.STOP or committed.outcome is None:
+                raise self.stop(run, f"it has reached {effect.name} again, which was done before ctx.commit()")
+            self.repeated = effect.name
+            return result_of(committed.outcome)
+
+        return decide()
+
+    async def _after_verdicts(self, run: HandlerRun, start: Callable[[], Coroutine[Any, Any, Any]]) -> object:
+        """Start a call unless an earlier one stops the handler. It may be a committed one that was not kept."""
+        await run.store.wait_until_loaded()
+        if self.error is None:
+            await _until_idle(run)
+        if self.error is not None:
+            raise self.error
+        return await start()
+
+    def stop(self, run: HandlerRun, cause: str) -> LocalProtocolError:
+        """Return the error that fails the attempt, even if the handler catches it."""
+        self.error = LocalProtocolError(f"agent {run.context.self_id} is repeating itself: {cause}. {_REMEDY}")
+        run.calls.broken = run.calls.broken or self.error
+        return self.error
+
+    async def _judge(self, run: HandlerRun, committed: SideEffect) -> Repetition:
+        await _until_idle(run)  # concurrent tasks first reach their own records
+        context = run.context
+        return before_commit.judge_repetition(
+            committed,
+            something_else_came_next=self.has_passed_records(run),
+            has_read_committed=context.has_read_committed,
+            strict=context.strict,
+        )
+
+    def has_passed_records(self, run: HandlerRun) -> bool:
+        """Whether an earlier run continued from the commit with a call that this one has not reached."""
+        records = run.records
+        waits = cast("list[Operation]", list(run.sequencer.calls.values()))
+        if any(records.reached_before(wait) or wait.position in run.history.sleeps() for wait in waits):
+            return False  # another task is replaying them
+        matcher = records.matcher
+        unreached = [*matcher.unmatched.values(), *(matcher.earlier[position] for position in matcher.inexact)]
+        # An edit may have removed or reworded a harmless step.
+        if any(records.is_current(record.traits) or not records.is_harmless(record) for record in unreached):
+            return True
+        journal = run.context.host.journals.get(run.context.turn_id, {}).values()
+        requests = {
+            entry.key for entry in journal if entry.kind == CALL and not entry.shown
+        } | run.history.requests.keys()
+        recorded = {*run.history.sleeps(), *((CALL, "", 0, request) for request in requests)}
+        return self._passed_records or not recorded <= records.waits_reached
+
+    def committed(self, before: BeforeCommit) -> None:
+        """Continue in the next turn."""
+        self._passed_records = before.passed_records
+        self.repeated = ""
+
+
+async def _until_idle(run: HandlerRun) -> None:
+    idle: asyncio.Future[None] = run.sequencer.loop.create_future()
+    run.calls.futures.append(idle)
+    run.sequencer.after_reaction(lambda: None if idle.done() else idle.set_result(None))
+    await idle
+    run.cancel_if_over()
+
+
+def entry_after_commit(run: HandlerRun, inherited: FinishedStep | None) -> FinishedStep | None:
+    """Return the entry for the turn that follows this one. It is `inherited` itself if nothing has changed."""
+    effects = list(_side_effects(run))
+    if not (effects or run.restarted or run.cancelled):
+        return inherited
+    before = before_commit.from_entry(inherited)
+    passed_records = run.restarted is not None and run.restarted.has_passed_records(run)
+    saves_progress = run.context.has_read_committed or has_changed(run.context.host.state)
+    # A handler that has committed its cleanup never restarts.
+    after = (
+        BeforeCommit()
+        if run.cancelled
+        else before.extended(effects, passed_records=passed_records, saves_progress=saves_progress)
+    )
+    if run.restarted is not None:
+        run.restarted.committed(after)
+    return inherited if after == before else before_commit.to_entry(after, run.context.turn_id)
+
+
+def _side_effects(run: HandlerRun) -> Iterator[SideEffect]:
+    """The turn's finished calls that must not be made again. A step with a key finds its record in any turn."""
+    records = {record.position: record for record in run.history.calls}
+    for position, entry in run.context.host.journals.get(run.context.turn_id, {}).items():
+        owner = target = ""
+        if entry.kind == CALL and not entry.shown:
+            note = decode_note(entry.result)
+            if note.answer is None or note.answer.read or not note.answer.value:
+                continue
+            target = note.target
+        elif entry.kind == Kind.STEP and position in records and took_effect(entry) and not entry.key:
+            record = records[position]
+            if record.traits.repeatable or run.records.is_harmless(record):
+                continue
+            owner = record.traits.owner
+        else:
+            continue
+        if (identity := decode_identity(entry.identity)) is not None:
+            outcome = replace(entry, shown="", course=None, identity=b"")
+            yield SideEffect(entry.name, owner, target, identity, outcome)

@@ -1,0 +1,153 @@
+"""Gives a call to another agent its request id: that of its record, if an earlier run has made it, or a new one.
+
+The other agent's steps derive their ids from the request's. So a changed call must not simply get a new id, which
+would make it a second payment.
+
+Rules:
+    * A call takes an equal record, or the next one if that is similar (`participant.agents.steps.identity`).
+    * Otherwise, a call of the handler itself has diverged from the handler's next record.
+    * Tasks make their calls in any order. So a call waits until the others have had their chance. It has diverged if
+      a record of a call to the same agent is still left.
+    * A rollback erases these records, together with the other agent's turn. The replay history still has the request's
+      id. A changed call is sent under that id, and the other agent's steps then compare themselves with their records.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from participant.agents.calls.journal import Request
+from participant.agents.replay.history import RecordedRequest
+from participant.agents.steps.identify import YEAR, identify_arguments
+from participant.agents.steps.identity import Fingerprint, Identity, Match, compare, decode_identity, encode_identity
+from participant.effects.entries import intent_digest
+from participant.runtime.execution.replay.identities import TurnSurroundings
+from protocol.calls import CALL
+from protocol.errors import LocalProtocolError
+
+if TYPE_CHECKING:
+    from participant.agents.calls.journal import RequestIds
+    from participant.runtime.execution.replay.operation import Operation
+    from participant.runtime.execution.replay.run import HandlerRun
+
+
+class OutgoingCall:
+    """One call of one run. `placed`: the handler itself makes it, and not one of its tasks."""
+
+    def __init__(
+        self, run: HandlerRun, ids: RequestIds, target: str, message: object, lane: str, diverged: str, *, placed: bool
+    ) -> None:
+        host = run.context.host
+        self._run = run
+        self._ids = ids
+        self._diverged = diverged
+        self.lane = lane
+        self.placed = placed
+        self.message_type = type(message)
+        name, self.version, self.body = host.registry.encode(message, host.id)
+        canonical = host.registry.known_encodings(name, self.version, self.body)[0]
+        self.request = Request(target, name, intent_digest(canonical))
+        variables = None
+        if YEAR.search(self.body):
+            variables = identify_arguments(message, self.body, TurnSurroundings(run.context))[0].variables
+        self.identity = Identity(Fingerprint((self.request.intent, intent_digest(self.body)), variables))
+        self.is_sent = False
+        """Whether the journal has its entry."""
+
+    def has_record(self) -> bool:
+        """Whether an earlier run of this turn has made this call."""
+        if self._ids.find_same(self.request, self.identity, self.lane, placed=self.placed) is not None:
+            return True
+        return any(map(self._is_same, self._rolled_back().values()))
+
+    def assign_id(self) -> bytes:
+        """Return the id of its record, or a new id that `confirm_id` may replace.
+
+        Raises:
+            LocalProtocolError: It has diverged.
+        """
+        ids = self._ids
+        request_id = (
+            ids.find_same(self.request, self.identity, self.lane, placed=self.placed) if ids.unclaimed else None
+        )
+        if request_id is None and ids.unclaimed and self.placed and self._diverged != "anew":
+            request_id = ids.find_by_position(self.request.name)
+            if request_id is not None and self._diverged == "refuse":
+                raise self._divergence(request_id)
+        return ids.new(self.request, placed=self.placed) if request_id is None else self._claim(request_id)
+
+    async def confirm_id(self, operation: Operation, request_id: bytes) -> bytes:
+        """Return the id under which a call with side effects continues, if `assign_id` has found no record.
+
+        Raises:
+            LocalProtocolError: It has diverged.
+        """
+        run = self._run
+        if self._diverged == "anew" or run.context.cancelled or request_id in run.history.requests:
+            return request_id
+        if self._replaced() is not None:
+            await run.stall(operation, lambda: self._replaced() is None)
+            run.cancel_if_over()
+        replaced = self._replaced()
+        if replaced is None:
+            return request_id
+        if replaced in self._ids.unclaimed:
+            if self._diverged == "refuse" and not self._ids.is_same(replaced, self.request, self.identity):
+                raise self._divergence(replaced)
+            self._claim(replaced)
+        self._ids.used.add(replaced)
+        run.records.waits_reached.add((CALL, "", 0, replaced))
+        return replaced
+
+    def record(self, request_id: bytes) -> None:
+        """Add the request to the replay history, before that is persisted and the request is sent."""
+        run = self._run
+        history = run.history
+        if request_id not in history.requests:
+            target, name, _ = self.request
+            identity = encode_identity(self.identity)
+            history.requests[request_id] = RecordedRequest(target, name, identity, self.lane, run.records.code_version)
+            # The id of a placed call does not depend on its message, and a logged journal survives a crash.
+            history.due |= not (self.placed or run.context.host.state.logged)
+
+    def _claim(self, request_id: bytes) -> bytes:
+        del self._ids.unclaimed[request_id]
+        self.is_sent = True
+        return request_id
+
+    def _replaced(self) -> bytes | None:
+        """The id of an earlier call that this one may be a changed version of."""
+        in_journal = self._ids.find_replaced(self.request, self.lane, strict=self._run.context.strict)
+        if in_journal is not None:
+            return in_journal
+        # After a rollback, unchanged code may have another state, and so rightly make other calls.
+        version = self._run.records.code_version
+        ranked = [
+            (not self._is_same(record), record.lane != self.lane, index, request_id)
+            for index, (request_id, record) in enumerate(self._rolled_back().items())
+            if record.code_version != version or self._is_same(record)
+        ]
+        return min(ranked)[-1] if ranked else None
+
+    def _rolled_back(self) -> dict[bytes, RecordedRequest]:
+        """The calls of this name to this agent that only the replay history has, and this run has not made."""
+        records = self._run.records
+        return {
+            request_id: record
+            for request_id, record in records.requests.get((self.request.name, self.request.target), {}).items()
+            if request_id not in self._ids.used and (CALL, "", 0, request_id) not in records.waits_reached
+        }
+
+    def _is_same(self, record: RecordedRequest) -> bool:
+        recorded = decode_identity(record.identity)
+        return recorded is not None and compare(recorded, self.identity) is not Match.DIFFERENT
+
+    def _divergence(self, request_id: bytes) -> LocalProtocolError:
+        now = self.request
+        before = self._ids.unclaimed[request_id]
+        earlier = f"another {now.name}" if now.target == before.target else f"{now.name} to {before.target}"
+        return LocalProtocolError(
+            f"agent {self._run.context.self_id}: the call of {now.target} has diverged: an earlier attempt sent "
+            f'{earlier} at this position. Compute varying values in a step, or pass diverged="replay" to use the '
+            'earlier reply, or diverged="anew" to call again'
+        )

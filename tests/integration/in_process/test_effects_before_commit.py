@@ -1,0 +1,167 @@
+"""A handler that restarts after a commit does not repeat the side effects before it."""
+
+import asyncio
+import time
+from functools import partial
+
+import pytest
+
+from cleancut import Say, once
+from participant.agents.replay.before_commit import EFFECTS_MAX
+from tests.redeployed import BOOK, Payment, pay, redeployed
+
+
+async def checkout(ctx):
+    return await ctx.step(pay, "ann")
+
+
+async def think():
+    return "an idea"
+
+
+SPELLINGS = {
+    "step": checkout,
+    "closure with the time": lambda ctx: ctx.step(partial(pay, "ann", time.time())),
+    "once": lambda ctx: once(pay)("ann"),
+    "call": lambda ctx: ctx.call("bank/main", Payment("ann")),
+    "task": lambda ctx: asyncio.create_task(checkout(ctx)),
+    "nested": lambda ctx: ctx.step(partial(checkout, ctx), idempotent=True),
+}
+
+
+@pytest.mark.parametrize("durability", ["turn", "epoch"])
+@pytest.mark.parametrize("how", SPELLINGS)
+async def test_a_repeated_payment_gets_its_receipt_and_the_question_stays(tmp_path, how, durability):
+    async def body(ctx, agent):
+        receipt = await SPELLINGS[how](ctx)
+        agent.status = "paid"
+        await ctx.commit()
+        return receipt
+
+    async with redeployed(tmp_path, body, durability=durability) as turn:
+        (question,) = turn.cluster.questions()
+        await turn.deploy(body)
+        await turn.cluster.epoch()
+        await turn.deploy(body)
+        assert [asked.token for asked in turn.cluster.questions()] == [question.token]
+        assert await turn.result() == "receipt ann"
+    assert BOOK == ["ann"]
+
+
+@pytest.mark.parametrize(
+    "following",
+    [
+        lambda ctx: ctx.sleep("1m"),
+        lambda ctx: ctx.call("bank/main", Say("hello")),
+        lambda ctx: ctx.step(pay, "cy"),
+    ],
+)
+async def test_payments_before_several_commits_are_recognized_whatever_came_next(tmp_path, following):
+    async def body(ctx, agent):
+        await ctx.step(think, repeatable=True)
+        for supplier in ("ann", "bob"):
+            await ctx.step(pay, supplier)
+            await ctx.commit()
+        await following(ctx)
+
+    async with redeployed(tmp_path, body, body, body) as turn:
+        await turn.cluster.advance("2m")
+        await turn.result()
+    assert len(BOOK) == len(set(BOOK))
+
+
+async def counts(ctx, agent):
+    await ctx.step(pay, "ann")
+    agent.count += 1
+    await ctx.commit()
+
+
+async def sends(ctx, agent):
+    await ctx.step(pay, "ann")
+    ctx.send("bank/main", Payment("bob"))
+    await ctx.commit()
+
+
+async def shows_progress(ctx, agent):
+    agent.status = "paying"
+    await ctx.commit()
+    await ctx.step(pay, "ann")
+    agent.status = "paid"
+    await ctx.commit()
+
+
+async def pays_many(ctx, agent):
+    for number in range(EFFECTS_MAX + 1):
+        await ctx.step(pay, number)
+    await ctx.commit()
+
+
+async def catches_errors(ctx, agent):
+    for number in range(EFFECTS_MAX + 1):
+        await asyncio.gather(ctx.step(pay, number), return_exceptions=True)
+    await ctx.commit()
+
+
+async def pays_many_at_once(ctx, agent):
+    await asyncio.gather(*(ctx.step(pay, number) for number in range(2 * EFFECTS_MAX)))
+    await ctx.commit()
+
+
+@pytest.mark.parametrize("body", [counts, sends, shows_progress, pays_many, catches_errors, pays_many_at_once])
+async def test_a_repetition_that_cannot_be_replayed_fails_with_the_remedy(tmp_path, body):
+    async with redeployed(tmp_path, body, body) as turn:
+        assert "if not ctx.committed" in await turn.failure()
+    assert len(BOOK) == len(set(BOOK))
+
+
+def loop(step):
+    async def body(ctx, agent):
+        while agent.count < 3:
+            if agent.count == 1:
+                await ctx.ask("Continue?")
+            await step(ctx, agent.count)
+            agent.count += 1
+            await ctx.commit()
+
+    return body
+
+
+@pytest.mark.parametrize(
+    ("strict", "step"),
+    [
+        (False, lambda ctx, number: ctx.step(pay, "ann")),
+        (True, lambda ctx, number: ctx.step(pay, "ann", number)),
+        (True, lambda ctx, number: ctx.step(pay, "ann", key=f"round {number}")),
+        (True, lambda ctx, number: ctx.committed < 9 and ctx.step(pay, "ann")),
+    ],
+)
+async def test_a_loop_continues_with_its_next_step(tmp_path, strict, step):
+    body = loop(step)
+    async with redeployed(tmp_path, body, body, strict=strict) as turn:
+        await turn.result()
+    assert BOOK == ["ann"] * 3
+
+
+async def test_strict_stops_where_no_record_tells_a_loop_from_a_repetition(tmp_path):
+    async def body(ctx, agent):
+        await ctx.step(pay, "ann")
+        await ctx.commit()
+        raise ConnectionError
+
+    async with redeployed(tmp_path, body, strict=True) as turn:
+        assert "if not ctx.committed" in await turn.failure()
+    assert BOOK == ["ann"]
+
+
+async def test_a_loop_that_has_shown_itself_continues_after_a_restart_in_its_pause(tmp_path):
+    async def body(ctx, agent):
+        while agent.count < 4:
+            await ctx.step(pay, "ann")
+            agent.count += 1
+            await ctx.commit()
+            if agent.count == 2:
+                await ctx.sleep("1m")
+
+    async with redeployed(tmp_path, body, body) as turn:
+        await turn.result()
+    assert BOOK == ["ann"] * 4
