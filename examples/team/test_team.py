@@ -23,7 +23,9 @@ async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, cards: Memory
     monkeypatch.setattr(settings, "MODEL_URL", "")
     monkeypatch.setattr(settings, "BANK_SECONDS", 0)
     agents = (Desk("main"), Writer("main"), Cashier("main"), Mailer("main"))
-    async with Cluster(*agents, hosts=[Reviewer], sinks=[cards], local=str(tmp_path), raise_errors=True) as cluster:
+    async with Cluster(
+        *agents, hosts=[Reviewer], sinks=[cards], local=str(tmp_path), raise_errors=True, strict=True
+    ) as cluster:
         yield cluster
 
 
