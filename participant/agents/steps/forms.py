@@ -31,7 +31,7 @@ from enum import Enum
 from io import BytesIO, StringIO
 from pathlib import PurePath
 from types import BuiltinFunctionType, FunctionType, MappingProxyType, MethodType, ModuleType, SimpleNamespace
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias
 from uuid import UUID  # noqa: TID251 - only its class
 
 import msgspec
@@ -69,9 +69,24 @@ _OWN_PACKAGES: Final = frozenset({"cleancut", "coordinator", "participant", "pro
 _CREDENTIALS: Final = ("key", "token", "secret", "password")
 
 
+@functools.lru_cache(1024)
+def sort_of(cls: Any) -> Literal["declared", "scalar", "definition", "record", "container", "other"]:
+    """Classify a class. It is ``declared`` if it has ``__cleancut_parts__``."""
+    if hasattr(cls, "__cleancut_parts__"):
+        return "declared"
+    if issubclass(cls, (*_SCALARS, type(None))):
+        return "scalar"
+    if issubclass(cls, type | ModuleType):
+        return "definition"
+    if _is_record(cls) or (issubclass(cls, tuple) and hasattr(cls, "_field_defaults")):
+        return "record"
+    return "container" if issubclass(cls, _CONTAINERS) else "other"
+
+
 def is_immutable(value: object) -> bool:
     """Whether a value is a scalar or a tuple, which counts by its content however old it is."""
-    return value is None or issubclass(type(value), (*_SCALARS, tuple, frozenset))
+    cls: Any = type(value)
+    return sort_of(cls) == "scalar" or issubclass(cls, (tuple, frozenset))
 
 
 def is_at_default(record: object, name: str, value: object) -> bool:
@@ -157,16 +172,21 @@ class FormReader:
             return self.read(value.encode(errors="surrogatepass"))
         if cls in PRIMITIVES:
             return value
-        if hasattr(cls, "__cleancut_parts__"):
+        sort = sort_of(cls)
+        if sort == "declared":
             return [self.read(part) for part in value.__cleancut_parts__()]
-        if issubclass(cls, _SCALARS):
+        if sort == "scalar":
             return self._scalar(value)
-        if issubclass(cls, type | ModuleType):
+        if sort == "definition":
             return value.__name__
         if id(value) in self._ancestors:
             return "(cycle)"
         self._ancestors.add(id(value))
         try:
+            if sort == "record":
+                return self._record(value, cls)
+            if sort == "container":
+                return self._container(value)
             return self._composite(value, cls)
         finally:
             self._ancestors.remove(id(value))
@@ -174,9 +194,9 @@ class FormReader:
     def read_bound(self, value: Any) -> Form:
         """Return the form of a value that may be long-lived. Fields and items that are data count by content."""
         cls: Any = type(value)
-        if (issubclass(cls, _CONTAINERS) or _is_record(cls)) and not is_immutable(value):  # noqa: SIM102
-            if not hasattr(cls, "__cleancut_parts__") and (name := self._name_of(value)):
-                return self._client(cls, name, name)
+        is_mutable_data = sort_of(cls) in {"container", "record"} and not is_immutable(value)
+        if is_mutable_data and (name := self._name_of(value)):
+            return self._client(cls, name, name)
         return self.read(value)
 
     def _scalar(self, value: Any) -> Form:
@@ -189,10 +209,6 @@ class FormReader:
         return str(value)
 
     def _composite(self, value: Any, cls: Any) -> Form:
-        if _is_record(cls) or (issubclass(cls, tuple) and hasattr(cls, "_field_defaults")):
-            return self._record(value, cls)
-        if issubclass(cls, _CONTAINERS):
-            return self._container(value)
         if issubclass(cls, _FUNCTIONS):
             return self._function(value)
         if hasattr(cls, "get_secret_value"):
@@ -217,20 +233,27 @@ class FormReader:
 
     def _record(self, record: Any, cls: Any) -> Form:
         self.has_records = True
-        fields = {name: getattr(record, name, None) for name in field_defaults(cls)}
-        if is_pydantic(cls):
-            fields |= record.__pydantic_extra__ or {}
+        is_model = _is_model(cls)
         outer_count = len(self.partly_hidden)
-        shown = {name: value for name, value in fields.items() if not (self._dumped_only and name.startswith("_"))}
         client_count = len(self.clients)
-        form = self._each(shown)
+        defaults: dict[str, bool] = {}
+        form = {CLASS: cls.__name__, DEFAULTS: defaults}
+        may_hide = is_model
+        for name, (default, factory) in field_defaults(cls).items():
+            value = getattr(record, name, None)
+            if value is default or ((factory or type(value) is type(default)) and is_at_default(record, name, value)):
+                defaults[name] = True
+            if self._dumped_only and name.startswith("_"):
+                may_hide = may_hide or name not in defaults
+            else:
+                form[name] = self.read(value)
+        if is_model and record.__pydantic_extra__:
+            form |= self._each(record.__pydantic_extra__)
         if len(self.clients) > client_count and not self._dumped_only and _is_library(cls, self._package):
             # Such as a framework's model, or the context of its run.
             del self.clients[client_count:]
             return self._client(cls, "", "")
-        form[CLASS] = cls.__name__
-        form[DEFAULTS] = {name: True for name, value in fields.items() if is_at_default(record, name, value)}
-        if self._dumped_only and (is_pydantic(cls) or fields.keys() - shown.keys() - form[DEFAULTS].keys()):
+        if self._dumped_only and may_hide:
             self.partly_hidden[outer_count:] = [record]  # it includes the records in its fields
         return form
 
@@ -327,7 +350,9 @@ def _labels_in(attributes: Mapping[str, object]) -> dict[str, object]:
     }
 
 
-@functools.lru_cache(1024)
+_is_model: Final = functools.lru_cache(1024)(is_pydantic)
+
+
 def _is_record(cls: Any) -> bool:
     return issubclass(cls, msgspec.Struct) or dataclasses.is_dataclass(cls) or is_pydantic(cls)
 

@@ -45,6 +45,8 @@ _VARIABLE: Final = (
     r"|(?P<number>\d{10,19}(?:\.\d{1,20})?|\d{1,9}\.\d{5,20})"
     r")(?![0-9A-Za-z])"
 )
+MAY_BE_FRESH: Final = re.compile(r"\d(?:[\da-fA-F]{3}|:\d)")
+"""A quick test that each text with a fresh value passes."""
 
 
 class Fresh(Flag):

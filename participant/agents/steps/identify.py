@@ -15,10 +15,11 @@ from participant.agents.steps.forms import (
     as_text,
     bound_values,
     is_immutable,
+    sort_of,
     without_classes,
     without_defaults,
 )
-from participant.agents.steps.fresh import Fresh, find_variables
+from participant.agents.steps.fresh import MAY_BE_FRESH, Fresh, find_variables
 from participant.agents.steps.identity import NOTHING, UNREADABLE, Fingerprint, Identity
 from participant.effects.entries import intent_digest
 
@@ -31,6 +32,8 @@ if TYPE_CHECKING:
 
 YEAR: Final = re.compile(rb"20\d\d")
 """Encoded arguments without this have no date."""
+_TIMES: Final = Fresh.DATE | Fresh.CLOCK
+_TIMES_AND_UUIDS: Final = _TIMES | Fresh.UUID
 
 
 class Surroundings(Protocol):
@@ -40,13 +43,17 @@ class Surroundings(Protocol):
     package: str
     """The top-level package of the agent's class."""
 
-    def now(self) -> Now: ...
+    def now(self) -> Now:
+        """Read the clocks."""
+        ...
 
     def name_of(self, value: object) -> str:
         """Return the name of a long-lived object, and "" for any other."""
         ...
 
-    def step_changes(self) -> StepChanges: ...
+    def step_changes(self) -> StepChanges:
+        """Return what the steps of this message have changed."""
+        ...
 
     def portable(self, text: str) -> str:
         """Replace what differs between hosts, which is the paths of workspaces."""
@@ -144,9 +151,9 @@ class BoundValues:
         texts = [self._surroundings.portable(as_text(version)) for version in versions]
         clients = ascii([description for description, _ in reader.clients])
         digests = tuple([intent_digest((text + clients).encode()) for text in texts])
-        if not has_variables:
+        if not has_variables or not (reader.clients or MAY_BE_FRESH.search(texts[0])):
             return Fingerprint(digests)
-        kinds = ~Fresh.UUID if self._is_strict else ~Fresh(0)
+        kinds = _TIMES if self._is_strict else _TIMES_AND_UUIDS
         return Fingerprint(digests, find_variables(texts[0], self._surroundings.now(), kinds, reader.clients))
 
     def step_starts(self) -> None:
@@ -164,7 +171,7 @@ class BoundValues:
                 form = self._read(reader, index, value if cell is None else cell.cell_contents)
             except Exception:  # noqa: BLE001 - as in `identity`. No change is hidden then
                 form = change.before
-            self._changes.end(self._holder(index), change, form)
+            self._changes.end(self._holder(index), self._function, index, change, form)
         self._running = []
 
     def _reader(self) -> FormReader:
@@ -180,4 +187,5 @@ class BoundValues:
 
 def _is_ignored(value: Any) -> bool:  # noqa: ANN401 - any value
     """Whether a value identifies nothing, as the agent and its context. An edit may then start to use it."""
-    return hasattr(type(value), "__cleancut_parts__") and not value.__cleancut_parts__()
+    cls: Any = type(value)
+    return sort_of(cls) == "declared" and not value.__cleancut_parts__()

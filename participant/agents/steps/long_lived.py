@@ -35,6 +35,8 @@ def long_lived_name(agent: object, fixtures: Fixtures | None, module: str, value
         if name := _name_in(getattr(sys.modules.get(home), "__dict__", {}), value):
             return name
     for cls in type(agent).__mro__:
+        if cls.__module__ in {"builtins", "participant.agents.agent"}:
+            continue
         if name := _name_in(vars(cls), value):
             return f"self.{name}"
         if "<locals>" in cls.__qualname__:

@@ -17,7 +17,7 @@ import typing
 from collections.abc import Callable
 from datetime import timedelta
 from inspect import Parameter
-from types import MappingProxyType, MethodType
+from types import FunctionType, MappingProxyType, MethodType
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from participant.agents.failures.policies import Retry
@@ -363,21 +363,37 @@ def _function_behind(spec: StepSpec, signature: _Signature) -> str:
 
 def _signature(function: Callable[..., Any]) -> _Signature:
     try:
-        if type(function) is MethodType and not isinstance(function.__self__, type):
-            # By its class: the cache must not keep the object alive, which may hold a whole conversation.
-            known = _signature_of_method((function.__func__, type(function.__self__)))
-            if not known:
-                known.append(_signature_cached.__wrapped__(function))
-            return known[0]
-        return _signature_cached(function)
+        if type(function) is FunctionType and "<" not in function.__qualname__:
+            return _signature_cached(function)
+        known = _signature_of_shape(_shape_of(function))
+        if not known:
+            known.append(_signature_cached.__wrapped__(function))
+        return known[0]
     except TypeError as error:
         if "unhashable" not in str(error):
             raise
         return _signature_cached.__wrapped__(function)
 
 
+def _shape_of(function: Callable[..., Any]) -> object:
+    """What a signature depends on. It has no bound value, which is new in each call and may be a whole conversation."""
+    if type(function) is MethodType and not isinstance(function.__self__, type):
+        return function.__func__, type(function.__self__)
+    if type(function) is functools.partial and not vars(function):
+        return _shape_of(function.func), tuple(map(type, function.args)), *function.keywords
+    if type(function) is not FunctionType or vars(function):
+        return function
+    try:
+        annotations = tuple(function.__annotations__.items())
+    except NameError:  # Python 3.14 evaluates them on first use
+        return function
+    defaults = len(function.__defaults__ or ()), *(function.__kwdefaults__ or ())
+    # Code objects of equal text are equal, also after their module is loaded again with new classes.
+    return function.__code__, id(function.__code__), function.__qualname__, annotations, defaults
+
+
 @functools.lru_cache(maxsize=256)
-def _signature_of_method(_function_and_class: object) -> list[_Signature]:
+def _signature_of_shape(_shape: object) -> list[_Signature]:
     return []
 
 

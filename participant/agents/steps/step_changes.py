@@ -9,7 +9,7 @@ counts as usual, because a replay assigns it too.
 from __future__ import annotations
 
 import weakref
-from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
@@ -52,6 +52,7 @@ def _revert(form: Form, before: Form, after: Form) -> Form:
 
 _BY_OWNER: Final[dict[int, dict[Hashable, Change]]] = {}
 """By the `id` of a living object: its changes, which outlast a message if it does."""
+_WATCHERS: Final[dict[int, weakref.ref[object]]] = {}
 
 
 class StepChanges:
@@ -82,20 +83,30 @@ class StepChanges:
         change.running += 1
         self._by_holder[id(holder)] = holder, change
         owner, key = _owner(holder, function, index)
-        with suppress(TypeError):  # its class has no weak references
-            if id(owner) not in _BY_OWNER:
-                weakref.finalize(owner, _BY_OWNER.pop, id(owner), None)
-            _BY_OWNER.setdefault(id(owner), {})[key] = change
+        _BY_OWNER.setdefault(id(owner), {})[key] = change
         return change
 
-    def end(self, holder: object, change: Change, form: Form) -> None:
+    def end(self, holder: object, function: object, index: int, change: Change, form: Form) -> None:
         """Register that the step has ended, and has left the value in this form."""
         change.after = form
         change.running -= 1
-        if not change.running and change.before == form:
-            # Nothing is left to hide, and the forms may be large.
-            change.before = change.after = None
+        owner, key = _owner(holder, function, index)
+        is_needed = change.running or change.before != form
+        if not is_needed:
             self._by_holder.pop(id(holder), None)
+        if is_needed and type(owner).__weakrefoffset__:
+            if id(owner) not in _WATCHERS:
+                _WATCHERS[id(owner)] = weakref.ref(owner, partial(_forget, id(owner)))
+            return
+        changes = _BY_OWNER.get(id(owner), {})
+        changes.pop(key, None)
+        if not changes:
+            _BY_OWNER.pop(id(owner), None)
+
+
+def _forget(owner_id: int, _reference: object) -> None:
+    _BY_OWNER.pop(owner_id, None)
+    del _WATCHERS[owner_id]
 
 
 def _owner(holder: object, function: object, index: int) -> tuple[object, Hashable]:

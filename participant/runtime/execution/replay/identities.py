@@ -30,6 +30,8 @@ class TurnSurroundings:
         self._context = context
         self._host = context.host
         self._module = module
+        self._names: dict[int, tuple[object, str]] = {}
+        """The reference to each object keeps its `id` from being reused."""
         self.strict = context.strict
         self.package = type(self._host.agent).__module__.partition(".")[0]
 
@@ -37,7 +39,9 @@ class TurnSurroundings:
         return clocks.now_of(self._context)
 
     def name_of(self, value: object) -> str:
-        return long_lived_name(self._host.agent, self._host.fixtures, self._module, value)
+        if id(value) not in self._names:
+            self._names[id(value)] = value, long_lived_name(self._host.agent, self._host.fixtures, self._module, value)
+        return self._names[id(value)][1]
 
     def step_changes(self) -> StepChanges:
         host = self._host
