@@ -61,6 +61,7 @@ OPT_IN_WORKLOADS: Final = (
     "sub-agents",
     "any-order",
     "token-retries",
+    "cleanups",
     "sooner",
     "mixed",
     "mixed-unchanged",

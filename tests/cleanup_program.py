@@ -2,6 +2,7 @@
 
 An order's name is ``WAIT.SHAPE.HOW``: what it waits for, how it spells its cleanup, and how it is cancelled.
 As a script, it answers the questions that its last run saw, waits for the next ones, and then leaves or is killed.
+Given only settings, it is a worker of `tests.workers`.
 """
 
 import asyncio
@@ -15,6 +16,7 @@ from pathlib import Path
 
 from cleancut import Agent, Backoff, Context, Participant, Retry, Say, current, handler
 from tests.waiting import until
+from tests.worker_program import serve
 
 WAITS = ("question", "call", "sleep", "nested", "tasks")
 SHAPES = (
@@ -27,10 +29,15 @@ SHAPES = (
     "step",
     "thread",
     "retry",
+    "commit",
+    "resume",
     "child",
     "callee",
 )
-ORDERS = [".".join(parts) for parts in itertools.product(WAITS, SHAPES, ("agent", "task"))]
+ORDERS = [
+    f"{wait}.{shape}.{how}"
+    for (wait, shape), how in zip(itertools.product(WAITS, SHAPES), itertools.cycle(("agent", "task")))
+]
 APPROVERS = ("order", "bank", "vault")
 STAGES = range(len(APPROVERS) + 2)
 EFFECTS = ["charge", "restock", "refund", "mail"]
@@ -116,7 +123,7 @@ async def clean_up(ctx, order, shape):
     elif shape == "retry" and ctx.attempt == 1:
         await ctx.step(book, order, "restock")
         raise ConnectionError("the first attempt fails")
-    elif shape == "commit":
+    elif shape in {"commit", "resume"}:
         await ctx.commit()
         await refund(order)
     else:
@@ -141,6 +148,8 @@ class Order(Agent, kind="order"):
         kind, shape, _ = order.split(".")
         if shape == "callee" and not ctx.source.startswith("order/"):
             await ctx.call(f"order/for-{order}", say, timeout=None)
+        elif shape == "resume" and ctx.committed:
+            await refund(order)
         elif shape == "finally":
             await charge_and_refund(ctx, order, kind)
         elif shape == "child":
@@ -197,4 +206,7 @@ async def main(ending, settings, stage, *questions):
 
 
 if __name__ == "__main__":
-    asyncio.run(main(*sys.argv[1:]))
+    if sys.argv[1] in {"kill", "leave"}:
+        asyncio.run(main(*sys.argv[1:]))
+    else:
+        asyncio.run(serve(Participant(hosts=[Order, Bank, Vault], **json.loads(sys.argv[1])), {}))

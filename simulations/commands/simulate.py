@@ -51,6 +51,7 @@ def simulate() -> None:
             "sub-agents",
             "any-order",
             "token-retries",
+            "cleanups",
             "sooner",
             "mixed",
             "mixed-unchanged",

@@ -66,6 +66,7 @@ class SeedRange(click.ParamType[range]):
             "sub-agents",
             "any-order",
             "token-retries",
+            "cleanups",
             "sooner",
             "mixed",
             "mixed-unchanged",

@@ -30,7 +30,7 @@ def generate_replay(seed: int, workload: str = SAME_WAY) -> Run:
     deploys = bool(random.chance(1, 4))
     elsewhere: bool | None = None
     excluded: tuple[str, ...] = _EXCLUDED_KINDS
-    if workload in {"cancels", "sub-agents", "any-order", "token-retries"}:
+    if workload in {"cancels", "sub-agents", "any-order", "token-retries", "cleanups"}:
         # A cancellation request is only as durable as input, so these runs must not move agents or lose disks.
         elsewhere = False
         excluded = (*_EXCLUDED_KINDS, "disk-lost", "local-lost")

@@ -1628,6 +1628,24 @@ MUTANTS: Final[dict[str, Mutant]] = {
     "calls-go-on": Mutant(
         what="the calls of a cancelled turn are not cancelled", patch=at_cancels.calls_not_cancelled, **_CANCELS
     ),
+    "cleanup-calls-cancelled": Mutant(
+        what="a replayed cancellation also cancels the calls of the cleanup",
+        patch=at_cancels.cleanup_calls_cancelled,
+        blind=False,
+        workload="cleanups",
+    ),
+    "undone-request-not-sent": Mutant(
+        what="after a rollback, a cancellation overtakes a request that must be sent again",
+        patch=at_cancels.undone_request_not_sent,
+        blind=False,
+        workload="cleanups",
+    ),
+    "undone-request-stays-in-step": Mutant(
+        what="after a rollback, a cancelled turn does not send its steps' requests again",
+        patch=at_cancels.undone_request_stays_in_step,
+        blind=False,
+        workload="cleanups",
+    ),
     "questions-stay": Mutant(
         what="the questions of a cancelled turn stay open", patch=at_cancels.questions_stay, **_CANCELS
     ),

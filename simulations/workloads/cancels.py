@@ -97,7 +97,7 @@ class Chat(Agent, kind="chat"):
                 self.process.cluster.probes.hit(f"cancel.in_{work.waits}")
             if not (ctx.cancelled and work.tidies):
                 raise
-            await ctx.step(workload.tool, "refund", work.name, idempotent=True)
+            await workload.clean_up(ctx, work.name)
             self.ends[work.name] = CLEANED_UP
 
 
@@ -145,6 +145,10 @@ class Cancels(WorkloadWithoutTotal):
         if work.waits == "retry" and ctx.attempt == 1:
             raise ConnectionError("the first attempt fails")
         await (waits[0] if len(waits) == 1 else asyncio.gather(*waits))
+
+    async def clean_up(self, ctx: Context, name: str) -> None:
+        """Refund a cancelled job."""
+        await ctx.step(self.tool, "refund", name, idempotent=True)
 
     async def tool(self, tool: str, job: str, token: str) -> None:
         """Simulate a tool call, and report it to the oracle. All steps use this function."""

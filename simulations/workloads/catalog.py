@@ -10,6 +10,7 @@ from simulations.workloads.bank import Bank
 from simulations.workloads.base import Workload
 from simulations.workloads.calls import Calls
 from simulations.workloads.cancels import Cancels
+from simulations.workloads.cleanups import Cleanups
 from simulations.workloads.conversation import Conversation
 from simulations.workloads.customers import Customers
 from simulations.workloads.erasure import Erasing
@@ -76,6 +77,7 @@ _KINDS: Final[dict[str, type[Workload]]] = {
     "sub-agents": SubAgents,
     "any-order": AnyOrder,
     "token-retries": TokenRetries,
+    "cleanups": Cleanups,
     "sooner": Sooner,
     "mixed": Mixed,
     "rules": Ruled,

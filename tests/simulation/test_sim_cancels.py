@@ -7,6 +7,7 @@ import pytest
 from simulations.run import run
 from simulations.sweeps.seeds import generate_run
 from simulations.workloads.cancels import WAITS
+from simulations.workloads.cleanups import SHAPES
 
 pytestmark = [pytest.mark.simulation, pytest.mark.timeout(300)]
 
@@ -23,3 +24,12 @@ def test_turns_are_cancelled_in_every_kind_of_wait_with_both_durabilities(worklo
     assert [wait for wait in WAITS if not reached[f"cancel.in_{wait}"]] == []
     assert reached["cancel.runs_again"] > 5
     assert len(worlds) == 2
+
+
+def test_every_shape_of_cleanup_is_replayed_and_completes():
+    reached = Counter()
+    for seed in range(25):
+        outcome = run(generate_run(seed, workload="cleanups"))
+        assert outcome.ok, f"seed {seed}: {outcome.text}"
+        reached.update(outcome.probes)
+    assert [shape for shape in SHAPES if not reached[f"cleanup.replayed_{shape}"]] == []

@@ -17,14 +17,17 @@ from participant.effects.entries import State
 from participant.effects.undone import UndoneEffects
 from participant.runtime.api.ingress import input_log
 from participant.runtime.api.ingress.input_log import InputLog
+from participant.runtime.execution.replay import nested_records
 from participant.runtime.execution.replay.cancellation import RunCancelling
 from participant.runtime.execution.replay.run import HandlerRun
 from participant.runtime.execution.steps import parking_delay
 from participant.runtime.execution.steps.questions import Questions
 from participant.runtime.execution.steps.running import RunningSteps
+from participant.runtime.execution.turns import calls
 from participant.runtime.execution.turns.calls import CallRunner
 from participant.runtime.execution.turns.cancelling import Canceller
-from protocol.epochs.journal import CANCEL
+from protocol.calls import CALL
+from protocol.epochs.journal import CANCEL, with_call_note
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -97,6 +100,27 @@ def cleanup_never_runs(patcher: Patcher) -> None:
 def calls_not_cancelled(patcher: Patcher) -> None:
     """The calls of a cancelled turn are not cancelled."""
     patcher.method(CallRunner, "_cancel_calls", lambda _: lambda self, host, requests: None)
+
+
+def cleanup_calls_cancelled(patcher: Patcher) -> None:
+    """A replayed cancellation is also forwarded to the calls of the cleanup."""
+
+    def make(select: Callable[..., object]) -> Callable[..., object]:
+        return lambda entries, _unreached=(): select(
+            [with_call_note(entry, after_cancel=False) for entry in entries if entry.kind == CALL]
+        )
+
+    patcher.method(calls, "calls_to_cancel", make)
+
+
+def undone_request_not_sent(patcher: Patcher) -> None:
+    """After a rollback, the cancellation overtakes a request whose receiver has something to clean up."""
+    patcher.method(RunCancelling, "_is_being_sent", lambda _: lambda self, operation: False)
+
+
+def undone_request_stays_in_step(patcher: Patcher) -> None:
+    """After a rollback, a cancelled turn does not send the requests of its unfinished steps again."""
+    patcher.method(nested_records, "_undone_callers", lambda _: lambda journal, entries: set())
 
 
 def questions_stay(patcher: Patcher) -> None:

@@ -51,9 +51,15 @@ class TaskWaits:
         """Return an awaitable for the final status of a task."""
         run = run_of(context)
         lane = context.current_lane()
-        # For replay this is a durable sleep: it has no effect, and ends at some later time.
-        operation = run.matching.begin_other(("sleep", lane.name, lane.count("sleep"), token.encode()))
-        return run.execute(operation, partial(self._recorded_wait, context, operation, token, timeout_ns))
+
+        def start() -> Coroutine[Any, Any, TaskStatus]:
+            # For replay this is a durable sleep: it has no effect, and ends at some later time.
+            operation = run.matching.begin_other(("sleep", lane.name, lane.count("sleep"), token.encode()))
+            return run.execute(operation, partial(self._recorded_wait, context, operation, token, timeout_ns))
+
+        if run.restarted is None:
+            return start()
+        return run.restarted.guard_other(run, has_record=lambda: False, start=start)
 
     async def _recorded_wait(
         self, context: Context, operation: Operation, token: str, timeout_ns: int | None

@@ -8,6 +8,10 @@ blocked (`participant.runtime.execution.replay.children`).
 Blocking an unfinished step also hides its nested steps, but an adapter's cleanup must know about a sub-agent's payment.
 So a step with `StepSpec.catches_up` is replayed too, if it is safe to call again.
 This also applies to a finished step if the handler received the cancellation instead of its outcome.
+
+A rollback also erases the turn's requests, although their receivers may have paid, or be halfway through a refund. Only
+the request can start that turn again. So the requests are sent again before the handler is cancelled, each followed by
+its cancellation. A step that made such a request is replayed for this purpose.
 """
 
 from __future__ import annotations
@@ -21,6 +25,7 @@ from participant.agents.steps.rules import (
 from participant.agents.steps.spec import spec_of
 from participant.effects.entries import Kind
 from participant.runtime.execution.replay.sequencer import Sequencer, Wait
+from protocol.calls import CALL
 
 if TYPE_CHECKING:
     import asyncio
@@ -45,7 +50,7 @@ class Cancellation(Wait):
         seen: The handler already received it before the commit that started this turn.
     """
 
-    __slots__ = ("_calls_at_delivery", "_interrupt", "_sequencer", "came_late", "is_inherited", "seen", "was_seen")
+    __slots__ = ("_calls_at_delivery", "_interrupt", "_sequencer", "came_late", "seen", "was_seen")
 
     def __init__(self, sequencer: Sequencer, interrupt: Callable[[], None], *, seen: bool) -> None:
         super().__init__(MARK)
@@ -53,11 +58,9 @@ class Cancellation(Wait):
         self._interrupt = interrupt
         self._calls_at_delivery = 0
         self.seen = seen
-        self.is_inherited = seen
-        """Whether it was delivered before this turn began, and so has no place in its replay history."""
         self.came_late = sequencer.calls_started > 0
         """Whether the run had already started calls, so that not all of them were blocked."""
-        self.was_seen = False
+        self.was_seen = seen
         """Whether an earlier run received the cancellation, and may have started its cleanup."""
         self.deliver = self._deliver
         if not seen:
@@ -100,14 +103,14 @@ class RunCancelling:
         """Queue the turn's cancellation. The handler receives it once replay has caught up."""
         caller = self._host.caller
         if self.event is None and caller is not None:
-            self.event = Cancellation(self._run.sequencer, self._interrupt, seen=seen)
+            self.event = Cancellation(self._run.sequencer, self.interrupt, seen=seen)
             self._run.sequencer.may_commit = self._may_commit
             self._run.sequencer.unseen = self._unseen
             self._run.sequencer.steps_are_behind = self._steps_are_behind
             if not seen:
                 self._run.store.load()
 
-    def _interrupt(self) -> None:
+    def interrupt(self) -> None:
         """Deliver the cancellation, and cancel the questions of all child tasks, which will never be answered."""
         assert self._host.caller is not None, "turns have a scheduler"
         self._host.caller.interrupt(self._context)
@@ -184,7 +187,7 @@ class RunCancelling:
         cancellation = self._run.top.cancelling.event
         if cancellation is None or cancellation.seen or not isinstance(call, StepCall):
             return False
-        return spec_of(call.function).catches_up
+        return spec_of(call.function).catches_up or call.position_id in self._run.nested.undone_callers
 
     def _catches_up(self, call: Call | None) -> bool:
         """Whether a step is called again before a pending cancellation, to replay the results of its nested steps."""
@@ -206,8 +209,11 @@ class RunCancelling:
         )
 
     def _steps_are_behind(self) -> bool:
-        """Whether any step is still replaying its nested steps ahead of the cancellation."""
+        """Whether the cancellation must wait for a request to be sent again, or for a step to replay nested steps."""
         for outer, operation in self._run.open_calls():
+            if outer.records.exist and self._is_being_sent(operation):
+                self._run.sequencer.reset_stuck_timer()  # it waits only for the effect ledger
+                return True
             if self._catches_up(operation.call):
                 run = next((inner for inner in outer.inner if inner.step is operation.call), None)
                 if run is None or run.sequencer.history is None or not run.sequencer.is_idle():
@@ -215,10 +221,19 @@ class RunCancelling:
                 if run.sequencer.unmatched:  # the nested run's own timeout applies
                     self._run.sequencer.reset_stuck_timer()
                     return True
+                requests = {(CALL, "", 0, request_id) for request_id in run.history.requests}
+                if run.context.within in run.nested.undone_callers and not requests <= run.records.waits_reached:
+                    return True
                 is_past_records = run.sequencer.calls_started > len(run.records.matcher.earlier)
                 if not is_past_records and (run.records.matcher.unmatched or run.cancelling._unseen() - {_COMMIT}):  # noqa: SLF001 - same class
                     return True
         return False
+
+    def _is_being_sent(self, operation: Operation) -> bool:
+        request = operation.request
+        if request is None or operation.parks:
+            return False
+        return (CALL, request.type, 0, request.id) not in self._host.journals.get(self._context.turn_id, ())
 
     def _enclosing(self) -> tuple[HandlerRun, Operation] | None:
         """In a step's run within a cancelled turn, return the enclosing run and its operation for that step."""

@@ -24,7 +24,7 @@ from protocol.calls import CALL, CANCELLED, decode_note
 from protocol.epochs.journal import REPLAY_HISTORY, Position
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator
+    from collections.abc import Collection, Iterable
 
     from participant.effects.entries import Entry
     from protocol.epochs.journal import FinishedStep
@@ -59,8 +59,8 @@ def read_earlier(
     turn_id: bytes, journal: dict[Position, FinishedStep], entries: list[Entry], failures: int, past: int
 ) -> tuple[EarlierRuns, ReplayHistory, Matcher]:
     """Parse a turn's records. `failures` counts its failed attempts, and `past` is the agent's history digest."""
-    pages = _pages(step.result for step in journal.values() if step.kind == REPLAY_HISTORY)
-    in_ledger = _pages(entry.result for entry in entries if entry.kind is Kind.REPLAY_HISTORY)
+    pages = decode_pages(step.result for step in journal.values() if step.kind == REPLAY_HISTORY)
+    in_ledger = decode_pages(entry.result for entry in entries if entry.kind is Kind.REPLAY_HISTORY)
     history = ReplayHistory(pages, in_ledger, failures, past)
     earlier = EarlierRuns(event_count=len(history.events))
     known = {record.position: record for record in history.calls}
@@ -127,7 +127,7 @@ def _describing(claim: RecordedCall, record: RecordedCall) -> RecordedCall:
 
 def begun_in(journal: Collection[FinishedStep], entries: Collection[Entry]) -> EarlierNestedCalls:
     """Summarize which steps earlier runs started inside each step, from the journal and the nested ledger entries."""
-    pages = _pages(step.result for step in journal if step.kind == REPLAY_HISTORY)
+    pages = decode_pages(step.result for step in journal if step.kind == REPLAY_HISTORY)
     summary = EarlierNestedCalls()
     calls = {(record.position[1], record.traits.repeatable) for page in pages for record in page.calls}
     calls.update((entry.name, bool(entry.traits) and decode_traits(entry.traits).repeatable) for entry in entries)
@@ -153,7 +153,8 @@ def _has_answer(step: FinishedStep) -> bool:
     return answer is None or answer.reason != CANCELLED
 
 
-def _pages(encoded: Iterator[bytes]) -> list[Page]:
+def decode_pages(encoded: Iterable[bytes]) -> list[Page]:
+    """Decode the pages of a replay history. If one is unreadable, warn and return none."""
     try:
         return [decode_page(page) for page in encoded]
     except msgspec.DecodeError as error:

@@ -141,10 +141,14 @@ class HistoryStore:
         The receiver may act on the message, so this turn may have something to undo. After a rollback only the ledger
         shows that. Without an entry, a cancellation would drop the turn's message without running its cleanup.
         """
-        if self.ledger is None or self._context.within or self._host.in_lifecycle_turn:
+        if self.ledger is None or self._host.in_lifecycle_turn:
             return
         await self.wait_until_loaded()
-        if not self._run.calls.tokens:
+        if self._context.within:
+            # A cancelled turn calls an unfinished step again only if this page shows a request to send again.
+            self._run.history.due = True
+            await self.persist(durable=not self._host.state.logged)
+        elif not self._run.calls.tokens:
             self._run.history.due = self._run.history.due or not self._run.history.pages
             # With logged turns, the message leaves only after a sync of the same log.
             await self.persist(durable=not self._host.state.logged)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from participant.effects.entries import Kind, plain_name, step_around
-from participant.runtime.execution.replay.earlier import begun_in
+from participant.runtime.execution.replay.earlier import begun_in, decode_pages
 from protocol.calls import CALL
 
 if TYPE_CHECKING:
@@ -27,6 +27,8 @@ class NestedRecords:
         """The ids of the steps that ran nested steps before ("" is the handler). Others skip the journal search."""
         self.entries: list[Entry] = []
         """The ledger entries of earlier runs' nested steps, which may never reach the journal."""
+        self.undone_callers: set[str] = set()
+        """The steps that contain, at any depth, a request that a rollback has erased from the journal."""
         self._summary: EarlierNestedCalls | None = None
 
     def load(self, journal: dict[Position, FinishedStep], entries: list[Entry]) -> None:
@@ -34,6 +36,7 @@ class NestedRecords:
         self.parent_ids = {step_around(position[1]) for position in journal}
         self.parent_ids.update(step_around(entry.name) for entry in entries)
         self.entries = [entry for entry in entries if step_around(entry.name) and entry.kind is not Kind.REPLAY_HISTORY]
+        self.undone_callers = _undone_callers(journal, entries)
 
     def summary_for(self, step_id: str) -> EarlierNestedCalls:
         """Summarize the earlier nested calls. All interrupted steps share one summary, until they have run again."""
@@ -68,3 +71,20 @@ class NestedRecords:
         known: list[FinishedStep | Entry] = [*journal.values(), *self.entries]
         names = (record.name for record in known if record.kind in {Kind.STEP, Kind.QUESTION})
         return {plain_name(name) for name in names if step_around(name)}
+
+
+def _undone_callers(journal: dict[Position, FinishedStep], entries: list[Entry]) -> set[str]:
+    sent = {entry.key for entry in journal.values() if entry.kind == CALL}
+    parent_of = {entry.token: step_around(entry.name) for entry in entries}
+    callers: set[str] = set()
+    for entry in entries:
+        step_id = parent_of[entry.token]
+        if entry.kind is not Kind.REPLAY_HISTORY or not step_id:
+            continue
+        requests = {request_id for page in decode_pages([entry.result]) for request_id, _ in page.requests}
+        if requests <= sent:
+            continue
+        while step_id and step_id not in callers:
+            callers.add(step_id)
+            step_id = parent_of.get(step_id, "")
+    return callers

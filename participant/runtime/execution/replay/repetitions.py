@@ -32,7 +32,7 @@ _REMEDY = (
 class RestartedHandler:
     """Watches a handler that has restarted after a commit, through all its further commits."""
 
-    def __init__(self, entry: FinishedStep) -> None:
+    def __init__(self, entry: FinishedStep | None) -> None:
         before = before_commit.from_entry(entry)
         self._effects = list(before.effects)
         """The committed side effects that it has not reached again."""
@@ -47,7 +47,7 @@ class RestartedHandler:
     ) -> Coroutine[Any, Any, Any]:
         """Like `guard`, for any step or question."""
         if not isinstance(call, StepCall) or call.key or call.repeatable or call.identity is None:
-            return start()
+            return self.guard_other(run, has_record=lambda: run.records.matcher.has_record_for(call), start=start)
 
         def result_of(outcome: FinishedStep) -> object:
             result = outcome_of(outcome, call.result, run.context.self_id)
@@ -60,6 +60,13 @@ class RestartedHandler:
             start=start,
             result_of=result_of,
         )
+
+    def guard_other(
+        self, run: HandlerRun, *, has_record: Callable[[], bool], start: Callable[[], Coroutine[Any, Any, Any]]
+    ) -> Coroutine[Any, Any, Any]:
+        """Start a call that cannot repeat a committed side effect, such as a question or a sleep."""
+        del run, has_record
+        return start()
 
     def guard(
         self,
@@ -168,17 +175,12 @@ async def _until_idle(run: HandlerRun) -> None:
 def entry_after_commit(run: HandlerRun, inherited: FinishedStep | None) -> FinishedStep | None:
     """Return the entry for the turn that follows this one. It is `inherited` itself if nothing has changed."""
     effects = list(_side_effects(run))
-    if not (effects or run.restarted or run.cancelled):
+    if not (effects or run.restarted):
         return inherited
     before = before_commit.from_entry(inherited)
     passed_records = run.restarted is not None and run.restarted.has_passed_records(run)
     saves_progress = run.context.has_read_committed or has_changed(run.context.host.state)
-    # A handler that has committed its cleanup never restarts.
-    after = (
-        BeforeCommit()
-        if run.cancelled
-        else before.extended(effects, passed_records=passed_records, saves_progress=saves_progress)
-    )
+    after = before.extended(effects, passed_records=passed_records, saves_progress=saves_progress)
     if run.restarted is not None:
         run.restarted.committed(after)
     return inherited if after == before else before_commit.to_entry(after, run.context.turn_id)

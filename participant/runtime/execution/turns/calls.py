@@ -83,6 +83,7 @@ if TYPE_CHECKING:
     from participant.agents.context import CallSettings
     from participant.agents.failures.policies import DeadLettered
     from participant.agents.hosting.task_controls import TaskControls
+    from participant.agents.replay.lanes import Lane
     from participant.agents.streaming import Streamer
     from participant.machine.events import Delivery
     from participant.runtime.base.clock import Clock
@@ -266,8 +267,7 @@ class CallRunner:
         cancellation = run.cancelling.event
         if cancellation is not None and cancellation.is_known_to(asyncio.current_task(run.sequencer.loop)):
             positions.include_cleanup()
-            if not cancellation.is_inherited:
-                lane += CLEANUP_SUFFIX
+            lane += CLEANUP_SUFFIX
         call = OutgoingCall(run, positions, target, message, lane, settings.diverged, placed=self._in_handler())
         if run.restarted is None:
             return PendingResult(context, self._start(caller, run, call, settings), "ctx.call(...)")
@@ -323,6 +323,13 @@ class CallRunner:
         """Sleep durably: the deadline is recorded, so a rerun sleeps only for the remaining time."""
         run = run_of(context)
         lane = context.current_lane()
+        if run.restarted is None:
+            return self._sleep(run, lane, ns)
+        # A sleep has only a number, which cannot show that a record is its own.
+        return run.restarted.guard_other(run, has_record=lambda: False, start=partial(self._sleep, run, lane, ns))
+
+    def _sleep(self, run: HandlerRun, lane: Lane, ns: int) -> Coroutine[Any, Any, None]:
+        context = run.context
         operation = run.matching.begin_other(("sleep", lane.name, lane.count("sleep"), b""))
 
         async def until_deadline() -> None:

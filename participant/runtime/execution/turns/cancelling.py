@@ -15,9 +15,11 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from participant.agents.calls.answers import rejection, rejection_in, signal
-from participant.agents.hosting.cancelling import has_cleaned_up, is_due, later_turns, mark_of, why_left_out
+from participant.agents.hosting.cancelling import MARK, has_cleaned_up, is_due, later_turns, mark_of, why_left_out
 from participant.agents.hosting.turn import TurnResult
+from participant.agents.replay.before_commit import BEFORE_COMMIT, entry_of
 from participant.logs.turns.writer import Committed
+from participant.runtime.execution.replay.resumed_cleanup import ResumedCleanup
 from participant.runtime.execution.replay.run import run_of
 from protocol.calls import ANSWER_TYPE, CANCELLED, CHAT_PREFIX, REJECTED, Answer
 from protocol.envelope import OUTSIDE
@@ -81,9 +83,14 @@ class Canceller:
             run.sequencer.add_task(turn.task)
             # The replay history may continue after a question that is open again, and will never be answered.
             run.sequencer.waits_indefinitely &= not turn.context.host.questions
-        run.cancelling.request()
-        if run.cancelling.event is not None and has_cleaned_up(turn.context.host, turn.envelope):
-            run.cancelling.event.was_seen = True  # before a commit, so this turn's replay history does not show it
+        host = turn.context.host
+        if run.cancelling.event is None and has_cleaned_up(host, turn.envelope):
+            run.restarted = ResumedCleanup(entry_of(host, turn.envelope.turn_id))
+            run.cancelling.request(seen=True)
+        else:
+            run.cancelling.request()
+        if turn.task is not None and isinstance(run.restarted, ResumedCleanup):
+            run.restarted.set_deadline(run)
         if self._steps is not None and self._steps.gate.controls is not None:
             self._steps.gate.review_soon()  # a paused turn receives nothing until it leaves the gate
 
@@ -125,7 +132,8 @@ class Canceller:
         turn = message.turn_id
         has_question = any(question.message_id == turn for question in host.questions.values())
         has_committed = message.commits and not has_cleaned_up(host, message)
-        if has_question or len(host.journals[turn]) > 1 or has_committed or not is_due(host, message):
+        has_records = bool(host.journals[turn].keys() - {MARK, BEFORE_COMMIT})
+        if has_question or has_records or has_committed or not is_due(host, message):
             return True
         if self._steps is None:
             return False
@@ -172,6 +180,7 @@ class Canceller:
         parked = context.calls is not None and context.calls.parking is not None
         # An earlier run may have started its cleanup, while this one is parked before the first cleanup call.
         cleaning_up = cancellation.is_cleaning_up or (parked and cancellation.was_seen and run.records.is_behind())
+        cleaning_up = cleaning_up or (isinstance(run.restarted, ResumedCleanup) and not run.follows_commit)
         if (parked or isinstance(error, Exception)) and (cleaning_up or run.cancelling.later_attempt_got_further()):
             return False
         try:

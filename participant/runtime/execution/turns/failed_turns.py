@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from participant.agents.calls.answers import rejection_in
 from participant.agents.failures.policies import DeadLettered, RetryAfter, Stopped
 from participant.effects.parked import Parked
+from participant.runtime.execution.replay.resumed_cleanup import error_if_cleanup_missed
 from participant.runtime.shared.user_code.tracebacks import traceback_of
 from protocol.errors import LocalProtocolError, NoHost
 from protocol.limits import TRACEBACKS_MAX
@@ -75,8 +76,10 @@ class FailedTurns:
         # A postponed, cancelled or rejected turn has not failed, so these come before the failure policy.
         if turn.context.run is not None and turn.context.run.postponed and self._postpone(scheduled, turn):
             return
-        if turn.context.run is not None and self._cancelling.end_if_cancelled(turn, error):
-            return
+        if turn.context.run is not None:
+            error = error_if_cleanup_missed(turn.context.run, error)
+            if self._cancelling.end_if_cancelled(turn, error):
+                return
         calls = turn.context.calls
         if calls is not None and calls.truth_tests and rejection_in(error) is not None:
             calls.fail_if_not_awaited(scheduled.host.id)  # a rejection is final, like a commit
