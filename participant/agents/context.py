@@ -65,6 +65,7 @@ if TYPE_CHECKING:
 
     from participant.agents.hosting.host import AgentHost
     from participant.agents.steps.fresh import Now
+    from participant.agents.steps.nested import InnerContext
     from participant.agents.steps.rules import Call
     from participant.agents.streaming import Streamer, TurnSource
     from participant.effects.entries import Entry
@@ -970,7 +971,7 @@ class Context:
         inner = self if self.within else INNER.get()
         if inner is None or self.closed or inner.host is not self.host:
             return self
-        return cast("Any", INNER.get() or inner).use()  # type: ignore[no-any-return]
+        return (INNER.get() or cast("InnerContext", inner)).use()
 
     @_from_anywhere
     def commit(self) -> Coroutine[Any, Any, None]:

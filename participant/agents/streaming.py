@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections import OrderedDict, deque
 from contextvars import ContextVar
 from itertools import islice
-from typing import Any, Final, NamedTuple, Protocol, Self
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, Self
 
 import msgspec
 
@@ -23,6 +23,9 @@ from protocol.errors import Unsavable
 from protocol.limits import STREAM_BYTES_MAX, STREAM_ITEM_BYTES_MAX
 from protocol.plain import Plain
 from protocol.streams import ITEM, MISSED, RESTARTED, START_POSITION, event_id, parse_event_id
+
+if TYPE_CHECKING:
+    from participant.agents.context import Context
 
 _ITEM_COST: Final = 200
 """Bytes of memory that an item needs beside its value."""
@@ -151,7 +154,7 @@ class TurnSource(msgspec.Struct):
 
 
 class Streamer(Protocol):
-    """Takes what turns stream. Each method gets a `Context`, whose module imports this one."""
+    """Takes what turns stream."""
 
     turns: OrderedDict[bytes, None]
     """The newest turns that have streamed. Only these need `turn_begins`."""
@@ -162,14 +165,13 @@ class Streamer(Protocol):
         """Wake an agent's followers, from any thread. `saved`: its committed state may have changed, too."""
         ...
 
-    def stream(self, context: Any, item: object) -> None:  # noqa: ANN401 - see the class
-        ...
+    def stream(self, context: Context, item: object) -> None: ...
 
-    def turn_begins(self, context: Any) -> None:  # noqa: ANN401 - see the class
+    def turn_begins(self, context: Context) -> None:
         """Tell the listeners if an earlier attempt has streamed."""
         ...
 
-    def step_again(self, context: Any, before: StepSource, name: str) -> None:  # noqa: ANN401 - see the class
+    def step_again(self, context: Context, before: StepSource, name: str) -> None:
         """The function of a step is called again, after a call that has streamed."""
         ...
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, ClassVar, Final, cast
+from typing import TYPE_CHECKING, ClassVar, Final
 
 import msgspec
 
@@ -52,7 +52,8 @@ class Cashier(Agent, kind="cashier"):
         await ctx.step(self._workload.pay, purchase.item, idempotent=True)
         if purchase.item in self._workload.in_stock:
             return self.runs[purchase.item]
-        cast("Any", ctx.host).turn.unclassified_error = LookupError(purchase.item)
+        assert ctx.host.turn is not None, "its handler is running"
+        ctx.host.turn.unclassified_error = LookupError(purchase.item)
         if purchase.commits:
             await ctx.commit()
         raise Rejected("out of stock")

@@ -18,25 +18,11 @@ if TYPE_CHECKING:
 
     from participant.agents.agent import Handler
     from participant.agents.context import Context
-    from participant.agents.failures.dead_letters import DeadLetterQueue
-    from participant.agents.hosting.turn import TurnHost
-    from participant.agents.persistence.carried import CarriedState
+    from participant.agents.hosting.host import AgentHost
     from participant.agents.steps.rules import Call, StepCall
     from protocol.epochs.journal import FinishedStep, Position
     from protocol.undo.records import Trees
     from protocol.undo.report import FileConflict, FileReport
-
-    class WorkspaceHost(TurnHost, Protocol):
-        """The members of `AgentHost` that workspaces use."""
-
-        dead_letters: DeadLetterQueue
-        carried_state: CarriedState | None
-        on_demand: bool
-
-        @property
-        def lacks_code(self) -> bool: ...
-        @property
-        def restoring(self) -> bool: ...
 
 
 T = TypeVar("T")
@@ -132,7 +118,7 @@ class AgentFiles:
     manager: WorkspaceManager
     """The participant sets it before the agent's first turn."""
 
-    def __init__(self, host: WorkspaceHost) -> None:
+    def __init__(self, host: AgentHost) -> None:
         self.host = host
         self.cells = {name: cell for name, cell in host.state.cells.items() if isinstance(cell, WorkspaceCell)}
         self.at_start: dict[str, str] = {}

@@ -1,7 +1,7 @@
 """The part of an agent's host that all of its helper modules may use. It is imported only by type checkers.
 
-`AgentHost` imports its helpers (timers, turns, dead letters, undo), so they must not import it. A helper that needs
-more than `MailboxHost` extends it with a protocol of its own. `AgentHost` documents the members.
+`AgentHost` imports its helpers (timers, turns, dead letters, undo), so they cannot import it at run time. A helper
+that needs more than `MailboxHost` may import it under ``TYPE_CHECKING``. `AgentHost` documents the members.
 """
 
 from __future__ import annotations

@@ -50,7 +50,7 @@ def current() -> Context:
         LocalProtocolError: No turn runs here, or the turn is over.
     """
     # Background tasks that a non-repeatable step left behind keep running, but cannot take steps.
-    if (inner := INNER.get()) is not None and (not inner.closed or cast("Any", inner).repeats):
+    if (inner := INNER.get()) is not None and (not inner.closed or inner.repeats):
         inner.check_open()
         return cast("Context", inner)
     context = TURN_CONTEXT.get()

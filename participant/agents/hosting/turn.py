@@ -24,7 +24,7 @@ Rules for a message with several turns:
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
@@ -57,41 +57,8 @@ from protocol.plain import Plain
 if TYPE_CHECKING:
     from collections.abc import Coroutine, Sequence
 
-    from participant.agents.persistence.history import TurnRecorder
+    from participant.agents.hosting.host import AgentHost  # noqa: TC004 - a turn is never decoded
     from participant.state.changes import Change
-    from participant.state.fields import AgentState
-
-    class CommitObserver(Protocol):
-        """Is called just before and just after a turn's state commits."""
-
-        def commits(self, turn: Turn) -> None: ...
-        def committed(self, turn: Turn) -> None: ...
-
-    class TurnHost(timing.TimerHost, Protocol):
-        """The members of `AgentHost` that a turn uses."""
-
-        state: AgentState
-        state_is_logged: bool
-        capture_cell: Any
-        turn: Turn | None
-        turns: int
-        history_digest: int
-        may_step: bool
-        stopped: bool
-        resolver_failures: tuple[str, int]
-        failed_transcript: tuple[bytes, Any] | None
-        history: TurnRecorder | None
-
-        @property
-        def undo(self) -> CommitObserver | None: ...
-        @property
-        def in_lifecycle_turn(self) -> bool: ...
-        @property
-        def migrating(self) -> bool: ...
-        @property
-        def must_succeed(self) -> bool: ...
-        def hold(self, failure: RetryAfter) -> None: ...
-        def end_calls(self, context: Context, *, done: bool) -> None: ...
 
 
 _CAUSES_MAX: Final = 16
@@ -139,7 +106,7 @@ _ONLY_STATE: Final = _OnlySends([])
 class Turn(msgspec.Struct, eq=False):
     """The handling of one message. It ends with exactly one `commit`, `rollback` or `abandon`."""
 
-    _host: TurnHost
+    _host: AgentHost
     _handler: Handler
     message: Any
     envelope: Envelope
@@ -427,7 +394,7 @@ def _took_too_long(error: BaseException | None) -> bool:
     return isinstance(error, TimeoutError)
 
 
-def count_commit(host: TurnHost) -> tuple[Envelope, bytes]:
+def count_commit(host: AgentHost) -> tuple[Envelope, bytes]:
     """Increment the commit count of the message at the head. Log replay calls this too."""
     envelope = host.mailbox[0][0]
     envelope = msgspec.structs.replace(envelope, commits=envelope.commits + 1, attempts=0)
@@ -435,7 +402,7 @@ def count_commit(host: TurnHost) -> tuple[Envelope, bytes]:
     return counted
 
 
-def begin_next(host: TurnHost, turn: Turn, *, progress: bool) -> None:
+def begin_next(host: AgentHost, turn: Turn, *, progress: bool) -> None:
     """Begin the next turn, after ``turn.commit(now, so_far=True)``.
 
     Args:

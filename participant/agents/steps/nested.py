@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from concurrent.futures import Executor
 
     from participant.agents.context import SinkName
+    from participant.runtime.execution.permits.permit import Permit
 
 Held: TypeAlias = list[list[Any]]
 """Messages, timers and outputs as plain data, which a step can return."""
@@ -96,8 +97,8 @@ class InnerContext(Context):
         """See `hold_sends`."""
         self.release_thread: Callable[[], None] | None = None
         """Frees the step's thread slot, if it has one. See `release_threads`."""
-        self.permit: Any = None
-        """The `participant.runtime.execution.permits.permit.Permit` of a step that has a limit."""
+        self.permit: Permit | None = None
+        """The permit of a step that has a limit."""
         self.pool: Executor | None = None
         """Serves ``asyncio.to_thread`` for an async step that has reserved a thread."""
         self.repeats = True

@@ -60,8 +60,8 @@ from protocol.limits import (
 from protocol.outputs.output import FencingToken
 
 if TYPE_CHECKING:
-    from participant.agents.replay.lanes import Lane
     from participant.agents.steps.demand import Demand  # noqa: TC004 - never decoded, and few programs use limits
+    from participant.agents.steps.nested import InnerContext
     from participant.effects.entries import Entry
     from protocol.epochs.journal import Position
 
@@ -69,23 +69,9 @@ OnDiverged = Literal["refuse", "replay", "ask", "again"]
 STEP_NAME_CHARS_MAX: Final = 128
 
 
-class StepContext(Protocol):
-    """The context of a step's function. `participant.agents.steps.nested.InnerContext` implements it."""
-
-    closed: bool
-
-    @property
-    def host(self) -> object:
-        """The host of the agent whose turn took the step."""
-        ...
-
-    def check_open(self) -> None: ...
-    def current_lane(self) -> Lane: ...
-
-
 IN_STEP: Final[ContextVar[str]] = ContextVar("cleancut step", default="")
 """Name of the step in which the running code was started; "": in none."""
-INNER: Final[ContextVar[StepContext | None]] = ContextVar("cleancut inner steps", default=None)
+INNER: Final[ContextVar[InnerContext | None]] = ContextVar("cleancut inner steps", default=None)
 """The context of that step's function, if it may take steps itself (`participant.agents.steps.nested`)."""
 
 

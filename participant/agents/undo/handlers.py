@@ -40,7 +40,8 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Container, Iterator
 
     from participant.agents.context import Context
-    from participant.agents.undo.manager import UndoHost, UndoManager
+    from participant.agents.hosting.host import AgentHost
+    from participant.agents.undo.manager import UndoManager
     from protocol.undo.records import Timers
 
 log = logging.getLogger("cleancut.participant.turns")
@@ -63,7 +64,7 @@ def handler_of(name: str) -> tuple[Callable[[bytes], Any], Handler] | None:
 async def _handle_command(
     _agent: object, ctx: Context, command: Undo | Redo | Rewind | RestoreFiles | Copy | Move
 ) -> Any:  # noqa: ANN401 - plain data
-    host = cast("UndoHost", ctx.host)
+    host = ctx.host
     if isinstance(command, Move) == (ctx.source == OUTSIDE):
         return refusal(Refused("bad-message", f"{ctx.source} is not allowed to send this command"))
     try:
@@ -85,7 +86,7 @@ async def _handle_command(
 class _CommandTurn:
     """Executes one command within a turn. Its methods raise `Refused` before they change anything."""
 
-    def __init__(self, host: UndoHost, ctx: Context) -> None:
+    def __init__(self, host: AgentHost, ctx: Context) -> None:
         self._host = host
         self._ctx = ctx
         self._manager = cast("UndoManager", host.undo)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 from functools import partial
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
@@ -32,25 +32,12 @@ from protocol.undo.report import InTheWorld
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Sequence
 
-    from participant.agents.context import Caller, Context, Steps
-    from participant.agents.failures.dead_letters import DeadLetterQueue
-    from participant.agents.hosting.files import AgentFiles
-    from participant.agents.hosting.turn import Turn, TurnHost, TurnResult
+    from participant.agents.context import Context
+    from participant.agents.hosting.host import AgentHost
+    from participant.agents.hosting.turn import Turn, TurnResult
     from participant.agents.steps.rules import Call
     from protocol.epochs.journal import FinishedStep, Position
     from protocol.history.records import Step
-
-    class UndoHost(TurnHost, Protocol):
-        """The members of `AgentHost` that undo, redo and copy use."""
-
-        dead_letters: DeadLetterQueue
-        files: AgentFiles | None
-        caller: Caller | None
-        steps: Steps | None
-
-        @property
-        def undo(self) -> UndoManager | None: ...
-        def only_reads(self, message: Envelope) -> bool: ...
 
 
 log = logging.getLogger("cleancut.participant.turns")
@@ -95,7 +82,7 @@ def _continues(message: Envelope) -> bool:
 class UndoManager:
     """Maintains the undo stack of one agent."""
 
-    def __init__(self, host: UndoHost) -> None:
+    def __init__(self, host: AgentHost) -> None:
         self._host = host
         cls = type(host.agent)
         self._may_store_values = cls.__cleancut_history__ is True and redactor_of(cls) is None

@@ -29,13 +29,13 @@ from protocol.undo.report import AgentChange, FileConflict, InTheWorld, TakenBac
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from participant.agents.undo.manager import UndoHost
+    from participant.agents.hosting.host import AgentHost
     from protocol.undo.records import Timers
 
 _VALUE_BYTES_MAX: Final = 4096
 
 
-async def answer(agent: str, keeps: int, host: UndoHost | None, query: Look) -> object:
+async def answer(agent: str, keeps: int, host: AgentHost | None, query: Look) -> object:
     """Answer a query. `keeps` is the kind's ``undo=``. `host` is None if that is 0, or the agent does not exist."""
     try:
         if host is not None:
@@ -48,7 +48,7 @@ async def answer(agent: str, keeps: int, host: UndoHost | None, query: Look) -> 
     return refusal(Refused("no-agent", f"{agent} does not exist: no message has reached it, or it was forgotten"))
 
 
-async def _run_query(host: UndoHost, query: Look) -> object:
+async def _run_query(host: AgentHost, query: Look) -> object:
     assert host.undo is not None, "its kind has undo="
     past = host.undo.past()
     work = [message for message in cancellable_messages(host) if not host.only_reads(message)]
@@ -87,7 +87,7 @@ def add_conflicts(change: AgentChange, conflicts: list[FileConflict]) -> AgentCh
     return change
 
 
-def summary(host: UndoHost, goal: UndoTarget) -> AgentChange:
+def summary(host: AgentHost, goal: UndoTarget) -> AgentChange:
     """Summarize a change without its state diff. The reply enters other agents' histories, where no state belongs."""
     messages = messages_in(goal.records)
     rows = (replace(row, name=plain_name(row.name)) for record in goal.records for row in record.world)
@@ -107,7 +107,7 @@ def _is_scaffolding(row: InTheWorld) -> bool:
     return row.kind == "step" and (is_node or row.name in {HARMLESS, MAY_ACT})
 
 
-def _state_rows(host: UndoHost, other: StateOverlay) -> Iterator[Change]:
+def _state_rows(host: AgentHost, other: StateOverlay) -> Iterator[Change]:
     def plain(state: StateOverlay, slot: Slot) -> object:
         if (data := state.data(slot)) is None:
             return ABSENT
@@ -153,7 +153,7 @@ def without_declared(timers: Timers) -> Timers:
     }
 
 
-async def _export_state(host: UndoHost, past: UndoStack, copy: Copy) -> Whole:
+async def _export_state(host: AgentHost, past: UndoStack, copy: Copy) -> Whole:
     assert host.undo is not None, "its kind has undo="
     if not copy.before and host.mailbox and host.mailbox[0][0].commits:
         raise Refused(

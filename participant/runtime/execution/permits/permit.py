@@ -15,7 +15,7 @@ from __future__ import annotations
 import asyncio
 import contextvars
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from participant.agents.calls.errors import Rejected
 from participant.agents.failures.retry_after import retry_after_ns
@@ -56,7 +56,7 @@ class Permit:
         self.labels = tuple(filter(None, (limit.per, limit.fair_by)))
         """The labels by which its limit tells tenants apart."""
         labels = labels_in(tuple(context.headers.items()))
-        enclosing = [cast("Permit", inner.permit) for inner in enclosing_steps(context) if inner.permit is not None]
+        enclosing = [inner.permit for inner in enclosing_steps(context) if inner.permit is not None]
         self._parent = next((permit for permit in enclosing if permit._limit.name == limit.name), None)
         self._wanted: PermitState = PermitState(
             id=0,

@@ -10,7 +10,7 @@ import asyncio
 import contextvars
 import threading
 from concurrent.futures import Future, wait
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import TYPE_CHECKING, Any, Final
 
 from participant.agents.hosting.running import IN_THREAD
 from participant.agents.steps.nested import top_of
@@ -93,7 +93,7 @@ class ThreadBridge:
 
         async def make() -> Any:  # noqa: ANN401 - the call's own
             context.check_open()
-            run = run_of(cast("Context", INNER.get() or context))
+            run = run_of(INNER.get() or context)
             task = asyncio.current_task()
             assert task is not None, "`begin` has made it"
             run.has_threads = True

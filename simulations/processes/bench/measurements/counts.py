@@ -4,6 +4,7 @@ Measured: Cleancut's own modules, dataclasses and Python function calls, in a pr
 adds about 0.3 ms to a start. A dataclass adds about 0.6 ms, because Python compiles its methods at each start.
 
 Reference: none, since the counts do not depend on the machine's speed. Compare them before and after a change.
+The JSON has the exact figures.
 
 Bound: none.
 """
