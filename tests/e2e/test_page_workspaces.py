@@ -26,7 +26,7 @@ def shop(tmp_path_factory):
 
 
 def edited_project(shop, name):
-    shop.give(f"coder/{name}", "Write", name, wait=True, names=["untouched", EDITED, "changed"])
+    shop.give(f"coder/{name}", "Write", name, wait=True, names=["untouched", EDITED])
     project = shop.folder.parent / "projects" / name
     write(project, {EDITED: b"edited", "mine": b"added"})
     return project
@@ -36,7 +36,7 @@ def test_an_undo_lists_conflicts_and_leaves_them_alone(shop, tab):
     project = edited_project(shop, "ann")
     tab.open("tasks/ann/undo")
     conflicts = tab.card("Conflicts: left alone")
-    tab.expect(conflicts.locator("tbody td")).to_have_text(["coder/ann", "files", EDITED])
+    tab.expect(conflicts.locator("tbody td")).to_have_text(["coder/ann", "files", EDITED, "changed"])
     tab.shows("untouched", tab.card("Workspace files of coder/ann"))
     tab.press("Undo")
     tab.confirm("Undo")
