@@ -64,6 +64,8 @@ class BeforeCommit(msgspec.Struct, array_like=True, frozen=True):
     """Oldest first. All have their outcomes, or none has: a repetition must not stop halfway and pay the rest."""
     passed_records: bool = False
     """A restarted handler has committed without reaching its records, which are gone since."""
+    questions: tuple[Identity, ...] = ()
+    """These are asked again, since an old approval must not cover a loop's next payment."""
 
     def extended(self, effects: list[SideEffect], *, passed_records: bool, saves_progress: bool) -> BeforeCommit:
         """Add the side effects of a turn that commits. `saves_progress`: a restart can tell that it has."""

@@ -413,6 +413,10 @@ class Call(msgspec.Struct, kw_only=True):
     undo_identity: bytes = b""
     has_borrowed_record: bool = False
     """It was matched with the record of another input, which it gets only if an operator agrees."""
+    proposed_decision: bytes = b""
+    """What an operator's agreement stores in `Entry.accepted`, if that is not the intent."""
+    is_asked_again: bool = False
+    """It is a question from before a commit, and so no rewording of one that came after it."""
     legacy_encodings: tuple[bytes, ...] = ()
     """`encoded_intent` as earlier releases wrote it for an adapter's step, where that differs."""
     intent_values: object = None
@@ -432,6 +436,11 @@ class Call(msgspec.Struct, kw_only=True):
     def position(self) -> Position:
         """The call's position in its turn."""
         return self.kind._value_, self.name, self.ordinal, self.key
+
+    @property
+    def may_overtake(self) -> bool:
+        """Whether it may run before the replay has reached all records. A key marks what must happen once."""
+        return self.repeatable or (self.harmless and not self.key)
 
 
 class StepCall(Call, kw_only=True):

@@ -334,7 +334,7 @@ def _key_changed(call: Call, facts: Facts) -> Verdict | None:
 
 def _unmatched(call: Call, facts: Facts) -> Verdict | None:
     """The new step may be an old one under another name, or do the same thing on another branch of the handler."""
-    if not facts.passes_steps or call.harmless or not isinstance(call, StepCall) or facts.was_begun(facts.token):
+    if not facts.passes_steps or call.may_overtake or not isinstance(call, StepCall) or facts.was_begun(facts.token):
         return None
     if facts.left_over is None:
         return Need(Source.LEFT_OVER)
@@ -426,8 +426,8 @@ def _is_same_call(call: Call, facts: Facts, intent: bytes, identity: bytes) -> b
         return has_intent
     if has_intent and isinstance(call, StepCall) and call.claim:
         return True  # this very call has run, which needs no comparison
-    # The intent of a question says which text the person saw, and that of a disputed call names a decision.
-    if not has_intent and (call.has_borrowed_record or isinstance(call, AskCall)):
+    # The intent of a question says which text the person saw.
+    if not has_intent and isinstance(call, AskCall):
         return False
     return compare(recorded, call.identity) is not Match.DIFFERENT
 
@@ -436,7 +436,7 @@ def _with_outcome(call: Call, facts: Facts, end: FinishedStep, token: str) -> Ve
     """Use an outcome if the intent is the same, or if the step's options or an operator accept the difference."""
     if _is_same_call(call, facts, end.intent, end.identity) or call.diverged == "replay":
         return Recorded(end)
-    if (entry := facts.entry(token)) is not None and entry.accepted == call.intent:
+    if (entry := facts.entry(token)) is not None and entry.accepted == (call.proposed_decision or call.intent):
         return Recorded(end)
     if facts.cancelled:
         return Need(Source.CANCELLATION)  # nobody need decide for a turn that is cancelled
@@ -484,7 +484,15 @@ def _why_in_doubt(claim: Entry) -> str:
 
 
 def _diverged(agent: str, call: Call, token: str, recorded: str) -> StepDiverged:
-    error = StepDiverged(agent, name_of(call), token, call.intent, call.result, recorded=recorded, wanted=call.shown)
+    error = StepDiverged(
+        agent,
+        name_of(call),
+        token,
+        call.proposed_decision or call.intent,
+        call.result,
+        recorded=recorded,
+        wanted=call.shown,
+    )
     if call.has_borrowed_record:
         remedy = (
             f"If both inputs mean the same, run `cleancut steps settle {token} --take-recorded`. "

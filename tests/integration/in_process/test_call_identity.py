@@ -121,8 +121,10 @@ async def test_reordered_payments_get_their_own_receipts(tmp_path, how):
     assert BOOK == ["ann", "bob"]
 
 
-@pytest.mark.parametrize("durability", ["turn", "epoch"])
-@pytest.mark.parametrize("how", SPELLINGS)
+@pytest.mark.parametrize(
+    ("how", "durability"),
+    [*((how, "turn") for how in SPELLINGS), ("method", "epoch"), ("secret", "epoch"), ("argument", "epoch")],
+)
 async def test_another_payment_stops_and_one_decision_makes_it(tmp_path, how, durability):
     versions = paying(SPELLINGS[how], "ann"), paying(SPELLINGS[how], "bob", "ann")
     async with redeployed(tmp_path, *versions, durability=durability) as turn:

@@ -70,6 +70,21 @@ async def test_payments_before_several_commits_are_recognized_whatever_came_next
     assert len(BOOK) == len(set(BOOK))
 
 
+async def test_an_approval_that_is_asked_again_does_not_pay_again(tmp_path):
+    async def body(ctx, agent):
+        await ctx.ask("Pay?")
+        await ctx.step(pay, "ann")
+        await ctx.commit()
+
+    async with redeployed(tmp_path, body) as turn:
+        await turn.cluster.answer(turn.cluster.questions()[0].token, True)
+        for _ in range(2):
+            await turn.deploy(body)
+            await turn.cluster.epoch()
+        await turn.result()
+    assert BOOK == ["ann"]
+
+
 async def counts(ctx, agent):
     await ctx.step(pay, "ann")
     agent.count += 1

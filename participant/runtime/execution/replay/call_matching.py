@@ -211,6 +211,9 @@ class CallMatching:
         if may_move and records.has_other_code and (record := next(moved, None)) is not None:
             matcher.match_by_position(call, among=[record])
             return True
+        if call.is_asked_again:
+            matcher.match_by_position(call, among=())
+            return True
         if not (isinstance(call, StepCall) and call.runs_if_different):
             return False
         # Nothing tells an edited step from an added one, and running it is right for both.
@@ -269,7 +272,7 @@ class CallMatching:
             self._borrowed[old.position] = operation, operation.position
             operation.position = old.position
             self._renamed[old.position] = None
-        if is_new and not call.harmless:
+        if is_new and not call.may_overtake:
             self._renamed[old.position] = operation
 
     def _reclaim_position(self, operation: Operation) -> None:
@@ -350,7 +353,7 @@ class CallMatching:
         a new step.
         """
         run = self._run
-        if call.harmless or call.position in self._records.earlier.ranks:
+        if call.may_overtake or call.position in self._records.earlier.ranks:
             return None
         while not run.matching.passes_steps(call):
             if run.step is None or run.step.repeatable or not run.step.harmless:

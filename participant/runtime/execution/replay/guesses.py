@@ -201,7 +201,7 @@ class Disputes:
         if match_of(record, call) is Match.DIFFERENT and not _is_legacy_spelling(entry, call, self._context):
             decided = decisions[call.position]
             call.has_borrowed_record = True
-            call.intent = InputDecisions(decided.same if accepted else exact, decided.different).encode()
+            call.proposed_decision = InputDecisions(decided.same if accepted else exact, decided.different).encode()
 
     async def _match_by_input(self, call: Call) -> None:
         run = _run_of(self._context)

@@ -8,8 +8,8 @@ from msgspec.structs import replace
 
 from participant.agents.replay import before_commit
 from participant.agents.replay.before_commit import BeforeCommit, Repetition, SideEffect
-from participant.agents.steps.identity import Match, decode_identity
-from participant.agents.steps.rules import Call, StepCall, outcome_of
+from participant.agents.steps.identity import Identity, Match, compare, decode_identity
+from participant.agents.steps.rules import AskCall, Call, StepCall, outcome_of
 from participant.effects.entries import Kind, took_effect
 from participant.state.held import has_changed
 from protocol.calls import CALL, decode_note
@@ -36,6 +36,7 @@ class RestartedHandler:
         before = before_commit.from_entry(entry)
         self._effects = list(before.effects)
         """The committed side effects that it has not reached again."""
+        self._questions = before.questions
         self._passed_records = before.passed_records
         self._undecided = 0
         self.error: LocalProtocolError | None = None
@@ -46,6 +47,8 @@ class RestartedHandler:
         self, run: HandlerRun, call: Call, start: Callable[[], Coroutine[Any, Any, Any]]
     ) -> Coroutine[Any, Any, Any]:
         """Like `guard`, for any step or question."""
+        if isinstance(call, AskCall) and (identity := call.identity) is not None:
+            call.is_asked_again = any(compare(old, identity) is not Match.DIFFERENT for old in self._questions)
         if not isinstance(call, StepCall) or call.key or call.repeatable or call.identity is None:
             return self.guard_other(run, has_record=lambda: run.records.matcher.has_record_for(call), start=start)
 
@@ -147,9 +150,11 @@ class RestartedHandler:
         if any(records.reached_before(wait) or wait.position in run.history.sleeps() for wait in waits):
             return False  # another task is replaying them
         matcher = records.matcher
+        # An edit may have removed a harmless step, or reworded any call.
         unreached = [*matcher.unmatched.values(), *(matcher.earlier[position] for position in matcher.inexact)]
-        # An edit may have removed or reworded a harmless step.
-        if any(records.is_current(record.traits) or not records.is_harmless(record) for record in unreached):
+        if any(records.is_current(record.traits) for record in unreached):
+            return True
+        if not all(map(records.is_harmless, matcher.unmatched.values())):
             return True
         journal = run.context.host.journals.get(run.context.turn_id, {}).values()
         requests = {
@@ -181,9 +186,16 @@ def entry_after_commit(run: HandlerRun, inherited: FinishedStep | None) -> Finis
     passed_records = run.restarted is not None and run.restarted.has_passed_records(run)
     saves_progress = run.context.has_read_committed or has_changed(run.context.host.state)
     after = before.extended(effects, passed_records=passed_records, saves_progress=saves_progress)
+    if effects:
+        after = replace(after, questions=(*before.questions, *_questions(run))[: before_commit.EFFECTS_MAX])
     if run.restarted is not None:
         run.restarted.committed(after)
     return inherited if after == before else before_commit.to_entry(after, run.context.turn_id)
+
+
+def _questions(run: HandlerRun) -> Iterator[Identity]:
+    asked = (record for record in run.history.calls if record.position[0] == Kind.QUESTION)
+    return filter(None, (decode_identity(record.traits.identity) for record in asked))
 
 
 def _side_effects(run: HandlerRun) -> Iterator[SideEffect]:
