@@ -66,6 +66,10 @@ class BeforeCommit(msgspec.Struct, array_like=True, frozen=True):
     """A restarted handler has committed without reaching its records, which are gone since."""
     questions: tuple[Identity, ...] = ()
     """These are asked again, since an old approval must not cover a loop's next payment."""
+    patches: dict[str, bool] = {}
+    """The answers of `Context.patched`."""
+    code_version: int = 0
+    """The version of the code that made the latest commit."""
 
     def extended(self, effects: list[SideEffect], *, passed_records: bool, saves_progress: bool) -> BeforeCommit:
         """Add the side effects of a turn that commits. `saves_progress`: a restart can tell that it has."""

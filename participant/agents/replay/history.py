@@ -108,6 +108,9 @@ class RecordedRequest(msgspec.Struct, array_like=True, frozen=True, gc=False):
     identity: bytes
     lane: str
     code_version: int
+    history_digest: int = 0
+    input_digest: int = 0
+    """As in `Traits`."""
 
 
 class ReplayEvent(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_defaults=True):

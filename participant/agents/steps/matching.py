@@ -243,10 +243,13 @@ class Matcher:
         candidates = self.candidates(call) if among is None else iter(among)
         recorded = self.inputs.choose(call, has_acted=has_acted) if call.matches_by_input else next(candidates, None)
         has_topic = call.matches_by_input and recorded is not None and bool(recorded.traits.objects_digest)
-        # An unused lower ordinal belonged to a call that has no record here. That call came first.
-        if recorded is not None and (recorded.position[2] < free or has_topic) and recorded.position in self.unmatched:
-            self._take(call, recorded)
-            return recorded
+        if recorded is not None and recorded.position in self.unmatched:
+            is_comparable = bool(recorded.traits.identity) and not (call.harmless or call.declares_intent)
+            is_same_effect = is_comparable and match_of(recorded, call) is not Match.DIFFERENT
+            # An unused lower ordinal belonged to a call that has no record here. That call came first.
+            if recorded.position[2] < free or has_topic or is_same_effect:
+                self._take(call, recorded)
+                return recorded
         call.ordinal = free
         self._next[kind, name] = free + 1
         self._keyed_otherwise(call)

@@ -19,9 +19,11 @@ from participant.effects.backend import MemoryEffects
 from participant.effects.entries import Kind, plain_name, step_around
 from participant.runtime.base.clock import LoopClock
 from participant.runtime.base.tasks import TaskSet
+from participant.runtime.execution.replay.patches import recorded_answers
 from participant.runtime.execution.replay.run import run_of
 from participant.runtime.execution.steps.runner import StepRunner
 from participant.runtime.execution.turns.calls import CallEnvironment
+from participant.runtime.execution.turns.outgoing_call import CALL_DIVERGED
 from participant.runtime.execution.turns.scheduler import TurnScheduler
 from participant.runtime.shared.user_code.hooks import Hooks
 from protocol.envelope import MIGRATION_TYPE
@@ -234,12 +236,13 @@ class Rehearsal:
 
     def _report_blocked(self, host: AgentHost, unseen: str, seconds: float) -> None:
         host.stopped = True
-        run = None if host.turn is None else host.turn.context.run
-        if run is not None and run.sequencer.history is not None:
+        if host.turn is not None:
             # A loop that commits may have an answer for a line that this run has not reached again.
-            for name, answer in run.history.patches.items():
-                self._report.patch_answered(host.id, name, is_new=answer.is_new)
-            self._report.needs_patch |= bool(unseen) and any(run.matching.unmatched_steps())
+            for name, is_new in recorded_answers(host.turn.context).items():
+                self._report.patch_answered(host.id, name, is_new=is_new)
+            run = host.turn.context.run
+            if unseen and run is not None and run.sequencer.history is not None:
+                self._report.needs_patch |= any(run.matching.unmatched_steps())
         reached = self._no_steps.reached.get(host.id)
         if reached and not unseen and host.id in self._unread:
             what = f"what is recorded of the step {plain_name(reached[-1].name)}"
@@ -274,6 +277,7 @@ class Rehearsal:
         elif self._attempts[message.id]:
             self._report.add("untried", agent, f"{what} fails, as it has with the old code: {reason}")
             return
+        self._report.needs_patch |= CALL_DIVERGED in reason
         self._report.failed(agent, f"{what} fails: {reason}", self._refused)
 
     # --- listening ----------------------------------------------------------------------------------------------------

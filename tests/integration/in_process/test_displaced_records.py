@@ -1,6 +1,7 @@
 """A replay that wants another payment must not damage the record of the one that was made."""
 
 import asyncio
+import time
 import uuid
 from functools import partial
 
@@ -9,6 +10,7 @@ from pydantic import BaseModel, Field
 
 from cleancut import Agent, Context, DidNotHappen, Say, handler
 from cleancut.testing import Cluster
+from tests.redeployed import BOOK, Payment, redeployed
 from tests.waiting import until
 
 ANN, BOB = str(uuid.uuid4()), str(uuid.uuid4())
@@ -142,3 +144,40 @@ async def test_an_interrupted_payment_that_did_not_happen_is_made_after_a_simila
     await start(cluster, by_uuid(ANN), hangs="before")
     assert await rerun(cluster, by_uuid(BOB), by_uuid(ANN)) == [BOB, ANN]
     assert [*Bank.book.values()] == [BOB, ANN]
+
+
+@pytest.mark.parametrize("durability", ["epoch", "turn"])
+async def test_a_call_in_a_task_is_not_paid_again_with_other_data_after_a_rollback(tmp_path, durability):
+    memos = iter(["first run", "second run"])
+
+    async def body(ctx, clerk):
+        await ctx.sleep(0)
+        await in_task(lambda ctx: ctx.call("bank/main", Payment("ann", next(memos))))(ctx)
+
+    async with redeployed(tmp_path, body, durability=durability) as turn:
+        await turn.cluster.advance(1)
+        await turn.cluster.restore()
+        await turn.cluster.idle()
+        assert (turn.parked.agent, BOOK) == ("bank/main", ["ann"])
+
+
+def with_clock(payee):
+    def action(ctx):
+        sent_at = time.time()
+
+        async def send(*, token: str) -> str:
+            assert sent_at
+            return await pay(payee, token=token)
+
+        return ctx.step(send)
+
+    return action
+
+
+async def test_payments_with_clock_readings_keep_their_records_when_a_gather_is_reordered(cluster):
+    def gathered(*payees):
+        return lambda ctx: asyncio.gather(*(in_task(with_clock(payee))(ctx) for payee in payees))
+
+    await start(cluster, gathered("ann", "bob"))
+    assert await rerun(cluster, gathered("bob", "ann")) == [["bob", "ann"]]
+    assert [*Bank.book.values()] == ["ann", "bob"]

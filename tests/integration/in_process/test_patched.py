@@ -166,9 +166,6 @@ async def test_the_answer_moves_with_its_agent(tmp_path, first):
 @pytest.mark.usefixtures("_any_version")
 @pytest.mark.parametrize("wait", WAITS)
 async def test_only_the_lines_before_the_wait_of_an_old_turn_are_false(shop, wait):
-    if (wait, shop._restart_kind) == ("call", "ledger-only"):
-        pytest.xfail("the effect ledger has no record of an unanswered call")
-
     async def old(ctx):
         await ctx.step(pay, "goods")
         await WAITS[wait](ctx)
@@ -294,6 +291,64 @@ async def test_the_old_branch_counts_if_a_reverted_deploy_took_it_before_the_new
     is_suspended = False
     await shop.deploy(new)
     assert (await shop.finish(), PAID) == (False, ["goods"])
+
+
+@pytest.mark.usefixtures("_any_version")
+@pytest.mark.parametrize("first", [old_checkout, new_checkout])
+async def test_the_answer_outlives_commits(shop, first):
+    async def new(ctx):
+        is_new = ctx.patched("insurance")
+        if not ctx.committed:
+            await new_checkout(ctx)
+            await ctx.commit()
+            await ctx.commit()
+        await ask(ctx, "Has it arrived?")
+        return is_new, ctx.patched("insurance")
+
+    await shop.order(first)
+    await shop.deploy(new)
+    await shop.approve()
+    await shop.deploy(new)
+    assert await shop.finish() == (first is new_checkout,) * 2
+    assert PAID.count("goods") == 1
+
+
+@pytest.mark.parametrize("is_edited", [True, False])
+async def test_a_commit_with_nothing_after_it_counts_only_if_other_code_made_it(tmp_path, is_edited):
+    has_committed = asyncio.Event()
+
+    async def old(ctx):
+        if not ctx.committed:
+            await ctx.commit()
+            has_committed.set()
+            await asyncio.Event().wait()
+        return ctx.patched("insurance")
+
+    async def new(ctx):
+        return await old(ctx)
+
+    async with open_shop(tmp_path, "epoch") as shop:
+        Clerk.body = old
+        await shop.cluster.send("clerk/main", Say("order"))
+        await has_committed.wait()
+        await shop.deploy(new if is_edited else old)
+        assert await shop.finish() is not is_edited
+
+
+async def test_a_line_just_before_a_commit_of_older_code_is_false(shop):
+    async def old(ctx):
+        if not ctx.committed:
+            await ctx.commit()
+        await old_checkout(ctx)
+
+    async def new(ctx):
+        is_new = ctx.patched("insurance")
+        await old(ctx)
+        return is_new
+
+    await shop.order(old)
+    await shop.deploy(new)
+    assert await shop.finish() is False
 
 
 async def test_misuse_is_refused_with_the_remedy(shop):

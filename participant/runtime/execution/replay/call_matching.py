@@ -53,6 +53,8 @@ class CallMatching:
         self.disputes: Disputes | None = None
         """Matches the calls that depend on an operator's decision. None until there is one."""
         self._waiting_for_history: list[Operation] = []
+        self._lanes_with_other_calls: set[str] = set()
+        """The lanes that have made a call which is not their next record, as when the items of a gather have moved."""
         self._key_uses: defaultdict[Position, int] = defaultdict(int)
         self._renamed: dict[Position, Operation | None] = {}
         """Recorded steps that appear renamed -> the new step, if an operator still has to decide about the pair."""
@@ -146,6 +148,7 @@ class CallMatching:
         if self._stop_if_lent(operation, call):
             return True
         if matcher.next_if_similar(call) is None:
+            self._lanes_with_other_calls.add(call.lane)
             return False
         matcher.match_by_position(call)
         self._matched(operation)
@@ -204,11 +207,11 @@ class CallMatching:
         """Match a call that differs from the next record, if that needs no operator. Return whether it is matched."""
         records = self._records
         matcher = records.matcher
-        moved = (record for record in matcher.similar_in_any_lane(call) if not records.is_current(record.traits))
+        moved = (record for record in matcher.similar_in_any_lane(call) if self._may_have_moved(record))
         # An adapter names its lanes, so no edit renumbers them. Only the lane tells the nodes of two graphs apart.
         spec = spec_of(call.function) if isinstance(call, StepCall) else NO_SPEC
         may_move = spec is NO_SPEC or spec.wrapped_call is not None
-        if may_move and records.has_other_code and (record := next(moved, None)) is not None:
+        if may_move and (record := next(moved, None)) is not None:
             matcher.match_by_position(call, among=[record])
             return True
         if call.is_asked_again:
@@ -220,6 +223,12 @@ class CallMatching:
         with_effects = (record for record in matcher.candidates(call) if not records.is_harmless(record))
         matcher.match_by_position(call, among=with_effects)
         return True
+
+    def _may_have_moved(self, record: RecordedCall) -> bool:
+        """Whether other code or other data may have put a recorded call into another lane."""
+        if not record.traits.harmless and record.traits.lane in self._lanes_with_other_calls:
+            return True
+        return self._records.has_other_code and not self._records.is_current(record.traits)
 
     def _matched(self, operation: Operation) -> None:
         """Record a call whose position is now known, and wake the task that waits for it."""

@@ -7,6 +7,8 @@ Rules:
     * A name has one answer for the whole message: in all tasks and nested steps, and after commits.
     * Unchanged code leaves unreached records too, in a faster task or on a branch that only a failed attempt took.
       Those count only if another code version made them.
+    * A commit discards the records before it. So a line at the top of a handler that other code has committed counts
+      as passed. The old branch is consistent with that commit, wherever the line is.
     * A drain may suspend a turn before the first step of the new branch. If the deploy is then reverted, and the old
       code continues, the old branch is the one that happened. Only in this case does a recorded answer change.
 
@@ -21,11 +23,12 @@ from typing import TYPE_CHECKING, Final
 from msgspec.structs import replace
 
 from participant.agents.hosting.cancelling import later_turns
-from participant.agents.persistence.code_digest import code_version
+from participant.agents.replay import before_commit
 from participant.agents.replay.history import PatchAnswer
 from protocol.calls import CALL, decode_note
 
 if TYPE_CHECKING:
+    from participant.agents.context import Context
     from participant.agents.replay.history import RecordedCall
     from participant.runtime.execution.replay.records import RunRecords
     from participant.runtime.execution.replay.run import HandlerRun
@@ -36,13 +39,17 @@ _LATER_TURNS_MAX: Final = 8
 
 def is_patched(run: HandlerRun, name: str) -> bool:
     """Return the answer for a name, and record it."""
+    committed = _committed(run.context)
+    if name in committed.patches:
+        return committed.patches[name]
     run.history_or_postpone()
     history = run.top.history
-    version = code_version(run.context.host.agent.__cleancut_program__(), "")
+    version = run.records.code_version
     unreached = _UnreachedRecords(run)
     answer = history.patches.get(name)
     if answer is None:
-        answer = PatchAnswer(is_new=not unreached.show_older_code(), asked_by=version)
+        may_precede_commit = _has_just_restarted(run.top) and committed.code_version != version
+        answer = PatchAnswer(is_new=not (may_precede_commit or unreached.show_older_code()), asked_by=version)
     elif answer.asked_by != version:
         # Several versions have this line, so a record's version no longer tells which branch made it.
         answer = PatchAnswer(is_new=answer.is_new)
@@ -53,6 +60,23 @@ def is_patched(run: HandlerRun, name: str) -> bool:
     if history.due:
         run.top.store.persist_soon(durable=True)
     return answer.is_new
+
+
+def recorded_answers(context: Context) -> dict[str, bool]:
+    """Return the answers that a handler has so far, including those from before its commits."""
+    answers = dict(_committed(context).patches)
+    if context.run is not None and context.run.sequencer.history is not None:
+        answers.update((name, answer.is_new) for name, answer in context.run.history.patches.items())
+    return answers
+
+
+def _committed(context: Context) -> before_commit.BeforeCommit:
+    return before_commit.from_entry(before_commit.entry_of(context.host, context.turn_id))
+
+
+def _has_just_restarted(run: HandlerRun) -> bool:
+    """Whether the handler has started from its top after a commit, and has made no call since."""
+    return run.context.commit_count > 0 and not run.follows_commit and not run.sequencer.calls_started
 
 
 def note_new_call(run: HandlerRun) -> None:
@@ -96,7 +120,7 @@ class _UnreachedRecords:
             is_evidence = not self._records.is_current(record.traits) or self._is_on_this_path(record)
             if is_evidence and not self._was_removed(record):
                 return True
-        # The first release recorded no traits, so the matcher does not know its steps.
+        # The matcher does not know steps that were recorded without traits.
         known = self._records.earlier.ranks.keys() | self._records.step_ids.keys()
         return bool(known - matcher.earlier.keys() - {record.position for record in self._run.history.calls})
 
@@ -124,8 +148,10 @@ class _UnreachedRecords:
 
     def _has_agent_call(self) -> bool:
         context = self._run.context
-        # A rollback may have taken the journal. The history then still has the replies, but not their lanes.
+        # A rollback may have taken the journal. The history then has the requests, or in older data only replies.
         lanes = {position: self._lane for position in self._run.history.ahead if position[0] == CALL}
+        for request_id, request in self._run.history.requests.items():
+            lanes[CALL, "", 0, request_id] = request.lane
         for entry in context.host.journals.get(context.turn_id, {}).values():
             if entry.kind == CALL and entry.shown == context.within:
                 lanes[CALL, "", 0, entry.key] = decode_note(entry.result).lane

@@ -66,6 +66,8 @@ class RunRecords:
         """By position. This run adds the start times of its own calls."""
         self.requests: dict[tuple[str, str], dict[bytes, RecordedRequest]] = {}
         """The calls to other agents in the replay history of earlier runs, by name and target."""
+        self.last_request_number = 0
+        """How many calls of any kind this run had started at its latest new request."""
         self.waits_reached: set[Position] = set()
         """The agent calls and sleeps that this run has begun."""
         self.patches_asked: set[str] = set()
@@ -113,13 +115,18 @@ class RunRecords:
         history.due |= ledger is not None and bool(incarnations) and ledger.incarnation() not in incarnations
         return history
 
-    def has_same_input(self, traits: Traits) -> bool:
+    def has_same_input(self, traits: Traits | RecordedRequest) -> bool:
         """Whether a call was recorded from the same state, message and replies that this run has."""
         return traits.history_digest == self.history_digest and traits.input_digest in self._input_digests
 
+    @property
+    def input_digest(self) -> int:
+        """The checksum of the message and of all replies so far."""
+        return next(reversed(self._input_digests))
+
     def digest_after_commit(self) -> int:
         """Return the agent's history digest, extended by the replies on which the committed state depends."""
-        return crc32(next(reversed(self._input_digests)).to_bytes(4, "big"), self._host.history_digest)
+        return crc32(self.input_digest.to_bytes(4, "big"), self._host.history_digest)
 
     def is_behind(self) -> bool:
         """Whether recorded steps or questions remain, or an earlier run called or slept and this one has not yet."""

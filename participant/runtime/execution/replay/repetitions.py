@@ -180,14 +180,17 @@ async def _until_idle(run: HandlerRun) -> None:
 def entry_after_commit(run: HandlerRun, inherited: FinishedStep | None) -> FinishedStep | None:
     """Return the entry for the turn that follows this one. It is `inherited` itself if nothing has changed."""
     effects = list(_side_effects(run))
-    if not (effects or run.restarted):
+    # A run that follows a commit has inherited its own code version.
+    if run.follows_commit and not (effects or run.history.patches or run.restarted):
         return inherited
     before = before_commit.from_entry(inherited)
+    patches = before.patches | {name: answer.is_new for name, answer in run.history.patches.items()}
     passed_records = run.restarted is not None and run.restarted.has_passed_records(run)
     saves_progress = run.context.has_read_committed or has_changed(run.context.host.state)
     after = before.extended(effects, passed_records=passed_records, saves_progress=saves_progress)
     if effects:
         after = replace(after, questions=(*before.questions, *_questions(run))[: before_commit.EFFECTS_MAX])
+    after = replace(after, patches=patches, code_version=run.records.code_version)
     if run.restarted is not None:
         run.restarted.committed(after)
     return inherited if after == before else before_commit.to_entry(after, run.context.turn_id)

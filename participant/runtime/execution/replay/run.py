@@ -97,7 +97,7 @@ class HandlerRun:
         self.follows_commit = False
         """Whether this run continues from a commit, rather than from the start of the handler."""
         self.restarted: RestartedHandler | None = None
-        """Set if the handler has restarted after a commit that followed side effects."""
+        """Set if the handler has restarted after a commit."""
         is_restart = context.commit_count and context.run is None and not context.within
         if is_restart and (inherited := entry_of(self._host, context.turn_id)) is not None:
             self.restarted = RestartedHandler(inherited)

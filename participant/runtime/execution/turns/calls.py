@@ -439,8 +439,9 @@ class CallRunner:
         if not call.is_sent:
             if not read:
                 call.record(request_id)
-                # The callee may act on the request, so everything that led to it must be durable first.
-                await run.store.persist(durable=True)
+                # The callee may act on the request, so everything that led to it must be durable first. With
+                # logged turns, the request leaves only after a sync of the same log.
+                await run.store.persist(durable=not caller.host.state.logged)
                 await run.store.record_beginning()
             if context.cancelled and run.cancelling.holds(operation):
                 await run.cancelling.hold(operation)

@@ -14,7 +14,7 @@ Rules:
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from participant.agents.calls.journal import Request
 from participant.agents.replay.history import RecordedRequest
@@ -29,6 +29,9 @@ if TYPE_CHECKING:
     from participant.agents.calls.journal import RequestIds
     from participant.runtime.execution.replay.operation import Operation
     from participant.runtime.execution.replay.run import HandlerRun
+
+CALL_DIVERGED: Final = "has diverged: an earlier attempt sent"
+"""``cleancut check`` recognizes the error by these words, since it gets only the text of a failure."""
 
 
 class OutgoingCall:
@@ -103,12 +106,19 @@ class OutgoingCall:
         """Add the request to the replay history, before that is persisted and the request is sent."""
         run = self._run
         history = run.history
-        if request_id not in history.requests:
-            target, name, _ = self.request
-            identity = encode_identity(self.identity)
-            history.requests[request_id] = RecordedRequest(target, name, identity, self.lane, run.records.code_version)
-            # The id of a placed call does not depend on its message, and a logged journal survives a crash.
-            history.due |= not (self.placed or run.context.host.state.logged)
+        records = run.records
+        follows_request = run.sequencer.calls_started == records.last_request_number + 1
+        records.last_request_number = run.sequencer.calls_started
+        if request_id in history.requests:
+            return
+        target, name, _ = self.request
+        identity = encode_identity(self.identity)
+        history.requests[request_id] = RecordedRequest(
+            target, name, identity, self.lane, records.code_version, records.history_digest, records.input_digest
+        )
+        # A write for each call would slow down a loop of calls. Their ids do not depend on their messages, so the other
+        # agent still recognizes them after a rollback. Only `Context.patched` between two of them needs the record.
+        history.due |= run.context.strict or not (self.placed and follows_request)
 
     def _claim(self, request_id: bytes) -> bytes:
         del self._ids.unclaimed[request_id]
@@ -120,12 +130,12 @@ class OutgoingCall:
         in_journal = self._ids.find_replaced(self.request, self.lane, strict=self._run.context.strict)
         if in_journal is not None:
             return in_journal
-        # After a rollback, unchanged code may have another state, and so rightly make other calls.
+        # After a rollback, unchanged code rightly makes other calls only if it has another state or other replies.
         version = self._run.records.code_version
         ranked = [
             (not self._is_same(record), record.lane != self.lane, index, request_id)
             for index, (request_id, record) in enumerate(self._rolled_back().items())
-            if record.code_version != version or self._is_same(record)
+            if record.code_version != version or self._run.records.has_same_input(record) or self._is_same(record)
         ]
         return min(ranked)[-1] if ranked else None
 
@@ -147,7 +157,7 @@ class OutgoingCall:
         before = self._ids.unclaimed[request_id]
         earlier = f"another {now.name}" if now.target == before.target else f"{now.name} to {before.target}"
         return LocalProtocolError(
-            f"agent {self._run.context.self_id}: the call of {now.target} has diverged: an earlier attempt sent "
+            f"agent {self._run.context.self_id}: the call of {now.target} {CALL_DIVERGED} "
             f'{earlier} at this position. Compute varying values in a step, or pass diverged="replay" to use the '
             'earlier reply, or diverged="anew" to call again'
         )
