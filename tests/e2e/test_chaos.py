@@ -169,5 +169,6 @@ def test_a_switchover_and_a_deploy_under_load_need_no_operator(tmp_path):
     assert outcome["interventions"] == 0
     assert "selected new timeline ID: 2" in (tmp_path / "run" / "logs" / "postgres.log").read_text()
     payments = (tmp_path / "run" / "bank.txt").read_text().splitlines()
-    assert len(payments) == len(set(payments)) == 4 * outcome["replies"]
+    premiums = sum("/premium" in payment for payment in payments)
+    assert len(payments) == len(set(payments)) == 4 * outcome["replies"] + premiums
     assert any(payment.endswith("/refund 5") for payment in payments), "the new release has worked"

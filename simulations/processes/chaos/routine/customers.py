@@ -34,12 +34,14 @@ class Expected:
         """The agents' records, by kind."""
 
     def add(self, cart: str, order: Order, release: str) -> None:
-        """Add an order whose turn this release has committed."""
+        """Add an order whose turn this release has committed. "patched" is the new one, with a premium."""
         self.orders += 1
         refund = FULL_REFUND
         self.records["cart"][order.name] += 1
         self.records["till"][f"{order.name}/refund"] += 1
-        if release == "new":
+        if release == "patched":
+            self.payments[f"{order.name}/premium 1"] += 1
+        if release != "old":
             self.records["cart"][f"{cart}/points"] += 1
             self.records["auditor"][f"{order.name}/audit"] += 1
             if order.promotion:
@@ -67,7 +69,8 @@ class Customers:
         self._longest_wait = 0.0
         self._open_orders: set[Order] = set()
         self.promotion = False
-        """The feature flag of new orders."""
+        self._insured = False
+        """The feature flags of new orders."""
         self.expected = Expected()
         self.unanswered: list[str] = []
 
@@ -94,6 +97,12 @@ class Customers:
             await asyncio.sleep(_POLL_SECONDS)
         await self.wait_for_records("till")
 
+    async def set_insurance(self, *, insured: bool) -> None:
+        """Set the feature flag, and wait until all open orders have that value."""
+        self._insured = insured
+        while any(order.insured != insured for order in self._open_orders):  # noqa: ASYNC110 - each has a timeout
+            await asyncio.sleep(_POLL_SECONDS)
+
     async def wait_for_records(self, kind: str) -> Counter[str]:
         """The records of a kind, once they include all that are due now, or after `STALLED_SECONDS`."""
         due = self.expected.records[kind].copy()
@@ -115,7 +124,7 @@ class Customers:
     async def _order(self, cart: str) -> None:
         while self._ordering:
             seconds = (self._step_seconds(), self._step_seconds(), self._step_seconds())
-            order = Order(f"order-{next(self._numbers)}", seconds, self.promotion)
+            order = Order(f"order-{next(self._numbers)}", seconds, self.promotion, self._insured)
             started = time.monotonic()
             self._open_orders.add(order)
             try:

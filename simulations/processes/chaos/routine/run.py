@@ -210,10 +210,13 @@ class RoutineRun:
         self._release = self._other_release()
         if self._release == "new":
             self._customers.promotion = True
+            await self._customers.set_insurance(insured=True)
         else:
             await self._customers.end_promotion()
         for worker in list(self._workers.running):
             await self._replace(worker, self._release)
+        # A later operation may bring the old release back, which cannot continue a turn that has paid a premium.
+        await self._customers.set_insurance(insured=False)
 
     async def _undone_deploy(self) -> None:
         """Give one worker the other release, and revert that."""

@@ -1,6 +1,8 @@
 """A worker with default settings. Its command line has the arguments of `serve`.
 
-The new release adds a kind, a handler, a message field and a state field. No step is repeatable or has a resolver.
+The new release adds a kind, a handler, a message field and a state field. It also edits the cart's handler, whose turns
+are open at each deploy: an argument gets a field, harmless steps are added, removed and moved, and `ctx.patched` adds a
+payment. No payment is repeatable or has a resolver.
 """
 
 from __future__ import annotations
@@ -10,7 +12,7 @@ import logging
 import signal
 import sys
 import time
-from dataclasses import dataclass
+from dataclasses import dataclass, make_dataclass
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -30,6 +32,22 @@ class Order:
     step_seconds: tuple[float, float, float]
     promotion: bool
     """A feature flag. With it, the new release sends messages that the old one cannot read."""
+    insured: bool = False
+    """A feature flag. With it, the new release pays a premium, which the old one could not replay."""
+
+
+@dataclass(frozen=True)
+class Charge:
+    """The argument of a payment."""
+
+    payment: str
+    seconds: float
+
+
+_ChargeWithNote: Final = make_dataclass(
+    "Charge", [("note", str, "")], bases=(Charge,), namespace={"__module__": __name__}, frozen=True
+)
+"""`Charge` as the new release defines it."""
 
 
 @dataclass(frozen=True)
@@ -110,15 +128,36 @@ class Cart(ShopAgent, kind="cart"):
 
     @handler
     async def on_order(self, ctx: Context, order: Order) -> str:
-        """Make the payments. Returns the release that has committed the turn."""
-        deposit_seconds, balance_seconds, fee_seconds = order.step_seconds
-        await ctx.step(self._pay, f"{order.name}/deposit", 1, deposit_seconds)
-        await asyncio.gather(
-            ctx.step(self._pay_in_thread, f"{order.name}/balance", 1, balance_seconds),
-            ctx.step(self._pay, f"{order.name}/fee", 1, fee_seconds),
-        )
+        """Make the payments. Returns the release that has committed the turn, or "patched" if it paid a premium."""
+        paid_premium = await self._make_payments(ctx, order)
         self._record(order.name)
-        return self._finish(ctx, order)
+        release = self._finish(ctx, order)
+        return "patched" if paid_premium else release
+
+    async def _make_payments(self, ctx: Context, order: Order) -> bool:
+        """Return whether the payments included a premium."""
+        await ctx.step(self._look_up, "rates", repeatable=True)
+        await ctx.step(self._look_up, "stock", idempotent=True)
+        await ctx.step(self._charge, Charge(f"{order.name}/deposit", order.step_seconds[0]))
+        await self._pay_rest(ctx, order)
+        return False
+
+    async def _pay_rest(self, ctx: Context, order: Order) -> None:
+        _, balance_seconds, fee_seconds = order.step_seconds
+        fee = Charge(f"{order.name}/fee", fee_seconds)
+        sent_at = time.time()
+        await asyncio.gather(
+            ctx.step(partial(self._pay_in_thread, f"{order.name}/balance", 1, balance_seconds)),
+            ctx.step(lambda: self._charge(fee, sent_at)),
+        )
+        # A drain suspends the turn here, so that the next release replays all its payments.
+        await ctx.step(self._look_up, "delivery", repeatable=True)
+
+    async def _charge(self, charge: Charge, _sent_at: float = 0.0) -> None:
+        await self._pay(charge.payment, 1, charge.seconds)
+
+    async def _look_up(self, topic: str) -> str:
+        return topic
 
     def _finish(self, ctx: Context, order: Order) -> str:
         ctx.send(f"till/{self._customer}", Refund(order.name))
@@ -126,9 +165,19 @@ class Cart(ShopAgent, kind="cart"):
 
 
 class NewCart(Cart, kind="cart"):
-    """Has a new state field, which old workers must preserve."""
+    """Has edited payments, and a new state field, which old workers must preserve."""
 
     points = value(int, default=0)
+
+    async def _make_payments(self, ctx: Context, order: Order) -> bool:
+        pays_premium = order.insured and ctx.patched("premium")
+        if pays_premium:
+            await ctx.step(self._pay, f"{order.name}/premium", 1, 0.0)
+        await ctx.step(self._look_up, "fraud", idempotent=True)
+        await ctx.step(self._charge, _ChargeWithNote(f"{order.name}/deposit", order.step_seconds[0]))
+        await ctx.step(self._look_up, "rates", repeatable=True)
+        await self._pay_rest(ctx, order)
+        return pays_premium
 
     def _finish(self, ctx: Context, order: Order) -> str:
         self.points += 1
