@@ -27,7 +27,7 @@ from cleancut.adapters.turns import Work, awaited, in_turn
 from cleancut.adapters.values import is_user_defined
 from participant import Context
 from participant.agents.steps.demand import Limited
-from participant.agents.steps.forms import is_immutable
+from participant.agents.steps.forms import PRIMITIVES, is_immutable
 from participant.agents.steps.legacy import values_bound_to
 from participant.agents.steps.spec import WrappedCall
 from participant.effects.entries import shown_arguments
@@ -194,13 +194,19 @@ class _Once:
             ignore += tuple(name for name, cell in cells if not (compares and _holds_string(cell)))
         objects = [value for value in call.objects.values() if not _is_framework_context(value)]
         secrets = [part for part in chain(*call.hidden.values()) if is_secret(part)]
+        chosen = {name: plain for name, plain in call.plain.items() if not self._is_default(name, given[name])}
         return WrappedCall(
             function=tool,
             arguments={name: value for name, value in given.items() if name not in call.objects},
             objects=[*map(_without_framework_fields, owner), *objects, *secrets],
             ignore=ignore,
             compare_objects=self._compare_objects,
+            without_defaults=(chosen,) if len(chosen) < len(given) else None,
         )
+
+    def _is_default(self, parameter: str, value: object) -> bool:
+        default = self._signature.parameters[parameter].default
+        return type(value) in PRIMITIVES and type(value) is type(default) and value == default
 
     def _digest(self, tool: object, parts: Parts) -> list[str]:
         """Digest `parts` and what the function holds. The result is empty if there is nothing to compare."""

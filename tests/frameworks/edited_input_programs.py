@@ -86,3 +86,20 @@ async def own_loop(folder, edit, answers):
             return receipt
 
     return await converse(folder, Desk, "DO buy(tea)", answers)
+
+
+async def buy_several(what: str, count: int = 1) -> str:
+    return await act(f"buy {count} {what}")
+
+
+async def with_arguments(folder, arguments, answers):
+    """Calls a tool as a framework does, which fills in the defaults of its schema."""
+
+    class Desk(Agent, kind="desk"):
+        @handler
+        async def on_say(self, ctx: Context, say: Say) -> str:
+            receipt = await once(buy_several)(say.text, **arguments)
+            await ctx.ask({"tool": "refund"})
+            return receipt
+
+    return await converse(folder, Desk, "tea", answers)

@@ -23,6 +23,8 @@ class WrappedCall(msgspec.Struct, kw_only=True):
     """The others, including ``self``."""
     ignore: tuple[str, ...]
     compare_objects: bool
+    without_defaults: tuple[object, ...] | None = None
+    """The step's arguments without those at their defaults, if there are any. Frameworks pass them explicitly."""
 
 
 class StepSpec(msgspec.Struct, kw_only=True):

@@ -13,7 +13,7 @@ from participant.agents.steps.long_lived import long_lived_name
 from participant.agents.steps.rules import StepCall
 from participant.agents.steps.spec import NO_SPEC, spec_of
 from participant.agents.steps.step_changes import StepChanges
-from participant.effects.entries import in_step
+from participant.effects.entries import in_step, intent_digest
 from participant.runtime.execution.replay import clocks
 
 if TYPE_CHECKING:
@@ -74,6 +74,9 @@ def identify(context: Context, call: Call) -> Identity:
     wrapped = spec.wrapped_call
     values = call.intent_values if wrapped is None else wrapped.arguments
     arguments, hidden = identify_arguments(values, call.encoded_intent, surroundings, has_dates=has_variables)
+    if wrapped is not None and wrapped.without_defaults is not None:
+        shorter = intent_digest(encoded_intent(context.self_id, call.name, (wrapped.without_defaults, {})))
+        arguments = Fingerprint((*arguments.digests, shorter), arguments.variables)
     if wrapped is not None:
         bound = BoundValues(
             wrapped.function,
