@@ -384,7 +384,7 @@ EXPECTED_INVARIANTS: Final = {
     "steps-begin-beside-the-tidying": "I47",
     "steps-outrun-the-cancellation": "I47",
     "parking-cuts-tools-off": "I47",
-    "new-tool-needs-operator": "I47",
+    "new-tool-needs-operator": "I29",
     "restarts-before-inner-decision": "I47",
     "new-token-loses-record": "I47",
     "settings-ignored": "I47",

@@ -118,8 +118,9 @@ class AnyOrder(Cancels):
     async def book_and_wait(self, ctx: Context, work: Work, run: JobRun) -> None:
         variant = _VARIANTS[ctx.message_id[2] % len(_VARIANTS)]
         moves_paid = variant in {"unpaid", "direct"}
-        if moves_paid:
-            # It needs a retry and several operator decisions, and few jobs last that long without being cancelled.
+        needs_retry = moves_paid or variant == "tools"
+        if needs_retry:
+            # It needs a retry and perhaps operator decisions, and few jobs last that long without being cancelled.
             self._undisturbed.add(ctx.self_id)
         job = work.name
         expect = self.oracle.expect
@@ -178,7 +179,7 @@ class AnyOrder(Cancels):
 
         def fail_once() -> None:
             # Crashes seldom hit a node between two payments, so some jobs force that replay.
-            if ctx.attempt == 1 and (moves_paid or work.waits in {"model", "sleep"}):
+            if ctx.attempt == 1 and (needs_retry or work.waits in {"model", "sleep"}):
                 raise ConnectionError("the node fails halfway")
 
         async def node() -> None:

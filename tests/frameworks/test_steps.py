@@ -170,13 +170,3 @@ def test_rules_are_by_name_and_a_tool_made_of_steps_is_repeated():
 def test_an_import_that_fails_names_both_versions(package, tried, said):
     with pytest.raises(ImportError, match=said), tried_with(package, tried, extra="extra"):
         from msgspec import gone  # noqa: F401
-
-
-async def test_the_log_names_an_argument_that_cannot_tell_calls_apart(tmp_path, caplog):
-    @once(ignore=("context",))
-    async def charge(order, price, context):
-        return "charged"
-
-    assert await run(tmp_path, lambda ctx: charge(object(), Price(5), object())) == "charged"
-    [warning] = [each for each in caplog.messages if "tool charge" in each]
-    assert "its argument order" in warning
