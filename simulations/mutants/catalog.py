@@ -1681,6 +1681,7 @@ MUTANTS: Final[dict[str, Mutant]] = {
     "parking-cuts-tools-off": Mutant(
         what="a step in doubt parks its turn in the middle of another tool",
         patch=at_cancels.parking_cuts_tools_off,
+        faults=_repeated("crash-at", (500, 1500, 2500, 3500), point="effect.called"),
         **_SUB_AGENTS,
     ),
     "restarts-before-inner-decision": Mutant(

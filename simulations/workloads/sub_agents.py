@@ -166,6 +166,9 @@ class SubAgents(Cancels):
             books = partial(inside, first, "books", book)
             if ctx.message_id[4] % 2:
                 await books()
+            elif first[-1] == second[-1] == "act":
+                # If both are in doubt, the first is settled first, and is running when the other parks the turn.
+                await _side_by_side(partial(inside, second, "insures", insure), books)
             else:
                 await _side_by_side(books, partial(inside, second, "insures", insure))
 

@@ -467,6 +467,8 @@ class StepCall(Call, kw_only=True):
     """Time limit of one call of the function."""
     default_seconds: float | None
     """The time limit if the author has set none for the step."""
+    predates_cancellation: bool = False
+    """It was open when the handler received a cancellation, so it is no part of the cleanup."""
     runs_if_different: bool = False
     """It is harmless, and its author has not said what a different record means."""
     bound_values: BoundValues | None = None

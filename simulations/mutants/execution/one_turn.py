@@ -6,6 +6,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from participant.agents.steps import table
+from participant.agents.steps.identity import Match
 from participant.effects import undone
 from participant.runtime.execution.replay import run
 from participant.runtime.execution.replay.attempt import Attempt
@@ -18,7 +20,8 @@ if TYPE_CHECKING:
 
 def objects_equal(patcher: Patcher) -> None:
     """A step reuses another turn's result although they act on different objects."""
-    patcher.method(undone, "same_objects", lambda _: lambda one, other: True)
+    patcher.method(undone.StepRequest, "is_same", lambda _: lambda self, entry: True)
+    patcher.method(table, "compare", lambda _: lambda recorded, call: Match.EQUAL)
 
 
 def child_tasks_not_cancelled(patcher: Patcher) -> None:

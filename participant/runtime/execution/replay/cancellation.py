@@ -116,6 +116,8 @@ class RunCancelling:
         self._host.caller.interrupt(self._context)
         self._run.sequencer.children.cancelled()
         for run, operation in list(self._run.open_calls()):
+            if isinstance(operation.call, StepCall):
+                operation.call.predates_cancellation = True
             is_question = operation.call is not None and operation.call.kind is Kind.QUESTION
             if is_question and operation.task is not None and run.cancelling.is_unaware(operation):
                 operation.task.cancel()

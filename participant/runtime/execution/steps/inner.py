@@ -116,6 +116,9 @@ class InnerSteps:
         run.step = self._call
         self._running[self._token] = self
         run_of(outer).inner[run] = self.interrupt
+        if self._call.predates_cancellation:
+            # The cancellation is still on its way to this function, and found no run to mark.
+            run.sequencer.children.cancelled(*filter(None, [self._task]))
 
     def _end(self) -> None:
         context = self.context
