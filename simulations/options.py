@@ -78,6 +78,7 @@ OPT_IN_WORKLOADS: Final = (
     "undo",
     "left-out",
     "routine",
+    "edits",
 )
 """Workloads that run only when selected with `--workload`. Each generates its own options and faults."""
 RECOVERING_WORKLOADS: Final = (*WORKLOADS, "orders", "failing", "calls", "customers", "guests", *OPT_IN_WORKLOADS)

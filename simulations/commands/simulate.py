@@ -68,6 +68,7 @@ def simulate() -> None:
             "undo",
             "left-out",
             "routine",
+            "edits",
         ]
     ),
     help="What the agents do.",

@@ -83,6 +83,7 @@ class SeedRange(click.ParamType[range]):
             "undo",
             "left-out",
             "routine",
+            "edits",
             ALL,
         ]
     ),

@@ -27,6 +27,7 @@ from simulations.mutants.execution import admission as at_admission
 from simulations.mutants.execution import calls as at_calls
 from simulations.mutants.execution import cancels as at_cancels
 from simulations.mutants.execution import dead_letters as at_letters
+from simulations.mutants.execution import edits as at_edits
 from simulations.mutants.execution import limits as at_limits
 from simulations.mutants.execution import long_turns as at_long_turns
 from simulations.mutants.execution import one_turn
@@ -1150,6 +1151,10 @@ MUTANTS: Final[dict[str, Mutant]] = {
     **{
         name: Mutant(what=what, patch=patch, blind=False, workload="tasks")
         for name, (what, patch) in at_tasks.BUGS.items()
+    },
+    **{
+        name: Mutant(what=what, patch=patch, blind=False, workload="edits")
+        for name, (what, patch) in at_edits.BUGS.items()
     },
     **{
         name: Mutant(what=what, patch=patch, blind=False, workload="undo")

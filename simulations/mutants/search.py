@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from simulations.mutants.catalog import MUTANTS
 from simulations.mutants.epochs.history import BUGS as HISTORY_BUGS
 from simulations.mutants.epochs.offline import BUGS as OFFLINE_BUGS
+from simulations.mutants.execution.edits import BUGS as EDIT_BUGS
 from simulations.run import run
 from simulations.sweeps.seeds import generate_run, run_seed
 
@@ -400,6 +401,7 @@ EXPECTED_INVARIANTS: Final = {
     "new-after-a-move": "I47",
     "replaced-records-count": "I47",
     "model-runs-on": "I47",
+    **dict.fromkeys(EDIT_BUGS, "I100"),
     "stand-in-not-awaited": "I31",
     "log-never-read": "I19",
     "writer-unchecked": "I17 I19 I29 I31 I45",

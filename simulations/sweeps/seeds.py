@@ -19,6 +19,7 @@ from msgspec.structs import replace
 from simulations.faults.backlog import generate_backlog
 from simulations.faults.blocked_loops import add_blocked_loop
 from simulations.faults.database_mode import generate_database_mode
+from simulations.faults.edits import generate_edits
 from simulations.faults.erasure import generate_erasure
 from simulations.faults.fleet import generate_fleet
 from simulations.faults.keys import generate_keys
@@ -66,6 +67,7 @@ _DRAWS: Final[dict[str, Callable[[int], Run]]] = {
     "tasks": generate_tasks,
     "undo": generate_undo,
     "left-out": generate_left_out,
+    "edits": generate_edits,
     "routine": generate_routine,
 }
 

@@ -13,6 +13,7 @@ from simulations.workloads.cancels import Cancels
 from simulations.workloads.cleanups import Cleanups
 from simulations.workloads.conversation import Conversation
 from simulations.workloads.customers import Customers
+from simulations.workloads.edits.workload import Edits
 from simulations.workloads.erasure import Erasing
 from simulations.workloads.failing import Failing
 from simulations.workloads.growth import Growth
@@ -90,5 +91,6 @@ _KINDS: Final[dict[str, type[Workload]]] = {
     "tasks": Tasks,
     "undo": Undoing,
     "left-out": LeavingOut,
+    "edits": Edits,
     "routine": Routine,
 }

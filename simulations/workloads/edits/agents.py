@@ -1,0 +1,217 @@
+"""The agents of the `edits` workload: a buyer that interprets an order's plan, and a teller that pays when called."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import dataclass, field
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from participant import Agent, Backoff, Context, Retry, handler, message, value
+from protocol.errors import LocalProtocolError
+from simulations.workloads.edits.invoices import make_invoice
+from simulations.workloads.edits.plans import (
+    DATA_EDITS,
+    ROUTINE_EDITS,
+    Action,
+    Commit,
+    Gather,
+    Lookup,
+    Patched,
+    Pay,
+    Plan,
+    Wait,
+)
+from simulations.workloads.edits.spellings import pay_in_step
+
+if TYPE_CHECKING:
+    from simulations.workloads.edits.bank import Bank
+    from simulations.workloads.edits.workload import Deployment
+
+
+class Buy(msgspec.Struct, frozen=True):
+    """Starts the order after which the buyer is named."""
+
+
+class Transfer(msgspec.Struct, frozen=True):
+    """A call to a teller."""
+
+    payee: str
+    cents: int
+
+
+@message("Transfer")
+class TransferWithNote(msgspec.Struct, frozen=True):
+    """`Transfer` in release 1."""
+
+    payee: str
+    cents: int
+    note: str = ""
+
+
+@dataclass
+class Order:
+    """What the simulator knows of an order. No rollback affects it."""
+
+    name: str
+    plan: Plan
+    acknowledged: bool = False
+    release: int = 0
+    """The release of the latest run."""
+    pinned_release: int | None = None
+    """The release to which the operator has switched this order."""
+    took_new_branch: bool = False
+    """Whether ``ctx.patched`` has ever been true."""
+    was_reverted: bool = False
+    """Whether the old release has run since then."""
+    releases_seen: set[int] = field(default_factory=set)
+    questions_listed: set[str] = field(default_factory=set)
+    needs_decision: bool = False
+    """Whether it has rightly stopped in a way that neither release may get past."""
+
+    def stopped(self, bank: Bank, reason: str) -> None:
+        """Check that the edit may stop a turn, and switch to the other release, as an operator would."""
+        # Code from before the patch cannot know the payments of its new branch. If the answer was given long before
+        # that branch, the old code may also take its own, which the recorded answer then contradicts.
+        lacks_branch = self.was_reverted and (self.release == 0 or self.plan.asks_at_top)
+        if self.plan.edit in ROUTINE_EDITS and not lacks_branch:
+            bank.report(f"the edit {self.plan.edit!r} needs an operator: {reason}")
+        self.pinned_release = 1 - self.release
+        # With these edits a run may continue on other data, and leave records that fit neither release.
+        self.needs_decision |= self.plan.edit in {"skip-paid", "swap-ids"}
+
+
+class _Teller(Agent, kind="base-teller"):
+    def __init__(self, name: str, bank: Bank) -> None:
+        super().__init__(name)
+        self._bank = bank
+
+    async def _pay(self, ctx: Context, transfer: Transfer) -> str:
+        return await ctx.step(self._bank.pay, transfer, resolve=partial(self._bank.find, transfer.payee))
+
+
+class Teller(_Teller, kind="teller"):
+    """The teller of release 0."""
+
+    @handler
+    async def on_transfer(self, ctx: Context, transfer: Transfer) -> str:
+        """Pay, and return the receipt."""
+        return await self._pay(ctx, transfer)
+
+
+class NewTeller(_Teller, kind="teller"):
+    """The teller of release 1."""
+
+    @handler
+    async def on_transfer(self, ctx: Context, transfer: TransferWithNote) -> str:
+        """Pay, and return the receipt."""
+        return await self._pay(ctx, Transfer(transfer.payee, transfer.cents))
+
+
+class Buyer(Agent, kind="buyer"):
+    """Handles one order."""
+
+    failure = Retry(attempts=6, backoff=Backoff(first=0.05))
+    status = value(str, default="new")
+
+    def __init__(self, order: Order, bank: Bank, deployment: Deployment) -> None:
+        super().__init__(order.name)
+        self._order = order
+        self._bank = bank
+        self._deployment = deployment
+
+    def __cleancut_program__(self) -> tuple[object, ...]:
+        # Both releases share this class, so its code cannot tell them apart.
+        if self._order.plan.edit in DATA_EDITS:
+            return ()
+        return (self._order.release,)
+
+    @handler
+    async def on_buy(self, ctx: Context, _buy: Buy) -> None:
+        """Run the plan of the deployed release."""
+        order = self._order
+        self._deployment.begin_run(order)
+        actions = order.plan.versions[order.release]
+        if order.plan.asks_at_top and order.release:
+            self._is_patched(ctx)  # the answer must then last through the commit
+        if self.status == "committed":
+            rest = actions[actions.index(Commit()) + 1 :]
+            if not self._forgets_commit(rest):
+                actions = rest
+        receipts: dict[Pay, str] = {}
+        try:
+            for action in actions:
+                await self._perform(ctx, action, receipts)
+        except LocalProtocolError as error:
+            order.stopped(self._bank, str(error))  # a diverged call or a repetition fails the attempt
+            raise
+        for payment, receipt in receipts.items():
+            self._bank.check_receipt(payment, receipt)
+        self.status = "done"
+
+    def _forgets_commit(self, rest: tuple[Action, ...]) -> bool:
+        """Whether this run makes the mistake of starting from the top after its commit."""
+        if self._order.plan.edit != "unguarded-commit" or not self._order.release:
+            return False
+        # Without `strict`, only a record of what came next tells this from a loop: a listed question or a booked step.
+        if any(isinstance(action, Wait) and action.question in self._order.questions_listed for action in rest):
+            return True
+        steps = [action for action in rest if isinstance(action, Pay) and action.spelling != "call"]
+        return self._deployment.strict or any(step.payee in self._bank.book for step in steps)
+
+    async def _perform(self, ctx: Context, action: Action, receipts: dict[Pay, str]) -> None:
+        match action:
+            case Pay():
+                await self._pay(ctx, action, receipts)
+            case Lookup():
+                options: dict[str, Any] = {action.option: True}
+                await ctx.step(self._bank.look_up, action.topic, **options)
+            case Wait(question=""):
+                await ctx.sleep(0.7)
+            case Wait():
+                await ctx.ask(action.question, answer=bool)
+            case Commit():
+                self.status = "committed"
+                await ctx.commit()
+                await asyncio.sleep(0.3)  # a restart now finds no record of what comes next
+            case Gather():
+                await asyncio.gather(*(self._perform(ctx, inner, receipts) for inner in action.actions))
+            case Patched():
+                if self._is_patched(ctx):
+                    for payment in action.new:
+                        await self._pay(ctx, payment, receipts)
+                else:
+                    await self._pay(ctx, action.old, receipts)
+
+    def _is_patched(self, ctx: Context) -> bool:
+        order = self._order
+        is_new = ctx.patched("edit")
+        order.took_new_branch |= is_new
+        if not is_new and 0 not in order.releases_seen:
+            self._bank.report(f"ctx.patched is false in {order.name}, which the old code has never run")
+        return is_new
+
+    async def _pay(self, ctx: Context, payment: Pay, receipts: dict[Pay, str]) -> None:
+        order = self._order
+        reads_open_invoices = order.plan.edit == "skip-paid" and order.pinned_release is None
+        if reads_open_invoices and payment.payee in self._bank.book:
+            return
+        receipt = await self._make_payment(ctx, payment)
+        if receipt is None:
+            return
+        receipts[payment] = receipt
+        # Without `strict` a UUID does not count, so the mistake shows only when the receipt's own call comes.
+        if payment.spelling != "by-id" or self._deployment.strict:
+            self._bank.check_receipt(payment, receipt)
+        if reads_open_invoices and ctx.attempt == 1:
+            raise ConnectionError("the accounts are unavailable")
+
+    async def _make_payment(self, ctx: Context, payment: Pay) -> str | None:
+        order = self._order
+        if payment.spelling == "call":
+            transfer = (Transfer, TransferWithNote)[self._deployment.release](payment.payee, payment.cents)
+            return await ctx.call(f"teller/{order.name}", transfer, answer=str, timeout=None)
+        invoice = make_invoice(payment, has_new_field=order.plan.edit == "field" and order.release == 1)
+        return await pay_in_step(ctx, payment.spelling, self._bank, invoice, self._deployment.stamp(payment.stamp))
