@@ -130,8 +130,6 @@ class StepRequest(NamedTuple):
     """It is a retry of a failed step, so it must not be given a failure from another position."""
     is_another: Callable[[Entry], bool] = lambda _: False
     """Whether an entry of the same name is that of another function."""
-    has_other_identity: Callable[[Entry], bool] = lambda _: False
-    """Whether an entry differs in values that the intent omits, such as a model's hidden fields."""
     objects: bytes = b""
     """See `same_objects`."""
     objects_of: Callable[[Entry], bytes] = lambda _: b""
@@ -151,8 +149,7 @@ class StepRequest(NamedTuple):
             return False
         # Within a turn, lanes and order tell calls apart.
         own = entry.assignments[-1].message_id == self.message_id
-        has_same_objects = own or same_objects(self.objects_of(entry), self.objects)
-        return has_same_objects and not self.has_other_identity(entry)
+        return own or same_objects(self.objects_of(entry), self.objects)
 
 
 class Assignment(NamedTuple):

@@ -270,6 +270,7 @@ def _claimed_before(call: Call, facts: Facts) -> Verdict | None:
         return Park(_unclear(facts.agent, call, entry))
     asks_first = call.resolve is not None and not call.idempotent
     same = _is_same_call(call, facts, entry.intent, identity_in(entry.traits)) or call.intent == entry.accepted
+    same = same or differs_only_in_bound_values(call, entry.intent, identity_in(entry.traits))
     if same or (call.diverged == "replay" and (asks_first or call.repeatable)):
         return Resolve(entry, facts.claimed.doubt or _why_in_doubt(entry))
     if facts.failed_before and call.harmless and not call.key:
@@ -432,10 +433,24 @@ def _is_same_call(call: Call, facts: Facts, intent: bytes, identity: bytes) -> b
     return compare(recorded, call.identity) is not Match.DIFFERENT
 
 
+def differs_only_in_bound_values(call: Call, intent: bytes, identity: bytes) -> bool:
+    """Whether a harmless step has the arguments of its record, but another ``self`` or closure.
+
+    Matching gives it that record only if steps are recorded inside. Its function then runs again under the same id,
+    and each of those steps is compared by itself. The recorded result may be another call's, so it is not used.
+    """
+    if not isinstance(call, StepCall) or not call.runs_if_different or call.key or call.claim or intent != call.intent:
+        return False
+    recorded = decode_identity(identity)
+    return recorded is not None and call.identity is not None and compare(recorded, call.identity) is Match.DIFFERENT
+
+
 def _with_outcome(call: Call, facts: Facts, end: FinishedStep, token: str) -> Verdict:
     """Use an outcome if the intent is the same, or if the step's options or an operator accept the difference."""
     if _is_same_call(call, facts, end.intent, end.identity) or call.diverged == "replay":
         return Recorded(end)
+    if differs_only_in_bound_values(call, end.intent, end.identity):
+        return Recorded(end)  # the dispatcher runs its function again
     if (entry := facts.entry(token)) is not None and entry.accepted == (call.proposed_decision or call.intent):
         return Recorded(end)
     if facts.cancelled:

@@ -44,6 +44,10 @@ class Walk:
         self._ctx = ctx
         self._run = run
 
+    def __cleancut_parts__(self) -> tuple[()]:
+        # Steps close over the walk. The oracle's notes in it differ in each run, and are no input of theirs.
+        return ()
+
     async def node(self, node: Node, given: str) -> str:
         """Run a node, and return a digest of all that it has seen."""
         self._process.cluster.probes.hit(f"way.{node.form}")

@@ -181,3 +181,19 @@ async def test_payments_with_clock_readings_keep_their_records_when_a_gather_is_
     await start(cluster, gathered("ann", "bob"))
     assert await rerun(cluster, gathered("bob", "ann")) == [["bob", "ann"]]
     assert [*Bank.book.values()] == ["ann", "bob"]
+
+
+async def test_an_idempotent_step_with_another_closure_runs_again_and_its_payments_are_compared(cluster):
+    def checkout(label, payee):
+        def action(ctx):
+            async def outer() -> str:
+                return f"{label}: {await ctx.step(pay, payee)}"
+
+            return ctx.step(outer, idempotent=True)
+
+        return action
+
+    await start(cluster, checkout("first", "ann"))
+    assert await rerun(cluster, checkout("second", "ann")) == ["second: ann"]
+    assert await rerun(cluster, checkout("second", "bob")) is None
+    assert [*Bank.book.values()] == ["ann"]

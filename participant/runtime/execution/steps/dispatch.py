@@ -41,6 +41,7 @@ from participant.agents.steps.table import (
     Source,
     before_commit,
     decide,
+    differs_only_in_bound_values,
     name_of,
 )
 from participant.effects.entries import (
@@ -180,6 +181,8 @@ class Dispatcher:
                 verdict.end if state.claimed is None else self._with_course(state, state.claimed.entry, verdict.end)
             )
             again = None
+            if run.records.exist and isinstance(call, StepCall):
+                call.reruns_if_outdated |= differs_only_in_bound_values(call, outcome.intent, outcome.identity)
             if isinstance(call, StepCall) and (outcome.reason or call.reruns_if_outdated or run.cancelling.event):
                 again = self._rerun_if_needed(state, call, outcome)
             if again and isinstance(call, StepCall):
@@ -650,6 +653,7 @@ class Dispatcher:
             undone
             or state.run.cancelling.is_cancelled_in(state.operation)
             or (call.reruns_if_outdated and outcome.intent != call.intent)
+            or differs_only_in_bound_values(call, outcome.intent, outcome.identity)
         ):
             return None
         call.nesting_id = self._inside(state, state.token)

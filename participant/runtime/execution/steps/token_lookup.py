@@ -20,7 +20,6 @@ from typing import TYPE_CHECKING, Final
 
 from participant.agents.failures.failed_steps import round_of
 from participant.agents.replay.history import identity_in, objects_in, owner_in
-from participant.agents.steps.identity import Match, compare, decode_identity
 from participant.agents.steps.other_turns import canonical_digest, is_same_effect
 from participant.agents.steps.owners import is_another
 from participant.effects.entries import State, next_token
@@ -253,7 +252,6 @@ class TokenLookup:
             replays=call.diverged == "replay",
             is_retry=round_of(host.journals.get(context.turn_id, {}), call.position) > 0,
             is_another=lambda entry: is_another(owner_in(entry.traits), call.owner),
-            has_other_identity=lambda entry: _has_other_identity(entry, call),
             objects=call.objects_digest,
             objects_of=lambda entry: objects_in(entry.traits),
             harmless=call.harmless,
@@ -295,13 +293,6 @@ class TokenLookup:
 
     async def _record_positions(self, token: str, places: tuple[Place, ...]) -> None:
         await self._ledger.ask(lambda: self._ledger.backend.place(token, places, self._ledger.fence()))
-
-
-def _has_other_identity(entry: Entry, call: Call) -> bool:
-    recorded = decode_identity(identity_in(entry.traits))
-    if recorded is None or call.identity is None or call.diverged == "replay":
-        return False
-    return compare(recorded, call.identity) is Match.DIFFERENT
 
 
 class UndoneReader:
