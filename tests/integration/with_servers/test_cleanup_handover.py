@@ -8,7 +8,6 @@ from cleancut import Client
 from tests.cleanup_program import EFFECTS, ORDERS, STAGES, advance, booked
 
 
-@pytest.mark.thorough
 @pytest.mark.timeout(300)
 def test_each_order_is_refunded_once(workers, tmp_path):
     async def run_stage(stage, questions):
