@@ -118,7 +118,7 @@ class AnyOrder(Cancels):
     async def book_and_wait(self, ctx: Context, work: Work, run: JobRun) -> None:
         variant = _VARIANTS[ctx.message_id[2] % len(_VARIANTS)]
         moves_paid = variant in {"unpaid", "direct"}
-        needs_retry = moves_paid or variant == "tools"
+        needs_retry = moves_paid or variant in {"tools", "reworded"}
         if needs_retry:
             # It needs a retry and perhaps operator decisions, and few jobs last that long without being cancelled.
             self._undisturbed.add(ctx.self_id)
@@ -172,6 +172,8 @@ class AnyOrder(Cancels):
                 first == token or variant in {"reworded", "tokens", "tools"},
                 f"{job} ({variant}) asks about {who} twice",
             )
+            if variant == "reworded" and ctx.attempt == 1:
+                raise ConnectionError("the node fails before it pays, so the next attempt replaces this record")
             if variant not in {"shuffled", "ids"}:
                 clerk = Part(lambda: pay(who))
                 with current().lane(token):
@@ -179,7 +181,8 @@ class AnyOrder(Cancels):
 
         def fail_once() -> None:
             # Crashes seldom hit a node between two payments, so some jobs force that replay.
-            if ctx.attempt == 1 and (needs_retry or work.waits in {"model", "sleep"}):
+            attempt = 2 if variant == "reworded" else 1
+            if ctx.attempt == attempt and (needs_retry or work.waits in {"model", "sleep"}):
                 raise ConnectionError("the node fails halfway")
 
         async def node() -> None:
