@@ -31,7 +31,7 @@ STARTED_BY: Final = "STARTED_BY_CLEANCUT"
 class AccessObserver(Protocol):
     """See `participant.runtime.workspaces.access.FileAccess`."""
 
-    def give(self, field: str) -> None: ...
+    def give_path(self, field: str) -> None: ...
 
 
 FILE_ACCESS: Final[ContextVar[AccessObserver | None]] = ContextVar("cleancut file access", default=None)
@@ -76,7 +76,7 @@ class Workspace:
                 "use it in on_start or in a handler"
             )
         if (access := FILE_ACCESS.get()) is not None:
-            access.give(self._cell.name)
+            access.give_path(self._cell.name)
         return path
 
     def __fspath__(self) -> str:

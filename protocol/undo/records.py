@@ -113,6 +113,15 @@ class Effect(msgspec.Struct, array_like=True):
     """Empty if the intent was declared, and below data format 6."""
 
 
+class IgnoredInput(msgspec.Struct, array_like=True):
+    """The ignored files among `paths`, as a step left them. See `participant.runtime.workspaces.ignored_inputs`."""
+
+    paths: list[bytes]
+    digest: bytes
+    ended: int
+    """When the step ended, in nanoseconds since 1970. It is 0 if no change time needs comparing."""
+
+
 class FileInput(msgspec.Struct, array_like=True):
     """The part of a workspace on which a step's result depends."""
 
@@ -120,6 +129,7 @@ class FileInput(msgspec.Struct, array_like=True):
     """The workspace when the step began. Empty if the step must be called again whatever the files are."""
     paths: list[bytes]
     """The empty path stands for the whole workspace."""
+    ignored: IgnoredInput | None = None
 
 
 def file_inputs(note: str) -> dict[str, FileInput]:

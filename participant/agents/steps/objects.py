@@ -31,6 +31,7 @@ from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
 from functools import cache, lru_cache
+from pathlib import PurePath
 from struct import calcsize
 from types import CodeType, FunctionType, MemberDescriptorType, MethodType, ModuleType
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
@@ -202,6 +203,9 @@ class _Reader:
             return f"{cls.__qualname__}.{value._name_ if named else self.read(value._value_)}"
         if cls in _SCALARS:
             return repr(value)
+        if issubclass(cls, PurePath):  # its attributes are caches, which fill as it is used
+            self.exact = False  # a workspace has another path on another host
+            return PurePath.__repr__(value)
         if issubclass(cls, type) or cls is ModuleType or (cls is FunctionType and not value.__closure__):
             if (text := self.read_code(value)) != (name := _name_of(value)):
                 self.code.append(text)

@@ -17,6 +17,18 @@ def has_equal_arguments(recorded: bytes, current: bytes) -> bool:
     return old is not None and new is not None and compare_values(old.arguments, new.arguments) is Match.EQUAL
 
 
+def has_equal_values(recorded: bytes, current: bytes) -> bool:
+    """Whether two encoded identities cover all values of their steps, and these are equal."""
+    old = decode_identity(recorded)
+    new = decode_identity(current)
+    if old is None or new is None:
+        return False
+    is_partial = any(
+        identity.declared or identity.has_clients or identity.bound == UNREADABLE for identity in (old, new)
+    )
+    return not is_partial and compare(old, new) is Match.EQUAL
+
+
 def canonical_digest(identity: bytes) -> bytes:
     """The digest of the arguments that a new field does not change. Empty if they have no fields."""
     decoded = decode_identity(identity)

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 
 from participant.agents.failures.failed_steps import round_of
 from participant.agents.steps.interrupted import resumable_tools
-from participant.agents.steps.other_turns import has_equal_arguments, is_same_effect
+from participant.agents.steps.other_turns import has_equal_arguments, has_equal_values, is_same_effect
 from participant.agents.steps.owners import is_another
 from participant.effects.entries import UNKNOWN_ARGUMENTS, Kind, State, plain_name, same_objects, took_effect
 from protocol.calls import chat_message_id
@@ -104,7 +104,8 @@ def _has_same_digests(old: Effect, new: Effect) -> bool | None:
     if objects is False:
         return False
     if UNKNOWN_ARGUMENTS in (old.holds, new.holds):
-        return None
+        # Values that cannot be encoded, such as a path, are in the identity. `objects` also covers a lambda's code.
+        return True if objects and has_equal_values(old.identity, new.identity) else None
     if old.holds == new.holds:
         return objects
     # What ``intent=`` leaves out may be a random reference, or the amount that the user has just edited.

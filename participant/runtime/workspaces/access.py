@@ -3,8 +3,9 @@
 Two decisions need this. After an undo, a step's recorded result is stale if the files that it was given have changed.
 In a shared folder, a file that changes while two agents run tools belongs to the one that wrote it.
 
-A step was *given* a whole workspace if it has a path there as an argument, asks a `Workspace` for its path, or starts a
-program there. If it only opens files by paths of its own, it was given those that it reads.
+A step was *given* the files that it reads, and the whole workspace if it starts a program there. A step *has the path*
+if an argument points into the workspace, or it asks a `Workspace`. It was then also given the files that it writes, and
+the whole workspace if its reads are hidden: it starts any program, imports from there, or is seen to read nothing.
 
 Python's audit events report programs and files, however their paths were obtained. What another process does for the
 step, such as an MCP server, is not seen.
@@ -36,7 +37,9 @@ _ITEMS_MAX: Final = 100
 """Each step's arguments are searched for paths, so a long list is searched only this far."""
 _PROGRAM_EVENTS: Final = frozenset({"subprocess.Popen", "os.system"})
 _LIST_EVENTS: Final = frozenset({"os.listdir", "os.scandir"})
-_EVENTS: Final = _PROGRAM_EVENTS | _LIST_EVENTS | {"open", "os.remove", "os.rename", "os.truncate", "shutil.rmtree"}
+_HIDDEN_READ_EVENTS: Final = frozenset({"os.fork", "os.forkpty", "os.posix_spawn"})
+_FILE_EVENTS: Final = frozenset({"open", "os.remove", "os.rename", "os.truncate", "shutil.rmtree", "sqlite3.connect"})
+_EVENTS: Final = _PROGRAM_EVENTS | _LIST_EVENTS | _HIDDEN_READ_EVENTS | _FILE_EVENTS
 _SHELL_SEPARATORS: Final = re.compile(r"""[\s;&|<>()='"]+""")
 
 
@@ -51,6 +54,10 @@ class FileAccess:
     def __init__(self, claims: Mapping[str, Claim], outer: FileAccess | None = None) -> None:
         self._claims = claims
         self._outer = outer
+        self._roots = {field: bytes(claim.path) + b"/" for field, claim in claims.items()}
+        self._real_directories: dict[bytes, bytes] = {}
+        self._has_path_of: set[str] = set()
+        self._has_hidden_reads = False
         self.inputs: dict[str, set[bytes]] = {}
         """By field, the paths that it was given."""
         self.written: dict[str, set[bytes]] = {}
@@ -66,6 +73,19 @@ class FileAccess:
             yield
         finally:
             FILE_ACCESS.set(outer)  # `reset` would raise if the garbage collector ends the coroutine
+            self._complete_inputs()
+
+    def _complete_inputs(self) -> None:
+        # The sets are copied, because the thread of a cancelled step may still add to them.
+        for field in list(self._has_path_of):
+            if self._has_hidden_reads or field not in self.inputs:
+                self.give(field)
+            for path in list(self.written.get(field, ())):
+                self.give(field, path)
+
+    def give_path(self, field: str) -> None:
+        """Record that the step has the path of a workspace."""
+        self._has_path_of.add(field)
 
     def give(self, field: str, path: bytes = WHOLE) -> None:
         """Record that a path, with all that is below it, is part of the input."""
@@ -86,7 +106,7 @@ class FileAccess:
                 items = argument
             for item in islice(items, _ITEMS_MAX):
                 if isinstance(item, Workspace | PurePath) or (type(item) is str and os.path.isabs(item)):
-                    self._give_workspace_of(item)
+                    self._has_path_of.update(field for field, _ in self._locate(item))
 
     def _give_workspace_of(self, path: str | bytes | os.PathLike[str]) -> None:
         for field, _ in self._locate(path):
@@ -97,11 +117,21 @@ class FileAccess:
         if isinstance(path, int):  # a descriptor, which was seen when it was opened
             return
         with suppress(OSError, ValueError):  # no file has such a path
-            absolute = os.fsencode(os.path.realpath(path or ".")) + b"/"
-            for field, claim in self._claims.items():
-                root = bytes(claim.path) + b"/"
+            absolute = self._real_path(os.fsencode(path or ".")) + b"/"
+            for field, root in self._roots.items():
                 if absolute.startswith(root):
                     yield field, absolute[len(root) : -1]
+
+    def _real_path(self, path: bytes) -> bytes:
+        """Resolve links, once for each directory. `realpath` takes several times as long as opening the file."""
+        if not path.startswith(b"/"):
+            path = os.getcwdb() + b"/" + path
+        directory, _, name = path.rpartition(b"/")
+        if name in {b"", b".", b".."} or os.path.islink(path):
+            return os.path.realpath(path)
+        if directory not in self._real_directories:
+            self._real_directories[directory] = os.path.realpath(directory + b"/").rstrip(b"/")
+        return self._real_directories[directory] + b"/" + name
 
     def audit(self, event: str, arguments: tuple[Any, ...]) -> None:
         """Handle one of Python's audit events."""
@@ -111,6 +141,10 @@ class FileAccess:
             self._started(command=arguments, directory=None)
         elif event == "open" and arguments[2] & os.O_ACCMODE == os.O_RDONLY:
             self._read(arguments[0])
+        elif event in _HIDDEN_READ_EVENTS:
+            self._has_hidden_reads = True
+        elif event == "sqlite3.connect":
+            self._has_hidden_reads |= any(self._locate(arguments[0]))
         elif event in _LIST_EVENTS:
             if arguments[0] not in sys.path_importer_cache:  # a payment's lazy import is not its input
                 self._read(arguments[0])
@@ -120,6 +154,7 @@ class FileAccess:
                 self._wrote(arguments[1])
 
     def _started(self, command: Iterable[str | bytes], directory: str | None) -> None:
+        self._has_hidden_reads = True
         for claim in self._claims.values():
             claim.activity.has_program = True
         self._give_workspace_of(directory or ".")
@@ -129,6 +164,10 @@ class FileAccess:
 
     def _read(self, path: str) -> None:
         for field, relative in self._locate(path):
+            if b"/site-packages/" in relative:  # a lazy import from the project's virtual environment
+                continue
+            # An import does not open the source of a module that is already compiled.
+            self._has_hidden_reads |= relative.endswith(b".pyc")
             self.give(field, relative)
 
     def _wrote(self, path: str) -> None:

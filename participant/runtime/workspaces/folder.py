@@ -77,6 +77,10 @@ class Folder:
         paths = sorted(scan.unsaved(self._seen), key=lambda path: (path.count("/"), path))
         return tuple(crc32(os.fsencode(path)) for path in paths)
 
+    def unsaved_paths(self) -> list[bytes]:
+        """The paths that the last save has ignored or skipped, without those below them."""
+        return [os.fsencode(path) for path in scan.unsaved(self._seen)]
+
     def checkout(self, tree: str, begun_from: Sequence[str] = ()) -> list[bytes]:
         """Change the folder from its last save to `tree`, durably.
 

@@ -19,6 +19,7 @@ import msgspec
 from blake3 import blake3
 
 from participant.agents.steps.arguments import replace_text
+from participant.agents.steps.forms import bound_values
 from participant.agents.steps.legacy import values_bound_to
 from participant.agents.steps.nested import InnerContext, top_of
 from participant.agents.steps.rules import NotDone, StepCall, finished_of
@@ -26,6 +27,7 @@ from participant.agents.steps.spec import spec_of
 from participant.effects.entries import intent_digest, plain_name
 from participant.runtime.base.threads import in_thread
 from participant.runtime.execution.replay.run import run_of
+from participant.runtime.workspaces import ignored_inputs
 from participant.runtime.workspaces.access import FileAccess, current_access
 from participant.runtime.workspaces.tracker import ChangeTracker, Step
 from participant.runtime.workspaces.tree_store import LOST, TreeStore
@@ -33,7 +35,7 @@ from protocol.epochs.journal import GIVEN, WROTE, note_in
 from protocol.errors import RecoveryError, SnapshotError, StoreError, describe
 from protocol.limits import LEFT_PROGRAMS_SECONDS
 from protocol.trees.merge import changed_paths
-from protocol.undo.records import UNATTRIBUTED, FileInput, file_inputs, written_trees
+from protocol.undo.records import UNATTRIBUTED, FileInput, IgnoredInput, file_inputs, written_trees
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Container
@@ -250,6 +252,7 @@ class StepHooks:
         try:
             if is_observed:
                 access.give_arguments([*call.arguments, *call.keywords.values(), *values_bound_to(call.function)])
+                access.give_arguments(value for value, _ in bound_values(call.function, (), lambda _: ""))  # defaults
             try:
                 await self._folders.for_all(lambda tracker: tracker.call(step, has_retries=has_retries))
                 if files.host.undo is not None and not (call.harmless or call.key):
@@ -316,8 +319,17 @@ class StepHooks:
         if written and not await self._only_others_wrote(step, access, written):
             note = UNATTRIBUTED if step in self._overlapped else msgspec.json.encode(written).decode()
             call.files += f"\n{WROTE}{note}"
+        if not access.inputs:
+            return
+
+        def record_ignored(tracker: ChangeTracker) -> IgnoredInput:
+            # An ignored file that each payment updates, such as a cached access token, does not tell payments apart.
+            only_read = access.inputs.get(tracker.name, set()) - access.written.get(tracker.name, set())
+            return ignored_inputs.record(tracker.copy.folder, only_read)
+
+        ignored = await self._folders.for_all(record_ignored)
         # If files changed beside another step, nobody knows which version this one has read.
-        if inputs := _inputs_note(access, before, unknown=written if step in self._overlapped else ()):
+        if inputs := _inputs_note(access, before, unknown=written if step in self._overlapped else (), ignored=ignored):
             call.files += f"\n{GIVEN}{inputs}"
 
     async def is_stale(self, call: StepCall, note: str) -> bool:
@@ -334,7 +346,11 @@ class StepHooks:
 
         def differs(tracker: ChangeTracker) -> bool:
             given = inputs.get(tracker.name)
-            return given is not None and tracker.differs_from(given.tree, given.paths)
+            if given is None:
+                return False
+            if tracker.differs_from(given.tree, given.paths):
+                return True
+            return given.ignored is not None and ignored_inputs.have_changed(tracker.copy.folder, given.ignored)
 
         return any((await self._folders.for_all(differs)).values())
 
@@ -458,10 +474,16 @@ def _is_external(call: StepCall) -> bool:
     return bool(call.key) or call.wants_token or call.declares_intent or spec_of(call.function).external
 
 
-def _inputs_note(access: FileAccess, before: dict[str, str], *, unknown: Container[str]) -> str:
+def _inputs_note(
+    access: FileAccess,
+    before: dict[str, str],
+    *,
+    unknown: Container[str],
+    ignored: dict[str, IgnoredInput] | None = None,
+) -> str:
     """Encode `Effect.inputs`. `unknown` names the workspaces that no later content equals."""
     inputs = {
-        name: FileInput("" if name in unknown else tree, sorted(access.inputs[name]))
+        name: FileInput("" if name in unknown else tree, sorted(access.inputs[name]), (ignored or {}).get(name))
         for name, tree in before.items()
         if name in access.inputs
     }

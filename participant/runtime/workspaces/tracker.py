@@ -87,6 +87,20 @@ class _RunState(msgspec.Struct):
     """The places of the steps at which the previous run has stopped. See `Note.rewound`."""
 
 
+def _undone_messages(changes: Sequence[FileChange]) -> set[bytes]:
+    """The undo commands, and the messages that they have certainly undone, in the journal since an undone step."""
+    undone: set[bytes] = set()
+    messages: list[bytes] = []
+    for change in changes:
+        if change.place == _UNDO:
+            # The first undo went back to the step. A later one may have gone back by only one message.
+            undone.update(messages[-1:] if undone else messages)
+            undone.add(change.message)
+        elif change.kind in {HANDLER, COMMIT}:
+            messages.append(change.message)
+    return undone
+
+
 class ChangeTracker:
     """Tracks one workspace field of one agent. For `last_restore`, see `Ancestry.last_restore`."""
 
@@ -341,18 +355,39 @@ class ChangeTracker:
         """Whether `write` would skip a reverted path, or restore a commit of other files. Raises one of `LOST`."""
         get = self._store.get
         before, after = change_set
-        target, conflicts = merge.apply(self._store, change_set, self.present_tree())
+        target, conflicts = self._plan_write(change_set)
         if any(map(merge.is_repository, merge.changed_paths(get, before, after))):
             # A commit or an index is a copy of files that the step has only read.
             conflicts.extend(merge.changed_paths(get, after, target))
         return bool(conflicts) and not self._left_by_undo(change_set).issuperset(conflicts)
 
+    def _plan_write(self, change_set: ChangeSet) -> Merged:
+        """Apply an undone step's changes, also over undone work that a shared folder has kept with its commit."""
+        get = self._store.get
+        present = self.present_tree()
+        merged = merge.apply(self._store, change_set, present)
+        later = self._changes_after(change_set)
+        undone = _undone_messages(later)
+        if not (self.copy.shared and undone and merged.conflicts):
+            return merged
+        others = (change for change in later if change.kind == OUTSIDE or change.message not in undone)
+        protected = journal.paths_of(get, others)
+        protected.update(path for change in later for path in change.kept)
+        protected.update(filter(merge.is_repository, merged.conflicts))
+        keep = merge.overlapping(merged.conflicts, protected)
+        forced = merge.apply(self._store, change_set, present, overwrite=True, keep=keep)
+        return forced._replace(conflicts=sorted(keep.union(forced.conflicts)))
+
+    def _changes_after(self, change_set: ChangeSet) -> Sequence[FileChange]:
+        """The journal since a step last made this change."""
+        changes = self.copy.journal.after(0)
+        ends = [change.number for change in changes if change.kind == HANDLER and change.after == change_set[1]]
+        return self.copy.journal.after(ends[-1]) if ends else []
+
     def _left_by_undo(self, change_set: ChangeSet) -> set[bytes]:
         """The paths that still had a step's changes after its undo, such as a log that a server keeps writing."""
         get = self._store.get
-        changes = self.copy.journal.after(0)
-        ends = [change.number for change in changes if change.kind == HANDLER and change.after == change_set[1]]
-        later = self.copy.journal.after(ends[-1]) if ends else []
+        later = self._changes_after(change_set)
         undo = next((change for change in later if change.place == _UNDO), None)
         if undo is None:
             return set()
@@ -365,10 +400,11 @@ class ChangeTracker:
 
     def write(self, change_set: ChangeSet) -> None:
         """Apply a change set as the work of the running step. Raises one of `LOST`."""
-        target, left = merge.apply(self._store, change_set, self.present_tree())
+        target, left = self._plan_write(change_set)
+        replaces_files = target != merge.apply(self._store, change_set, self.copy.tree).tree
         if left:
             self.copy.notices.append(f"Later changes stay in place of a recorded step's: {shown_paths(left)}.")
-        self.copy.checkout(target, "")
+        self.copy.checkout(target, "a step that is reused after an undo" if replaces_files else "")
         self.copy.write_note()
 
     def _note_steps(self, steps: Sequence[tuple[bytes, int, bool]]) -> None:

@@ -388,19 +388,26 @@ class WorkingCopy:
         head = head or self._start_journal(committed, open_turns)
         self._recorded = Save(head.after)
         self.store.copy_from_epoch(head)
+        # A shared folder without a repository has at most starter files. A clone is complete, on whatever branch.
+        needs_files = present == EMPTY
+        if on_disk is None and self.shared:
+            needs_files = find(self.store.get, Digest(present), GIT) is None
         if on_disk is not None:
             self.note = replace(self.note, origin=on_disk.origin)
-        elif self.shared and present == EMPTY:
+        elif self.shared and needs_files:
             self.note = replace(self.note, origin=head.number if is_new else head.origin)
         gap = on_disk.gap_at(head.number) if on_disk and self.shared else None
         if on_disk is None and present not in {EMPTY, self.tree} and not self.shared:
             self._restore_saved_files(head)
-        elif on_disk is None and (present != EMPTY or (is_new and self.shared)):
+        elif on_disk is None and (not needs_files or (is_new and self.shared)):
             self._adopt()
             if self.shared:  # other agents may have saved files that this one does not know
-                base = EMPTY if present == EMPTY else ""
+                base = EMPTY if needs_files else ""
                 self.note = replace(self.note, fetched=JournalGap(base, 0, self.record(OUTSIDE).number))
-        elif on_disk is None or is_behind:
+        elif on_disk is None:
+            is_first_tree = present == self.store.first_trees().get(self.name)
+            self._catch_up(present if is_first_tree else EMPTY, head)
+        elif is_behind:
             self._catch_up(_common_base(self.note.tree, self.note.number, head), head)
         elif gap and gap.base:
             self._catch_up(_common_base(gap.base, gap.after, head), head, gap.before)

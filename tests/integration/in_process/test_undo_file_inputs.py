@@ -44,6 +44,31 @@ def read(path: str) -> int:
     return count(Path(path).read_text())
 
 
+def deploy(folder: Path, name: str) -> int:
+    return count((folder / name).read_text())
+
+
+def deploy_current() -> int:
+    return deploy(current_workspace().path, "settings")
+
+
+def read_and_run(folder: Path) -> int:
+    return count((folder / "settings").read_text(), shell("true", "."))
+
+
+def only_path(folder):
+    return lambda: count(folder.parts, hash(folder))
+
+
+def write(text: str) -> int:
+    return count(Path("project/page").write_text(text))
+
+
+async def write_and_commit(ctx, files):
+    await ctx.step(write, "draft")
+    return await ctx.step(run, "echo formatted > page && git add . && git commit -qm page", "project")
+
+
 def pay_with_receipt() -> int:
     return count(Path("project/receipt").write_text("paid"))
 
@@ -83,6 +108,13 @@ GIVEN = {
     "keyword": lambda ctx, files: ctx.step(count, paths=[str(files / "other")]),
     "partial": lambda ctx, files: ctx.step(partial(count, files.path), "test"),
     "closure": lambda ctx, files: ctx.step(closure(files.path), name="closure"),
+    "path-partial": lambda ctx, files: ctx.step(partial(count, files.path)),
+    "path-closure": lambda ctx, files: ctx.step(only_path(files.path), name="closure"),
+    "file-closure": lambda ctx, files: ctx.step(only_path(files / "code"), name="closure"),
+    "path-default": lambda ctx, files: ctx.step(lambda folder=files.path: count(folder), name="closure"),
+    "workspace-closure": lambda ctx, files: ctx.step(lambda: count(files.path), name="closure"),
+    "deploy-code": lambda ctx, files: ctx.step(deploy, files.path, "code"),
+    "read-and-run": lambda ctx, files: ctx.step(read_and_run, files.path),
     "current": lambda ctx, files: ctx.step(ask_for_path),
     "directory": lambda ctx, files: ctx.step(run, "true", "project"),
     "command": lambda ctx, files: ctx.step(run, "cd project && true"),
@@ -95,6 +127,9 @@ PAYMENTS = {
     "plain": lambda ctx, files: ctx.step(count),
     "program": lambda ctx, files: ctx.step(run, "true"),
     "settings": lambda ctx, files: ctx.step(read, "project/settings"),
+    "deploy": lambda ctx, files: ctx.step(deploy, files.path, "settings"),
+    "deploy-file": lambda ctx, files: ctx.step(read, files / "settings"),
+    "deploy-current": lambda ctx, files: ctx.step(deploy_current),
     "receipt": lambda ctx, files: ctx.step(pay_with_receipt),
     "key": lambda ctx, files: ctx.step(count, files.path, key="order"),
     "intent": lambda ctx, files: ctx.step(count, files.path, 5, intent="order"),
@@ -104,6 +139,12 @@ PAYMENTS = {
 OTHERS = {
     "build": lambda ctx, files: ctx.step(build),
     "slow": lambda ctx, files: ctx.step(slow, files.path),
+    "deploy-built": lambda ctx, files: ctx.step(deploy, files.path, "dist/app"),
+    "linked": lambda ctx, files: ctx.step(read, "link"),
+    "linked-folder": lambda ctx, files: ctx.step(read, "links/code"),
+    "commit": write_and_commit,
+    "recommit": lambda ctx, files: ctx.step(run, "echo other > page && git commit -qam other", "project"),
+    "draft": lambda ctx, files: ctx.step(write, "draft"),
     "beside": beside_a_write,
 }
 
@@ -122,6 +163,10 @@ class Builder(Agent, kind="builder", undo=5):
 
 class Discreet(Builder, kind="builder", undo=5, history=False):
     """Its results are only in the effect ledger."""
+
+
+class Sharing(Builder, kind="builder", undo=5):
+    files = workspace("./project", shared=True)
 
 
 def start(kind=Builder):
@@ -174,3 +219,54 @@ async def test_step_that_ran_beside_a_write_runs_again_without_an_operator():
         await team.call(ANN, Say("beside good"))
         await team.undo(ANN)
         assert await team.call(ANN, Say("slow good"), timeout=20) == 2
+
+
+@pytest.mark.parametrize(
+    ("spelling", "change", "calls"),
+    [
+        ("directory", "echo 2 > dist/app", 2),
+        ("directory", "rm dist/app", 2),
+        ("directory", "rm -r dist", 2),
+        ("directory", "mkdir __pycache__ && touch server.log", 1),
+        ("deploy-built", "echo 2 > dist/app", 2),
+        ("deploy-built", "echo 1 > dist/app && touch dist/other", 1),
+        ("deploy", "echo 2 > dist/app", 1),
+        ("token", "echo 2 > dist/app", 1),
+    ],
+)
+async def test_ignored_files_are_input_too(spelling, change, calls):
+    shell("mkdir -p project/dist && echo 1 > project/dist/app", Path())
+    shell("(echo dist; echo __pycache__; echo '*.log') > .gitignore", "project")
+    async with start() as team:
+        for edit, result in (("true", 1), (change, calls), ("true", calls)):
+            shell(edit, Path("project"))
+            assert await team.call(ANN, Say(f"{spelling} good"), timeout=20) == result
+            await team.undo(ANN)
+
+
+@pytest.mark.parametrize("spelling", ["linked", "linked-folder"])
+async def test_read_through_a_link_is_input(spelling):
+    shell("ln -s project/code link && ln -s project links", Path())
+    async with start() as team:
+        await team.call(ANN, Say(f"{spelling} good"))
+        await team.undo(ANN)
+        assert await team.call(ANN, Say(f"{spelling} broken"), timeout=20) == 2
+
+
+@pytest.mark.parametrize(("edit", "content"), [("true", "draft"), ("printf mine > page", "mine")])
+@pytest.mark.parametrize("versions", [0, 1])
+async def test_reused_write_replaces_the_agents_committed_file_but_no_edit(edit, content, versions, caplog):
+    shell("git init -q project && cd project && git config user.name a && git config user.email a@b", Path())
+    async with start(Sharing) as team:
+        await team.call(ANN, Say("commit good"))
+        for _ in range(versions):
+            await team.undo(ANN)
+            await team.call(ANN, Say("recommit good"))
+        shell(edit, Path("project"))
+        await team.undo(ANN)
+        if versions and content == "mine":  # this edit is not based on the draft, so nothing of the step is left
+            await team.send(ANN, Say("draft good"))
+            await until(lambda: "have changed since" in caplog.text)
+        else:
+            assert await team.call(ANN, Say("draft good"), timeout=20) == 1
+    assert shell("cat page", "project") == content

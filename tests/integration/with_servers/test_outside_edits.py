@@ -530,12 +530,24 @@ async def test_work_from_another_disk_arrives_although_another_conversation_come
         assert await do(team, "ls") == "a\nb\n"
 
 
+@pytest.mark.parametrize("first", [ANN, "coder/bob"])
+async def test_a_starter_file_in_a_shared_folder_does_not_hide_the_saved_files(ann, first):
+    async with start(Shared) as team:
+        await do(team, "echo saved | tee a both")
+        await team.epoch()
+        await team.crash("p1")
+        shell("rm -r ann; mkdir ann; echo new | tee ann/starter ann/both", ann.parent)
+        await team.resume()
+        await do(team, "true", agent=first)
+        assert await do(team, "cat a both starter") == "saved\nnew\nnew\n"
+
+
 async def test_each_conversation_learns_that_a_shared_folder_was_adopted(ann, caplog):
     async with start(Shared) as team:
         await do(team, "touch a")
         await team.epoch()
         await team.crash("p1")
-        shell("rm -r ann; mkdir ann; touch ann/clone", ann.parent)
+        shell("rm -r ann; git init -q ann; touch ann/clone", ann.parent)
         await team.resume()
         await do(team, "true", agent="coder/bob")
         for _ in range(2):
