@@ -96,7 +96,8 @@ def encoded_intent(agent: str, step: str, intent: object) -> bytes:
             agent,
             f"arguments of step {step}",
             type_name(intent),
-            f"the arguments cannot be compared on replay ({error}); specify the identifying values with intent=(...)",
+            f"the arguments cannot be compared on replay ({error}); specify the identifying values with intent=(...), "
+            "or bind a client or a callback to the function: ctx.step(functools.partial(function, client), ...)",
         ) from None
 
 

@@ -5,6 +5,7 @@ Rules:
     * A *record* (a dataclass, Struct or pydantic model) counts with all its values, including those that a dump hides.
       A field at its default does not count, so a deploy may add one.
     * An instance of a plain class counts by its attributes. Properties are not read, as they could reach a database.
+      Its defaults are those of its ``__init__``, or of its fields if it is a Django model.
     * A *client* counts by its class, because its pool and its counters differ in each process. That is an object that
       holds a lock or a socket, or a library's object that can be closed or has private attributes, or a library's
       record that holds a client. If the program defines the class, its public strings and ids count too.
@@ -20,12 +21,13 @@ from __future__ import annotations
 
 import dataclasses
 import functools
+import inspect
 import sys
 from array import array
 from collections import ChainMap, UserDict, UserList, deque
 from collections.abc import MappingView
 from contextlib import suppress
-from datetime import date, time, timedelta
+from datetime import date, time, timedelta, tzinfo
 from decimal import Decimal
 from enum import Enum
 from io import BytesIO, StringIO
@@ -37,6 +39,7 @@ from uuid import UUID  # noqa: TID251 - only its class
 import msgspec
 from blake3 import blake3
 
+from participant.agents.steps.library_values import content_reader
 from participant.agents.steps.objects import attributes_of, has_only_attributes
 from participant.state.encoding.canonical import field_defaults
 from participant.state.encoding.exact import difference
@@ -219,6 +222,8 @@ class FormReader:
             return self.read(msgspec.msgpack.encode(protobuf_out(value)))
         if arrays.library_of(cls):
             return self.read(msgspec.msgpack.encode(arrays.written(value)))
+        if read_content := content_reader(cls, strict=self._compare_objects):
+            return self.read(read_content(value))
         return self._object(value, cls)
 
     def _container(self, value: Any) -> Form:
@@ -273,7 +278,7 @@ class FormReader:
         if is_library and can_be_closed:
             return self._client(cls, "", "")
         has_internals = is_library and any(name.startswith("_") for name in attributes)
-        if has_internals or _is_handle(cls) or any(_is_handle(type(part)) for part in attributes.values()):  # type: ignore[arg-type]
+        if has_internals or _is_handle(cls) or any(_marks_client(type(part)) for part in attributes.values()):  # type: ignore[arg-type]
             labels = self._each(_labels_in(attributes))
             if self._compare_objects or not is_library:
                 return {**labels, "": self._client(cls, "", "")}
@@ -281,8 +286,20 @@ class FormReader:
         if id(value) in self._objects:
             return f"(object {self._objects[id(value)]})"
         self._objects[id(value)] = len(self._objects)
-        # A plain class has no declared defaults, and None is how one adds an optional attribute.
-        return {name: self.read_bound(part) for name, part in sorted(attributes.items()) if part is not None}
+        return self._plain_object(cls, attributes)
+
+    def _plain_object(self, cls: Any, attributes: Mapping[str, object]) -> Form:
+        self.has_records = True
+        defaults: dict[str, bool] = {}
+        form = {CLASS: cls.__name__, DEFAULTS: defaults}
+        for name, part in sorted(attributes.items()):
+            default = _attribute_defaults(cls).get(name)
+            if part is None and default is None:
+                continue  # ``self.memo = None`` adds an optional attribute without declaring a default
+            if type(part) is type(default) and part == default:
+                defaults[name] = True
+            form[name] = self.read_bound(part)
+        return form
 
     def _client(self, cls: type, description: str, alternative: str) -> Form:
         self.clients.append((description, f"{cls.__name__} {alternative}"))
@@ -336,6 +353,20 @@ def _attributes(value: Any) -> dict[str, object]:
     return {name: part for name, part in attributes if type(vars(cls).get(name)) is not functools.cached_property}
 
 
+@functools.lru_cache(1024)
+def _attribute_defaults(cls: Any) -> dict[str, object]:
+    """The scalar defaults of a plain class. Comparing other values would run the program's code."""
+    defaults: dict[str, object] = {}
+    if type(cls.__init__) is FunctionType:
+        defaults = {name: parameter.default for name, parameter in inspect.signature(cls.__init__).parameters.items()}
+    for field in getattr(vars(cls).get("_meta"), "concrete_fields", ()):
+        if field.has_default():
+            defaults[field.attname] = field.default
+        elif field.empty_strings_allowed and not field.null:
+            defaults[field.attname] = ""
+    return {name: default for name, default in defaults.items() if isinstance(default, _SCALARS)}
+
+
 def _scalars_in(attributes: Mapping[str, object]) -> dict[str, object]:
     return {name: part for name, part in attributes.items() if issubclass(type(part), _SCALARS)}
 
@@ -364,6 +395,14 @@ def _is_handle(cls: Any) -> bool:
     if issubclass(cls, readable) or _is_record(cls) or is_protobuf(cls) or arrays.library_of(cls):
         return False
     return not (has_only_attributes(cls) or _is_value_type(cls))
+
+
+@functools.lru_cache(1024)
+def _marks_client(cls: Any) -> bool:
+    """Whether an object that holds an instance is a client. One that holds a database connection may be a row."""
+    is_database = hasattr(cls, "cursor") or hasattr(cls, "fetchone")
+    is_data = issubclass(cls, BytesIO | StringIO | tzinfo) or content_reader(cls, strict=False) is not None
+    return _is_handle(cls) and not (is_database or is_data)
 
 
 def _is_value_type(cls: Any) -> bool:

@@ -251,7 +251,7 @@ class StepDiverged(Parking):
         if recorded == wanted:
             why += (
                 ". The inputs differ in a part that is not shown, such as a secret, self or a closure, or a request's "
-                "earlier messages, model, tools or deps"
+                "earlier messages, model, tools or deps. It also counts whether an argument is passed by keyword"
             )
         self.saying(
             why,

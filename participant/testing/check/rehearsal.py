@@ -231,7 +231,7 @@ class Rehearsal:
             if unseen := self._unseen_records(host, inner.context):
                 return unseen
         for kind, name, *_ in run.records.matcher.unmatched:
-            return f"its open turn has not reached the recorded {kind} {plain_name(name)}"
+            return f"its open turn has not reached the recorded {kind} {plain_name(name)}".rstrip()
         return "the rest of its open turn's records" if run.records.is_behind() else ""
 
     def _report_blocked(self, host: AgentHost, unseen: str, seconds: float) -> None:
