@@ -2,6 +2,7 @@
 
 import pytest
 
+from coordinator.cli.root import run as cleancut
 from simulations.sweeps.seeds import run_seed
 from simulations.workloads.edits.plans import EDITS
 
@@ -15,3 +16,8 @@ def test_each_kind_of_edit_meets_an_open_turn():
         assert outcome.ok, f"seed {seed}: {outcome.text}"
         reached.update(outcome.probes)
     assert reached >= {"edits.stopped", *(f"edits.{edit}" for edit in EDITS)}
+
+
+def test_the_command_runs_a_seed_with_a_single_host(capsys):
+    assert cleancut(["simulate", "run", "--seed", "30", "--workload", "edits"]) == 0
+    assert " nodes=1 " in capsys.readouterr().out
