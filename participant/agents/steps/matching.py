@@ -175,7 +175,16 @@ class Matcher:
 
     def match_in_any_lane(self, call: Call) -> bool:
         """Rule 1: match an equal call of any lane. Returns whether there was one."""
-        return self._take(call, self._equal(call))
+        equal = self._equal(call)
+        if equal is not None and not (call.harmless or self._has_started(equal)) and equal.position in self.unmatched:
+            # A parked run may have recorded this call with today's date. The record that ran yesterday comes first.
+            similar = self.next_if_similar(call)
+            if similar is not None and similar.traits.identity and self._has_started(similar):
+                return False
+        return self._take(call, equal)
+
+    def _has_started(self, recorded: RecordedCall) -> bool:
+        return recorded.position in self._ends or recorded.position in self._claims
 
     def lent_record(self, call: Call) -> RecordedCall | None:
         """Rule 2: return the record that equals this call, if another call has received its result."""
