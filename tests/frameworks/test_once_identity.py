@@ -174,7 +174,7 @@ async def test_reordered_calls_get_their_own_records(tmp_path, how):
 @pytest.mark.parametrize("how", ["secret", "subclass or base", "dataclass", "closure"])
 async def test_another_call_does_not_get_the_record(tmp_path, how):
     reason = await replayed(tmp_path, DIFFERENT[how], "A", "B")
-    assert "differ in a part that is not shown" in reason
+    assert ("Order(number='B')" if how == "dataclass" else "differ in a part that is not shown") in reason
     assert PAID == ["A"]
     assert "hunter" not in reason
     assert not any(b"hunter" in file.read_bytes() for file in tmp_path.rglob("*") if file.is_file())

@@ -8,6 +8,7 @@ from cleancut import Agent, Context, Say, handler
 from cleancut.testing import Cluster
 from participant.agents.steps.arguments import encoded_intent
 from participant.agents.steps.legacy import without_empty_parts
+from participant.runtime.execution.replay import records
 
 
 @dataclass(frozen=True)
@@ -19,7 +20,8 @@ class OldSay:
 
 @pytest.mark.parametrize("recorded_with", [OldSay, Say])
 @pytest.mark.parametrize("setting", [None, "key", "intent"])
-async def test_a_turn_continues_after_the_upgrade(tmp_path, recorded_with, setting):
+async def test_a_turn_continues_after_the_upgrade(tmp_path, monkeypatch, recorded_with, setting):
+    monkeypatch.setattr(records, "encode_identity", lambda _: b"")  # those releases recorded none
     tickets = []
     says = [recorded_with("lamp"), recorded_with("door")]
 
@@ -42,6 +44,7 @@ async def test_a_turn_continues_after_the_upgrade(tmp_path, recorded_with, setti
         await host.ingest("desk/main", Say("go"), token="m1", call=True)
         await cluster.idle()
         await cluster.crash(host.id)
+        monkeypatch.undo()
         says[:] = [Say("lamp"), Say("door")]
         await cluster.resume()
         await cluster.idle()

@@ -6,9 +6,9 @@ Rules:
       A field at its default does not count, so a deploy may add one.
     * An instance of a plain class counts by its attributes. Properties are not read, as they could reach a database.
       Its defaults are those of its ``__init__``, or of its fields if it is a Django model.
-    * A *client* counts by its class, because its pool and its counters differ in each process. That is an object that
-      holds a lock or a socket, or a library's object that can be closed or has private attributes, or a library's
-      record that holds a client. If the program defines the class, its public strings and ids count too.
+    * A *client* counts by its class, because its pool and its counters differ in each process. That is a library's
+      object that can be closed, has private attributes or holds a lock, or a library's record that holds a client.
+      If an object of the program's own class holds a lock or a socket, its dicts, sets and credentials do not count.
     * A *long-lived* object, such as a module's variable, counts by its name. Other turns change it all the time.
     * A function counts by its name and its bound values.
 
@@ -69,6 +69,7 @@ _SEQUENCES: Final = (list, tuple, deque, UserList, MappingView)
 _CONTAINERS: Final = (*_MAPPINGS, *_SEQUENCES, set, frozenset)
 _FUNCTIONS: Final = (FunctionType, MethodType, BuiltinFunctionType, functools.partial)
 _OWN_PACKAGES: Final = frozenset({"cleancut", "coordinator", "participant", "protocol"})
+_ID_NAMES: Final = ("id", "number", "name")
 _CREDENTIALS: Final = ("key", "token", "secret", "password")
 
 
@@ -278,11 +279,15 @@ class FormReader:
         if is_library and can_be_closed:
             return self._client(cls, "", "")
         has_internals = is_library and any(name.startswith("_") for name in attributes)
-        if has_internals or _is_handle(cls) or any(_marks_client(type(part)) for part in attributes.values()):  # type: ignore[arg-type]
+        holds_handle = any(_marks_client(type(part)) for part in attributes.values())  # type: ignore[arg-type]
+        if has_internals or _is_handle(cls) or (is_library and holds_handle):
             labels = self._each(_labels_in(attributes))
-            if self._compare_objects or not is_library:
+            if self._compare_objects:
                 return {**labels, "": self._client(cls, "", "")}
             return self._client(cls, as_text(labels), "")
+        if holds_handle:
+            # It may be an invoice with a lock, or a client with a cache.
+            attributes = {name: part for name, part in attributes.items() if not _may_be_session_state(name, part)}
         if id(value) in self._objects:
             return f"(object {self._objects[id(value)]})"
         self._objects[id(value)] = len(self._objects)
@@ -369,6 +374,20 @@ def _attribute_defaults(cls: Any) -> dict[str, object]:
 
 def _scalars_in(attributes: Mapping[str, object]) -> dict[str, object]:
     return {name: part for name, part in attributes.items() if issubclass(type(part), _SCALARS)}
+
+
+def _may_be_session_state(name: str, part: object) -> bool:
+    return name.endswith(_CREDENTIALS) or isinstance(part, (*_MAPPINGS, set))
+
+
+def ids_of(value: Any) -> str:
+    """Describe an object to an operator by its class and its ids. Other attributes may be secret."""
+    cls: Any = type(value)
+    attributes = _attributes(value) if sort_of(cls) in {"record", "other"} else {}
+    ids = [
+        f"{name}={attributes[name]!r:.40}" for name in _ID_NAMES if isinstance(attributes.get(name), str | int | UUID)
+    ]
+    return f"{cls.__name__}({', '.join(ids)})" if ids else ""
 
 
 def _labels_in(attributes: Mapping[str, object]) -> dict[str, object]:

@@ -14,6 +14,7 @@ from participant.agents.steps.forms import (
     FormReader,
     as_text,
     bound_values,
+    ids_of,
     is_immutable,
     sort_of,
     without_classes,
@@ -32,6 +33,7 @@ if TYPE_CHECKING:
 
 YEAR: Final = re.compile(rb"20\d\d")
 """Encoded arguments without this have no date."""
+_SHOWN_MAX: Final = 3
 _TIMES: Final = Fresh.DATE | Fresh.CLOCK
 _TIMES_AND_UUIDS: Final = _TIMES | Fresh.UUID
 
@@ -155,6 +157,10 @@ class BoundValues:
             return Fingerprint(digests)
         kinds = _TIMES if self._is_strict else _TIMES_AND_UUIDS
         return Fingerprint(digests, find_variables(texts[0], self._surroundings.now(), kinds, reader.clients))
+
+    def shown(self) -> str:
+        """Name the objects that the step acts on, or return "" if they have no ids."""
+        return ", ".join(filter(None, (ids_of(value) for value, _ in self._values[:_SHOWN_MAX])))
 
     def step_starts(self) -> None:
         """Attribute all changes of the values to the step, until `step_ends`."""

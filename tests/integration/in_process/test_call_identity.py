@@ -3,6 +3,7 @@
 import asyncio
 import dataclasses
 import secrets
+import threading
 import time
 import uuid
 from datetime import UTC, date, datetime, timedelta
@@ -39,7 +40,7 @@ class Invoice:
 class PlainInvoice:
     def __init__(self, supplier):
         self._supplier = supplier
-        self.lock = asyncio.Lock()
+        self.lock = threading.Lock()
 
     async def __call__(self):
         return await pay(self._supplier)
@@ -149,6 +150,16 @@ async def test_a_retry_that_skips_a_paid_invoice_does_not_book_the_next_with_its
         await turn.cluster.advance(60)
         await turn.settle(DidNotHappen())
         assert await turn.result() == ["receipt bob"]
+
+
+async def test_the_operator_sees_the_ids_of_a_closure_and_no_other_value(tmp_path):
+    def spelling(ctx, name):
+        return ctx.step(holding(SimpleNamespace(id=name, pin="hunter2"), lambda order: order.id))
+
+    async with redeployed(tmp_path, paying(spelling, "ann"), paying(spelling, "bob")) as turn:
+        assert "id='ann'" in turn.parked.reason
+        assert "id='bob'" in turn.parked.reason
+        assert "hunter2" not in turn.parked.reason
 
 
 async def test_one_decision_accepts_a_closure_that_is_random_in_every_run(tmp_path):

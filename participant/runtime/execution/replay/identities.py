@@ -94,6 +94,9 @@ def identify(context: Context, call: Call) -> Identity:
     else:
         return Identity(arguments, NOTHING, declared)
     call.bound_values = bound
+    has_arguments = call.has_distinct_arguments if wrapped is None else bool(wrapped.arguments)
+    if not has_arguments and (objects := bound.shown()):
+        call.shown = f"({objects})"  # an operator cannot decide about ``pay()``
     return bound.identity(arguments, declared=declared, has_variables=has_variables)
 
 
