@@ -16,7 +16,8 @@ from typing import TYPE_CHECKING, Final
 from msgspec.structs import replace
 
 from participant.agents.hosting.cancelling import CLEANUP_SUFFIX
-from participant.agents.steps.matching import differs_only_in_name
+from participant.agents.steps.identity import Match
+from participant.agents.steps.matching import differs_only_in_name, match_of
 from participant.agents.steps.rules import (
     StepCall,
 )
@@ -343,7 +344,8 @@ class CallMatching:
             if traits.failed_attempts != history.failures and not succeeded:
                 return changed
             started = record.position in self._records.earlier.ranks or record.position in self._records.step_ids
-            return started and (same_input or changed)
+            # The input also differs while this run has yet to get a reply. A similar record may then be this very call.
+            return started and (same_input or changed or _resembles(record, call))
 
         return self._records.matcher.unmatched_steps(counts)
 
@@ -409,3 +411,9 @@ class CallMatching:
 def _is_own_harmless_step(call: Call) -> bool:
     """Whether the program itself makes this harmless step. An adapter's steps follow its framework's records."""
     return call.harmless and isinstance(call, StepCall) and spec_of(call.function) is NO_SPEC
+
+
+def _resembles(record: RecordedCall, call: Call | None) -> bool:
+    if call is None or record.position[1] != call.name or not record.traits.identity:
+        return False
+    return match_of(record, call) is not Match.DIFFERENT
