@@ -76,7 +76,8 @@ class Order:
         # Code from before the patch cannot know the payments of its new branch. If the answer was given long before
         # that branch, the old code may also take its own, which the recorded answer then contradicts.
         lacks_branch = self.was_reverted and (self.release == 0 or self.plan.asks_at_top)
-        if self.plan.edit in ROUTINE_EDITS and not lacks_branch:
+        # An order that already waits for a decision stops again at each restart.
+        if self.plan.edit in ROUTINE_EDITS and not (lacks_branch or self.needs_decision):
             bank.report(f"the edit {self.plan.edit!r} needs an operator: {reason}")
         self.pinned_release = 1 - self.release
         # With these edits a run may continue on other data, and leave records that fit neither release.
