@@ -216,7 +216,8 @@ class FormReader:
         if issubclass(cls, _FUNCTIONS):
             return self._function(value)
         if hasattr(cls, "get_secret_value"):
-            return self.read(value.get_secret_value())
+            # As a digest, so that an account's token is not taken for a fresh UUID.
+            return self.read(as_text(self.read(value.get_secret_value())).encode())
         if issubclass(cls, BytesIO | StringIO) and not value.closed:
             return self.read(value.getvalue())
         if is_protobuf(cls):

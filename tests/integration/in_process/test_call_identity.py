@@ -200,6 +200,12 @@ async def test_a_payment_that_differs_only_in_a_uuid_stops(tmp_path, strict):
     assert [first, second] == BOOK
 
 
+async def test_a_uuid_in_a_secret_is_not_fresh(tmp_path):
+    versions = [paying(SPELLINGS["secret"], str(uuid.uuid4())) for _ in range(2)]
+    async with redeployed(tmp_path, *versions) as turn:
+        assert turn.parked.cause == "diverged"
+
+
 async def test_what_steps_change_in_their_own_values_does_not_count(tmp_path):
     async def body(ctx, agent):
         invoice = Invoice("ann")
