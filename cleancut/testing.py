@@ -1,4 +1,4 @@
-"""An in-memory cluster and a fake model, for testing your own agents."""
+"""An in-memory cluster, a fake model and chosen faults, for testing your own agents."""
 
 from __future__ import annotations
 
@@ -11,7 +11,13 @@ if TYPE_CHECKING:
     # isort: off
     from participant.testing import *  # noqa: F403
     from participant.testing.model import ModelCall as ModelCall, StandInModel as StandInModel
+    from simulations.user_agents.scenario import Fault as Fault
 else:
     __getattr__, __dir__, __all__ = lazy_exports(
-        __name__, {"participant.testing": _testing.__all__, "participant.testing.model": ("ModelCall", "StandInModel")}
+        __name__,
+        {
+            "participant.testing": _testing.__all__,
+            "participant.testing.model": ("ModelCall", "StandInModel"),
+            "simulations.user_agents.scenario": ("Fault",),
+        },
     )

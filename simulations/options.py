@@ -359,6 +359,7 @@ def check_run(run: Run) -> None:
     Raises:
         ValueError: A value is out of range, or a name is unknown.
     """
+    from simulations.faults.chosen import CHOSEN_KINDS, PREFIX
     from simulations.faults.injection import KINDS
     from simulations.faults.operators.asking import ENTRY_POINTS
     from simulations.faults.points import OUTSIDE_POINTS, POINTS, RECOVERY_POINTS, SEALED_POINTS, TURN_POINTS
@@ -384,7 +385,7 @@ def check_run(run: Run) -> None:
         _between(name, getattr(options, name), low, high)
     for index, fault in enumerate(run.faults):
         label = f"fault {index + 1}"
-        _known(f"kind of {label}", fault.kind, tuple(KINDS))
+        _known(f"kind of {label}", fault.kind, (*KINDS, *(PREFIX + kind for kind in CHOSEN_KINDS)))
         if fault.point or fault.kind == "crash-at":
             points = (*POINTS, *SEALED_POINTS, *RECOVERY_POINTS, *OUTSIDE_POINTS, *TURN_POINTS)
             _known(f"point of {label}", fault.point, (*points, *ENTRY_POINTS) if fault.kind == "ask" else points)

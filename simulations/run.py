@@ -208,6 +208,7 @@ def _phases(cluster: SimulatedCluster, injector: Injector, spec: Run) -> None:
     cluster.boot()
     injector.inject(spec.faults)
     cluster.world.run(spec.options.faults_ns)
+    injector.chosen.finish()
     cluster.heal()
     cluster.workload.healed(cluster)
     require_all_members(cluster)

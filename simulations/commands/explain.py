@@ -22,7 +22,11 @@ if TYPE_CHECKING:
 
 @click.command("explain", epilog=EPILOG_WORK)
 @click.argument("file", required=False, type=click.Path(path_type=Path))
-@click.option("--seed", type=click.IntRange(-(2**63), 2**63 - 1), help="The run of this seed, instead of a FILE.")
+@click.option(
+    "--seed",
+    type=click.IntRange(-(2**63), 2**63 - 1),
+    help="The run of this seed, instead of a FILE or of a scenario's seed 0.",
+)
 @click.option("--out", type=click.Path(dir_okay=False, path_type=Path), help="Default: FILE.svg.")
 @click.option(
     "--epoch",
@@ -36,8 +40,8 @@ def explain_command(
 ) -> None:
     """Draw a run as a space-time diagram in SVG: messages, markers, the cut, what was in flight, and faults.
 
-    FILE is a replay file (from run --save or a failing test) or a trace (from run --trace). Tooltips in the diagram
-    show ids and sequence numbers.
+    FILE is a replay file (from run --save or a failing test), a trace (from run --trace) or a scenario (.toml).
+    Tooltips in the diagram show ids and sequence numbers.
     """
     from simulations.commands.pictures.diagram import draw
     from simulations.commands.pictures.recorder import Recorder
@@ -46,9 +50,12 @@ def explain_command(
     from simulations.run import run
     from simulations.sweeps.seeds import generate_run
 
+    window = _ns(begin), _ns(end)
+    if file is not None and file.suffix == ".toml":
+        _explain_scenario(file, seed or 0, out or file.with_name(file.name + ".svg"), (epoch, *window))
+        return
     if (file is None) == (seed is None):
         raise click.UsageError("specify either a FILE or a --seed, and not both")
-    window = _ns(begin), _ns(end)
     if file is not None:
         spec = load(file)
         target = out or file.with_name(file.name + ".svg")
@@ -73,6 +80,21 @@ def explain_command(
     for line in sentences(scene):
         click.echo(line)
     click.echo(f"{target}")
+
+
+def _explain_scenario(file: Path, seed: int, target: Path, window: tuple[int | None, ...]) -> None:
+    from simulations.commands.pictures.scene import NothingToShow
+    from simulations.commands.scenario_file import ScenarioFile
+    from simulations.user_agents.runs import picture
+
+    scenario = ScenarioFile(file)
+    epoch, begin, end = window
+    try:
+        svg, description = picture(scenario.plan, scenario.run_of(seed), epoch=epoch, begin=begin, end=end)
+    except NothingToShow as error:
+        raise click.UsageError(str(error)) from None
+    target.write_text(svg, encoding="utf-8")
+    click.echo("\n".join([*description, str(target)]))
 
 
 def _explain_test(file: Path, spec: Run, target: Path, window: tuple[int | None, ...]) -> None:

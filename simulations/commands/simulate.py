@@ -33,7 +33,8 @@ def simulate() -> None:
 
 
 @simulate.command("run", epilog=EPILOG)
-@click.option("--seed", type=SEED, required=True, help="Seed from which options and faults are generated.")
+@click.argument("scenario", required=False, type=click.Path(dir_okay=False, path_type=Path))
+@click.option("--seed", type=SEED, help="Seed from which options and faults are generated. Required without SCENARIO.")
 @click.option("--nodes", type=click.IntRange(2, 16), help="Number of participants.")
 @click.option(
     "--workload",
@@ -87,7 +88,8 @@ def simulate() -> None:
 @click.option("--save", type=click.Path(dir_okay=False, path_type=Path), help="Write options and faults to this file.")
 @click.option("--json", "as_json", is_flag=True, help="Print only a JSON document.")
 def run_command(
-    seed: int,
+    scenario: Path | None,
+    seed: int | None,
     nodes: int | None,
     workload: str | None,
     topology: str | None,
@@ -99,12 +101,21 @@ def run_command(
     save: Path | None,
     as_json: bool,  # noqa: FBT001 - click's shape
 ) -> None:
-    """Run one seed."""
+    """Run one seed, or a scenario.
+
+    SCENARIO is a TOML file that names your own agents and the faults to inject. Its seeds run until one fails.
+    """
     from simulations.faults.swarm import generate_faults, generate_options
     from simulations.options import OPT_IN_WORKLOADS, Run, check_run, encode_run
     from simulations.replay_files import stored
     from simulations.sweeps.seeds import generate_run
 
+    if scenario is not None:
+        if any((nodes, workload, topology, faults, seconds, mutant, trace, save)):
+            raise click.UsageError("a scenario describes its own runs: only --seed, --steps and --json apply to it")
+        sys.exit(_run_scenario(scenario, seed, steps, as_json=as_json))
+    if seed is None:
+        raise click.UsageError("specify a --seed or a SCENARIO file")
     swept = None
     asked_for = workload if workload in OPT_IN_WORKLOADS else ""
     if asked_for and (nodes, topology, faults, seconds) != (None, None, None, None):
@@ -150,9 +161,43 @@ def run_command(
         # Written before the run, too, so that the file is there even if this process dies.
         save.write_bytes(encode_run(spec))
     outcome = _execute(spec, trace=trace, as_json=as_json)
+    for kind in fault_kinds(faults) or ():
+        if outcome.ok and kind not in outcome.fired:
+            click.echo(f"warning: the fault {kind} never happened in this run; try another seed or workload", err=True)
     if save is not None:
         save.write_bytes(encode_run(stored(spec, outcome)))
     _end(outcome, rerun_command, as_json=as_json)
+
+
+def _run_scenario(file: Path, only_seed: int | None, steps: int | None, *, as_json: bool) -> int:
+    """Run a scenario's seeds until one fails, and return the exit code."""
+    from simulations.commands.scenario_file import ScenarioFile
+    from simulations.user_agents.runs import describe_invariant, run_plan
+
+    scenario = ScenarioFile(file)
+    outcomes = []
+    for seed in scenario.seeds if only_seed is None else [only_seed]:
+        outcome, cuts = run_plan(scenario.plan, scenario.run_of(seed, steps))
+        if outcome.ok and scenario.plan.invariants and not cuts:
+            outcome.kind = "liveness"
+            outcome.invariant = "the rule that the invariant sees a cut"
+            outcome.text = "no epoch with all agents committed; add `eventually` to wait for one"
+        outcomes.append(outcome)
+        if not as_json:
+            click.echo(f"seed {seed}: {describe_outcome(outcome)}")
+        if not outcome.ok:
+            break
+    for sentence in scenario.plan.handlers.only_failed().values():
+        click.echo(f"warning: {sentence}", err=True)
+    last = outcomes[-1]
+    if as_json:
+        click.echo(json.dumps({"outcomes": msgspec.to_builtins(outcomes)}))
+    elif last.ok:
+        click.echo("passed: all faults fired, and all invariants held")
+    else:
+        click.echo(f"{describe_invariant(last)} is broken ({last.kind}): {last.text}")
+        click.echo(f"cleancut simulate explain {shlex.quote(str(file))} --seed {last.seed}")
+    return EXITS[last.kind]
 
 
 @simulate.command("replay", epilog=EPILOG)

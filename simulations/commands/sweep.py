@@ -28,6 +28,8 @@ if TYPE_CHECKING:
 SEED_MAX: Final = 2**63 - 1
 INTERRUPTED: Final = 130
 ALL: Final = "all"
+SEED_SECONDS: Final = 600
+"""Default timeout of a seed. Most take seconds, so even a busy machine stays far below it."""
 
 
 class SeedRange(click.ParamType[range]):
@@ -50,6 +52,12 @@ class SeedRange(click.ParamType[range]):
 @click.option("--jobs", type=click.IntRange(1, 256), help="Processes on this machine.  [default: 1]")
 @click.option("--dask", metavar="URL", help="Run on this Dask cluster instead, such as tcp://host:8786.")
 @click.option("--seconds", type=click.FloatRange(min=1), help="Stop starting new seeds after this many seconds.")
+@click.option(
+    "--seed-timeout",
+    type=click.FloatRange(min=0, min_open=True),
+    metavar="SECONDS",
+    help=f"Fail a seed that runs for longer, and continue. Not with --dask.  [default: {SEED_SECONDS}]",
+)
 @click.option("--stop-at", type=click.IntRange(min=1), metavar="N", help="Stop starting new seeds after N failures.")
 @click.option("--keep-going", is_flag=True, help="Run all seeds regardless of failures (the default).")
 @click.option(
@@ -98,6 +106,7 @@ def sweep_command(
     jobs: int | None,
     dask: str | None,
     seconds: float | None,
+    seed_timeout: float | None,
     stop_at: int | None,
     keep_going: bool,  # noqa: FBT001 - click's shape
     save: Path | None,
@@ -121,6 +130,8 @@ def sweep_command(
         raise click.UsageError("--keep-going and --stop-at are mutually exclusive")
     if dask is not None and jobs is not None:
         raise click.UsageError("--jobs cannot be combined with --dask; the cluster's workers decide the parallelism")
+    if dask is not None and seed_timeout is not None:
+        raise click.UsageError("--seed-timeout cannot be combined with --dask, which cannot stop a running task")
     if probes and workload not in {None, ALL}:
         raise click.UsageError(
             "--probes checks the rare states of all workloads: use --workload all, or omit --workload"
@@ -143,7 +154,8 @@ def sweep_command(
     interrupted = False
     failure: Failure | None = None
     try:
-        _collect(_outcomes(wanted(), jobs or 1, dask, mutant, workload), totals, progress, save, mutant, workload)
+        outcomes = _outcomes(wanted(), jobs or 1, dask, mutant, workload, seed_timeout or SEED_SECONDS)
+        _collect(outcomes, totals, progress, save, mutant, workload)
     except KeyboardInterrupt:
         interrupted = True
     except Failure as error:
@@ -172,7 +184,7 @@ def sweep_command(
 
 
 def _outcomes(
-    seeds: Iterator[int], jobs: int, dask: str | None, mutant: str, workload: str | None
+    seeds: Iterator[int], jobs: int, dask: str | None, mutant: str, workload: str | None, timeout: float
 ) -> Generator[Outcome | None]:
     from simulations.sweeps.dask_cluster import run_on_dask
     from simulations.sweeps.pool import run_here
@@ -181,7 +193,7 @@ def _outcomes(
     run_one = run_among_all if workload == ALL else partial(run_seed, workload=workload) if workload else run_seed
     if dask is not None:
         return run_on_dask(seeds, url=dask, mutant=mutant, run_one=run_one)
-    return run_here(seeds, jobs=jobs, mutant=mutant, run_one=run_one)
+    return run_here(seeds, jobs=jobs, mutant=mutant, run_one=run_one, timeout=timeout)
 
 
 def _collect(

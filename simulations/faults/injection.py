@@ -21,6 +21,7 @@ from protocol.epochs.digests import manifest_key
 from protocol.ids import Epoch
 from protocol.system.folder import LOG_NAME
 from simulations.faults.blocked_loops import block_loop
+from simulations.faults.chosen import PREFIX, ChosenFaults
 from simulations.faults.deploys import deploy
 from simulations.faults.disks import lose_disk
 from simulations.faults.hosts import FLEET_KINDS
@@ -52,16 +53,20 @@ class Injector:
         self._random = stream(cluster.options.seed, "faults")
         self.fired: dict[str, int] = {}
         """Fault kind -> number of faults that took effect."""
+        self.chosen = ChosenFaults(cluster, self._begin)
 
     def inject(self, faults: list[Fault]) -> None:
         """Schedule each fault at its start time."""
         for fault in faults:
-            self._cluster.world.at(fault.at_ns, self._random, self._begin, fault)
+            if fault.kind.startswith(PREFIX):
+                self.chosen.schedule(fault)
+            else:
+                self._cluster.world.at(fault.at_ns, self._random, self._begin, fault)
 
-    def _begin(self, fault: Fault) -> None:
+    def _begin(self, fault: Fault) -> bool:
         cluster = self._cluster
         if cluster.healing:
-            return
+            return False
         if fault.who == LEADER:
             fault = replace(fault, who="p1" if cluster.log.leader is None else cluster.log.leader.place)
         elif fault.who == FOLLOWER:
@@ -69,10 +74,12 @@ class Injector:
             fault = replace(fault, who="p2" if first_leads else "p1")
         cluster.trace.note(cluster.world.now, "fault", fault.kind, fault)
         begin, end = KINDS[fault.kind]
-        if begin(cluster, fault, self):
-            self.count(fault.kind)
-            if end is not None:
-                cluster.world.after(fault.for_ns, self._random, self._end, fault, end)
+        if not begin(cluster, fault, self):
+            return False
+        self.count(fault.kind)
+        if end is not None:
+            cluster.world.after(fault.for_ns, self._random, self._end, fault, end)
+        return True
 
     def _end(self, fault: Fault, end: _End) -> None:
         cluster = self._cluster

@@ -2,18 +2,20 @@
 
 The standard library's pool breaks when one of its processes dies, and does not say which task was the cause. Here each
 process has a pipe and at most one seed. When the pipe ends, the seed is reported, and a new process takes the dead
-one's place.
+one's place. A process whose seed exceeds the timeout is killed and replaced in the same way.
 """
 
 from __future__ import annotations
 
+import math
 import signal
+import time
 from multiprocessing import get_context
 from multiprocessing.connection import wait
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from coordinator.cli.exits import Exit, Failure
-from simulations.sweeps.seeds import lost
+from simulations.sweeps.seeds import lost, timed_out
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator, Iterator
@@ -37,10 +39,17 @@ class _Worker:
         context = get_context("spawn")
         self.pipe, child_end = context.Pipe()
         self.seed: int | None = None
+        self.deadline = math.inf
         self.ready = False
         self.process: SpawnProcess = context.Process(target=_work, args=(child_end, mutant, run_one), daemon=True)
         self.process.start()
         child_end.close()  # so that the pipe ends with the process
+
+    def kill(self) -> None:
+        """End a process that hangs."""
+        self.process.kill()
+        self.process.join(_END_SECONDS)
+        self.pipe.close()
 
     def how_it_ended(self) -> str:
         """Describe how the process exited."""
@@ -55,7 +64,12 @@ class _Worker:
 
 
 def run_here(
-    seeds: Iterator[int], *, jobs: int, mutant: str = "", run_one: Callable[[int, str], _Result]
+    seeds: Iterator[int],
+    *,
+    jobs: int,
+    mutant: str = "",
+    run_one: Callable[[int, str], _Result],
+    timeout: float = math.inf,
 ) -> Generator[_Result | Outcome | None]:
     """Yield outcomes as they arrive, and None after a moment without one.
 
@@ -64,6 +78,7 @@ def run_here(
         jobs: Number of processes.
         mutant: A mutant.
         run_one: Runs one seed. If its process dies, an `Outcome` says so.
+        timeout: Real seconds after which a seed counts as hung.
 
     Raises:
         Failure: A worker process exited during startup.
@@ -72,6 +87,11 @@ def run_here(
     more = True
     try:
         while True:
+            for worker in list(workers):
+                if worker.seed is not None and time.monotonic() > worker.deadline and not worker.pipe.poll():
+                    workers.remove(worker)
+                    worker.kill()
+                    yield timed_out(worker.seed, timeout)
             while more and len(workers) < jobs:
                 workers.append(_Worker(mutant, run_one))
             if not more and all(worker.seed is None for worker in workers):
@@ -101,6 +121,7 @@ def run_here(
                     more = False
                 else:
                     worker.seed = seed
+                    worker.deadline = time.monotonic() + timeout
                     worker.pipe.send(seed)
     finally:
         for worker in workers:

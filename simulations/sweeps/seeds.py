@@ -37,7 +37,7 @@ from simulations.faults.undo import generate_undo
 from simulations.faults.waiters import generate_waiters
 from simulations.mutants.catalog import MUTANTS, Mutant
 from simulations.options import OPT_IN_WORKLOADS
-from simulations.run import CRASH, Outcome, run
+from simulations.run import CRASH, LIVENESS, Outcome, run
 from simulations.workloads.catalog import kind_of
 from simulations.world.prng import stream
 
@@ -222,6 +222,12 @@ def run_seed(seed: int, mutant: str = "", *, workload: str = "") -> Outcome:
 def lost(seed: int, how: str) -> Outcome:
     """The outcome of a seed whose process has died."""
     return Outcome(seed=seed, kind=CRASH, invariant=LOST, text=f"{LOST}: the process that ran it {how}")
+
+
+def timed_out(seed: int, seconds: float) -> Outcome:
+    """The outcome of a seed that was stopped because it ran for too long."""
+    text = f"TimedOut: still running after {seconds:g} s of real time; if it is only slow, raise --seed-timeout"
+    return Outcome(seed=seed, kind=LIVENESS, invariant="TimedOut", text=text)
 
 
 def missing_probes(totals: Totals, wanted: Iterable[str]) -> list[str]:

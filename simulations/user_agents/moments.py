@@ -148,7 +148,7 @@ class MomentPlan(HostingPlan):
     def workload(self, options: Options, targets: dict[str, tuple[str, ...]]) -> UserWorkload:
         workload = MomentWorkload(self, options, targets)
         workload.begins_with = self.forked
-        workload.settings = {"hooks": [self.stand_ins], "settled_ledgers": self.moment.ledgers}
+        workload.settings |= {"hooks": [self.stand_ins], "settled_ledgers": self.moment.ledgers}
         return workload
 
 

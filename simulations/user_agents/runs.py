@@ -27,6 +27,7 @@ from simulations.oracles.liveness import RECORDING_ENOUGH
 from simulations.run import Outcome, run
 from simulations.sweeps.shrink import NODES_MIN, Shrinker, with_options
 from simulations.user_agents.moments import MomentPlan
+from simulations.user_agents.scenario import fit_cluster, needs_rollback, scheduled
 from simulations.user_agents.workload import ANY
 from simulations.world.event_queue import MS, SECOND
 from simulations.world.prng import log_uniform, stream
@@ -37,6 +38,7 @@ if TYPE_CHECKING:
 
     from simulations.commands.pictures.recorder import Recorder
     from simulations.options import UserTest
+    from simulations.user_agents.scenario import Fault as ChosenFault
     from simulations.user_agents.workload import UserPlan
 
 _KILLED: Final = (CoroutineType, GeneratorType, AsyncGeneratorType)
@@ -47,7 +49,14 @@ _PARTICIPANTS_POINTS: Final = ("local.", "pack.", "snapshot.", "report.")
 
 
 def generate_run(
-    seed: int, plan: UserPlan, *, kinds: list[str] | None, points: Sequence[str] | None, steps: int, user: UserTest
+    seed: int,
+    plan: UserPlan,
+    *,
+    kinds: list[str] | None,
+    points: Sequence[str] | None,
+    steps: int,
+    user: UserTest,
+    chosen: Sequence[ChosenFault] = (),
 ) -> Run:
     """Generate a seed's run. It is shorter than a built-in workload's, and the agents determine some options.
 
@@ -58,6 +67,7 @@ def generate_run(
         points: Crash at each of these points; None lets the seed choose one, if the run has any fault.
         steps: Maximum number of events.
         user: Identifies the test, so that it can be rerun.
+        chosen: Faults that are injected in addition to the generated ones.
     """
     options = generate_options(seed)
     random = stream(seed, "user")
@@ -75,9 +85,11 @@ def generate_run(
     options.interval_ns = min(options.interval_ns, options.faults_ns // 8)
     options.deep = random.chance(1, 8)
     options.disk = options.disk and bool(random.chance(1, 4)) and not isinstance(plan, MomentPlan)
-    if plan.eventually or plan.sinks:  # both wait for epochs
+    if plan.eventually or plan.sinks or chosen:  # all wait for epochs
         options.recording_bytes_max = max(options.recording_bytes_max, 16 * RECORDING_ENOUGH)
-    faults = _choose_recovery(options, plan, kinds)
+    faults = _choose_recovery(options, plan, kinds, prefer_rollbacks=needs_rollback(chosen))
+    if chosen:
+        fit_cluster(options, plan, chosen)
     if points is None and kinds is None and faults:
         # Round-robin, so that consecutive seeds cover every point.
         points = (POINTS[seed % len(POINTS)],)
@@ -97,10 +109,13 @@ def generate_run(
         if name.startswith("abort"):
             # If nothing else aborts an epoch, an operator does.
             faults += [Fault(kind="abort", at_ns=point.at_ns, point="order.sent", nth=nth) for nth in (1, 4, 9)]
+    faults += map(scheduled, chosen)
     return Run(options=options, faults=sorted(faults, key=lambda fault: (fault.at_ns, fault.kind)), user=user)
 
 
-def _choose_recovery(options: Options, plan: UserPlan, kinds: list[str] | None) -> list[Fault]:
+def _choose_recovery(
+    options: Options, plan: UserPlan, kinds: list[str] | None, *, prefer_rollbacks: bool
+) -> list[Fault]:
     """Choose how agents recover from a crash, and generate faults that are compatible with that choice."""
     requested = {*(kinds or ())}
     # These faults may leave no state to recover from.
@@ -117,7 +132,7 @@ def _choose_recovery(options: Options, plan: UserPlan, kinds: list[str] | None) 
     if plan.durability == "epoch" and turn_faults:
         raise ConfigError("faults", f'runs with durability="epoch" do not support {", ".join(turn_faults)}')
     seed_chose_turns = plan.durability == ANY and stream(options.seed, "user durability").chance(1, 3)
-    if plan.durability == "turn" or turn_faults or seed_chose_turns:
+    if plan.durability == "turn" or turn_faults or (seed_chose_turns and not prefer_rollbacks):
         for_turns(options)
     faults = generate_faults(options, kinds, force=False)
     return with_deploys(options, faults) if kinds is None else faults

@@ -51,6 +51,7 @@ from participant.agents.context import SinkName
 from participant.effects.parked import Parked
 from participant.testing.moment import Moment
 from protocol.errors import ConfigError
+from simulations.faults.chosen import CHOSEN_KINDS
 from simulations.faults.injection import KINDS
 from simulations.faults.points import POINTS
 from simulations.options import Run
@@ -61,6 +62,7 @@ from simulations.user_agents.moments import MomentPlan
 from simulations.user_agents.on_demand import HostingPlan
 from simulations.user_agents.report import ReportedRun
 from simulations.user_agents.runs import generate_run
+from simulations.user_agents.scenario import Fault
 from simulations.user_agents.workload import Cut, UserPlan
 from simulations.world.event_queue import SECOND
 
@@ -118,7 +120,7 @@ def simulate(
     start: Iterable[tuple[str, object]] = (),
     invariant: Callable[[Cut], Any] | Sequence[Callable[[Cut], Any]] = (),
     seeds: Iterable[int] = range(20),
-    faults: Iterable[str] | None = None,
+    faults: Iterable[str | Fault] | None = None,
     crash_points: Iterable[str] | None = None,
     steps: int = STEPS_MAX,
     participants: int | None = None,
@@ -132,6 +134,7 @@ def simulate(
     settle: Callable[[Parked], object] | None = None,
     reset: Callable[[], object] | None = None,
     durability: Literal["any", "epoch", "turn"] = "any",
+    strict: bool = False,
 ) -> Simulated:
     """Run agents under seeded failures.
 
@@ -152,8 +155,9 @@ def simulate(
         invariant: One or more functions, called with each cut that contains all agents. Returning False or raising is
             a violation; returning None is not.
         seeds: The seeds to run. Each generates a different configuration and fault schedule.
-        faults: Inject only these kinds (see `simulations.faults.injection.KINDS`); none if empty. By default each seed
-            picks a random subset.
+        faults: Inject only these; none if empty. A `Fault` happens in every seed. The name of a kind (see
+            `simulations.faults.injection.KINDS`) is injected at random, with a `RuntimeWarning` if it never happens.
+            By default each seed picks a random subset of the kinds.
         crash_points: Points in the protocol (see `simulations.faults.points.POINTS`), or ``"all"``. For each point, at
             least one seed kills the first process that reaches it, and restarts it later. Most points are in
             coordinators; those of ``local``, ``pack``, ``snapshot`` and ``report`` are in participants.
@@ -178,6 +182,7 @@ def simulate(
             or ``...``. Without it, such a turn stays parked and is listed in `Cut.put_aside`.
         reset: Called before each run, to clear state that the test keeps outside the agents, such as a fake bank.
         durability: As for `Participant`, or ``any``: one seed in three uses ``turn``.
+        strict: As for `Participant`. A kind in `faults` that never happens is then a `ConfigError`.
 
     Returns:
         The outcomes and statistics of all runs.
@@ -200,20 +205,21 @@ def simulate(
     plan = make_plan(
         make_agents,
         start=tuple(start),
-        invariants=_several(invariant),
-        eventually=tuple(_plain("eventually", condition) for condition in _several(eventually)),
+        invariants=as_tuple(invariant),
+        eventually=tuple(synchronous("eventually", condition) for condition in as_tuple(eventually)),
         sinks=tuple(sink if isinstance(sink, str) else sink.name for sink in _several_sinks(sinks)),
-        answer=_plain("answer", answer),
-        settle=_plain("settle", settle),
-        reset=_plain("reset", reset),
+        answer=synchronous("answer", answer),
+        settle=synchronous("settle", settle),
+        reset=synchronous("reset", reset),
         durability=durability,
+        strict=strict,
         participants=participants,
         topology=topology,
         messages=tuple(messages),
         after_loss=after_loss,
         patience_ns=_nanoseconds("patience", patience),
     )
-    kinds = None if faults is None else _known("faults", "kind", faults, tuple(KINDS))
+    kinds, scenario = _split_faults(faults)
     points = None if crash_points is None else _points(crash_points)
     test = current_test()
     call = CALLS.next(test)
@@ -227,7 +233,7 @@ def simulate(
 
     def drawn(seed: int) -> Run:
         share = None if points is None else _share(points, all_seeds, seed)
-        return generate_run(seed, plan, kinds=kinds, points=share, steps=steps, user=test_info)
+        return generate_run(seed, plan, kinds=kinds, points=share, steps=steps, user=test_info, chosen=scenario)
 
     runs = map(drawn, chosen) if stored is None else iter([stored])
     if replay is not None and stored is None:
@@ -236,7 +242,9 @@ def simulate(
         if only in {None, saved.options.seed}:
             runs = iter([replace(saved, user=replace(test_info, left_out=saved.user.left_out))])
     result = Simulated(crash_points=dict.fromkeys(points or (), 0))
+    scheduled_kinds: set[str] = set()
     for run in runs:
+        scheduled_kinds.update(fault.kind for fault in run.faults)
         reported = ReportedRun(plan, run, test=test, alone=stored is not None or only is not None)
         reported.execute()
         result.add(run, reported.outcome, reported.cuts)
@@ -250,13 +258,40 @@ def simulate(
             f"{result.statistics()['epochs_committed']} epochs committed, "
             "none with all agents present and no state lost; use more seeds, fewer kinds of faults, or after_loss=True"
         )
+    if kinds and chosen and only is None and stored is None and replay is None:
+        _report_untested(kinds, scheduled_kinds, result, strict=strict)
     return result
+
+
+def _report_untested(kinds: list[str], scheduled: set[str], result: Simulated, *, strict: bool) -> None:
+    """Name the kinds of fault that happened in no seed. Without `strict` it only warns, so existing tests pass."""
+    problems = []
+    for kind in kinds:
+        if kind not in scheduled:
+            remedy = f'use Fault("{kind}", at="2s")' if kind in CHOSEN_KINDS else "remove it"
+            problems.append(f"the fault {kind} cannot apply to the cluster of any of these seeds: {remedy}")
+        elif not any(kind in outcome.fired for outcome in result.outcomes):
+            problems.append(f"the fault {kind} took effect in no seed: use more seeds, or choose a Fault")
+    if problems and strict:
+        raise ConfigError("faults", "; ".join(problems))
+    for problem in problems:
+        warnings.warn(f"simulate: {problem}", RuntimeWarning, stacklevel=3)
 
 
 # --- argument parsing -------------------------------------------------------------------------------------------------
 
 
-def _several(given: Any) -> tuple[Any, ...]:  # noqa: ANN401 - one function or several
+def _split_faults(faults: Iterable[str | Fault] | Fault | None) -> tuple[list[str] | None, list[Fault]]:
+    """Separate the names of kinds from chosen faults."""
+    if faults is None:
+        return None, []
+    given: list[str | Fault] = [faults] if isinstance(faults, str | Fault) else list(faults)
+    names = [fault for fault in given if not isinstance(fault, Fault)]
+    return _known("faults", "kind", names, tuple(KINDS)), [fault for fault in given if isinstance(fault, Fault)]
+
+
+def as_tuple(given: Any) -> tuple[Any, ...]:  # noqa: ANN401 - one function or several
+    """Accept either one value or a list of them."""
     return tuple(given) if isinstance(given, list | tuple) else (given,)
 
 
@@ -264,7 +299,8 @@ def _several_sinks(given: Iterable[SinkName | str]) -> Iterable[SinkName | str]:
     return (given,) if isinstance(given, str) else given
 
 
-def _plain(name: str, function: _Function) -> _Function:
+def synchronous(name: str, function: _Function) -> _Function:
+    """Return the argument `name`, or raise `ConfigError` if it is not a synchronous function or None."""
     if function is not None and (not callable(function) or iscoroutinefunction(function)):
         raise ConfigError(name, f"{function!r} is not a synchronous function; pass one that is defined without async")
     return function

@@ -135,6 +135,7 @@ class UserPlan:
         settle: Callable[[Parked], object] | None = None,
         reset: Callable[[], object] | None = None,
         durability: str = ANY,
+        strict: bool = False,
     ) -> None:
         """Check the agents.
 
@@ -149,6 +150,7 @@ class UserPlan:
         self.settle = settle
         self._reset = reset
         self.after_loss = after_loss
+        self.strict = strict
         if durability not in (ANY, "epoch", "turn"):
             raise ConfigError("durability", f"unknown value {durability!r}; choose from any, epoch, turn")
         self.durability = durability
@@ -260,6 +262,8 @@ class UserWorkload(Workload):
         super().__init__(options, targets)
         self._plan = plan
         self.messages = plan.registry.types()  # type: ignore[misc]  # of this run
+        if plan.strict:
+            self.settings["strict"] = True
         self.forms = AwaitingForms()
         self._awaited: Violation | None = None
         """Why the test's `eventually` does not hold so far; None: it is not awaited."""

@@ -71,6 +71,17 @@ def test_a_process_that_is_killed_is_named_with_its_seed_and_the_others_continue
     assert all(outcome.ok for outcome in found.values())
 
 
+def hangs_at_one(seed, mutant):
+    if seed == 1:
+        signal.pause()
+    return quick(seed, mutant)
+
+
+def test_a_seed_that_hangs_times_out_and_the_others_continue():
+    found = outcomes(range(3), jobs=1, run_one=hangs_at_one, timeout=2)
+    assert [(outcome.seed, outcome.invariant) for outcome in found] == [(0, ""), (1, "TimedOut"), (2, "")]
+
+
 def test_a_process_that_ends_by_itself_is_named_with_its_exit_code():
     found = {outcome.seed: outcome.text for outcome in outcomes(range(4), jobs=2, run_one=gone_at_two)}
     assert found == {0: "", 1: "", 2: "ProcessLost: the process that ran it ended with exit code 7", 3: ""}

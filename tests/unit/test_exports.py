@@ -21,9 +21,9 @@ PACKAGES = (
 )
 ONLY_IN_FRONT = {
     "cleancut": ("Attachment", "History", "Line", "Say", "SayWith", "as_tool", "once", "record_model_calls"),
-    "cleancut.testing": ("ModelCall", "StandInModel"),
+    "cleancut.testing": ("Fault", "ModelCall", "StandInModel"),
 }
-"""Names for frameworks, which no package behind has."""
+"""Names that no package behind exports."""
 ROOT = Path(__file__).parents[2]
 LIST = Path(__file__).with_name("public_names.txt")
 HEAVY = (

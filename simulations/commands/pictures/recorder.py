@@ -74,6 +74,8 @@ class Recorder(Trace):
         """Participant or coordinator -> (time, ``Started`` | ``Crashed`` | ``Ended``, description)."""
         self.faults: list[tuple[int, Fault]] = []
         """Faults in the order in which they began, without those that had no effect."""
+        self.chosen: list[tuple[int, Fault]] = []
+        """The faults that a user chose, with the times at which they fired."""
         self.leaders: list[tuple[int, str]] = []
         self._awaited: dict[str, dict[int, list[str]]] = {}
         """Participant -> epoch that it records -> sources whose marker has not arrived yet."""
@@ -99,6 +101,8 @@ class Recorder(Trace):
             case "Started" | "Crashed" | "Ended":
                 self.process_events.setdefault(who, []).append((now, what, str(detail)))
                 self._awaited.pop(who, None)
+            case "ChosenFault":
+                self.chosen.append((now, detail))
             case "BecameLeader":
                 self.leaders.append((now, who))
             case _ if who == "fault":

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final
 
 from protocol.epochs.contents import decode_envelope
 from simulations.commands.pictures.diagram import COORDINATORS, Arrow, Mark, Scene, Span
+from simulations.faults.chosen import describe_chosen
 from simulations.faults.injection import KINDS
 from simulations.world.event_queue import MS
 
@@ -63,6 +64,9 @@ class _SceneBuilder:
         self.cuts: dict[str, RecordedCut] = recorder.cuts.get(self.epoch.number, {}) if self.epoch is not None else {}
         self.flights = {stream: range(*self._between(stream)) for stream in recorder.times}
         self.begin, self.end = self._window()
+        if recorder.chosen and epoch is None:
+            self.begin = min(self.begin, max(0, recorder.chosen[0][0] - BEFORE_END_NS))
+            self.end = max(self.end, self._chosen_end() + BEFORE_END_NS)
         self.begin = self.begin if begin is None else begin
         self.end = self.end if end is None else end
         if self.begin >= self.end:
@@ -85,8 +89,15 @@ class _SceneBuilder:
             return None  # the violation is not about a cut
         if not committed:
             return epochs[max(epochs)] if epochs else None
+        if self.recorder.chosen:
+            # The first epoch after the faults shows how the cluster recovered.
+            later = [number for number in committed if epochs[number].at["committed"] >= self._chosen_end()]
+            return epochs[min(later, default=max(committed))]
         busy = [number for number in committed if self._in_flight(number)]
         return epochs[max(busy or committed)]
+
+    def _chosen_end(self) -> int:
+        return max((at + fault.for_ns for at, fault in self.recorder.chosen), default=0)
 
     def _in_flight(self, number: int) -> int:
         cuts = self.recorder.cuts.get(number, {})
@@ -162,6 +173,7 @@ class _SceneBuilder:
         lines = []
         if not self.outcome.ok:
             lines.append(_short(f"{self.outcome.kind}: {self.outcome.text}"))
+        lines += [f"Fault `{describe_chosen(fault)}` fired at {_ms(at)}." for at, fault in self.recorder.chosen]
         if self.cuts:
             flights = orphans = 0
             for stream in self.flights:
@@ -331,7 +343,7 @@ class _SceneBuilder:
         for at, fault in self.recorder.faults:
             lasts = fault.kind == "pause" or fault.kind in _LASTING or KINDS[fault.kind][1] is not None
             # No fault outlasts the run's fault phase.
-            ends_at = min(at + fault.for_ns, max(at, self.options.faults_ns)) if lasts else at
+            ends_at = min(at + fault.for_ns, max(at, self.options.faults_ns, self._chosen_end())) if lasts else at
             if at > self.end or ends_at < self.begin:
                 continue
             title = f"{_fault_label(fault)}\n{_ms(at)}" + (f" to {_ms(ends_at)}" if lasts else "")

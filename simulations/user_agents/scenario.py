@@ -1,0 +1,121 @@
+"""`Fault`, a failure that a test chooses, and the cluster configuration that such faults need."""
+
+from __future__ import annotations
+
+from dataclasses import KW_ONLY, dataclass
+from datetime import timedelta
+from typing import TYPE_CHECKING, Final
+
+from protocol.errors import ConfigError
+from protocol.settings import read_duration_ms
+from simulations.faults.chosen import CHOSEN_KINDS, MOMENTS, PREFIX
+from simulations.options import LEADER, LENGTH_MAX_NS
+from simulations.options import Fault as ScheduledFault
+from simulations.world.event_queue import MS
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from simulations.options import Options
+    from simulations.user_agents.workload import UserPlan
+
+_NEED_A_TARGET: Final = ("crash", "freeze", "partition")
+_NEED_RECOVERY: Final = ("deploy", "database-down")
+
+
+@dataclass(frozen=True)
+class Fault:
+    """A failure that `simulate` injects in every seed. If it never fires, the test fails.
+
+    Attributes:
+        kind: ``crash``, ``freeze``, ``partition``, ``leader-change``, ``store-down``, ``database-down`` or ``deploy``.
+        target: An agent id (for its current host), a participant such as ``p1``, or ``leader``. Without a target, an
+            outage affects all processes, and a deploy restarts the participants one after the other.
+        at: Virtual time since the start of the run, in seconds or such as ``"2s"``. With `when`, the earliest time.
+        when: A moment of an epoch, a step or a rollback, such as ``markers-sent`` or ``step-returned``.
+        duration: How long the fault lasts, or how long a process stays down after a crash or in a deploy.
+    """
+
+    kind: str
+    target: str = ""
+    _: KW_ONLY
+    at: float | str | timedelta | None = None
+    when: str | None = None
+    duration: float | str | timedelta = "1s"
+
+    def __post_init__(self) -> None:
+        if self.kind not in CHOSEN_KINDS:
+            raise ConfigError("faults", f"cannot choose the kind {self.kind!r}; choose from {', '.join(CHOSEN_KINDS)}")
+        if self.when is not None and self.when not in MOMENTS:
+            raise ConfigError("faults", f"unknown moment {self.when!r}; choose from {', '.join(MOMENTS)}")
+        if self.at is None and self.when is None:
+            raise ConfigError("faults", f'{self.kind} needs a time or a moment: add at="2s" or when="markers-sent"')
+        if self.kind in _NEED_A_TARGET and not self.target:
+            raise ConfigError("faults", f'{self.kind} needs a target: an agent id, a participant or "leader"')
+        if self.kind == "leader-change" and self.target not in {"", LEADER}:
+            raise ConfigError("faults", f"leader-change cannot apply to {self.target}; remove the target")
+        if self.kind in {"deploy", "database-down"} and self.target == LEADER:
+            raise ConfigError("faults", f"{self.kind} cannot apply to the leader; name an agent or a participant")
+        if not scheduled(self).for_ns and self.kind not in {"crash", "deploy", "leader-change"}:
+            raise ConfigError("faults", f"{self.kind} with a duration of 0 has no effect; give a longer one")
+
+
+def scheduled(fault: Fault) -> ScheduledFault:
+    """Convert a fault to the form in which runs and replay files hold it."""
+    return ScheduledFault(
+        kind=PREFIX + fault.kind,
+        who=fault.target,
+        at_ns=_nanoseconds("at", fault.at or 0),
+        for_ns=_nanoseconds("duration", fault.duration),
+        point=MOMENTS[fault.when] if fault.when else "",
+    )
+
+
+def needs_rollback(faults: Sequence[Fault]) -> bool:
+    """Whether one of the faults waits for a moment of a rollback."""
+    return any((fault.when or "").startswith("rollback") for fault in faults)
+
+
+def fit_cluster(options: Options, plan: UserPlan, faults: Sequence[Fault]) -> None:
+    """Give a seed's cluster the parts that the faults target.
+
+    Raises:
+        ConfigError: A fault cannot apply to these agents.
+    """
+    for fault in faults:
+        _check_target(fault, plan)
+        if fault.kind in _NEED_RECOVERY and not options.recovery:
+            raise ConfigError(
+                "faults",
+                f"{fault.kind} cannot apply to agents that lose their state; "
+                "remove after_loss=True, and kinds that leave nothing to recover from",
+            )
+        if fault.target == LEADER or fault.kind == "leader-change":
+            options.coordinators = max(options.coordinators, 3)
+        if fault.kind == "database-down":
+            options.database = True
+            options.disk = False
+    # As in production, a host that is cut off must stop starting steps.
+    options.leases = options.recovery
+
+
+def _check_target(fault: Fault, plan: UserPlan) -> None:
+    processes = [LEADER, *(f"p{number + 1}" for number in range(len(plan.groups)))]
+    if not fault.target or fault.target in processes:
+        return
+    agents = [agent for group in plan.groups for agent in group]
+    try:
+        plan.check_start(fault.target, agents)
+    except ConfigError:
+        raise ConfigError(
+            "faults",
+            f"{fault.kind} has the unknown target {fault.target!r}; "
+            f"choose from {', '.join([*processes, *agents])}, or an agent of a kind in hosts=",
+        ) from None
+
+
+def _nanoseconds(name: str, value: float | str | timedelta) -> int:
+    nanoseconds = read_duration_ms(name, value, unit="s") * MS
+    if not 0 <= nanoseconds <= LENGTH_MAX_NS:
+        raise ConfigError(name, f"must be between 0 and 24 hours, got {value!r}")
+    return nanoseconds

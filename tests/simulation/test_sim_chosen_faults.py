@@ -1,0 +1,157 @@
+"""Chosen faults for users' agents, from Python and from a scenario file."""
+
+import asyncio
+import json
+from dataclasses import dataclass
+
+import pytest
+
+from cleancut import Agent, ConfigError, Context, DidNotHappen, handler, simulate, value
+from cleancut.testing import Fault
+from coordinator.cli.root import run as cleancut
+from simulations.faults import chosen
+
+CHARGES: list[str] = []
+
+
+@dataclass
+class Bill:
+    pass
+
+
+async def charge(*, token: str) -> str:
+    CHARGES.append(token)
+    await asyncio.sleep(0.5)
+    return "paid"
+
+
+async def find(token: str) -> str | DidNotHappen:
+    return "paid" if token in CHARGES else DidNotHappen()
+
+
+class Payer(Agent, kind="payer"):
+    paid = value(int, default=0)
+
+    @handler
+    async def on_bill(self, ctx: Context, bill: Bill) -> None:
+        await ctx.step(charge, resolve=find)
+        self.paid += 1
+
+
+class CarelessPayer(Agent, kind="payer"):
+    @handler
+    async def on_bill(self, ctx: Context, bill: Bill) -> None:
+        await ctx.step(charge, idempotent=True)
+
+
+START = [("payer/bob", Bill())] * 5
+
+
+def payers():
+    return [Payer("ann"), Payer("bob")]
+
+
+def charged_once(cut):
+    return len(CHARGES) == len(set(CHARGES))
+
+
+def all_paid(cut):
+    return "payer/bob" in cut.agents() and cut.state("payer/bob")["paid"] == len(START) == len(CHARGES)
+
+
+def run(*faults, agents=payers, **options):
+    options = {"seeds": [1], "invariant": charged_once, "eventually": all_paid, **options}
+    return simulate(agents, start=START, reset=CHARGES.clear, faults=faults, **options).outcomes[0]
+
+
+@pytest.fixture(autouse=True)
+def replay_folder(tmp_path, monkeypatch):
+    monkeypatch.setenv("SIM_DIR", str(tmp_path))
+
+
+EFFECTS = {
+    "crash payer/bob": {"crash": 1},
+    "crash leader": {"crash-coordinator": 1},
+    "freeze p2": {"pause": 1},
+    "freeze leader": {"pause-coordinator": 1},
+    "partition payer/bob": {"partition": 1, "block-control": 1},
+    "partition leader": {"isolate-coordinator": 1, "block-control": 2},
+    "leader-change": {"depose": 1},
+    "store-down": {"store-down": 1},
+    "database-down": {"database-down": 1},
+    "deploy": {"deploy": 2},
+}
+
+
+@pytest.mark.thorough(but=["database-down", "deploy"])
+@pytest.mark.parametrize("fault", EFFECTS)
+def test_each_kind_fires_and_the_agents_finish_their_work(fault):
+    assert run(Fault(*fault.split(), at="2s", duration="4s")).fired == EFFECTS[fault]
+
+
+@pytest.mark.thorough(but=["rollback-loaded"])
+@pytest.mark.parametrize("moment", chosen.MOMENTS)
+def test_each_moment_triggers_its_fault(moment):
+    outcome = run(Fault("crash", "p1", at=3), Fault("crash", "leader", when=moment))
+    assert outcome.fired == {"crash": 1, "crash-coordinator": 1}
+
+
+def test_a_crash_after_a_step_finds_a_double_charge_and_can_be_replayed(tmp_path):
+    options = {"agents": tuple, "hosts": [CarelessPayer], "eventually": ()}
+    with pytest.raises(AssertionError, match="charged_once is broken"):
+        run(Fault("crash", "payer/bob", when="step-returned"), **options)
+    (file,) = tmp_path.glob("*.json")
+    with pytest.raises(AssertionError, match="charged_once is broken"):
+        run(replay=file, **options)
+
+
+def test_a_fault_whose_moment_comes_only_on_another_host_fails_the_test(monkeypatch):
+    monkeypatch.setattr(chosen, "WAIT_NS", 1)
+    with pytest.raises(AssertionError, match="`crash payer/ann when step-started` never happened"):
+        run(Fault("crash", "payer/ann", when="step-started"))
+
+
+@pytest.mark.parametrize(
+    ("arguments", "options", "problem"),
+    [
+        (["vanish", "p1"], {"at": 1}, "kind 'vanish'"),
+        (["crash"], {"at": 1}, "crash needs a target"),
+        (["crash", "p1"], {}, "needs a time or a moment"),
+        (["crash", "p1"], {"when": "noon"}, "unknown moment 'noon'"),
+        (["crash", "p1"], {"at": "soon"}, "not a duration"),
+        (["crash", "p3"], {"at": 1}, "unknown target 'p3'"),
+        (["crash", "payer/eve"], {"at": 1}, "unknown target 'payer/eve'"),
+        (["freeze", "p1"], {"at": 1, "duration": 0}, "has no effect"),
+        (["deploy", "leader"], {"at": 1}, "deploy cannot apply to the leader"),
+        (["deploy"], {"at": 1}, "deploy cannot apply to agents that lose"),
+    ],
+)
+def test_a_fault_that_cannot_apply_is_refused(arguments, options, problem):
+    with pytest.raises(ConfigError, match=problem):
+        run(Fault(*arguments, **options), after_loss=True)
+
+
+def test_a_named_kind_that_never_happens_warns_or_with_strict_is_refused():
+    with pytest.warns(RuntimeWarning, match="vanish cannot apply"):
+        run("vanish")
+    with pytest.raises(ConfigError, match="database-down cannot apply"):
+        run("database-down", strict=True)
+
+
+def test_a_scenario_file_is_run_drawn_and_validated(tmp_path, capsys):
+    file = tmp_path / "scenario.toml"
+    text = f"""
+        agents = "{__name__}:payers"
+        start = "{__name__}:START"
+        reset = "{__name__}:CHARGES.clear"
+        eventually = "{__name__}:all_paid"
+        faults = [{{kind = "partition", target = "payer/bob", at = "2s", duration = 1.5}}]
+    """
+    file.write_text(text)
+    assert cleancut(["simulate", "run", str(file), "--seed", "1", "--json"]) == 0
+    assert json.loads(capsys.readouterr().out)["outcomes"][0]["fired"]["partition"] == 1
+    assert cleancut(["simulate", "explain", str(file), "--seed", "1"]) == 0
+    assert "partition p2\n2,000.000 ms to 3,500.000 ms" in (tmp_path / "scenario.toml.svg").read_text()
+    file.write_text(text.replace("duration", "length"))
+    assert cleancut(["simulate", "run", str(file)]) == 2
+    assert "unknown field `length`" in capsys.readouterr().err
