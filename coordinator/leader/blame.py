@@ -137,6 +137,7 @@ def why(record: EpochRecord, notes: EpochNotes | None = None, now: Instant | Non
             )
     if notes is not None and notes.last_error:
         sentences.append(f"Last error: {notes.last_error}.")
+    sentences += _slowest_channel(record)
     sentences += _slowest(record)
     if len(record.terms) > 1:
         listed = ", ".join(str(term) for term in record.terms)
@@ -201,6 +202,20 @@ def _in_progress(record: EpochRecord, notes: EpochNotes | None, now: Instant | N
     ]
 
 
+def _slowest_channel(record: EpochRecord) -> list[str]:
+    """Name the channel for whose marker a member waited longest, if any wait was slow."""
+    waits = [
+        (member.timings.get("channels", 0), name, member.slow_sources)
+        for name, member in record.members.items()
+        if isinstance(member.slow_sources, tuple)
+    ]
+    if not waits:
+        return []
+    waited_ns, target, sources = max(waits)
+    channels = " or ".join(f"{source}->{target}" for source in sources)
+    return [f"Slowest channel: {channels}, which stayed open for {_milliseconds(waited_ns)}."]
+
+
 def _slowest(record: EpochRecord) -> list[str]:
     """The slowest participant of each phase, for those that reported."""
     slowest: dict[str, tuple[int, str]] = {}
@@ -227,10 +242,10 @@ def _slowest(record: EpochRecord) -> list[str]:
 def _phase_rows(record: EpochRecord, notes: EpochNotes | None, now: Instant | None) -> list[dict[str, Any]]:
     rows: list[dict[str, Any]] = []
     for name, member in sorted(record.members.items()):
-        rows += [
-            {"participant": name, "phase": phase, "ms": _ms(ns)}
-            for phase, ns in sorted(phase_steps(member.timings).items())
-        ]
+        for phase, ns in sorted(phase_steps(member.timings).items()):
+            rows.append({"participant": name, "phase": phase, "ms": _ms(ns)})
+            if phase == "channels" and isinstance(member.slow_sources, tuple) and len(member.slow_sources) == 1:
+                rows[-1]["channel"] = f"{member.slow_sources[0]}->{name}"
     rows += [{"participant": "", "phase": phase, "ms": _ms(ns)} for phase, ns in sorted(record.phases.items())]
     waiting = record.abort.waiting if record.abort is not None else ()
     if notes is not None and now is not None and record.state == STARTED:

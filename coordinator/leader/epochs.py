@@ -139,6 +139,7 @@ class Epochs:
             timings={word(phase): ns for phase, ns in sorted(message.timings.items())},
             waited_ns=notes.elapsed_ns(now),
             base=message.base,
+            slow_sources=notes.slow_sources(lease.participant, message.timings.get("channels", 0)) or msgspec.UNSET,
         )
         try:
             # The ledger rejects a batch as a whole, so one invalid report would lose the others too.

@@ -13,6 +13,7 @@ import msgspec
 
 from coordinator.leader.events import CutAssembled
 from coordinator.leader.reports import Reports
+from coordinator.ledger.commands import OPEN_CHANNELS_MAX
 from coordinator.ledger.records import AbortRecord
 from protocol.ids import Instant
 from protocol.limits import ABANDON_AFTER_NS, ABANDON_FAILURES_MIN, STORE_RETRY_NS, STORE_RETRY_NS_MAX
@@ -27,6 +28,8 @@ TAKEOVER_NS_MIN: Final = 1_000_000_000
 FIRST_PHASE: Final = "record"
 PARTICIPANT_PHASES: Final = (FIRST_PHASE, "channels", "encode", "upload", "report")
 """The phases that a participant reports, in order."""
+SLOW_CHANNEL_NS: Final = 100_000_000
+"""A shorter wait for markers is normal, and its channels are not worth space in the ledger."""
 
 
 class ParticipantProgress(msgspec.Struct, kw_only=True):
@@ -50,6 +53,8 @@ class EpochNotes(msgspec.Struct, kw_only=True):
     """Time that had passed before that."""
     deadline: Instant
     progress: dict[str, ParticipantProgress] = msgspec.field(default_factory=dict)
+    last_awaited: dict[str, tuple[str, ...]] = msgspec.field(default_factory=dict)
+    """Participant -> the sources that it was last known to wait for. Each heartbeat narrows them down."""
     reports: Reports = msgspec.field(default_factory=Reports)
     heads: dict[str, bytes] = msgspec.field(default_factory=dict)
     """Participant -> the snapshot metadata from its report (`LocalReport.head`). Never written to the ledger."""
@@ -113,6 +118,11 @@ class EpochNotes(msgspec.Struct, kw_only=True):
             return sources
         return tuple(sorted(self.marked.awaited(participant).intersection(sources)))
 
+    def slow_sources(self, participant: str, waited_ns: int) -> tuple[str, ...]:
+        """The sources among which a participant's slowest channel is. Empty if it was fast, or they are too many."""
+        sources = self.last_awaited.get(participant, ())
+        return sources if waited_ns >= SLOW_CHANNEL_NS and len(sources) <= OPEN_CHANNELS_MAX else ()
+
     def record_phase(self, participant: str, phase: str, open_channels: tuple[str, ...], now: Instant) -> None:
         """Record a participant's phase. Earlier phases are ignored, since two connections may reorder messages."""
         if phase not in PARTICIPANT_PHASES:
@@ -125,6 +135,8 @@ class EpochNotes(msgspec.Struct, kw_only=True):
             reported_at=old.reported_at if old is not None and old.phase == phase else now,
             open_channels=tuple(sorted(open_channels)) if phase == "channels" else (),
         )
+        if open_channels and (awaited := self.awaited(participant)):
+            self.last_awaited[participant] = awaited
 
 
 def begin_notes(record: EpochRecord, now: Instant) -> EpochNotes:

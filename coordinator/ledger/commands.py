@@ -382,6 +382,10 @@ class Report(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     """Monotonic, since the start of the epoch, as the leader that took it measured."""
     base: Count | msgspec.UnsetType = msgspec.UNSET
     """See `protocol.control.messages.Heartbeat.base`. Stored entries may lack it."""
+    slow_sources: Annotated[tuple[Name, ...], msgspec.Meta(max_length=OPEN_CHANNELS_MAX)] | msgspec.UnsetType = (
+        msgspec.UNSET
+    )
+    """After a long wait for markers: the sources of the channels that were last known to be open."""
 
 
 class ReportsCommand(CommandBase, frozen=True, kw_only=True, tag="reports"):

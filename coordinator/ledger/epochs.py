@@ -48,6 +48,7 @@ def enter_report(record: EpochRecord, report: Report) -> MemberRecord:
     member.in_flight = report.in_flight
     member.timings = dict(sorted(report.timings.items()))
     member.waited_ns = report.waited_ns
+    member.slow_sources = report.slow_sources
     record.reported_count += 1
     record.elapsed_ns = max(record.elapsed_ns, report.waited_ns)
     record.state_bytes += report.state_bytes

@@ -242,6 +242,8 @@ class MemberRecord(msgspec.Struct, kw_only=True):
     timings: dict[str, int] = {}
     waited_ns: int = 0
     """From the start of the epoch to the report."""
+    slow_sources: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
+    """See `Report.slow_sources`."""
     reported_at: int = 0
     """Wall clock, ns."""
     term: int = 0

@@ -50,7 +50,7 @@ if TYPE_CHECKING:
 @click.option(
     "--keep",
     is_flag=True,
-    help="Keep the cluster running until Ctrl-C, restart processes that exit, and print commands for inspecting it.",
+    help="Keep taking epochs until Ctrl-C, restart processes that exit, and print commands for inspecting it.",
 )
 @click.option(
     "--topology", type=click.Path(dir_okay=False, path_type=Path), help="Run this .top file instead of the bank."
@@ -193,6 +193,8 @@ async def _run_demo(
             await bank.verify(cluster, bank_process, result)
             code = _report_bank(result, say, as_json=as_json)
         if keep:
+            # The verification needed epochs to stop.
+            await cluster.call("PUT", "/v1/policy", {"kind": "periodic", "interval_ms": 1000})
             _print_keep_hints(folder, say)
             coordinators = [coordinator.child for coordinator in cluster.coordinators if coordinator.child is not None]
             await keep_running([*cluster.participants.values(), *coordinators], say)
@@ -274,16 +276,19 @@ def _report_scripted(sums: list[EpochSums], say: Callable[[str], None], *, as_js
 
 def _print_keep_hints(folder: Path, say: Callable[[str], None]) -> None:
     say("")
-    say("the cluster stays up; in another terminal:")
+    say("the cluster stays up, and takes an epoch every second; in another terminal:")
     say(f"  export CLEANCUT_DIR={folder}")
     for command in (
         "status",
         "epoch list",
         "epoch show latest",
+        "epoch messages latest",
         "epoch why latest",
         "epoch verify latest",
         "epoch state latest account/a1",
     ):
         say(f"  cleancut {command}")
+    say("or in a browser:")
+    say("  cleancut ui")
     say("participants and coordinators are restarted if they exit")
     say("Ctrl-C ends it")

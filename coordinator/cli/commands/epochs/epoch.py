@@ -19,6 +19,7 @@ from coordinator.cli.arguments.settings import epoch_before, pass_session
 from coordinator.cli.commands.epochs.diff import diff
 from coordinator.cli.commands.epochs.export import export
 from coordinator.cli.commands.epochs.import_epoch import import_epoch
+from coordinator.cli.commands.epochs.messages import messages
 from coordinator.cli.commands.epochs.savepoints import give_name, number_of, pin, require_unused_name, unpin
 from coordinator.cli.display.agent_state import ENTRIES_SHOWN, print_agents, print_state
 from coordinator.cli.display.output import (
@@ -36,7 +37,7 @@ from coordinator.cli.display.output import (
     size,
 )
 from coordinator.cli.exits import Exit, Failure
-from coordinator.cli.sources.stored_epoch import UNDONE, warn_if_undone
+from coordinator.cli.sources.stored_epoch import UNDONE, open_epoch, reads_a_store, warn_if_undone
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -65,6 +66,7 @@ def epoch() -> None:
 epoch.add_command(diff)
 epoch.add_command(export)
 epoch.add_command(import_epoch)
+epoch.add_command(messages)
 epoch.add_command(pin)
 epoch.add_command(unpin)
 
@@ -116,9 +118,21 @@ def list_epochs(session: Session, *, limit: int, before: int | None, at: str | N
 
 @epoch.command()
 @click.argument("number", type=EPOCH, metavar="EPOCH")
+@click.option(
+    "--svg", is_flag=False, flag_value="-", metavar="[FILE]", help="Draw the cut into FILE, or to standard output."
+)
+@reads_a_store
 @pass_session
-def show(session: Session, *, number: int | str) -> None:
-    """Show the details of one epoch."""
+def show(session: Session, *, number: int | str, svg: str | None, store: str | None, cluster: str | None) -> None:
+    """Show the details of one epoch.
+
+    --svg reads a committed epoch from the store, and draws its participants and the messages that cross the cut.
+    """
+    if svg is not None:
+        _draw(session, number, svg, store, cluster)
+        return
+    if store or cluster:
+        raise click.UsageError("--store and --cluster are for --svg")
     document = session.client.read("epochs", number)
     if session.as_json:
         print_json(document)
@@ -169,6 +183,26 @@ def show(session: Session, *, number: int | str) -> None:
             numbers=("SESSION", "REPORTED AFTER", "STATE SIZE", "NEW", "IN-FLIGHT"),
             without=session.hidden_fields,
         )
+
+
+def _draw(session: Session, number: int | str, file: str, store: str | None, cluster: str | None) -> None:
+    from coordinator.cli.display.cut_diagram import draw_cut
+
+    if file == "-" and session.as_json:
+        raise click.UsageError("with --json, --svg needs a FILE")
+    reader = open_epoch(session, session.open_store(store, cluster), number, store)
+    diagram = draw_cut(reader).encode()
+    if file == "-":
+        click.echo(diagram, nl=False)
+        return
+    try:
+        Path(file).write_bytes(diagram)
+    except OSError as error:
+        raise Failure(Exit.USAGE, f"cannot write {file}: {error.strerror}", "name another file with --svg") from None
+    if session.as_json:
+        print_json({"epoch": reader.manifest.epoch, "file": file})
+    else:
+        say(f"epoch {reader.manifest.epoch} is drawn in {file}")
 
 
 def _start(session: Session, reason: str, *, wait: bool) -> Any:  # noqa: ANN401 - JSON
@@ -366,7 +400,7 @@ def restore(
     "--fork-secret-file", type=click.Path(path_type=Path), help="The fork's secret; made if missing [./NEW.secret]."
 )
 @click.option(
-    "--into", type=click.Path(path_type=Path), help="Folder from `keys init` with the fork's name, store and secret."
+    "--into", type=click.Path(path_type=Path), help="A new folder for one program, or a folder from `keys init`."
 )
 @click.option("--from-store", metavar="STORE", help="The original's store, if neither --dir nor CLEANCUT_DIR names it.")
 @click.option("--from-cluster", metavar="NAME", help="The original cluster's name, if its store has several.")
@@ -403,6 +437,8 @@ def fork(
     """  # noqa: D301 - click needs a literal backspace
     from coordinator.cli.commands.epochs import fork as forking
 
+    if into is not None and not (store or fork_secret_file or into.is_file() or any(into.glob("*"))):
+        forking.create_folder(session, session.open_store(from_store, from_cluster), number, into, cluster)
     target = forking.resolve_target(cluster, store, fork_secret_file, into)
     forking.fork(session, number, target, from_store=from_store, from_cluster=from_cluster, do_repeatable=do_repeatable)
 
@@ -411,7 +447,14 @@ def fork(
 @click.argument("number", type=EPOCH, metavar="EPOCH")
 @pass_session
 def why(session: Session, *, number: int | str) -> None:
-    """Explain what a committed, aborted or open epoch waited for."""
+    """Explain what a committed, aborted or open epoch waited for.
+
+    Here `latest` is the newest epoch that has ended, whether it committed or aborted.
+    """
+    if number == "latest":
+        recent = items(session.client.read("epochs"), "epochs")
+        ended = (field(row, "epoch") for row in recent if field(row, "state") in {"committed", "aborted"})
+        number = next(ended, number)
     document = session.client.read("epochs", number, "why")
     if session.as_json:
         print_json(document)

@@ -16,7 +16,7 @@ from coordinator.cli.exits import Exit, Failure
 from coordinator.cli.sources.epoch_hold import holding
 from coordinator.cli.sources.stored_epoch import number_in
 from protocol.errors import ConfigError
-from protocol.system.folder import read_description
+from protocol.system.folder import initialize_folder, read_description
 from protocol.system.fsync import sync_file
 
 if TYPE_CHECKING:
@@ -38,6 +38,8 @@ class ForkTarget(NamedTuple):
     cluster: str
     store: str
     secret_file: Path
+    program_folder: Path | None = None
+    """Set for a fork in folder mode."""
 
 
 def fork(
@@ -71,8 +73,7 @@ def fork(
     source = session.open_store(from_store, from_cluster)
     source_cluster = str(getattr(source, "cluster", ""))
     epoch = number_in(session, source, number)
-    if source_cluster == name:
-        raise ConfigError("--cluster", f"{name} is the original's own name; a fork needs another one")
+    _require_other_name(name, source_cluster)
     source_keys = session.keys_of_store(from_store)
     if source_keys is None:
         note("signature not checked: no secret was given (--secret-file)")
@@ -122,6 +123,9 @@ def fork(
         f"check it: cleancut epoch verify {epoch} --store {shlex.quote(str(place.store))} --cluster {name} "
         f"--secret-file {shlex.quote(str(place.secret_file))}"
     )
+    if place.program_folder is not None:
+        note(f"then start your program with folder={str(place.program_folder)!r}")
+        return
     note("then start its coordinators with this cluster, store and secret, and participants that host its agents")
 
 
@@ -150,6 +154,23 @@ def open_target(place: ForkTarget, *, encrypt: bool) -> tuple[ClusterName, Objec
     return name, open_store(place.store, name, secret_file=place.secret_file), keys, identity
 
 
+def create_folder(session: Session, source: ObjectStore, number: int | str, folder: Path, cluster: str | None) -> None:
+    """Create the folder of a fork in folder mode. A wrong epoch or name is refused first, so nothing is left behind."""
+    from protocol.ids import cluster_name
+
+    number_in(session, source, number)
+    original = str(getattr(source, "cluster", ""))
+    name = cluster_name(cluster or f"{original}-fork")
+    _require_other_name(name, original)
+    folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+    initialize_folder(folder, name)
+
+
+def _require_other_name(name: str, original: str) -> None:
+    if name == original:
+        raise ConfigError("--cluster", f"{name} is the original's own name; a fork needs another one")
+
+
 def resolve_target(cluster: str | None, store: str | None, secret_file: Path | None, into: Path | None) -> ForkTarget:
     """Resolve the fork's destination from the options, or from a folder created by `keys init`.
 
@@ -158,7 +179,7 @@ def resolve_target(cluster: str | None, store: str | None, secret_file: Path | N
         ConfigError: The folder holds no description.
     """
     if into is not None and not into.exists():
-        hint = "make it first, with a name and ports of its own; `cleancut epoch fork --help` has an example"
+        hint = "make it first with `cleancut keys init`, or leave out --store and --fork-secret-file"
         raise Failure(Exit.USAGE, f"--into: there is no folder {into}", hint)
     description: dict[str, Any] = {} if into is None else read_description("--into", into)
     name = cluster or description.get("cluster")
@@ -172,7 +193,7 @@ def resolve_target(cluster: str | None, store: str | None, secret_file: Path | N
     secret = secret_file or description.get("secret_file")
     if secret is None:
         secret = Path(f"{name}.secret")
-    return ForkTarget(str(name), str(location), Path(secret))
+    return ForkTarget(str(name), str(location), Path(secret), into if description.get("embedded") else None)
 
 
 def _secret_of(path: Path, original: Path | None) -> bool:
