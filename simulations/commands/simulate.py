@@ -115,7 +115,7 @@ def run_command(
             raise click.UsageError("a scenario describes its own runs: only --seed, --steps and --json apply to it")
         sys.exit(_run_scenario(scenario, seed, steps, as_json=as_json))
     if seed is None:
-        raise click.UsageError("specify a --seed or a SCENARIO file")
+        raise click.UsageError("Missing option '--seed'. Specify it, or a SCENARIO file.")
     swept = None
     asked_for = workload if workload in OPT_IN_WORKLOADS else ""
     if asked_for and (nodes, topology, faults, seconds) != (None, None, None, None):

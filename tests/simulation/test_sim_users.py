@@ -264,6 +264,7 @@ def test_a_handler_that_spins_is_stuck_and_said_to_be():
         run_one(work, steps=20_000)
 
 
+@pytest.mark.filterwarnings("ignore:simulate. the fault .* took effect in no seed")
 def test_an_invariant_that_sees_no_cut_has_proved_nothing():
     """The first crash comes before the first commit in some seed. Where participants leave, none recovers."""
 
