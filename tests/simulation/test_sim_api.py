@@ -14,7 +14,7 @@ pytestmark = pytest.mark.simulation
 
 
 def test_calls_and_streams_use_both_routes_deterministically_over_failing_connections():
-    connector, world = aiohttp.TCPConnector, generate_run(840)
+    connector, world = aiohttp.TCPConnector, generate_run(990)
     world.options.api = world.options.listens = True
     outcome = run(world)
     assert outcome.ok, outcome.text

@@ -196,7 +196,7 @@ def test_a_sum_of_waiting_messages_that_drifts_is_seen(patcher, way):
     def careless(deliver):
         def more(self, deliveries, **options):
             deliver(self, deliveries, **options)
-            self.mailbox_bytes -= 1
+            self.queue.mailbox_bytes -= 1
 
         return more
 
