@@ -482,8 +482,9 @@ class Participant(Lifecycle, UndoMethods):
 
         Args:
             timeout: Seconds. The last three, or at most a third, are reserved for the epoch. A step or handler that
-                still runs then is interrupted, as by a crash.
-            drain: First handle the messages that are here, each up to its first step, for at most a third of the time.
+                still runs then is interrupted, as by a crash. New steps start for up to six seconds, plus two thirds
+                of the time beyond 30 s.
+            drain: First handle the messages that are here, for at most a third of the time.
             keep_agents: False: the agents end permanently, with the messages that they have not handled. `drain` then
                 waits until there is none.
 

@@ -11,6 +11,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from participant.effects.entries import Kind
+from protocol.limits import LEAVE_SECONDS
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -21,6 +22,8 @@ _RESERVE_SECONDS_MAX: Final = 3.0
 """The part of a shutdown's timeout that is reserved for outputs and the last epoch."""
 _LEAD_IN_SECONDS_MAX: Final = 6.0
 """A script that gives input and then leaves relies on its running turns getting this long."""
+_EXTRA_LEAD_IN_SHARE: Final = 2 / 3
+"""How much of a timeout beyond the default is for more steps. The rest lets the last of them take longer."""
 
 
 class Deadlines(NamedTuple):
@@ -42,9 +45,13 @@ def deadlines(now: float, timeout: float, *, lead_in: bool = False) -> Deadlines
     """Divide the timeout of a drain that starts now. `lead_in` is for a program that leaves of its own accord."""
     reserve = min(timeout / 3, _RESERVE_SECONDS_MAX)
     grace = timeout - reserve
+    lead_in_seconds = 0.0
+    if lead_in:
+        extra = max(0.0, timeout - LEAVE_SECONDS)
+        lead_in_seconds = min(grace / 4, _LEAD_IN_SECONDS_MAX) + extra * _EXTRA_LEAD_IN_SHARE
     return Deadlines(
-        lead_in=now + (min(grace / 4, _LEAD_IN_SECONDS_MAX) if lead_in else 0),
-        nested=now + grace / 4,
+        lead_in=now + lead_in_seconds,
+        nested=now + max(grace / 4, lead_in_seconds),
         messages=now + timeout / 3,
         steps=now + grace,
         outputs=now + grace + reserve / 3,

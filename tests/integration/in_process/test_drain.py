@@ -122,6 +122,7 @@ class Clerk(Agent, kind="clerk"):
 @pytest.fixture(autouse=True)
 def _bank(monkeypatch):
     monkeypatch.setattr(drain, "_LEAD_IN_SECONDS_MAX", 0)
+    monkeypatch.setattr(drain, "_EXTRA_LEAD_IN_SHARE", 0)
     BANK.reset()
     yield
     BANK.finish(1, 2, 3)
@@ -386,6 +387,27 @@ def test_a_script_that_leaves_may_start_steps_for_six_seconds(monkeypatch):
     monkeypatch.undo()
     until = drain.deadlines(0, LEAVE_SECONDS, lead_in=True)
     assert [drain.may_start([], now, until, awaited=False) for now in (5.9, 6.1)] == [True, False]
+
+
+@pytest.mark.parametrize("enclosing", [[], [True]])
+def test_a_long_timeout_lets_steps_start_for_longer(enclosing, monkeypatch):
+    monkeypatch.undo()
+    until = drain.deadlines(0, 600, lead_in=True)
+    assert [drain.may_start(enclosing, now, until, awaited=False) for now in (385, 387)] == [True, False]
+
+
+async def test_a_signal_during_a_long_leave_stops_new_steps(tmp_path, monkeypatch):
+    monkeypatch.setattr(drain, "_EXTRA_LEAD_IN_SHARE", 0.5)
+    async with team_in(tmp_path) as team:
+        await team.ingest(ANN, Job("handler"))
+        await until(lambda: BANK.calls)
+        leaving = asyncio.ensure_future(team.leave(timeout=600))
+        await until(lambda: team._driver.departure.in_progress)
+        signalled = asyncio.ensure_future(team._leave_if_registered(LEAVE_SECONDS))
+        await until(lambda: team._signalled)
+        BANK.finish(1, 2)
+        await asyncio.gather(leaving, signalled)
+    assert BANK.calls == {1: 1}
 
 
 async def test_a_script_is_warned_about_its_unfinished_turns(tmp_path, caplog):

@@ -73,6 +73,7 @@ async def test_edits_during_a_suspension_survive_replays_and_an_undo(ann, kind, 
 
 async def test_edits_during_a_deploy_stay(ann, monkeypatch):
     monkeypatch.setattr(drain, "_LEAD_IN_SECONDS_MAX", 0)
+    monkeypatch.setattr(drain, "_EXTRA_LEAD_IN_SHARE", 0)
     async with Participant(hosts=[Coder], folder="data") as team:
         gate = team._driver.steps.gate
         await team.ingest(ANN, Script(["once:echo 1 >> a # pause", "handler:echo draft > b", "once:cp b c"]), token="m")

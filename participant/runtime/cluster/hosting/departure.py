@@ -12,7 +12,7 @@ import logging
 from contextlib import nullcontext, suppress
 from typing import TYPE_CHECKING, Final
 
-from participant.agents.steps.drain import deadlines
+from participant.agents.steps.drain import Deadlines, deadlines
 from participant.effects.coverage import is_shared
 from participant.machine.events import EpochWanted, LeaveRequested, SuspendRequested
 from participant.runtime.execution.steps.gate import Drain
@@ -78,6 +78,8 @@ class Departure:
         """Whether a handover is in progress, so that the driver must call `notify`."""
         self.disconnected_since: int | None = None
         """When the connection to the coordinators was lost; None: there is one."""
+        self._drain: Drain | None = None
+        """The drain of the handover in progress."""
         self._last = False
         self._warns_of_suspended = False
         """A program that leaves without a signal may be a script that has no next process."""
@@ -109,6 +111,9 @@ class Departure:
         self._last = last
         self._warns_of_suspended = lead_in
         until = deadlines(asyncio.get_running_loop().time(), seconds, lead_in=lead_in)
+        if self._drain is not None:
+            # A signal during a long `leave` must stop new steps, or the end of the process would interrupt one.
+            self._drain.until = Deadlines(*map(min, self._drain.until, until))
         step_drain = Drain(None, until, self._scheduler.calls.callees)
         try:
             async with asyncio.timeout(seconds), self._one_caller:
@@ -130,6 +135,7 @@ class Departure:
         return nullcontext() if self._steps is None else self._steps.gate.draining(drain)
 
     async def _hand_over(self, drain: Drain, *, handle_messages: bool) -> None:
+        self._drain = drain
         until = drain.until
         machine = self._core.machine
         self._gate.closed = self.in_progress = True
@@ -148,6 +154,7 @@ class Departure:
                 if machine.incarnation == incarnation and not self._core.lifetime.ended.is_set():
                     self._suspend(need_ledger)
         finally:
+            self._drain = None
             # Once the agents are suspended, the halted scheduler and the machine keep them so.
             self._gate.closed = self._scheduler.paused = self.in_progress = False
             self._core.wake()
