@@ -17,6 +17,7 @@ from participant.agents.steps.erasure import erased
 from participant.effects.entries import Kind, State
 from participant.logs.erasure import InputEraser
 from participant.logs.inputs import TokensRecord, encode_record, numbered
+from participant.runtime.persistence.ledgers.view import Selection
 from participant.runtime.workspaces.erasure import erase_folders
 from participant.runtime.workspaces.pages import pages_to_erase
 from protocol.errors import Refused, SnapshotError
@@ -184,7 +185,7 @@ class Erasure:
                     selected[entry.token] = entry.kind
             return selected
 
-        kinds = await steps.search(select)
+        kinds = await steps.search(select, Selection(request.agent))
         # Forgetting an agent does not stop its steps, and each will still record a result.
         findings.problems += (f"step {token} is still running" for token in kinds if token in steps.running)
         tokens = [token for token in kinds if token not in steps.running]

@@ -5,16 +5,19 @@ from functools import partial
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from participant import Agent, Context
 from participant.effects.backend import MemoryEffects
-from participant.effects.entries import State
+from participant.effects.documents import cursor
+from participant.effects.entries import Kind, State
 from participant.effects.ledger import Claimed, Known
 from participant.logs.segment import CorruptLog
 from participant.runtime.persistence.disk.folder import LocalFolder
 from participant.runtime.persistence.disk.log_files import LogPoisoned
 from participant.runtime.persistence.ledgers.local_ledger import LocalEffects
 from participant.runtime.persistence.ledgers.redis_ledger import RedisEffects
+from participant.runtime.persistence.ledgers.view import LedgerView, Selection
 from participant.testing import Cluster
 from protocol.errors import ConfigError, Refused, StoreError, Unreachable
 from protocol.limits import REDIS_RESULT_BYTES_MAX
@@ -124,6 +127,37 @@ async def test_claims_in_redis_survive_its_kill_and_meanwhile_it_is_said_to_be_u
         ended = await effects.end(entry(1).token, FENCE, b"one", State.DONE, result=b"r")
         assert isinstance(ended, Claimed), "the same end again is the same end: its answer may have been lost"
         assert isinstance(await effects.claim(entry(2), FENCE), Claimed)
+        await effects.aclose()
+    finally:
+        server.stop()
+
+
+async def test_redis_pages_match_the_whole_ledger_and_read_only_their_part(tmp_path: Path):
+    server = RedisServer(tmp_path)
+    server.start()
+    try:
+        effects = RedisEffects(server.url, cluster="shop")
+        await effects.open(FENCE)
+        for number in range(40):
+            step = entry(number, kind=Kind.STEP if number % 5 else Kind.QUESTION)
+            # Neighbours share a score in Redis, and one agent's name is a prefix of the other's.
+            agent = "buyer/a" if number % 2 else "buyer/ab"
+            await effects.claim(replace(step, agent=agent, claimed_at=step.claimed_at + 100 * number), FENCE)
+        whole = LedgerView({step.token: step for step in await effects.entries()})
+        index = "cleancut:{shop}:all:agents"
+        assert await effects._redis.zcard(index) == 40
+        await effects._redis.delete(index)  # as in older data
+        for agent in ("", "buyer/a"):
+            before = None
+            while expected := whole.newest_steps(before, agent, 3):
+                read = await effects.select_entries(Selection(agent, before, 4), FENCE)
+                assert len(read) <= 12
+                assert LedgerView({step.token: step for step in read}).newest_steps(before, agent, 3) == expected
+                before = cursor(expected[-1])
+        assert len(await effects.select_entries(Selection("buyer/a"), FENCE)) == 20
+        await effects.close_turn(whole.recent, 1, FENCE)
+        await effects.prune(2, FENCE)
+        assert await effects._redis.zcard(index) == 0
         await effects.aclose()
     finally:
         server.stop()

@@ -23,6 +23,7 @@ from participant.runtime.cluster.operators.failure_answers import answer_failure
 from participant.runtime.cluster.operators.live_agent import agent_now
 from participant.runtime.execution.steps.interrupted_questions import pending_inputs
 from participant.runtime.execution.steps.settlement import Happened, TakeRecorded, input_token_of, settle
+from participant.runtime.persistence.ledgers.view import Selection, steps_for_page
 from participant.state.encoding.json_schema import explain_invalid, json_schema
 from protocol.control.messages import Consulted, WaitingAgent
 from protocol.control.operator_requests import (
@@ -219,7 +220,8 @@ class OperatorAnswers:
                 return await self._one(steps, query.token)
             if query.in_doubt:
                 return await steps.entries(states)
-            return (await steps.search(lambda view: view.newest_steps(before, query.agent, query.limit)))[::-1]
+            needs = Selection(query.agent, before, steps_for_page(query.limit))
+            return (await steps.search(lambda view: view.newest_steps(before, query.agent, query.limit), needs))[::-1]
 
         if query.token:
             entries = [] if requested is None else [requested]

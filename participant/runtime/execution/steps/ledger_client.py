@@ -12,7 +12,7 @@ from participant.agents.failures.policies import Backoff
 from participant.agents.replay.history import encode
 from participant.effects.entries import Entry, Kind, Place, State
 from participant.runtime.persistence.ledgers.backend_extras import BackendExtras
-from participant.runtime.persistence.ledgers.view import LedgerView
+from participant.runtime.persistence.ledgers.view import LedgerView, Selection
 from protocol.errors import ConfigError, FencedError, Refused, SnapshotError, StoreError, Unreachable
 
 if TYPE_CHECKING:
@@ -108,10 +108,13 @@ class LedgerClient:
                     self._listener.effects_failed(error)
                 raise
 
-    async def search(self, query: Callable[[LedgerView], T]) -> T:
-        """Run a query over all entries. Raises the same errors as `ask`."""
+    async def search(self, query: Callable[[LedgerView], T], needs: Selection | None = None) -> T:
+        """Run a query over all entries, or at least over those that it `needs`. Raises the same errors as `ask`."""
 
         async def answer() -> T:
+            if needs is not None and self.extras.select is not None:
+                selected = await self.extras.select(needs, self.fence())
+                return query(LedgerView({entry.token: entry for entry in selected}))
             view = self.extras.archived_view()
             if view is None:
                 return query(LedgerView({entry.token: entry for entry in await self.backend.entries(tuple(State))}))

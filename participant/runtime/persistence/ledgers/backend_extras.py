@@ -10,7 +10,7 @@ if TYPE_CHECKING:
 
     from participant.effects.backend import EffectBackend
     from participant.effects.entries import Entry
-    from participant.runtime.persistence.ledgers.view import LedgerView
+    from participant.runtime.persistence.ledgers.view import LedgerView, Selection
     from protocol.control.alerts import Alert
     from protocol.outputs.output import FencingToken
 
@@ -37,6 +37,9 @@ class BackendExtras:
         self.archived_view: Callable[[], LedgerView | None] = getattr(backend, "archived_view", _nothing)
         self.perhaps_undone: Callable[..., Coroutine[None, None, list[Entry]]] | None
         self.perhaps_undone = getattr(backend, "perhaps_undone", None)
+        self.select: Callable[[Selection, FencingToken], Coroutine[None, None, list[Entry]]] | None
+        self.select = getattr(backend, "select_entries", None)
+        """Returns at least the selected entries, without reading the whole ledger."""
         self.statistics: Callable[[], dict[str, int]] = getattr(backend, "statistics", dict)
         self.expire: Callable[..., Coroutine[None, None, None]] | None = getattr(backend, "expire", None)
         self.redact: Callable[..., Coroutine[None, None, None]] | None = getattr(backend, "redact", None)

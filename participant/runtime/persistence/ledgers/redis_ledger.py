@@ -14,7 +14,8 @@ Keys::
     cleancut:{<cluster>}:fence         hash    incarnation, s:<participant> -> session, last reopening, migration target
     cleancut:{<cluster>}:e:<token>     hash    one entry
     cleancut:{<cluster>}:all           zset    token by time of its claim
-    cleancut:{<cluster>}:open          zset    the same, for entries without an outcome
+    cleancut:{<cluster>}:all:agents    zset    agent, time of the claim and token, in lexical order
+    cleancut:{<cluster>}:open          zset    token by time of its claim, for entries without an outcome
     cleancut:{<cluster>}:closed        zset    token by the newest epoch that can bring its position back
     cleancut:{<cluster>}:closed:not    set     all other tokens, so that nobody has to read both lists to find them
     cleancut:{<cluster>}:moved         set     tokens of entries that were reused at another position in a turn
@@ -26,12 +27,14 @@ server.
 
 from __future__ import annotations
 
+from contextlib import aclosing
 from typing import TYPE_CHECKING, Any, Final, cast
 
 import msgspec
 
 from participant.effects.backend import BaseEffects, applied, by_time
 from participant.effects.coverage import SHARED, covered_by_shared
+from participant.effects.documents import cursor
 from participant.effects.entries import DONE_BUT, Entry, Kind, Place, State
 from participant.effects.ledger import Claimed, Known
 from participant.runtime.persistence.ledgers import redis_history
@@ -42,10 +45,12 @@ from protocol.limits import EFFECTS_MAX, REDIS_RESULT_BYTES_MAX
 from protocol.outputs.output import FencingToken
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable, Sequence
+    from collections.abc import AsyncGenerator, Callable, Collection, Iterable, Sequence
     from pathlib import Path
 
     from participant.effects.backend import Operation, Rule
+    from participant.runtime.persistence.ledgers.view import Selection
+    from protocol.control.operator_requests import Cursor
     from protocol.ids import ClusterIdentity
 
 _PRUNED_AT_ONCE: Final = 1_000
@@ -68,6 +73,20 @@ if tonumber(session) < newest then return {'fenced', 'session', tostring(newest)
 if tonumber(incarnation) > highest then redis.call('HSET', fence, 'incarnation', incarnation) end
 if tonumber(session) > newest then redis.call('HSET', fence, 's:' .. participant, session) end
 if op == 'open' then return {'ok'} end
+
+local by_agent = all .. ':agents'
+local function agent_row(token)
+  local agent, at = unpack(redis.call('HMGET', prefix .. token, 'agent', 'claimed_at'))
+  return agent and table.concat({agent, string.rep('0', 20 - #at) .. at, token}, string.char(0))
+end
+if op == 'count-unindexed' then return {'ok', redis.call('ZCARD', all) - redis.call('ZCARD', by_agent)} end
+if op == 'index-agents' then
+  for index = 5, #ARGV do
+    local row = agent_row(ARGV[index])
+    if row then redis.call('ZADD', by_agent, 0, row) end
+  end
+  return {'ok'}
+end
 
 local unclosed = closed .. ':not'
 if op == 'index' then
@@ -118,6 +137,7 @@ ARGV[6]), 0
     if op == 'expire' and (keyed or redis.call('SISMEMBER', spared, token) == 1) then
       stay = stay + 1
     else
+      redis.call('ZREM', by_agent, agent_row(token) or '')
       redis.call('DEL', prefix .. token)
       redis.call('ZREM', all, token)
       redis.call('ZREM', open, token)
@@ -144,8 +164,14 @@ local anew = op == 'claim' or op == 'put-back'
 if before == '' and redis.call('ZCARD', all) >= limit then return {'full'} end
 -- A release counts only if it came after the gap: the step may have been claimed again in it.
 local doubtful = gaps ~= '' and op == 'claim' and field('ended_with') ~= all_gaps
+local old_row = agent_row(token)
 if anew then redis.call('DEL', key) end
 redis.call('HSET', key, unpack(ARGV, 11))
+local row = agent_row(token)
+if row ~= old_row then
+  if old_row then redis.call('ZREM', by_agent, old_row) end
+  redis.call('ZADD', by_agent, 0, row)
+end
 if doubtful and field('kind') == 'step' then redis.call('HSET', key, 'claim_id', 'gap') end
 if all_gaps ~= '' and (op == 'end' or op == 'settle') then redis.call('HSET', key, 'ended_with', all_gaps) end
 
@@ -327,6 +353,52 @@ class RedisEffects(BaseEffects):
         index = self._keys[2] if set(states) == {State.CLAIMED} else self._keys[1]
         entries = await self._read(await self._call(self._redis.zrange(index, 0, -1)))
         return by_time(entries, states)
+
+    async def select_entries(self, wanted: Selection, fence: FencingToken) -> list[Entry]:
+        """See `BackendExtras`."""
+        size = min(wanted.steps or _READ_AT_ONCE, _READ_AT_ONCE)
+        if wanted.agent:
+            await self._index_agents(fence)
+            batches = self._newest_of_agent(wanted.agent, wanted.before, size)
+        else:
+            batches = self._newest(wanted.before, size)
+        selected: list[Entry] = []
+        steps = 0
+        async with aclosing(batches):
+            async for tokens in batches:
+                for entry in await self._read(tokens):
+                    if wanted.before is None or cursor(entry) < wanted.before:
+                        selected.append(entry)
+                        steps += entry.kind is Kind.STEP
+                if wanted.steps is not None and steps >= wanted.steps:
+                    break
+        return selected
+
+    async def _newest(self, before: Cursor | None, size: int) -> AsyncGenerator[list[bytes]]:
+        """Yield batches of tokens, newest first."""
+        index = self._keys[1]
+        upper = "+inf" if before is None else str(before[0])
+        while rows := await self._call(self._redis.zrevrangebyscore(index, upper, "-inf", 0, size, withscores=True)):
+            # Scores are rounded times, so a batch must include all entries that share its lowest score.
+            lowest = rows[-1][1]
+            yield await self._call(self._redis.zrangebyscore(index, lowest, rows[0][1]))
+            upper = f"({lowest!r}"
+
+    async def _newest_of_agent(self, agent: str, before: Cursor | None, size: int) -> AsyncGenerator[list[bytes]]:
+        """Yield batches of one agent's tokens, newest first."""
+        index = f"{self._keys[1]}:agents"
+        lower = f"({agent}\x00"
+        upper = f"({agent}\x01" if before is None else f"{lower}{before[0]:020}\x00{before[1]}"
+        while rows := await self._call(self._redis.zrevrangebylex(index, upper, lower, 0, size)):
+            yield [row.split(b"\x00", 2)[2] for row in rows]
+            upper = f"({_text(rows[-1])}"
+
+    async def _index_agents(self, fence: FencingToken) -> None:
+        """Complete the index by agent, which older data lacks. Only tokens leave the server."""
+        if (await self._run("count-unindexed", fence))[1] <= 0:
+            return
+        async for tokens in self._newest(None, _READ_AT_ONCE):
+            await self._run("index-agents", fence, *tokens)
 
     async def _read(self, tokens: list[bytes]) -> list[Entry]:
         entries: list[Entry] = []

@@ -26,6 +26,21 @@ if TYPE_CHECKING:
 _LAST: Final = 2**63 - 1
 
 
+class Selection(NamedTuple):
+    """The entries that a query needs, so that a ledger on a server need not send the others."""
+
+    agent: str = ""
+    """Only those of this agent; empty: of all agents."""
+    before: Cursor | None = None
+    steps: int | None = None
+    """Only the newest entries, until this many steps are among them."""
+
+
+def steps_for_page(limit: int) -> int:
+    """Return how many steps to read for a page: one more than it shows, to tell whether more follow."""
+    return max(1, min(limit, CONSULT_ROWS_MAX)) + 1
+
+
 class LedgerView(NamedTuple):
     """A read-only view of a ledger. With an archive, its methods block and may raise `Archive`'s errors."""
 
@@ -55,7 +70,7 @@ class LedgerView(NamedTuple):
         return list(
             islice(
                 (step for step in steps if before is None or cursor(step) < before),
-                max(1, min(limit, CONSULT_ROWS_MAX)) + 1,
+                steps_for_page(limit),
             )
         )
 
