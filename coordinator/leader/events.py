@@ -38,6 +38,7 @@ if TYPE_CHECKING:
         GrantCommand,
         OverruleCommand,
         ReadmitCommand,
+        RetireKindCommand,
         RevokeCommand,
         TaskEndedCommand,
     )
@@ -350,6 +351,7 @@ class CommandRequested(Plain, frozen=True, kw_only=True):
         | CloseGapCommand
         | ControlTaskCommand
         | TaskEndedCommand
+        | RetireKindCommand
     )
 
 

@@ -374,7 +374,8 @@ class Rollbacks:
         for name, shards in (*present, *suspended, *self.points.shards.get(epoch, ())):
             unplaced |= {(name, kind) for kind in (shards - seen).kinds if kind not in hosted or name in awaited}
             seen |= shards
-        return sorted(unplaced)
+        retired = ledger.state.retired_kinds or ()
+        return sorted((name, kind) for name, kind in unplaced if kind not in retired)
 
     def _is_given_up(self, kind: str, epoch: int) -> bool:
         """Whether an operator has given up the agents of this kind since the epoch, and nobody has hosted it again."""

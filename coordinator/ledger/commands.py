@@ -280,6 +280,17 @@ class SuspendCommand(CommandBase, frozen=True, kw_only=True, tag="suspend"):
     bound: Shards = NO_SHARDS
 
 
+class RetireKindCommand(CommandBase, frozen=True, kw_only=True, tag="retire-kind"):
+    """Drop the suspended shards of an on-demand kind that has neither agents nor a host."""
+
+    kind: ClassVar[str] = "retire-kind"
+    command_version: ClassVar[int] = LATER_KINDS
+    v: int = LATER_KINDS
+    agent_kind: Name
+    parts: tuple[Positive, ...]
+    """Keys of the suspended parts that the proposer has read, and found to have nothing of the kind."""
+
+
 class ReleaseCommand(CommandBase, frozen=True, kw_only=True, tag="release"):
     """A `RebalanceCommand` for a single member. Only stored journals contain it."""
 
@@ -715,6 +726,7 @@ Command: TypeAlias = (
     | MarkLostCommand
     | DismissCommand
     | ForgetCommand
+    | RetireKindCommand
     | LeaveCommand
     | SuspendCommand
     | ReleaseCommand

@@ -36,6 +36,7 @@ if TYPE_CHECKING:
         ReleaseCommand,
         ReleaseNote,
         ResumeCommand,
+        RetireKindCommand,
         RollbackCommand,
         SuspendCommand,
     )
@@ -61,6 +62,13 @@ def undeclared(state: LedgerState, lineage: Lineage, agents: Iterable[str]) -> l
     wanted = {agent for agent in agents if agent.partition("/")[0] not in kinds}
     known = (holder.agents for group in (records, state.topology.members, state.suspended) for holder in group)
     return sorted(wanted.difference(*known, lineage.all_freed_names()))
+
+
+def unhosted_kinds(state: LedgerState) -> set[str]:
+    """The on-demand kinds whose shards are all suspended, and that no live participant hosts."""
+    hosted = (record.hosts for record in state.participants.values() if record.live)
+    placed = (member.shards.kinds for member in state.topology.members)
+    return set(state.suspended_shards().kinds).difference(*hosted, *placed)
 
 
 class Handovers:
@@ -202,6 +210,22 @@ class Handovers:
         self._participants.place(record, tuple(sorted((*record.agents, *agents))))
         self._participants.update_member(record)
         return yes(participant=record.id, agents=len(agents), former="")
+
+    def retire_kind(self, command: RetireKindCommand) -> Result:
+        """Drop the empty shards of a kind, so that its agents can be declared. No epoch may be open."""
+        state = self._state
+        kind = command.agent_kind
+        holders = {part.key for part in state.suspended if kind in part.shards.kinds}
+        if not state.incarnation_begun:
+            return no("rollback-open", f"incarnation {state.incarnation} has not begun")
+        if kind not in unhosted_kinds(state) or holders != set(command.parts):
+            return no("membership-changed", f"the shards of {kind} have a host, or have moved since they were read")
+        shards = Shards.all_of((kind,))
+        rest = (part.without((), shards) if part.key in holders else part for part in state.suspended)
+        state.suspended = tuple(part for part in rest if part is not None)
+        state.retired_kinds = (*(state.retired_kinds or ()), kind)
+        self._participants.membership_changed()
+        return yes()
 
     def _member(self, session: int, incarnation: int) -> ParticipantRecord | Result:
         state = self._state

@@ -107,6 +107,7 @@ from coordinator.ledger.commands import (
     ResumeCommand,
     RetainCommand,
     RetireCommand,
+    RetireKindCommand,
     RevokeCommand,
     RollbackCommand,
     RollbackFailedCommand,
@@ -360,6 +361,10 @@ class Ledger:
                 return self.handovers.suspend(command)
             case ReleaseCommand():
                 return self.handovers.release(command, command.topology)
+            case RetireKindCommand():
+                if self.epochs.open():
+                    return no("epoch-open", "the suspended parts cannot change while an epoch is open")
+                return self.handovers.retire_kind(command)
             case RebalanceCommand():
                 return self.handovers.rebalance(command)
             case BeginCommand():

@@ -584,6 +584,8 @@ class LedgerState(msgspec.Struct, kw_only=True):
     """A rollback to an earlier epoch than this may undo answers that only a lost leader knew of."""
     left_out: tuple[LeftOut, ...] = ()
     """Inputs that restores have skipped, oldest first."""
+    retired_kinds: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
+    """Kinds whose empty shards were dropped. Older epochs still list those shards, but need no host for them."""
 
     @property
     def next_incarnation(self) -> int:

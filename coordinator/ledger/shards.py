@@ -89,6 +89,8 @@ def _assign(state: LedgerState, hosts: Sequence[ParticipantRecord], *, even: boo
     free = wanted - Shards.union(record.shards for record in hosts) - state.suspended_shards()
     if free:
         state.sharded = tuple(sorted({*state.sharded, *free.kinds}))
+        if state.retired_kinds:
+            state.retired_kinds = tuple(kind for kind in state.retired_kinds if kind not in free.kinds)
         remaining = free.naming(_named(state))
         shares = EvenShares(hosts)
         for record in hosts:

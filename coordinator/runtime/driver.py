@@ -73,6 +73,7 @@ from coordinator.ledger import SealCommand, encode_command
 from coordinator.runtime.collector.collecting import CollectorRunner
 from coordinator.runtime.participants.connections import CLOSE_ORDERED, ParticipantHub
 from coordinator.runtime.participants.probes import PROBES_MAX, probe, request_liveness
+from coordinator.runtime.unused_kinds import abandoned_kinds, retire_if_unused
 from protocol.control.messages import Register
 from protocol.epochs.digests import digest, manifest_key, snapshot_key
 from protocol.errors import ConfigError, LimitExceeded, ObjectConflict, Refused, SnapshotError, Unreachable
@@ -219,6 +220,8 @@ class Driver:
         self._timer: asyncio.TimerHandle | None = None
         self._requests: dict[str, asyncio.Future[Result]] = {}
         self._request_number = 0
+        self._delayed_registrations: set[int] = set()
+        """Open connections whose registration waits for `retire_if_unused`."""
         self._threads = threads(STORE_THREADS, "store")
         self._own_threads = threads(OWN_STORE_THREADS, "store-own")
         self._collector_threads = threads(COLLECTOR_JOBS_MAX, "store-collector")
@@ -318,10 +321,21 @@ class Driver:
         """Report a message from a participant."""
         if isinstance(message, Register):
             self.leader_known()  # so that a follower redirects the participant to the current leader
+            if self._leading_term is not None and (kinds := abandoned_kinds(self.leader.ledger.state, message)):
+                self._delayed_registrations.add(connection)
+                self._spawn(self._retire_and_register(kinds, connection, message))
+                return
         self.feed(MessageArrived(connection=connection, message=message))
+
+    async def _retire_and_register(self, kinds: list[str], connection: int, message: Register) -> None:
+        await retire_if_unused(self, self._store, kinds)
+        if connection in self._delayed_registrations:
+            self._delayed_registrations.remove(connection)
+            self.feed(MessageArrived(connection=connection, message=message))
 
     def connection_lost(self, connection: int, reason: str) -> None:
         """Report a closed control connection."""
+        self._delayed_registrations.discard(connection)
         self.feed(Disconnected(connection=connection, reason=reason))
         if self._task_service is not None:
             self._task_service.connection_lost(connection)

@@ -53,6 +53,7 @@ from coordinator.ledger.commands import (
     ResumeCommand,
     RetainCommand,
     RetireCommand,
+    RetireKindCommand,
     RevokeCommand,
     SuspendCommand,
     TaskEndedCommand,
@@ -230,7 +231,7 @@ class LedgerEvents:
             case ControlTaskCommand():
                 if result["changed"]:
                     yield f"task-{command.mode}", {"task": command.task, "by": command.by}
-            case TaskEndedCommand():
+            case TaskEndedCommand() | RetireKindCommand():
                 pass
             case CloseGapCommand():
                 yield "gap-closed", {"gap": command.gap}

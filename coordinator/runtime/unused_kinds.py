@@ -1,0 +1,88 @@
+"""Retires on-demand kinds that a program has stopped hosting, if they have no agents.
+
+Such a kind's shards would stay suspended forever, and none of its agents could be declared. The ledger does not know
+whether shards are empty, so the leader reads their snapshots before it handles the program's registration. A suspended
+snapshot never changes, and the ledger checks that the shards are still in the snapshots that were read.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from coordinator.leader.events import CommandRequested
+from coordinator.ledger.commands import RetireKindCommand
+from coordinator.ledger.handovers import unhosted_kinds
+from protocol.errors import SnapshotError
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from coordinator.ledger.records import LedgerState
+    from coordinator.runtime.driver import Driver
+    from protocol.control.messages import Register
+    from protocol.epochs.suspension import SuspendedPart
+    from protocol.ports import ObjectStore
+
+log = logging.getLogger("cleancut.coordinator")
+
+_SECONDS_MAX: Final = 3.0
+"""The registration waits meanwhile, and must be answered before the participant gives up its connection."""
+_RETRY_SECONDS: Final = 0.05
+_TEMPORARY_REFUSALS: Final = frozenset({"epoch-open", "busy", "not-leader"})
+
+
+def abandoned_kinds(state: LedgerState, message: Register) -> list[str]:
+    """The kinds without a host that this participant declares, or that the program which it replaces had hosted."""
+    if not state.suspended or message.session or message.stands_in:
+        return []
+    kinds = {agent.partition("/")[0] for agent in message.agents}
+    # While others run, a kind may only be between two hosts, as in a rolling deploy.
+    if not state.topology.members:
+        own_kinds = kinds.union(message.hosts)
+        for part in state.suspended:
+            is_successor = message.shared_log or part.participant == message.participant
+            if is_successor or not own_kinds.isdisjoint(part.shards.kinds):
+                kinds.update(part.shards.kinds)
+    kinds.difference_update(message.hosts)
+    return sorted(kinds & unhosted_kinds(state))
+
+
+async def retire_if_unused(driver: Driver, store: ObjectStore, kinds: Sequence[str]) -> None:
+    """Retire those of the kinds that have no agents. After a failure they stay suspended, which loses nothing."""
+    try:
+        async with asyncio.timeout(_SECONDS_MAX):
+            for kind in kinds:
+                parts = [part for part in driver.leader.ledger.state.suspended if kind in part.shards.kinds]
+                if await driver.in_thread(partial(_is_unused, store, kind, parts)):
+                    await _propose(driver, RetireKindCommand(agent_kind=kind, parts=tuple(part.key for part in parts)))
+    except (SnapshotError, TimeoutError) as error:
+        log.warning("could not check whether %s has agents (%r); the next start tries again", ", ".join(kinds), error)
+
+
+async def _propose(driver: Driver, command: RetireKindCommand) -> None:
+    while True:
+        result = await driver.ask(lambda request: CommandRequested(request=request, command=command), _SECONDS_MAX)
+        if result["ok"]:
+            log.info("the on-demand kind %s has neither agents nor a host, and is retired", command.agent_kind)
+        if result.get("code") not in _TEMPORARY_REFUSALS:
+            return
+        await asyncio.sleep(_RETRY_SECONDS)
+
+
+def _is_unused(store: ObjectStore, kind: str, parts: Sequence[SuspendedPart]) -> bool:
+    from protocol.offline.reader import EpochReader
+
+    for part in parts:
+        reader = EpochReader.open(store, part.epoch, samples=True)
+        snapshot = reader.snapshot(part.participant)
+        # Unrouted messages travel with the first shards that leave a part (`kept_with`), so they would be dropped too.
+        if snapshot.unrouted or kind in reader.unread():
+            return False
+        agents = [record.id for record in snapshot.agents]
+        agents += (message.target for message in reader.backlog(part.participant))
+        if any(agent.startswith(f"{kind}/") and agent in part.shards for agent in agents):
+            return False
+    return True
