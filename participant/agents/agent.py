@@ -49,6 +49,7 @@ from participant.agents.persistence.migrations import migrations_of
 from participant.agents.restoration import Restoration
 from participant.agents.scheduling.schedules import Every, schedules_of
 from participant.state.encoding.exact import is_plain
+from participant.state.encoding.schema import PICKLE_ADVICE
 from participant.state.encoding.serializers import SERIALIZERS
 from participant.state.fields import TURN_CONTEXT, AgentState, Field, Keyed, Serializer, whole_cell
 from participant.state.warn_once import warn_once
@@ -380,7 +381,8 @@ def _fields(cls: type[Agent]) -> dict[str, Field[Any]]:
                 del fields[name]
     for name, field in fields.items():
         if field.problem and cls.serializer != "cloudpickle":
-            raise TypeError(f"{cls.__qualname__}.{name}: {field.problem}")
+            problem = field.problem.removesuffix(f"; {PICKLE_ADVICE}")
+            raise TypeError(f"{cls.__qualname__}.{name}: {problem}; {PICKLE_ADVICE}")
     return fields
 
 

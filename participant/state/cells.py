@@ -250,12 +250,12 @@ class ObjectCell(Cell):
 class WholeCell(Cell):
     """The state of an agent that implements `capture` and `restore` itself.
 
-    State is captured before each turn, for a rollback and for cuts taken during the turn. Each turn thus costs one
-    `capture()`, so large or frequently changed data belongs in `keyed` and `value` fields. Between turns, state is
-    captured only when a cut is encoded, since only turns change an agent.
+    State is captured before each turn, for a rollback and for cuts taken during the turn, and after it for the turn
+    log. So large or frequently changed data belongs in `keyed` and `value` fields. Only turns may change an agent, but
+    nothing can enforce that for the user's own objects: `check_unchanged` warns instead.
     """
 
-    __slots__ = ("agent", "form", "fresh", "restores_on_load", "stored")
+    __slots__ = ("agent", "baseline", "form", "fresh", "restores_on_load", "stored", "warned")
 
     shape = "whole"
 
@@ -267,6 +267,9 @@ class WholeCell(Cell):
         """MISSING: a turn has committed since the last capture."""
         self.fresh: Any = MISSING
         """Captured for the log, at the end of the turn that commits now."""
+        self.baseline: int | None = None
+        """Hash of the latest capture. It need not match `stored`, which may come from another process."""
+        self.warned = False
         self.restores_on_load = True
         """Whether `load` passes the state to the agent's `restore`, or only validates and stores it."""
 
@@ -284,17 +287,33 @@ class WholeCell(Cell):
                 problem = f"capture() raised {describe(error)}"
                 raise Unsavable(self.state.agent_id, self.name, type(self.agent).__qualname__, problem) from error
             self.stored = self.form.save(state, self.state.agent_id, self.name)
+            self.baseline = hash(self.stored)
         return self.stored
+
+    def check_unchanged(self) -> None:
+        """Warn once if the state has changed since it was last captured or restored. Does nothing during a turn."""
+        baseline = self.baseline
+        if baseline is None or self.touched or self.warned or self.stored is MISSING:
+            return
+        if hash(self._try_capture()) != baseline:
+            self.warned = True
+            log.warning(
+                "agent %s: what its capture() returns has changed outside a turn. Such a change is lost unless a later "
+                "turn commits. Make it in a handler, by sending the agent a message, or omit it from capture()",
+                self.state.agent_id,
+            )
 
     def capture_before_turn(self) -> None:
         """Capture the state for a rollback, and for cuts taken during the turn.
 
         Unsavable state does not block the turn. The error is deferred until an epoch or a rollback needs the state.
         """
+        self.check_unchanged()
         try:
             self.capture_now()
         except Unsavable as error:
             self.stored = error
+        self.baseline = None
         self.touch()
 
     def change(self) -> Change | None:
@@ -326,10 +345,12 @@ class WholeCell(Cell):
             RecoveryError: `restore` ignored some state, a loss that the next epoch would make permanent. With `own`
                 this is only a warning, since an agent may deliberately keep something such as a failure count.
         """
-        before = self._plain_state()
+        before = self._plain_state(self._try_capture())
         state = self.form.load(stored)
         self.agent.restore(state)
-        after = self._plain_state()
+        captured = self._try_capture()
+        self.baseline = hash(captured)
+        after = self._plain_state(captured)
         state = self.form.load(stored)  # `restore` may have modified the first copy
         lost, other = _unrestored(before, state, after)
         hint = "returned by its capture(); set it in restore(), or omit it from capture()"
@@ -339,11 +360,18 @@ class WholeCell(Cell):
             unrestored = " and ".join(filter(None, (lost, other)))
             log.warning("agent %s: its restore() does not restore %s %s", self.state.agent_id, unrestored, hint)
 
-    def _plain_state(self) -> Any:  # noqa: ANN401 - any value
-        """Return a copy of what the agent would save now, or `MISSING` if that fails."""
+    def _try_capture(self) -> Any:  # noqa: ANN401 - a committed form
+        """Return what the agent would save now, or `MISSING` if that fails."""
         try:
-            return self.form.load(self.form.save(self.agent.capture(), "", ""))
+            return self.form.save(self.agent.capture(), self.state.agent_id, self.name)
         except Exception:  # noqa: BLE001 - an agent that was neither started nor restored may have nothing to capture
+            return MISSING
+
+    def _plain_state(self, captured: Any) -> Any:  # noqa: ANN401 - any value
+        """Decode a result of `_try_capture`, or return `MISSING` if that fails."""
+        try:
+            return MISSING if captured is MISSING else self.form.load(captured)
+        except Exception:  # noqa: BLE001 - unpickling runs the user's code
             return MISSING
 
     def apply(self) -> None:

@@ -48,8 +48,10 @@ from participant.runtime.cluster.operators.failures import Failures
 from participant.runtime.cluster.operators.inspection import Inspection
 from participant.runtime.execution.history import Recorder
 from participant.runtime.execution.outputs import OutputDelivery
+from participant.runtime.execution.outside_changes import OutsideChanges
 from participant.runtime.execution.sleep.sleepers import Sleepers
 from participant.runtime.execution.sleep.sleeping_turns import SleepingTurns
+from participant.runtime.execution.sleep.unused_schedules import UnusedSchedules
 from participant.runtime.execution.sleep.waker import Waker
 from participant.runtime.execution.steps.gaps import GapWatch
 from participant.runtime.execution.steps.runner import StepRunner
@@ -240,6 +242,8 @@ class Wiring(ABC):
             self.retention,
             self.folder_check,
             self._original,
+            OutsideChanges(),
+            UnusedSchedules(self.core, program, self.sleepers),
             peer_watch,
             program.hooks,
         )

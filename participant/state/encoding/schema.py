@@ -66,6 +66,10 @@ _FIXMAP: Final = 0x80
 """msgpack begins a small map with this, plus the number of its entries."""
 _FIXMAP_ENTRIES_MAX: Final = 15
 
+PICKLE_ADVICE: Final = (
+    'an agent\'s state can hold such objects with serializer="cloudpickle" on its class and allow_cloudpickle=True'
+)
+
 
 class Kind(enum.Enum):
     """How values of a declared type are kept between turns."""
@@ -721,7 +725,10 @@ class _Walk:
             reason = describe(error)
             if declared is not Any and type(value) is not declared:
                 reason = f"the declared type is {getattr(declared, '__name__', declared)}"
-            return self._bad(value, path, f"{reason}{_advice(value)}")
+            advice = _advice(value)
+            if declared is Any and not advice:
+                advice = f"; {PICKLE_ADVICE}"
+            return self._bad(value, path, f"{reason}{advice}")
         return (
             None if mismatch is None else self._bad(mismatch.value, mismatch.path, _lost(mismatch.value, mismatch.copy))
         )
