@@ -57,6 +57,8 @@ def test_the_programs_of_a_page_run(page, tmp_path):
 def test_the_commands_of_a_page_do_what_it_shows(page, tmp_path, monkeypatch, request):
     if "$ curl " in page.read_text():
         installed("curl")
+    if "$ mosquitto " in page.read_text():
+        installed("mosquitto")
     for block in blocks(page, "python"):
         if block.file:
             (tmp_path / block.file).write_text(block.text)
