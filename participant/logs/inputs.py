@@ -507,10 +507,11 @@ class InputIndex:
         marks = (*self._old, *self._marks)
         return max([first, *(mark.position + 1 for mark in marks if mark.epoch <= self._horizon)])
 
-    def reaches(self, epoch: int, first: int) -> bool:
-        """Whether a log that begins at `first` surely has all input after an epoch."""
-        marks = (*self._old, *self._marks)
-        return first <= 1 or any(mark.epoch <= epoch and mark.position + 1 >= first for mark in marks)
+    def savepoint_marks(self) -> list[MarkRecord]:
+        """Return the known marks of savepoints, oldest first."""
+        if not self._savepoints:
+            return []
+        return [mark for mark in self._marks if mark.epoch in self._savepoints]
 
     def read_receipts(self, records: Iterable[tuple[int, LogRecord]], before: int) -> InputIndex:
         """Return a separate index of these records, trimmed as by `forget_old_tokens`. Safe to call in a thread."""

@@ -41,6 +41,8 @@ DEADLOCK: Final = "deadlock"
 """A call recently failed because it completed a cycle of agents waiting for each other."""
 LOST_INPUT: Final = "lost-input"
 """The participant has found lately that its folder lacks input which it may have acknowledged."""
+SAVEPOINT_INPUT: Final = "savepoint-input"
+"""The input log is about to drop, or has dropped, input that the restore of a savepoint needs."""
 GAP: Final = "gap"
 """Steps may have been done that the effect ledger does not know (`protocol.control.gaps`)."""
 ASYNC_STANDBY: Final = "async-standby"
@@ -92,6 +94,7 @@ KINDS: Final = (
     PAUSED_LIMIT,
     UNSAVED_FILES,
     INCOMPLETE_HISTORY,
+    SAVEPOINT_INPUT,
     ASYNC_STANDBY,
     RETRYING,
 )

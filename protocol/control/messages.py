@@ -326,6 +326,8 @@ class Inspected(Control, frozen=True, kw_only=True, tag="inspected"):
     """Agents with messages that wait for them and that the code here cannot decode."""
     inputs: LaterInputs | str = "it was not asked"
     """The inputs accepted after the epoch, or the reason why the log was not read."""
+    lacks_input: bool = False
+    """The participant would refuse the restore, because its log no longer has all input after the epoch."""
 
 
 class Consulted(Control, frozen=True, kw_only=True, tag="consulted"):
@@ -736,6 +738,8 @@ class Inspect(Control, frozen=True, kw_only=True, tag="inspect"):
     """Of the agents in sleeper files, only samples are decoded."""
     left_out: tuple[LeftOut, ...] | None = None
     """If set, report only the inputs after the epoch, and which of them these rules exclude."""
+    input_only: bool = False
+    """Only `Inspected.lacks_input` is wanted."""
 
 
 class Consult(Control, frozen=True, kw_only=True, tag="consult"):

@@ -85,6 +85,17 @@ class AgentState(msgspec.Struct, frozen=True, kw_only=True):
     was never set is not among them."""
 
 
+def input_position(store: ObjectStore, epoch: int, participant: str) -> int | None:
+    """Return how much of a participant's input log an epoch holds, or None if it was no member. 0 is the start."""
+    if not epoch:
+        return None
+    stored = StoredEpoch(store, read_outline(store, epoch), sleepers=False)
+    row = stored.rows.get(participant)
+    if row is None or row.left:
+        return None
+    return stored.without_sleepers(participant).input_position or 0
+
+
 class EpochReader:
     """One epoch in a store. Not thread safe; reads objects when they are asked for and keeps the small ones.
 

@@ -21,6 +21,9 @@ if TYPE_CHECKING:
     from protocol.restore.plan import RestorePlan
 
 UNKNOWN_HINT: Final = "`cleancut task list` has the tokens; an input that the epoch has already needs an earlier epoch"
+MISSING_HINT: Final = (
+    "choose a newer epoch, or first start the program with allow_lost_input=True to give that input up"
+)
 _OVERTAKEN: Final = (
     "Input at another participant may overtake it. If that matters, leave it out, and send it again with new tokens"
 )

@@ -153,6 +153,8 @@ class RestorePlan(msgspec.Struct, frozen=True, kw_only=True):
     """Kind -> sleeping agents that have no line, because only samples of them were read."""
     inputs: LaterInputs | None = None
     """The inputs after the epoch; None if they were not queried."""
+    missing_input: tuple[str, ...] = ()
+    """Participants that would refuse the restore, because their logs no longer have all input after the epoch."""
 
     def with_damage(self, damage: Damage) -> RestorePlan:
         """The plan with what a check of the epoch's packs has found."""
@@ -172,6 +174,7 @@ class RestorePlan(msgspec.Struct, frozen=True, kw_only=True):
         problems = [f"{line.agent}: {line.reason}" for line in self.of("refused")]
         if not allow_unclaimed:
             problems += [f"{line.agent}: {line.reason}" for line in self.of("unclaimed")]
+        problems += (f"the log of {name} no longer has all input that came after it" for name in self.missing_input)
         for token in () if self.inputs is None else self.inputs.unknown:
             problems.append(f"no input with the token {token!r:.300} came after it")
         return tuple(problems)

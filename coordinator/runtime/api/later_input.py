@@ -10,16 +10,19 @@ from coordinator.runtime.http.errors import ApiError
 from protocol.control.messages import Inspect, Inspected
 from protocol.errors import LimitExceeded
 from protocol.restore.leaving_out import InputExclusion
+from protocol.restore.plan import RestorePlan
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Mapping, Sequence
 
     from coordinator.ledger import ParticipantRecord
     from coordinator.runtime.api.running import RunningCoordinator
-    from protocol.restore.plan import LaterInputs, RestorePlan
+    from protocol.restore.plan import LaterInputs
 
 INPUT_SECONDS_MAX: Final = 20.0
 """Generous, because the participant scans its entire input log."""
+_CHECK_SECONDS_MAX: Final = 5.0
+"""Short, because a participant that hangs may be the reason for the restore."""
 
 
 def read_choice(body: Mapping[str, object]) -> InputExclusion:
@@ -38,6 +41,32 @@ def run_since(service: RunningCoordinator, epoch: int) -> list[ParticipantRecord
         for record in service.ledger.participants.all()
         if record.live or record.state == LOST or base is None or record.ended_at >= base.started_at
     ]
+
+
+def lacking_input(hosts: Sequence[ParticipantRecord], answers: Sequence[object]) -> tuple[str, ...]:
+    """Return the participants that have answered that they lack input for a restore."""
+    pairs = zip(hosts, answers, strict=True)
+    return tuple(host.id for host, answer in pairs if isinstance(answer, Inspected) and answer.lacks_input)
+
+
+async def check_input(service: RunningCoordinator, epoch: int) -> RestorePlan:
+    """Return a plan that only says which participants lack input after an epoch. Works only on the leader."""
+    hub = service.driver.hub
+
+    async def ask(session: int) -> object:
+        try:
+            return await hub.asks.ask(
+                hub,
+                session,
+                lambda number: Inspect(session=session, request=number, epoch=epoch, input_only=True),
+                _CHECK_SECONDS_MAX,
+            )
+        except ApiError:
+            return None  # It still checks its log when it restores.
+
+    live = [record for record in service.ledger.participants.all() if record.live]
+    answers = await asyncio.gather(*(ask(record.session) for record in live))
+    return RestorePlan(epoch=epoch, agents=(), missing_input=lacking_input(live, answers))
 
 
 async def with_later_input(service: RunningCoordinator, plan: RestorePlan, choice: InputExclusion) -> RestorePlan:

@@ -12,14 +12,14 @@ from typing import TYPE_CHECKING, Any, Final
 from coordinator.policy import PolicySettings
 from coordinator.retention import DEFAULT
 from coordinator.runtime.api import views
-from coordinator.runtime.api.later_input import read_choice, with_later_input
+from coordinator.runtime.api.later_input import check_input, read_choice, with_later_input
 from coordinator.runtime.api.ledger_reader import no_savepoint
 from coordinator.runtime.http.errors import ApiError, json_answer, read_object
 from coordinator.runtime.participants.outside_edits import save_outside_edits
 from protocol.errors import IllegalName
 from protocol.ids import agent_id, participant_id, savepoint_name
 from protocol.limits import RENAMES_MAX
-from protocol.restore.leaving_out import UNKNOWN_HINT
+from protocol.restore.leaving_out import MISSING_HINT, UNKNOWN_HINT
 from protocol.restore.plan import RestorePlan
 
 if TYPE_CHECKING:
@@ -248,6 +248,7 @@ class Operations:
             not-committed: The epoch is not committed.
             bad-map: The map names an agent that is not in the epoch, or a name that is taken.
             no-later-input: No input after the epoch has one of the tokens.
+            input-missing: A participant no longer has all input that came after the epoch.
             left-out-full: The ledger cannot remember more tokens as left out.
             corrupt: The epoch is damaged.
             busy: Another requested restore has not started yet.
@@ -283,6 +284,7 @@ class Operations:
                 epoch = 0
             else:
                 epoch = self._reader.record(request).epoch
+            await self._require_input(epoch)
             if choice.tokens:
                 ledger = self._service.ledger
                 plan = RestorePlan(epoch=ledger.lineage.recovery_epoch if epoch is None else epoch, agents=())
@@ -315,6 +317,13 @@ class Operations:
         if wait:
             await self._wait_begun(number)
         return json_answer(views.rollback(self._service.ledger.state.rollbacks[number]), status=201)
+
+    async def _require_input(self, epoch: int | None) -> None:
+        # Every log keeps the input after the epoch that a crash would roll back to.
+        if epoch is None or epoch == self._service.ledger.lineage.recovery_epoch:
+            return
+        if problems := (await check_input(self._service, epoch)).problems():
+            raise ApiError(409, "input-missing", f"the epoch cannot be restored: {problems[0]}", MISSING_HINT)
 
     async def _wait_begun(self, incarnation: int) -> None:
         ledger = self._service.ledger

@@ -15,7 +15,14 @@ import msgspec
 
 from coordinator.ledger.records import EpochRecord
 from coordinator.ledger.shards import placed_shards
-from coordinator.runtime.api.later_input import INPUT_SECONDS_MAX, read_choice, run_since, with_later_input
+from coordinator.runtime.api.later_input import (
+    INPUT_SECONDS_MAX,
+    check_input,
+    lacking_input,
+    read_choice,
+    run_since,
+    with_later_input,
+)
 from coordinator.runtime.api.operations import read_renames
 from coordinator.runtime.http.errors import ApiError, json_answer, read_object
 from protocol.control.messages import Inspect, Inspected
@@ -94,7 +101,7 @@ class RestoreChecks:
         if not service.leads:
             return await service.forward.pass_on(request, body=body, seconds_max=CHECK_SECONDS_MAX)
         if choice and request.match_info["epoch"] == "start":
-            return json_answer((await with_later_input(service, RestorePlan(epoch=0, agents=()), choice)).document())
+            return json_answer((await with_later_input(service, await check_input(service, 0), choice)).document())
         record = await self._reader.readmission(request) or self._reader.record(request)
         if isinstance(record, EpochRecord) and not record.kept:
             raise ApiError(409, "not-committed", f"epoch {record.epoch} is {record.fate}: it cannot be restored")
@@ -152,6 +159,7 @@ class RestoreChecks:
         plan = _without_suspended(
             msgspec.structs.replace(plan, unread=unread), stay - gathered.here.keys(), samples=samples
         )
+        plan = msgspec.structs.replace(plan, missing_input=lacking_input(live, answers))
         # A departed host's input is replayed later by a recovery worker, so always show it in the preview.
         gone = any(host.may_have_shared_log and not host.live for host in run_since(service, record.epoch))
         if choice or gone or body.get("inputs"):

@@ -30,6 +30,7 @@ from protocol.control.alerts import (
     RETRYING,
     RULE_BROKEN,
     RULE_UNKNOWN,
+    SAVEPOINT_INPUT,
     STOPPED,
     SUSPENDED,
     UNDONE_CALLS,
@@ -145,6 +146,12 @@ _TEXTS: Final = {
         "resend the input that {participant} had acknowledged, with the same tokens, so that duplicates are ignored. "
         "This alert ends after a day, or when {participant} is restarted",
     ),
+    SAVEPOINT_INPUT: AlertText(
+        "savepoint is losing its later input",
+        "savepoints are losing their later input",
+        "without that input a restore needs allow_lost_input: raise input_log_bytes_max of {participant} in time, "
+        "or take a newer savepoint and `cleancut epoch unpin` this one",
+    ),
     DEADLOCK: AlertText(
         "cycle of calls",
         "cycles of calls",
@@ -231,7 +238,7 @@ def alert(participant: str, reported: Alert) -> dict[str, Any]:
         name=shlex.quote(reported.detail.partition(" ")[0]),  # of a rule or a limit
     )
     return {
-        # disk-full, database-away, blocked-loop, unreachable-peer, not-joined, rule-broken, rule-unknown, failed-start, missing-code, cannot-wake, stopped, dead-letters, output-in-doubt, gap, lost-input, undone-calls, deadlock, suspended, missing-agent, held-message, paused-limit, unsaved-files, incomplete-history, async-standby or retrying  # noqa: E501, RUF100 - the docs generator reads one line
+        # disk-full, database-away, blocked-loop, unreachable-peer, not-joined, rule-broken, rule-unknown, failed-start, missing-code, cannot-wake, stopped, dead-letters, output-in-doubt, gap, lost-input, undone-calls, deadlock, suspended, missing-agent, held-message, paused-limit, unsaved-files, incomplete-history, savepoint-input, async-standby or retrying  # noqa: E501, RUF100 - the docs generator reads one line
         "kind": reported.kind,
         "participant": participant,  # the reporting participant
         "agent": reported.agent or None,  # the affected agent, if any

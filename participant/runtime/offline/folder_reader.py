@@ -36,6 +36,7 @@ from participant.runtime.persistence.ledgers.view import LedgerView
 from protocol.control.operator_requests import IN_DOUBT, RETRYING, Page, cursor_of, page_of
 from protocol.errors import ObjectCorrupt, StoreError
 from protocol.history.records import FORGOTTEN, Turn, decode_turn
+from protocol.offline.reader import input_position
 from protocol.system.files import FolderFiles
 from protocol.system.folder import LOG_NAME, OLD_LOG_NAMES
 
@@ -45,6 +46,7 @@ if TYPE_CHECKING:
     from participant.logs.segment import Batch
     from participant.logs.turns.records import Record
     from protocol.envelope import Envelope
+    from protocol.ports import ObjectStore
     from protocol.restore.ancestry import LeftOut
     from protocol.restore.plan import LaterInputs
 
@@ -301,6 +303,22 @@ def later_input(folder: Logs, epoch: int, rules: Sequence[LeftOut]) -> dict[str,
         logs.name: _read(logs, PartName.INPUTS, read) if is_here(logs) else "its log is not in this folder"
         for logs in (participants_in(folder) if folder.is_dir() else ())
     }
+
+
+def lacking_input(folder: Logs, store: ObjectStore, epoch: int) -> tuple[str, ...]:
+    """Return the participants whose logs no longer have all input after an epoch. Raises like `history_page`."""
+
+    def first_position(files: _Records | RowRecords) -> int:
+        return next((batch.first for batch in files.batches()), 0)
+
+    if not folder.is_dir():
+        return ()
+    lacking = []
+    for logs in filter(is_here, participants_in(folder)):
+        position = input_position(store, epoch, logs.name) if epoch else 0
+        if position is not None and _read(logs, PartName.INPUTS, first_position) > position + 1:
+            lacking.append(logs.name)
+    return tuple(lacking)
 
 
 def inputs_after(participant: Logs, position: int, rules: Sequence[LeftOut] = ()) -> list[Envelope]:

@@ -63,10 +63,9 @@ async def test_input_stays_for_an_old_kept_epoch_and_goes_with_it(tmp_path):
         await _until_deleted(desk)
         if epoch == 180:
             await desk.input_log.check(epoch=3, position=cut[3], ancestry=None)
-            assert await desk.input_log.missing(3) == ""
+            assert desk.input_log.missing(3, cut[3]) is None
     with pytest.raises(InputsMissing):
         await desk.input_log.check(epoch=3, position=cut[3], ancestry=None)
-    assert "may not be in the log" in await desk.input_log.missing(3)
     await closed(desk)
 
 

@@ -439,7 +439,7 @@ async def test_going_back_beyond_what_was_deleted_is_refused_by_name_and_can_be_
     with pytest.raises(InputsMissing, match="deleted after later epochs committed") as error:
         await desk.input_log.check(epoch=1, position=first, ancestry=None)
     assert error.value.wanted == first + 1
-    desk.input_log._allow_lost = True
+    desk.input_log.allow_lost = True
     await desk.input_log.check(epoch=1, position=first, ancestry=None)
     await desk.input_log.check(epoch=2, position=desk.input_log.position, ancestry=None)
     count = await desk.restore(WriterId(3, 1), epoch=1, position=first)
@@ -462,7 +462,7 @@ async def test_a_savepoint_can_be_gone_back_to_after_any_number_of_epochs_and_in
         desk.input_log.committed(epoch)
         await _until_deleted(desk)
     await desk.input_log.check(epoch=3, position=cut[3], ancestry=None)
-    assert await desk.input_log.missing(3) == ""
+    assert not list(desk.input_log.alerts())
     await closed(desk)
 
     again = Desk(tmp_path, bytes_max=1024 * KIB)
@@ -470,7 +470,9 @@ async def test_a_savepoint_can_be_gone_back_to_after_any_number_of_epochs_and_in
     assert await again.restore(WriterId(2, 2), epoch=3, position=cut[3]) == 117
     assert [value[0] for value in again.entered] == list(range(3, 120))
     blob = b"x" * (40 * KIB)
+    alerts = []
     for epoch in range(120, 150):
+        alerts += again.input_log.alerts()
         again.input_log.cut(epoch)
         await again.add([epoch, blob])
         again.input_log.retain([3])
@@ -478,9 +480,10 @@ async def test_a_savepoint_can_be_gone_back_to_after_any_number_of_epochs_and_in
         await _until_deleted(again)
     with pytest.raises(InputsMissing):
         await again.input_log.check(epoch=3, position=cut[3], ancestry=None)
-    assert "input that was acknowledged after epoch 3 is not in the log any more" in await again.input_log.missing(3)
-    assert "refuse to restore it" in await again.input_log.missing(3)
-    assert await again.input_log.missing(149) == ""
+    assert alerts[0].detail == "epoch 3 will soon lose its later input"
+    assert alerts[-1].detail == "epoch 3 has lost its later input"
+    again.input_log.retain([])
+    assert not list(again.input_log.alerts())
     assert again.input_log.statistics()["inputs_log_bytes"] < 700 * KIB
     await closed(again)
 

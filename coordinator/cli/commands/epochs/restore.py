@@ -130,7 +130,7 @@ def _preview(session: Session, wanted: RestoreOptions, number: int, *, stopped: 
         note("every agent restarts from its initial state")
         if horizon := field(session.client.read("status"), "retention", "horizon"):
             note(f"steps and outputs from before epoch {horizon} are forgotten by retention: they may happen again")
-        if not wanted.choice:
+        if not wanted.choice and not stopped:
             return
     body = {"allow_unclaimed": wanted.allow_unclaimed, **wanted.choice.body()}
     body |= {"map": dict(wanted.renames)} if wanted.renames else {}

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 from coordinator.cli.arguments.user_code import agents_of, load
 from coordinator.cli.display.output import field, items, plural, print_json, print_table, safe, say
 from coordinator.cli.exits import Exit, Failure
-from protocol.restore.leaving_out import UNKNOWN_HINT, InputExclusion
+from protocol.restore.leaving_out import MISSING_HINT, UNKNOWN_HINT, InputExclusion
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -124,12 +124,18 @@ def require_restorable(session: Session, document: Any) -> None:  # noqa: ANN401
         raise Failure(
             Exit.REFUSED,
             f"{describe_target(document)} would not be restored: {first}{more}",
-            f"nothing was touched; {UNKNOWN_HINT}"
-            if field(document, "inputs", "unknown")
-            else "nothing was touched; start participants with the right code, or see --allow-unclaimed",
+            f"nothing was touched; {_remedy(document)}",
             code="restore-refused",
             shown=session.as_json,
         )
+
+
+def _remedy(document: Any) -> str:  # noqa: ANN401 - JSON
+    if field(document, "missing_input"):
+        return MISSING_HINT
+    if field(document, "inputs", "unknown"):
+        return UNKNOWN_HINT
+    return "start participants with the right code, or see --allow-unclaimed"
 
 
 def load_codes(places: Sequence[str]) -> tuple[list[AgentCode], dict[str, str] | None]:
@@ -188,6 +194,8 @@ def folder_plan(
     samples: bool = False,
 ) -> RestorePlan:
     """Like `offline_plan`, but also previews later input from the folder's or database's logs. 0 is the start."""
+    from msgspec.structs import replace
+
     from coordinator.cli.sources.local import reader
     from protocol.restore.plan import RestorePlan
 
@@ -195,6 +203,10 @@ def folder_plan(
     plan = RestorePlan(epoch=0, agents=())
     if epoch:
         plan = offline_plan(session, epoch, app, None, None, renames or {}, samples=samples)
+    last = session.home.last_program()
+    if session.one_folder and last is not None and not last.allow_lost_input:
+        missing = reader().lacking_input(session.home.logs, session.open_store(None, None), epoch)
+        plan = replace(plan, missing_input=missing)
     state = session.home.ledger().state
     rules = (*state.left_out, *choice.rules(epoch, state.next_incarnation))
     return choice.preview(plan, reader().later_input(session.home.logs, epoch, rules))

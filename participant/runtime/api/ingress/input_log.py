@@ -55,6 +55,7 @@ from participant.logs.inputs import (
 from participant.logs.segment import CorruptLog
 from participant.runtime.base.part import Part
 from protocol.calls import CANCEL_TYPE, SIGNAL
+from protocol.control.alerts import SAVEPOINT_INPUT, Alert
 from protocol.envelope import OUTSIDE, Envelope
 from protocol.errors import (
     ConfigError,
@@ -97,6 +98,8 @@ _COMPACTION_INTERVAL_BYTES: Final = 16 * MIB
 """The most new input between two compactions."""
 _LOG_BYTES_PER_RECEIPT: Final = 512
 """Old receipts must not fill a small log. Each takes about 50 bytes, and the log holds several copies."""
+_SAVEPOINT_ALERT_SHARE: Final = 3 / 8
+"""Savepoints lose their input when the log is half full. The alert comes early enough for an operator to act."""
 REPLAYED_AT_ONCE: Final = 256
 """Replay yields to the event loop after this many inputs."""
 RECENT_RECEIPTS: Final = 1_024
@@ -205,7 +208,7 @@ class InputLog(Part):
         self._received_digest = received_digest
         self._table_replaces_receipt = replaces_receipt
         self._digests = digests
-        self._allow_lost = allow_lost
+        self.allow_lost = allow_lost
         self._relays = relays
         self._waiting: deque[tuple[int, InputRecord, Delivery]] = deque()
         """Inputs that were written, and have not entered. They may not be durable yet."""
@@ -394,24 +397,35 @@ class InputLog(Part):
         Raises:
             InputsMissing: Some input is missing, and `allow_lost` is off.
         """
+        missing = self.missing(epoch, position, ancestry)
+        if missing is not None and not self.allow_lost:
+            raise missing
+
+    def missing(self, epoch: int, position: int | None, ancestry: Ancestry | None = None) -> InputsMissing | None:
+        """Return the input that a restore would have to replay and the log lacks. See `hold` for arguments."""
         if position is None:
             position = self._begins_at(epoch, ancestry)
         first = self._log.extent.first
-        if first > position + 1 and not self._allow_lost:
-            raise InputsMissing(self._log.where, wanted=position + 1, first=first)
+        if first > position + 1:
+            return InputsMissing(self._log.where, wanted=position + 1, first=first)
+        return None
 
-    async def missing(self, epoch: int) -> str:
-        """Describe any input after an epoch that is missing from the log, for the restore check; else return ""."""
-        position = self._index.position_of(epoch)
+    def alerts(self) -> Iterator[Alert]:
+        """Report the savepoints whose later input is about to be deleted, or has been."""
+        if self.allow_lost:
+            return
         first = self._log.extent.first
-        if position is None and not self._relays and not self._index.reaches(epoch, first):
-            return f"input after epoch {epoch} may not be in the log any more: a restore then needs allow_lost_input"
-        if position is None or first <= position + 1:
-            return ""
-        rest = (
-            "it would be lost" if self._allow_lost else "this participant will refuse to restore it (allow_lost_input)"
-        )
-        return f"some of the input that was acknowledged after epoch {epoch} is not in the log any more: {rest}"
+        # Records that neither a savepoint nor a recent epoch needs are deleted first, so they do not count.
+        needed_records = self._log.next - max(first, self._index.deletable(first=first))
+        needed_bytes = self.size * needed_records // max(1, self.record_count)
+        details = []
+        for mark in reversed(self._index.savepoint_marks()):
+            if mark.position + 1 < first:
+                details.append(f"epoch {mark.epoch} has lost its later input")
+            elif needed_bytes > self._bytes_max * _SAVEPOINT_ALERT_SHARE:
+                details.append(f"epoch {mark.epoch} will soon lose its later input")
+        if details:
+            yield Alert(kind=SAVEPOINT_INPUT, count=len(details), detail="; ".join(details))
 
     async def later(self, epoch: int, rules: Sequence[LeftOut]) -> LaterInputs:
         """The input that came after an epoch, for the preview of a restore. Raises `StoreError`."""

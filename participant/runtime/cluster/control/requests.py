@@ -90,11 +90,26 @@ class Requests:
                 inputs = str(error)
             self._send(Inspected(session=request.session, request=request.request, inputs=inputs), connection)
             return
-        answer = await self._inspection.inspect(request)
-        missing = "" if self._gate.log is None else await self._gate.log.missing(request.epoch)
-        if missing:
-            answer = msgspec.structs.replace(answer, notes=(*answer.notes, missing))
-        self._send(answer, connection)
+        answer = Inspected(session=request.session, request=request.request)
+        if not request.input_only:
+            answer = await self._inspection.inspect(request)
+        self._send(await self._check_input(request.epoch, answer), connection)
+
+    async def _check_input(self, epoch: int, answer: Inspected) -> Inspected:
+        """Add to the answer whether the log has the input that a restore would replay."""
+        log = self._gate.log
+        if log is None:
+            return answer
+        try:
+            position = await self._inspection.input_position(epoch, self._core.id)
+        except SnapshotError as error:
+            return msgspec.structs.replace(answer, notes=(*answer.notes, f"its input log was not checked: {error}"))
+        if log.missing(epoch, position) is None:
+            return answer
+        if not log.allow_lost:
+            return msgspec.structs.replace(answer, lacks_input=True)
+        note = f"some of the input that was acknowledged after epoch {epoch} is not in the log: it would be lost"
+        return msgspec.structs.replace(answer, notes=(*answer.notes, note))
 
     async def _consult(self, request: Consult, connection: int) -> None:
         if isinstance(request.what, ReadReply):

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 from functools import partial
 from typing import TYPE_CHECKING
 
 from participant.runtime.cluster.operators.restore_check import inspect
 from participant.runtime.cluster.operators.state_check import check_states
+from protocol.offline.reader import input_position
 
 if TYPE_CHECKING:
     from participant.runtime.execution.steps.runner import StepRunner
@@ -21,11 +23,13 @@ class Inspection:
     ) -> None:
         self._program = program
         self._sinks = resources.sinks
+        self._store = resources.store
         self._steps = steps
         self._check_states = partial(
             check_states,
             store=resources.store,
             keys=resources.keys,
+            sinks={sink.name for sink in resources.sinks},
             registry=program.registry,
             allow_cloudpickle=allow_cloudpickle,
         )
@@ -34,6 +38,10 @@ class Inspection:
     def has_silent_sink(self) -> bool:
         """Whether a sink cannot list the outputs that it has taken."""
         return any(getattr(sink, "outputs_after", None) is None for sink in self._sinks)
+
+    async def input_position(self, epoch: int, participant: str) -> int | None:
+        """See `protocol.offline.reader.input_position`."""
+        return await asyncio.to_thread(input_position, self._store, epoch, participant)
 
     async def inspect(self, request: Inspect) -> Inspected:
         """Answer for one epoch."""

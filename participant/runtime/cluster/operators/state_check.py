@@ -51,6 +51,7 @@ def check_states(
     allow_cloudpickle: bool,
     shards: Shards = NO_SHARDS,
     samples: bool = False,
+    sinks: Collection[str] | None = None,
 ) -> Incompatibilities:
     """Check agents of an epoch. Blocks.
 
@@ -64,6 +65,7 @@ def check_states(
         allow_cloudpickle: The participant's setting.
         shards: Their agents are checked, too.
         samples: See `EpochReader`.
+        sinks: Names of the sinks here; None: outputs are not checked.
     """
     if not agents and not shards:
         return Incompatibilities()
@@ -94,11 +96,20 @@ def check_states(
                 try:
                     refuse_foreign_pickles(keys, member.participant, (snapshot,))
                     check_fields(cls, snapshot.id, read_fields(snapshot, reader.read), snapshot.state_version, allowed)
+                    # An on-demand agent only waits for its sink, so it does not fail the restore.
+                    if sinks is not None and snapshot.outputs and snapshot.id not in shards:
+                        _require_sinks(reader, snapshot.id, sinks)
                 except RecoveryError as error:
                     states.append((snapshot.id, str(error).removeprefix(f"agent {snapshot.id}: ")))
         return Incompatibilities(tuple(states), tuple(messages))
     except (StoreError, SnapshotError) as error:
         return Incompatibilities(notes=(f"the epoch's states cannot be read here: {error}",))
+
+
+def _require_sinks(reader: EpochReader, agent: str, sinks: Collection[str]) -> None:
+    for output in reader.outputs(agent):
+        if output.sink not in sinks:
+            raise RecoveryError(f"it holds outputs for sink {output.sink!r}: add that sink to its participant")
 
 
 def _undecodable(

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Final
 
+from msgspec.structs import replace
+
 from participant.agents.persistence.history import redactor_of
 from protocol.errors import ConfigError
 from protocol.restore.last_program import LastProgram, write_last_program
@@ -67,7 +69,7 @@ def set_up(folder: NamedFolder, config: ParticipantConfig, program: Program) -> 
     for name in (STORE_NAME, COORDINATOR_NAME):
         (path / name).mkdir(mode=0o700, exist_ok=True)
     sync(path)
-    write_last_program(path, describe_program(program, config.id))
+    write_last_program(path, replace(describe_program(program, config.id), allow_lost_input=config.allow_lost_input))
 
 
 def describe_program(program: Program, participant: str) -> LastProgram:
