@@ -191,6 +191,11 @@ class Matcher:
         lent = (self._lent[key] for key in self._keys_of(call) if key in self._lent)
         return next((recorded for recorded in lent if recorded.position not in self.released_guesses), None)
 
+    def lend(self, recorded: RecordedCall) -> None:
+        """Record that a call which is not equal has received this record."""
+        for digest in _recorded_digests(recorded):
+            self._lent[*recorded.position[:2], digest, recorded.traits.owner] = recorded
+
     def forget_lent(self, position: Position) -> None:
         """Record that the call which took this position has not received the result of another."""
         self._lent = {key: lent for key, lent in self._lent.items() if lent.position != position}
@@ -368,8 +373,7 @@ class Matcher:
         has_acted = recorded.position in self._ends or (recorded.position in self._claims and not call.harmless)
         # The digests of earlier releases include what steps change, so an equal one proves nothing.
         if is_guess and has_acted and recorded.traits.identity and not call.declares_intent:
-            for digest in _recorded_digests(recorded):
-                self._lent[str(call.kind), call.name, digest, recorded.traits.owner] = recorded
+            self.lend(recorded)
         return True
 
     def _add(self, recorded: RecordedCall, *groups: Hashable) -> None:

@@ -192,6 +192,24 @@ class RunRecords:
             return False
         return match_of(record, call) is not Match.EQUAL
 
+    def correct_record(self, call: Call, outcome: FinishedStep) -> None:
+        """Make a side effect's record describe the call that has produced its outcome.
+
+        A step outlives a rollback. So a similar call of an earlier run may have replaced the claim after this run had
+        loaded it.
+        """
+        loaded = self.matcher.earlier.get(call.position)
+        if loaded is None or call.traits is None or outcome.identity in {b"", loaded.traits.identity}:
+            return
+        record = RecordedCall(call.position, outcome.intent, replace(call.traits, identity=outcome.identity))
+        match = match_of(record, call)
+        if match is Match.DIFFERENT:
+            return  # an operator or ``diverged=`` has accepted it
+        self._run.history.calls.append(record)
+        self.matcher.forget_lent(call.position)
+        if match is Match.SIMILAR:
+            self.matcher.lend(record)
+
     def step_id_of(self, record: RecordedCall) -> str:
         """Return the id under which an earlier run made a call."""
         assert self._host.steps is not None, "calls have been recorded"

@@ -684,6 +684,8 @@ class Dispatcher:
         else:
             if state.claimed is None:
                 self._caller.counts["steps_replayed"] += 1
+            if state.run.records.exist and not (call.harmless or call.key or call.declares_intent):
+                state.run.records.correct_record(call, outcome)
             calls.result_bytes += len(outcome.result)
             if calls.result_bytes > TURN_RESULTS_BYTES_MAX:
                 raise LimitExceeded(
