@@ -79,7 +79,7 @@ async def test_a_restore_that_lacks_input_is_refused_until_the_loss_is_allowed(t
         await cleancut("epoch restore start --yes", Exit.REFUSED)
         await cleancut("epoch restore latest --check")
 
-    async with Participant(Counter("a"), folder=tmp_path, input_log_bytes_max=1 << 20) as team:
+    async with Participant(Counter("a"), folder=tmp_path, input_log_bytes_max=1 << 20, strict=True) as team:
         await cleancut("epoch trigger --name before")
         for _ in range(12):
             await team.call("counter/a", Say(os.urandom(40_000).hex()))
@@ -89,7 +89,11 @@ async def test_a_restore_that_lacks_input_is_refused_until_the_loss_is_allowed(t
     await assert_refused()
     async with Participant(Counter("a"), folder=tmp_path, allow_lost_input=True):
         assert "would be lost" in await cleancut("epoch restore before --check")
-        await cleancut("epoch restore before --yes")
+    async with Participant(Counter("a"), folder=tmp_path):
+        await cleancut("epoch restore before --yes", Exit.REFUSED)
+    await cleancut("epoch restore before --yes")  # its next start decides
+    async with Participant(Counter("a"), folder=tmp_path, allow_lost_input=True) as team:
+        assert await team.call("counter/a", Say("")) < 13
 
 
 async def test_a_restore_that_lacks_a_sink_is_refused(tmp_path, cleancut):

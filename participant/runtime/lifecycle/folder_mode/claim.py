@@ -69,7 +69,10 @@ def set_up(folder: NamedFolder, config: ParticipantConfig, program: Program) -> 
     for name in (STORE_NAME, COORDINATOR_NAME):
         (path / name).mkdir(mode=0o700, exist_ok=True)
     sync(path)
-    write_last_program(path, replace(describe_program(program, config.id), allow_lost_input=config.allow_lost_input))
+    write_last_program(
+        path,
+        replace(describe_program(program, config.id), allow_lost_input=config.allow_lost_input, strict=config.strict),
+    )
 
 
 def describe_program(program: Program, participant: str) -> LastProgram:
