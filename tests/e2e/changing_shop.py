@@ -114,7 +114,7 @@ class Desk(Agent, kind="desk"):
             return
         if order.name == "book":
             await ctx.ask("is that right?", answer=bool)
-        await ctx.step(ship, "by air" if "last-step" in CODE else order.name, idempotent=True)
+        await ctx.step(ship, "by air" if "last-step" in CODE else order.name, idempotent=True, diverged="refuse")
 
     if "no-handler" not in CODE:
 

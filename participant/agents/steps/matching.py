@@ -9,8 +9,8 @@ Calls are matched by content first, and by order second:
    chance, and then takes an equal record of any lane.
 2. If an equal record was given to another call, that match was wrong, and the run must not continue (`lent_record`).
 3. It takes the next record with its name in its lane. Unless that is similar, the call has diverged. A repeatable call
-   accepts that. Any other harmless step leaves a different record alone, and is new. For the requests and runs of a
-   framework, `participant.agents.steps.inputs` decides.
+   accepts that. After an edit, any other harmless step leaves a different record alone, and is new. For the requests
+   and runs of a framework, `participant.agents.steps.inputs` decides.
 4. Otherwise it is new, and gets an ordinal that no run has used.
 
 Rule 3 is a guess. A step that a timeout had prevented may be reached this time, and take the position of the fallback

@@ -337,6 +337,17 @@ async def test_harmless_steps_may_be_added_removed_and_moved(tmp_path, option, e
     assert BOOK == ["ann", "bob"]
 
 
+@pytest.mark.parametrize("is_bound", [False, True])
+async def test_an_idempotent_step_that_draws_a_new_key_does_not_run_again(tmp_path, is_bound):
+    async def body(ctx, agent):
+        call = pay, "ann", secrets.token_urlsafe()
+        return await ctx.step(*([partial(*call)] if is_bound else call), idempotent=True)
+
+    async with redeployed(tmp_path, body, body) as turn:
+        assert turn.parked.cause == "diverged"
+    assert BOOK == ["ann"]
+
+
 async def test_an_added_harmless_step_does_not_change_the_winner_of_a_recorded_race(tmp_path):
     def version(*, added):
         async def body(ctx, agent):

@@ -85,6 +85,24 @@ async def test_an_approval_that_is_asked_again_does_not_pay_again(tmp_path):
     assert BOOK == ["ann"]
 
 
+@pytest.mark.parametrize("how", ["step", "call"])
+async def test_a_lookup_before_a_commit_does_not_repeat_the_payment_after_it(tmp_path, how):
+    async def body(ctx, agent):
+        await ctx.step(think, idempotent=True)
+        await ctx.commit()
+        return await SPELLINGS[how](ctx)
+
+    async with redeployed(tmp_path, body, body, body) as turn:
+        assert await turn.result() == "receipt ann"
+    assert BOOK == ["ann"]
+
+
+async def counts_and_calls(ctx, agent):
+    agent.count += 1
+    await ctx.commit()
+    await ctx.call("bank/main", Payment("ann"))
+
+
 async def counts(ctx, agent):
     await ctx.step(pay, "ann")
     agent.count += 1
@@ -122,7 +140,9 @@ async def pays_many_at_once(ctx, agent):
     await ctx.commit()
 
 
-@pytest.mark.parametrize("body", [counts, sends, shows_progress, pays_many, catches_errors, pays_many_at_once])
+@pytest.mark.parametrize(
+    "body", [counts, counts_and_calls, sends, shows_progress, pays_many, catches_errors, pays_many_at_once]
+)
 async def test_a_repetition_that_cannot_be_replayed_fails_with_the_remedy(tmp_path, body):
     async with redeployed(tmp_path, body, body) as turn:
         assert "if not ctx.committed" in await turn.failure()

@@ -220,7 +220,12 @@ class CallMatching:
             return True
         if not (isinstance(call, StepCall) and call.runs_if_different):
             return False
-        # Nothing tells an edited step from an added one, and running it is right for both.
+        following = next(matcher.candidates(call), None)
+        if following is not None and not records.has_other_code and records.is_harmless(following):
+            # No edit has added it. It may have drawn a new idempotency key, with which the service would act again.
+            call.runs_if_different = False
+            return False
+        # Nothing tells an edited step from an added one, and both are declared safe to run.
         with_effects = (record for record in matcher.candidates(call) if not records.is_harmless(record))
         matcher.match_by_position(call, among=with_effects)
         return True

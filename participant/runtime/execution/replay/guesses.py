@@ -88,7 +88,7 @@ def is_contested_step(context: Context, call: Call, disputes: Disputes | None) -
     """Whether a step with side effects would diverge. In a loop, it may be the next item's step."""
     if not isinstance(call, StepCall):
         return False
-    if call.harmless or call.diverged != "refuse":
+    if call.repeatable or call.diverged != "refuse":
         return False
     if disputes is not None and any(other.call and other.call.name == call.name for other in disputes.deferred):
         return True  # that call may hold this one's record

@@ -39,6 +39,7 @@ class RestartedHandler:
         self._questions = before.questions
         self._passed_records = before.passed_records
         self._undecided = 0
+        self._commits_skipped = 0
         self.error: LocalProtocolError | None = None
         self.repeated = ""
         """The name of a side effect whose result was replayed since the last commit."""
@@ -112,7 +113,7 @@ class RestartedHandler:
             if verdict is Repetition.RUN:
                 return await start()
             if verdict is Repetition.STOP or committed.outcome is None:
-                raise self.stop(run, f"it has reached {effect.name} again, which was done before ctx.commit()")
+                raise self.stop(run, f"it has reached {effect.name} again, which an earlier run has done")
             self.repeated = effect.name
             return result_of(committed.outcome)
 
@@ -163,8 +164,16 @@ class RestartedHandler:
         recorded = {*run.history.sleeps(), *((CALL, "", 0, request) for request in requests)}
         return self._passed_records or not recorded <= records.waits_reached
 
-    def committed(self, before: BeforeCommit) -> None:
-        """Continue in the next turn."""
+    def skips_commit(self, run: HandlerRun) -> bool:
+        """Whether a commit without changes is one that the handler has made before, on the way to its records."""
+        if run.follows_commit or self._commits_skipped >= run.context.commit_count or not self.has_passed_records(run):
+            return False
+        self._commits_skipped += 1
+        return True
+
+    def committed(self, before: BeforeCommit, unreached: list[SideEffect]) -> None:
+        """Continue in the next turn, which has no records of the `unreached` calls."""
+        self._effects += unreached
         self._passed_records = before.passed_records
         self.repeated = ""
 
@@ -192,8 +201,23 @@ def entry_after_commit(run: HandlerRun, inherited: FinishedStep | None) -> Finis
         after = replace(after, questions=(*before.questions, *_questions(run))[: before_commit.EFFECTS_MAX])
     after = replace(after, patches=patches, code_version=run.records.code_version)
     if run.restarted is not None:
-        run.restarted.committed(after)
+        loops = [effect for effect in after.effects if effect.in_loop]
+        unreached = [call for call in _unreached_calls(run) if not any(effect.match(call) for effect in loops)]
+        if unreached:
+            after = replace(after.extended(unreached, passed_records=True, saves_progress=False), passed_records=True)
+        run.restarted.committed(after, unreached)
     return inherited if after == before else before_commit.to_entry(after, run.context.turn_id)
+
+
+def _unreached_calls(run: HandlerRun) -> Iterator[SideEffect]:
+    """The calls to other agents that an earlier run made in this turn, and this run has not."""
+    calls = {key: (record.name, record.target, record.identity) for key, record in run.history.requests.items()}
+    for entry in run.context.host.journals.get(run.context.turn_id, {}).values():
+        if entry.kind == CALL and not entry.shown and not (note := decode_note(entry.result)).read:
+            calls[entry.key] = entry.name, note.target, entry.identity
+    for request_id, (name, target, encoded) in calls.items():
+        if (CALL, "", 0, request_id) not in run.records.waits_reached and (identity := decode_identity(encoded)):
+            yield SideEffect(name, "", target, identity)
 
 
 def _questions(run: HandlerRun) -> Iterator[Identity]:

@@ -197,6 +197,8 @@ class Commits:
         )
         if restarted and behind and nothing_done:
             return []
+        if run.restarted is not None and not _has_pending_changes(host, context) and run.restarted.skips_commit(run):
+            return []
         unmatched = [
             record
             for record in run.matching.unmatched_steps(after_failures=restarted)
@@ -204,7 +206,8 @@ class Commits:
         ]
         if not unmatched or self._steps is None:
             _warn_if_between_steps(context, run, pending.lanes)
-            commit = partial(self._scheduler.commit_so_far, host, progress=not (behind or nothing_done))
+            is_repeating = run.restarted is not None and run.restarted.has_passed_records(run)
+            commit = partial(self._scheduler.commit_so_far, host, progress=not (behind or nothing_done or is_repeating))
             if host.files is None:
                 commit()
             elif (saving := host.files.manager.commit_if_saved(context, commit)) is not None:
