@@ -68,7 +68,7 @@ def letter_not_kept(patcher: Patcher) -> None:
 
 def retried_letter_stays(patcher: Patcher) -> None:
     """A dead letter remains after it is retried or dropped."""
-    patcher.method(letters, "drop", lambda _: lambda agent, identity: agent.letters.get(identity))
+    patcher.method(letters, "drop", lambda _: lambda agent, identity: agent.dead_letters.get(identity))
 
 
 def decision_unlogged(patcher: Patcher) -> None:
