@@ -319,8 +319,8 @@ UNDECLARED_NS: Final = 3_000_000_000
 """Time for a participant that declares a missing agent's kind to join. Then one that takes the kind creates the agent.
 """
 SUSPECT_NS: Final = 1_000_000_000
-"""A participant is lost if its control connection has closed and it is not back after this long. It dials again within
-0.1 s, and once more if that coordinator does not lead."""
+"""The shortest time in which the leader ends a session without proof of death. A recovery worker whose control
+connection has closed gets this long. It dials again within 0.1 s, and once more if that coordinator does not lead."""
 PROBE_PAUSE_NS: Final = 50_000_000
 """Pause before the leader asks again whether a participant still listens. A process that dies closes one socket after
 the other, and its control connection may be the first."""

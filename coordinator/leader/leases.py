@@ -39,7 +39,7 @@ class Lease(msgspec.Struct, kw_only=True):
     disconnected_at: Instant | None = None
     """When its connection closed. None if it is connected, or has never connected to this leader."""
     listens: bool = False
-    """Its port accepted the last probe, so a closed connection does not mean that the process has ended."""
+    """Its own port accepted the last probe."""
     evict_at: int | None = None
     """When it will be evicted as unfit (`coordinator.leader.fitness`). Its effect lease is not renewed meanwhile."""
     newcomer: bool = False
@@ -235,7 +235,7 @@ class Leases:
 
         Args:
             now: The current instant.
-            suspect_ns: Sessions whose connection closed this long ago also expire, unless their port is open.
+            suspect_ns: Recovery workers whose connection closed this long ago also expire.
                 None: only the lease decides.
         """
         if now < self.next_check:
@@ -256,8 +256,13 @@ class Leases:
             if now - lease.heard_at > self.lease_ns + lease.grace_ns
             or (
                 suspect_ns is not None
-                and not lease.listens
                 and lease.disconnected_at is not None
                 and now - lease.disconnected_at > suspect_ns
+                and self._ends_with_connection(lease)
             )
         ]
+
+    def _ends_with_connection(self, lease: Lease) -> bool:
+        # A recovery worker ends while its host's port stays open, so no probe could ever show that it is gone.
+        record = self._ledger.participants.by_session(lease.session)
+        return record is not None and bool(record.stands_in)

@@ -4,13 +4,13 @@ A live process listens for its peers, whatever happens to its control connection
 address of each participant that is not connected:
 
     * The port is closed: the process has ended, and the participant is lost at once.
-    * The port is open: the process may only be paused, so it gets the whole silence timeout.
-    * No answer, or no address (MQTT, in memory): it is lost `SUSPECT_NS` after its connection closed.
+    * The port is open or does not answer, or there is none (MQTT, in memory): the process may be alive, so it gets the
+      whole silence timeout. A proxy that restarts closes connections, too.
 
 An address of another network, or one behind a firewall, may always refuse. So a refusal counts at once only if the
 address has accepted a probe of this leader, or belongs to a worker of a database, which others must be able to reach.
-Otherwise it counts once the participant has had time to find this leader. A wrong verdict only costs a needless
-failover, because a process that was declared lost is fenced.
+Otherwise it counts only against a participant that has had time to find a new leader, and has not. A wrong verdict
+only costs a needless failover, because a process that was declared lost is fenced.
 """
 
 from __future__ import annotations
@@ -130,7 +130,7 @@ class Prober:
         # Probe again until it is back or the ledger has ended the session, because the command for that may fail, too.
         self._schedule(event.session, Instant(now + target.pause_ns))
         target.pause_ns = min(2 * target.pause_ns, SUSPECT_NS)
-        is_overdue = now - lease.heard_at > LEASE_NS + RECONNECT_NS
+        is_overdue = not lease.has_registered and now - lease.heard_at > LEASE_NS + RECONNECT_NS
         is_conclusive = target.answers or self._context.in_database or is_overdue
         return lease if event.found == "refuses" and is_conclusive else None
 

@@ -5,7 +5,8 @@ from contextlib import suppress
 
 
 class Relay:
-    def __init__(self, to_port):
+    def __init__(self, to_port, port=0):
+        self.port = port
         self._to_port = to_port
         self._gates = [asyncio.Event()]
         """New connections use the last one."""
@@ -14,7 +15,7 @@ class Relay:
         self.heal()
 
     async def __aenter__(self):
-        self._server = await asyncio.start_server(self._serve, "127.0.0.1", 0)
+        self._server = await asyncio.start_server(self._serve, "127.0.0.1", self.port)
         self.port = self._server.sockets[0].getsockname()[1]
         return self
 

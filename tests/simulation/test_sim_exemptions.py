@@ -139,6 +139,8 @@ def test_the_log_of_a_process_that_was_overtaken_must_take_nothing(monkeypatch):
             truth._process.observer.event_arrives(LogSynced(1_000))
 
     monkeypatch.setattr(Turns, "check_resumed", and_is_not_fenced)
+    # The oracle needs a process that is overtaken while it lives, which a hasty leader brings about.
+    monkeypatch.setattr("coordinator.leader.leases.Leases._ends_with_connection", lambda *_: True)
     # Whether a run with these faults comes to that depends on its timing. The search starts at a seed that does.
     outcomes = (replay("twin-that-goes-on-after-its-successor", other_seed=more) for more in range(30, 90))
     outcome = next(outcome for outcome in outcomes if outcome.probes.get("turns.overtaken"))

@@ -118,7 +118,7 @@ def test_an_impossible_request_is_refused_and_changes_nothing():
 
 
 def test_a_damaged_newest_epoch_is_skipped_only_when_an_operator_names_an_older_one():
-    probes = carried_out(world(3, fault("epoch-spoilt", 5.0, "p1"), refuse=True))
+    probes = carried_out(world(3, fault("epoch-spoilt", 5.0, "p1"), refuse=True, lease_ns=1500 * MS))
     assert probes["restore.named_for_refusal"]
 
 

@@ -4,7 +4,7 @@ import json
 
 from coordinator.cli.arguments.parameter_types import RENAME
 from coordinator.ledger import Ledger, RegisterCommand, encode_command, parse_result
-from tests.coordinator_world import RECOVERING, World
+from tests.coordinator_world import LEASE_S, RECOVERING, World
 from tests.unit.coordinator.leader.test_rollbacks import commit, recovered
 
 
@@ -39,7 +39,7 @@ def test_names_that_grow_when_escaped_are_registered_and_taken_over_in_parts():
 
 def test_a_restore_whose_names_fit_no_command_is_refused():
     world = with_lost(long_ids(60))
-    world.run(2)
+    world.run(LEASE_S + 1)
     request = world.restore(1, allow_unclaimed=True)
     world.run(1)
     assert "do it in parts" in world.answers[request]["sentence"]

@@ -81,7 +81,7 @@ def test_address_that_never_answered_proves_nothing_when_it_refuses():
     world.run(3)
     assert world.ledger.state.incarnation == 1
     world.kill_participant("b")
-    assert seconds_until_lost(world, "b") >= SUSPECT_NS / SECOND
+    assert seconds_until_lost(world, "b") > LEASE_S - 0.5
 
 
 def test_refusal_without_a_connection_before_it_proves_nothing_though_it_comes_once_the_participant_is_suspected():
@@ -118,8 +118,8 @@ def test_no_answer_is_no_evidence():
     b = world.participants["b"]
     b.reached = False
     world.kill_participant("b")
-    assert seconds_until_lost(world, "b") >= SUSPECT_NS / SECOND
-    assert "for 1." in world.ledger.state.participants["b"].cause
+    assert seconds_until_lost(world, "b") > LEASE_S - 0.5
+    assert "its lease is" in world.ledger.state.participants["b"].cause
 
 
 def test_participant_without_an_address_is_not_asked():
@@ -128,7 +128,7 @@ def test_participant_without_an_address_is_not_asked():
     world.add("a", "b")
     world.run(until=world.ready)
     world.kill_participant("b")
-    assert seconds_until_lost(world, "b") >= SUSPECT_NS / SECOND
+    assert seconds_until_lost(world, "b") > LEASE_S - 0.5
     assert world.participants["b"].probes == []
 
 

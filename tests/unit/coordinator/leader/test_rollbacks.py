@@ -48,12 +48,12 @@ def test_participant_that_comes_back_takes_the_cluster_to_the_newest_epoch():
     assert world.replicas_agree()
 
 
-def test_closed_connection_is_suspicion_long_before_the_lease_is_over():
+def test_closed_connection_alone_does_not_shorten_the_lease():
     world = with_epoch("a", "b")
     before = world.now
     world.kill_participant("b")
     world.run(until=lambda: world.ledger.state.participants["b"].state == "lost")
-    assert (world.now - before) / SECOND < LEASE_S / 2
+    assert (world.now - before) / SECOND > LEASE_S - 0.5
 
 
 def test_silent_participant_is_lost_when_its_lease_is_over():
@@ -718,7 +718,7 @@ def test_map_that_is_invalid_is_refused_by_name_and_nothing_happens(renames, wor
 def test_map_to_a_name_that_nobody_hosts_is_refused_by_name():
     world = with_epoch("a", "b")
     world.kill_participant("b")
-    world.run(2)
+    world.run(LEASE_S + 1)
     request = world.restore(1, renames=(("worker/b", "worker/z"),))
     world.run(1)
     assert world.answers[request]["code"] == "not-placed"
@@ -728,7 +728,7 @@ def test_map_to_a_name_that_nobody_hosts_is_refused_by_name():
 def test_unclaimed_agents_are_dropped_only_on_request():
     world = with_epoch("a", "b")
     world.kill_participant("b")
-    world.run(2)
+    world.run(LEASE_S + 1)
     refused = world.restore(1)
     world.run(1)
     assert world.answers[refused]["code"] == "not-placed"
