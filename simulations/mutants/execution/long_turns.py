@@ -53,7 +53,7 @@ def others_come_between(patcher: Patcher) -> None:
         self.retries.hold(self.mailbox.popleft(), failure)
 
     patcher.method(
-        AgentHost, "hold", lambda hold: lambda self, failure: (hold if self.beginning else aside)(self, failure)
+        AgentHost, "hold", lambda hold: lambda self, failure: (hold if self.in_lifecycle_turn else aside)(self, failure)
     )
 
 

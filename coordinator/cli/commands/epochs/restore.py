@@ -116,7 +116,7 @@ def _resolved(session: Session, number: int | str) -> int:
 def _plan_for_next_start(session: Session, number: int, wanted: RestoreOptions) -> RestorePlan:
     """Plan the restore of a stopped program. Its next start may allow lost input, so only ``strict`` refuses that."""
     plan = folder_plan(session, number, wanted.choice)
-    last = session.home.last_program() if plan.missing_input else None
+    last = session.home.last_program() if session.home is not None and plan.missing_input else None
     if last is None or last.strict:
         return plan
     note("some input after it is no longer in the log: the next start fails without allow_lost_input=True")
