@@ -11,6 +11,7 @@ from participant.agents.hosting.host import AgentHost
 from participant.agents.replay.lanes import Lanes
 from participant.logs.turns import replay
 from participant.runtime.execution.replay.records import RunRecords
+from participant.runtime.execution.replay.repetitions import RestartedHandler
 from participant.runtime.execution.steps.dispatch import Dispatcher
 from participant.state import held
 
@@ -60,6 +61,7 @@ def others_come_between(patcher: Patcher) -> None:
 def commit_made_again(patcher: Patcher) -> None:
     """A handler that starts from its top repeats the commit that began its turn."""
     patcher.method(RunRecords, "is_behind", lambda _: lambda self: False)
+    patcher.method(RestartedHandler, "skips_commit", lambda _: lambda self, run: False)
 
 
 def inner_steps_repeated(patcher: Patcher) -> None:

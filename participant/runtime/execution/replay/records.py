@@ -154,6 +154,8 @@ class RunRecords:
         history = self._run.history
         input_digest = next(reversed(self._input_digests))
         earlier = self.matcher.earlier.get(call.position) if self.exist else None
+        if earlier is not None and self._replaces_unstarted(call):
+            earlier = None
         if history.patches and earlier is None:
             note_new_call(self._run)
         call.traits = Traits(
@@ -186,6 +188,12 @@ class RunRecords:
             history.calls.append(RecordedCall(call.position, earlier.intent, traits))
         else:
             history.calls.append(RecordedCall(call.position, call.intent, call.traits))
+
+    def _replaces_unstarted(self, call: Call) -> bool:
+        """Whether a call takes the position of a different one that never started, as during a drain. It is new."""
+        position = call.position
+        was_started = call.has_borrowed_record or position in self.step_ids or position in self.earlier.ranks
+        return position in self.matcher.inexact and not (was_started or call.matches_by_input)
 
     def _has_result_of_another_call(self, record: RecordedCall, call: Call) -> bool:
         if record.position not in self.earlier.ranks or (call.matches_by_input and not record.traits.identity):
