@@ -308,7 +308,6 @@ class WholeCell(Cell):
 
         Unsavable state does not block the turn. The error is deferred until an epoch or a rollback needs the state.
         """
-        self.check_unchanged()
         try:
             self.capture_now()
         except Unsavable as error:

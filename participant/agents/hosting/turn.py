@@ -146,6 +146,8 @@ class Turn(msgspec.Struct, eq=False):
         """
         host = self._host
         if host.capture_cell is not None:
+            if self.context.strict:  # it costs a second capture in each turn
+                host.capture_cell.check_unchanged()
             host.capture_cell.capture_before_turn()
         handler = self._handler
         function = handler.function  # called as an attribute, it would be looked for as a method first

@@ -1,6 +1,7 @@
 """Looks for changes that a program makes outside of turns to agents with their own `capture`.
 
-Each turn checks its own agent first. This part covers idle agents: a few at each epoch, and each when it leaves memory.
+Under ``strict``, each turn checks its own agent first. This part covers idle agents: a few at each epoch, and each when
+it leaves memory.
 """
 
 from __future__ import annotations

@@ -8,7 +8,8 @@ from participant.agents.replay import before_commit
 from participant.agents.replay.history import ReplayHistory
 from participant.agents.steps import identify, table
 from participant.agents.steps.fresh import Fresh
-from participant.agents.steps.matching import Matcher
+from participant.agents.steps.identity import Match
+from participant.agents.steps.matching import Matcher, match_of
 from participant.agents.steps.rules import Call
 from participant.runtime.execution.replay import identities, patches
 from participant.runtime.execution.replay.records import RunRecords
@@ -24,6 +25,17 @@ if TYPE_CHECKING:
 
 def _returns(owner: object, name: str, *, result: object) -> Patch:
     return lambda patcher: patcher.method(owner, name, lambda _: lambda *_arguments, **_keywords: result)
+
+
+def _equal_record_missed(patcher: Patcher) -> None:
+    _returns(Matcher, "_equal", result=None)(patcher)
+
+    def without_equal(original: Any) -> Any:  # noqa: ANN401 - the patched method
+        return lambda self, call, *lane: (
+            record for record in original(self, call, *lane) if match_of(record, call) is not Match.EQUAL
+        )
+
+    patcher.method(Matcher, "candidates", without_equal)
 
 
 def _variables(change: Callable[[Fresh], Fresh]) -> Patch:
@@ -58,8 +70,8 @@ def _added_step_parks(patcher: Patcher) -> None:
 _UNREACHED: Final = patches._UnreachedRecords  # noqa: SLF001 - a mutant
 BUGS: Final[dict[str, tuple[str, Patch]]] = {
     "equal-record-missed": (
-        "a call finds an equal record only if it is the next",
-        _returns(Matcher, "_equal", result=None),
+        "a call does not get its equal record",
+        _equal_record_missed,
     ),
     "clock-counts": ("a clock reading in a closure makes another call", _variables(lambda kinds: kinds & ~Fresh.CLOCK)),
     "date-counts": ("today's date in a closure makes another call", _variables(lambda kinds: kinds & ~Fresh.DATE)),

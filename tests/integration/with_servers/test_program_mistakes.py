@@ -138,7 +138,7 @@ async def test_a_kind_with_an_agent_is_not_retired(tmp_path, caplog):
 @pytest.mark.parametrize("lost_by", ["stop", "failed turn"])
 async def test_a_change_outside_a_turn_is_reported(tmp_path, caplog, lost_by):
     agent = Wrapper("a")
-    async with Participant(agent, folder=tmp_path) as team:
+    async with Participant(agent, folder=tmp_path, strict=lost_by == "failed turn") as team:
         for text in ("pay", "fail", "pay"):
             with suppress(Rejected):
                 await team.call(agent.id, Say(text))

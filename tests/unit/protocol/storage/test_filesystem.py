@@ -567,7 +567,7 @@ def test_reading_touches_nothing_and_says_which_clusters_there_are(tmp_path):
     ("found", "error", "says"),
     [
         (b'{"cluster":"demo","format":2}', ConfigError, "layout version 2, which does not match the rest"),
-        (b'{"cluster":"demo","format":6}', ConfigError, "has format 6, and this version of Cleancut reads up to 5"),
+        (b'{"cluster":"demo","format":7}', ConfigError, "has format 7, and this version of Cleancut reads up to 6"),
         (b'{"cluster":"other","format":1}', ConfigError, "belongs to cluster 'other', not to 'demo': check"),
         (b"{}", ObjectCorrupt, "not a valid store format file"),
         (b"\xff", ObjectCorrupt, "not a valid store format file"),
