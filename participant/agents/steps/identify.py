@@ -148,10 +148,10 @@ class BoundValues:
             unchanged.append(form if change is None else change.undo(form))
         # A step's change may have been saved with the agent's state. A replay then sees the changed value too.
         versions = [unchanged] if unchanged == self._forms else [unchanged, self._forms]
-        if reader.has_records:
+        if reader.has_records or len(versions) > 1:  # a step may have removed the last record from a list
             versions = [*map(without_defaults, versions), *map(without_classes, versions)]
         texts = [self._surroundings.portable(as_text(version)) for version in versions]
-        clients = ascii([description for description, _ in reader.clients])
+        clients = ascii([description for description, _ in reader.clients if description])
         digests = tuple([intent_digest((text + clients).encode()) for text in texts])
         if not has_variables or not (reader.clients or MAY_BE_FRESH.search(texts[0])):
             return Fingerprint(digests)

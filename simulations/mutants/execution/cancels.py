@@ -156,7 +156,12 @@ def released_step_hides_its_steps(patcher: Patcher) -> None:
 
 def steps_start_during_cleanup(patcher: Patcher) -> None:
     """A tool starts its first step after its turn was cancelled."""
-    patcher.method(HandlerRun, "waits_for", lambda _: lambda self, call: True)
+
+    def is_wanted(self: HandlerRun, call: Any) -> bool:  # noqa: ANN401 - a step
+        call.predates_cancellation = False
+        return True
+
+    patcher.method(HandlerRun, "waits_for", lambda _: is_wanted)
 
 
 def steps_outrun_the_cancellation(patcher: Patcher) -> None:
