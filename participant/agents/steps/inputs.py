@@ -66,6 +66,7 @@ class Inputs:
             self._ahead[name, record.traits.lane][slot] = record
         self._identities: dict[Position, Identity | None] = {}
         self._replaced = earlier.keys() - {record.position for record in newest.values()}
+        self._untaken = dict(earlier)
         self._spare_slot = min([0, *map(_slot, earlier.values())])
         """Counts down, so that it collides with no ordinal."""
         self._moved: set[str] = set()
@@ -93,6 +94,7 @@ class Inputs:
         for (name, lane), ahead in self._ahead.items():
             if name == call.name and lane != call.lane:
                 records += [record for record in ahead.values() if record.traits.objects_digest]
+        records += self._replaced_but_similar(call)
 
         def distance(record: RecordedCall) -> tuple[bool, ...]:
             return (
@@ -103,6 +105,13 @@ class Inputs:
 
         possible = [record for record in records if call.intent not in self.decisions[record.position].different]
         return sorted(possible, key=distance)
+
+    def _replaced_but_similar(self, call: Call) -> list[RecordedCall]:
+        """Return the finished records of this input that have lost their slots. A clock reading makes them unequal."""
+        positions = sorted(position for position in self._replaced if position[1] == call.name)
+        records = (self._untaken[position] for position in positions if position in self._untaken)
+        finished = (record for record in records if record.traits.identity and record.position in self._ends)
+        return [record for record in finished if self._is_similar(call, record)]
 
     def contested(self, call: Call, *, has_acted: bool) -> list[RecordedCall]:
         """Return the records that an operator must compare with this call (rule 2), the most likely first."""
@@ -165,6 +174,7 @@ class Inputs:
 
     def takes(self, call: Call, record: RecordedCall) -> None:
         """Register that a call was matched to a record."""
+        self._untaken.pop(record.position, None)
         if call.matches_by_input and self.is_guess(call, record):
             self._lent.add((call.name, self._ends[record.position]))
             accepted = self.decisions[record.position].same
