@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from participant.agents.steps.demand import Limited
@@ -25,7 +25,7 @@ _TEXT_FIELDS: Final = (
 """Where model APIs and frameworks keep a prompt's text. Images and files are elsewhere: their size says little."""
 
 
-def with_limits(cls: type[A], limits: Mapping[str, Limit] | None) -> type[A]:
+def with_limits(cls: type[A], limits: Mapping[str, Limit | Sequence[Limit]] | None) -> type[A]:
     """Validate a kind's ``limits=``, and keep them on its class."""
     if limits is None:
         return cls
@@ -40,7 +40,7 @@ def with_limits(cls: type[A], limits: Mapping[str, Limit] | None) -> type[A]:
     return cls
 
 
-def _warn_of_unknown_tools(kind: str, limits: Mapping[str, Limit], known: Interruptions) -> None:
+def _warn_of_unknown_tools(kind: str, limits: Mapping[str, Limit | Sequence[Limit]], known: Interruptions) -> None:
     """Warn of a misspelled name. It is no error, since nested runs and tool servers bring more tools."""
     if any(item.type == "toolset" for item in known.items):
         return
@@ -52,11 +52,11 @@ def _warn_of_unknown_tools(kind: str, limits: Mapping[str, Limit], known: Interr
         )
 
 
-def limit_of_kind(name: str) -> Limit | None:
+def limit_of_kind(name: str) -> Limit | Sequence[Limit] | None:
     """Return the limit that the running agent's kind has for `MODEL` or for a tool."""
     turn: Any = TURN_CONTEXT.get()
     agent = getattr(getattr(turn, "host", None), "agent", None)
-    limits: dict[str, Limit] = getattr(agent, "__cleancut_limits__", {})
+    limits: dict[str, Limit | Sequence[Limit]] = getattr(agent, "__cleancut_limits__", {})
     return limits.get(name)
 
 

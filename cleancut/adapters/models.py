@@ -4,7 +4,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, Final, TypeVar, cast
 
@@ -176,7 +176,7 @@ async def model_step(
     name: str = "model",
     codec: Codec | None = None,
     retry: Retry | None = RETRY,
-    limit: Limit | None = None,
+    limit: Limit | Sequence[Limit] | None = None,
     tokens: int = 0,
 ) -> T:
     """Make a request to a model as a `repeatable` step of the current turn.
@@ -215,7 +215,7 @@ def model_step_blocking(
     name: str = "model",
     codec: Codec | None = None,
     retry: Retry | None = RETRY,
-    limit: Limit | None = None,
+    limit: Limit | Sequence[Limit] | None = None,
     tokens: int = 0,
 ) -> T:
     """`model_step` for a thread and a plain function."""

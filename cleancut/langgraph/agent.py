@@ -14,7 +14,7 @@ import inspect
 import logging
 import reprlib
 import weakref
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, ClassVar, Final
 
@@ -472,7 +472,7 @@ def kind(
     history: bool | Callable[[str], str] = True,
     workspace: Folder | None = None,
     undo: int = 0,
-    limits: Mapping[str, Limit] | None = None,
+    limits: Mapping[str, Limit | Sequence[Limit]] | None = None,
     priority: int = 0,
     configure: Configure | None = None,
     stream: bool = True,

@@ -5,7 +5,7 @@
 from __future__ import annotations
 
 import copy
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import replace
 from typing import Any, Final, Union, cast
@@ -113,7 +113,7 @@ def kind(
     history: bool | Callable[[str], str] = True,
     workspace: Folder | None = None,
     undo: int = 0,
-    limits: Mapping[str, Limit] | None = None,
+    limits: Mapping[str, Limit | Sequence[Limit]] | None = None,
     priority: int = 0,
     **options: Any,
 ) -> type[Agent]:

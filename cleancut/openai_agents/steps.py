@@ -294,6 +294,7 @@ class _Model:
                 meter.report(
                     input_tokens=usage.input_tokens or 0,
                     output_tokens=usage.output_tokens or 0,
+                    cached_tokens=getattr(usage.input_tokens_details, "cached_tokens", 0) or 0,
                     model=getattr(self._model, "model", ""),
                 )
             used = usage and {name: dumped(getattr(usage, name, None)) for name in _USAGE}

@@ -5,7 +5,7 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial, reduce
 from operator import or_
 from typing import Any, Final, get_origin, get_type_hints
@@ -90,7 +90,7 @@ def kind(
     history: bool | Callable[[str], str] = True,
     workspace: Folder | None = None,
     undo: int = 0,
-    limits: Mapping[str, Limit] | None = None,
+    limits: Mapping[str, Limit | Sequence[Limit]] | None = None,
     priority: int = 0,
     **run: Any,
 ) -> type[Agent]:

@@ -224,7 +224,12 @@ def _asked(sent: Sequence[messages.ModelMessage]) -> str:
 
 def _report(meter: Meter, answer: ModelResponse) -> ModelResponse:
     used = answer.usage
-    meter.report(input_tokens=used.input_tokens, output_tokens=used.output_tokens, model=answer.model_name or "")
+    meter.report(
+        input_tokens=used.input_tokens,
+        output_tokens=used.output_tokens,
+        cached_tokens=used.cache_read_tokens,
+        model=answer.model_name or "",
+    )
     return answer
 
 

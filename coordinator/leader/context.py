@@ -35,9 +35,16 @@ class LeaderContext:
         self.leases = Leases(ledger, lease_ns)
         self.term = 0
         """This leader's term, or 0 while it is not leading."""
+        self.wall_offset = 0
+        """The wall clock minus the clock of limits. Stored usage needs times that mean the same after a reboot."""
         self.out: list[Effect] = []
         self.before_abort: Callable[[], None] = lambda: None
         """Proposes buffered reports. Called before any command that may abort an epoch, so its record has them."""
+
+    def set_wall_offset(self, offset: int) -> None:
+        """Follow an adjustment of the wall clock. Jitter is ignored, or stored usage would seem to keep changing."""
+        if abs(offset - self.wall_offset) > 1_000_000_000:
+            self.wall_offset = offset
 
     def take_effects(self) -> tuple[Effect, ...]:
         """Return and clear the effects of the current step."""

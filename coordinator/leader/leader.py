@@ -481,6 +481,7 @@ class Leader:
     # --- commands ---------------------------------------------------------------------------------------------------
 
     def _applied(self, event: CommandApplied, now: Instant) -> None:
+        self._context.set_wall_offset(event.wall - self._limits_time(now))
         ages = self._context.ages
         if ages.applied(event.result, self._ledger.state, now, wall=event.wall, old=event.old):
             self._context.out.append(KeepAges(since=ages.since))

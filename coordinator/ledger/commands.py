@@ -36,7 +36,7 @@ import msgspec
 from coordinator.policy import PolicySettings
 from coordinator.retention import Retention
 from protocol.channels.resumption import Resumption, UnfitLog
-from protocol.control.permits import LimitDefinition, LimitName, Quota
+from protocol.control.permits import LimitDefinition, LimitName, Quota, StoredUsage
 from protocol.control.rules import RULE_PATTERN, VerdictState
 from protocol.control.tasks import TaskMode
 from protocol.errors import LimitExceeded
@@ -692,6 +692,15 @@ class DefineLimitCommand(CommandBase, frozen=True, kw_only=True, tag="define-lim
     definition: LimitDefinition
 
 
+class RecordUsageCommand(CommandBase, frozen=True, kw_only=True, tag="record-usage"):
+    """Replace the stored usage of some limits and tenants."""
+
+    kind: ClassVar[str] = "record-usage"
+    command_version: ClassVar[int] = LATER_KINDS
+    v: int = LATER_KINDS
+    rows: tuple[tuple[LimitName, str, StoredUsage], ...]
+
+
 class ChangeLimitCommand(CommandBase, frozen=True, kw_only=True, tag="change-limit"):
     """Apply an operator's change to a limit."""
 
@@ -699,6 +708,8 @@ class ChangeLimitCommand(CommandBase, frozen=True, kw_only=True, tag="change-lim
     command_version: ClassVar[int] = LATER_KINDS
     v: int = LATER_KINDS
     limit: LimitName
+    tenant: str = ""
+    """The value of the ``per`` label whose figures change. Empty for the limit's own figures."""
     reset: bool = False
     """Drop earlier overrides first."""
     override: Quota = Quota()
@@ -759,6 +770,7 @@ Command: TypeAlias = (
     | TaskEndedCommand
     | DefineLimitCommand
     | ChangeLimitCommand
+    | RecordUsageCommand
     | CloseGapCommand
 )
 

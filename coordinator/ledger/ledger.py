@@ -100,6 +100,7 @@ from coordinator.ledger.commands import (
     PinCommand,
     ReadmitCommand,
     RebalanceCommand,
+    RecordUsageCommand,
     RegisterCommand,
     ReleaseCommand,
     ReportsCommand,
@@ -124,7 +125,7 @@ from coordinator.ledger.commands import (
 from coordinator.ledger.epochs import Epochs
 from coordinator.ledger.handovers import Handovers
 from coordinator.ledger.keys import Keys
-from coordinator.ledger.limits import change_limit, define_limit
+from coordinator.ledger.limits import change_limit, define_limit, record_usage
 from coordinator.ledger.lineage import Lineage
 from coordinator.ledger.participants import Participants
 from coordinator.ledger.records import (
@@ -415,6 +416,8 @@ class Ledger:
                 return self.rules.overrule(command)
             case DefineLimitCommand():
                 return define_limit(self.state, command)
+            case RecordUsageCommand():
+                return record_usage(self.state, command)
             case ChangeLimitCommand():
                 return change_limit(self.state, command)
             case ForgetRuleCommand():

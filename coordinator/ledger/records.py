@@ -16,7 +16,7 @@ from coordinator.policy import PolicySettings
 from coordinator.retention import DEFAULT, KEEP_ALL, Retention
 from protocol.control.catalogs import Catalog
 from protocol.control.gaps import NO_GAPS, Gaps
-from protocol.control.permits import LimitDefinition, Quota
+from protocol.control.permits import LimitDefinition, Quota, StoredUsage
 from protocol.control.rules import VerdictState
 from protocol.control.tasks import TaskControl
 from protocol.epochs.suspension import SuspendedPart
@@ -25,7 +25,7 @@ from protocol.restore.ancestry import LeftOut
 from protocol.shards import NO_SHARDS, Shards, Stay
 from protocol.tokens import Grant
 
-LEDGER_FORMAT: Final = 16
+LEDGER_FORMAT: Final = 17
 """The dump format that this build writes. Raise it for each new field, so older builds cannot silently drop that."""
 FORMATS: Final = (1, 2, 3, 4, 5, *range(10, LEDGER_FORMAT + 1))
 """Formats that this build reads. An earlier one only lacks some fields."""
@@ -486,11 +486,20 @@ class LimitRecord(msgspec.Struct, frozen=True, kw_only=True):
     paused: bool = False
     session: int = 0
     """The cluster's newest session when it was defined, which orders the records by age."""
+    tenant_overrides: dict[str, Quota] = {}
+    """Operators' changes for single values of the ``per`` label."""
+    resumes: int = 0
+    """How often it was resumed. Each time ends a ``Retry-After``."""
 
     @property
     def quota(self) -> Quota:
         """The figures in force."""
         return self.definition.quota.overridden_by(self.override)
+
+    def quota_of(self, tenant: str) -> Quota:
+        """Return the figures in force for one value of the ``per`` label."""
+        quota = self.quota.overridden_by(self.definition.overrides.get(tenant, Quota()))
+        return quota.overridden_by(self.tenant_overrides.get(tenant, Quota()))
 
 
 class LedgerState(msgspec.Struct, kw_only=True):
@@ -572,6 +581,8 @@ class LedgerState(msgspec.Struct, kw_only=True):
     """Users' rules, by name."""
     limits: dict[str, LimitRecord] = {}
     """Limits on steps, by name."""
+    limit_usage: dict[str, dict[str, StoredUsage]] = {}
+    """The usage of long periods, by limit and by the value of its ``per`` label."""
     catalogs: dict[int, Catalog] = {}
     """Message catalogs by number, ascending (`coordinator.ledger.catalogs`)."""
     tasks: dict[str, TaskControl] = {}

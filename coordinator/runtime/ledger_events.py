@@ -49,6 +49,7 @@ from coordinator.ledger.commands import (
     OverruleCommand,
     ReadmitCommand,
     RebalanceCommand,
+    RecordUsageCommand,
     ReleaseCommand,
     ResumeCommand,
     RetainCommand,
@@ -231,7 +232,7 @@ class LedgerEvents:
             case ControlTaskCommand():
                 if result["changed"]:
                     yield f"task-{command.mode}", {"task": command.task, "by": command.by}
-            case TaskEndedCommand() | RetireKindCommand():
+            case TaskEndedCommand() | RecordUsageCommand() | RetireKindCommand():
                 pass
             case CloseGapCommand():
                 yield "gap-closed", {"gap": command.gap}

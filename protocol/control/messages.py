@@ -561,6 +561,8 @@ class PermitsGranted(Control, frozen=True, kw_only=True, tag="permits-granted"):
     """Those that can never be granted, with the reasons."""
     remember_ns: int = 0
     """For how long after its start a permit may count towards a rate."""
+    resumed: tuple[str, ...] = ()
+    """The limits whose ``Retry-After`` an operator has just ended."""
 
 
 class RegisterRefused(Control, frozen=True, kw_only=True, tag="register-refused"):

@@ -104,6 +104,7 @@ class _Service:
         if self._fails:
             self._fails = False
             self.call = LimitedCall(call.process, call.tenant, call.priority, call.tokens)
+            call.tokens = 0  # the service does not count a request that it has refused
             raise NotDone("the service is busy")
         report_usage(input_tokens=call.tokens)
 

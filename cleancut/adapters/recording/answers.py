@@ -51,7 +51,27 @@ _OUTPUT: Final = (
     ("eval_count",),
 )
 """Each row lists the fields to add for one API: Chat Completions, Messages/Responses, Gemini (two), Bedrock, Ollama."""
-_HAS_USAGE: Final = frozenset({"usage", "usageMetadata", "message", "response", "interaction", "x_groq", "tokens"})
+_CACHED: Final = (
+    "cached_tokens",
+    "cache_read_input_tokens",
+    "cachedContentTokenCount",
+    "total_cached_tokens",
+    "cacheReadInputTokens",
+    "prompt_cache_hit_tokens",
+)
+_HAS_USAGE: Final = frozenset(
+    {
+        "prompt_tokens_details",
+        "input_tokens_details",
+        "usage",
+        "usageMetadata",
+        "message",
+        "response",
+        "interaction",
+        "x_groq",
+        "tokens",
+    }
+)
 _TOKENS_MAX: Final = 10**12
 
 
@@ -62,6 +82,7 @@ class Reading(NamedTuple):
     """The response reports no error and, if it is a stream, includes its final event."""
     input_tokens: int
     output_tokens: int
+    cached_tokens: int = 0
 
 
 def read(content_type: str, body: bytes) -> Reading:
@@ -80,7 +101,7 @@ def read(content_type: str, body: bytes) -> Reading:
     output_tokens = max(sum(figures.get(name, 0) for name in row) for row in _OUTPUT)
     if "prompt_tokens" in figures:  # some compatible servers count reasoning tokens only in the total
         output_tokens = max(output_tokens, figures.get("total_tokens", 0) - input_tokens)
-    return Reading(whole, input_tokens, output_tokens)
+    return Reading(whole, input_tokens, output_tokens, max(figures.get(name, 0) for name in _CACHED))
 
 
 def reported_error(content_type: str, body: bytes) -> object:

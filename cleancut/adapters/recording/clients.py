@@ -14,7 +14,7 @@ import importlib
 import queue
 import re
 import threading
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import aclosing, closing
 from datetime import UTC, datetime, timedelta
 from http.client import HTTPConnection, responses
@@ -39,7 +39,7 @@ _recording: Final = threading.Event()
 _NEVER_FULL: Final = 1 << 40
 
 
-def record_model_calls(*, paths: str | None = None, limit: Limit | None = None) -> None:
+def record_model_calls(*, paths: str | None = None, limit: Limit | Sequence[Limit] | None = None) -> None:
     """Record every later model request made during a turn as a `repeatable` step, whichever framework sends it.
 
     This applies to all httpx, httpx2 and aiohttp clients in the process. A replay gets the recorded response if the

@@ -16,7 +16,7 @@ Rules:
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from datetime import UTC, datetime
 from typing import Any, ClassVar, Final, NamedTuple, TypeAlias, cast
@@ -91,7 +91,7 @@ class Exchange:
         put: Delivers the next item to the client.
     """
 
-    limit: ClassVar[Limit | None] = None
+    limit: ClassVar[Limit | Sequence[Limit] | None] = None
     """Set by `record_model_calls`."""
 
     def __init__(self, ctx: Context, request: Request, keys: set[str], put: Callable[[Item], object]) -> None:
@@ -172,7 +172,12 @@ class Exchange:
             return None
         body = bytes(self._body)
         reading = answers.read(self._head.headers.get("content-type", ""), body)
-        report_usage(input_tokens=reading.input_tokens, output_tokens=reading.output_tokens, model=self._request.model)
+        report_usage(
+            input_tokens=reading.input_tokens,
+            output_tokens=reading.output_tokens,
+            cached_tokens=reading.cached_tokens,
+            model=self._request.model,
+        )
         if self._error is None and self._head.status < 300:
             if reading.whole:
                 exact, timeless, _, dates, *_ = self._request

@@ -66,7 +66,7 @@ class Meter:
 
     responses: list[_Response] = field(default_factory=list)
 
-    def report(self, *, input_tokens: int, output_tokens: int, model: str) -> None:
+    def report(self, *, input_tokens: int, output_tokens: int, model: str, cached_tokens: int = 0) -> None:
         """Report the framework's token counts, or those of the responses if they are higher.
 
         Anthropic lists compaction only in ``usage.iterations``, which not every framework adds to its totals.
@@ -77,6 +77,7 @@ class Meter:
         report_usage(
             input_tokens=max(input_tokens, sum(reading.input_tokens for reading in readings)),
             output_tokens=max(output_tokens, sum(reading.output_tokens for reading in readings)),
+            cached_tokens=cached_tokens,
             model=model,
         )
 

@@ -100,6 +100,7 @@ def _report(meter: Meter, answers: list[Any]) -> None:
     meter.report(
         input_tokens=sum(max(0, usage.get("input_tokens") or 0) for usage in usages),
         output_tokens=sum(max(0, usage.get("output_tokens") or 0) for usage in usages),
+        cached_tokens=sum(max(0, (usage.get("input_token_details") or {}).get("cache_read") or 0) for usage in usages),
         model=next(filter(None, reversed(names)), ""),
     )
 

@@ -17,11 +17,15 @@ from __future__ import annotations
 
 from collections import Counter
 from heapq import heappop, heappush
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import TYPE_CHECKING, Final
 
+from msgspec.structs import replace
+
+from coordinator.leader.limits.joint import JointSteps
 from coordinator.leader.limits.meter import NEVER
 from coordinator.leader.limits.pool import Pool
-from coordinator.leader.limits.queue import Ticket
+from coordinator.leader.limits.queue import PoolKey, Ticket
+from coordinator.leader.limits.usage import UsageStore
 from coordinator.ledger.commands import DefineLimitCommand
 from protocol.control.messages import PermitsGranted
 from protocol.limits import PERMIT_ACK_NS, PERMIT_EXPIRY_NS, PERMIT_LEASE_NS
@@ -33,9 +37,6 @@ if TYPE_CHECKING:
     from coordinator.ledger.records import LimitRecord
     from protocol.control.messages import PermitReport
     from protocol.control.permits import LimitBacklog, LimitDefinition, PermitState
-
-PoolKey: TypeAlias = tuple[str, str]
-"""A limit's name, and a value of its ``per`` label."""
 
 _UNSURE_NS: Final = 100_000_000
 """How soon a leader that may have been replaced checks again."""
@@ -56,6 +57,7 @@ class _Worker:
         self.granted: list[int] = []
         self.recalled: list[int] = []
         self.refused: dict[int, str] = {}
+        self.resumed: list[str] = []
 
 
 class Allocator:
@@ -97,7 +99,12 @@ class Allocator:
         self.recovering = bool(self._inherited)
         if self.recovering:
             self._unreported = {record.session for record in context.ledger.participants.all() if record.live}
+        self._joint = JointSteps(self._pool, self.closed_by)
+        self._usage = UsageStore(context)
         self._follow_ledger(now)
+        for limit, tenants in context.ledger.state.limit_usage.items():
+            for tenant in tenants:
+                self._usage.load((limit, tenant), self._pool((limit, tenant), now), now)
 
     def backlogs(self) -> list[LimitBacklog]:
         """Return the turns that workers hold back, as of their last heartbeats."""
@@ -117,7 +124,7 @@ class Allocator:
         if worker is None:
             worker = self._workers[session] = _Worker(now)
         if report.complete or not self._is_responsive(session, now):
-            self._changed.update(dict.fromkeys(_key_of(ticket.state) for ticket in worker.tickets.values()))
+            self._changed.update(dict.fromkeys(part.key for ticket in worker.tickets.values() for part in ticket.parts))
         is_first = worker.sent_at is None
         worker.heard_at = now
         worker.sent_at = report.sent_at
@@ -145,17 +152,28 @@ class Allocator:
                 return  # it has ended here already
             # An earlier leader granted it.
             ticket = worker.tickets[state.id] = Ticket(session, state, now)
-            self._pool(_key_of(state), now).hold(ticket, now, paced=False)
-        pool = self._pool(_key_of(ticket.state), now)
+            for part in ticket.parts:
+                self._pool(part.key, now).hold(part, now, paced=False)
+        self._pool(ticket.key, now)
         if ticket.charges is None:
             if state.phase != "waiting":
                 self._remove(ticket, now)
             return
-        state.limit, state.key = _key_of(ticket.state)
-        pool.update(ticket, state)
+        state.limit, state.key = ticket.key
+        self._update(ticket, state, now, is_first=is_first)
+        for part in ticket.parts[1:]:
+            own = replace(state, limit=part.state.limit, key=part.state.key, tenant=part.state.tenant)
+            self._update(part, own, now, is_first=is_first)
         ticket.recalled = False  # if a recall was lost with the connection, it is sent again
-        if state.phase == "waiting":
+        if state.phase == "waiting" and not any(part.unsaved for part in ticket.parts):
             worker.granted.append(state.id)  # so is a grant
+        if state.phase in {"finished", "returned"}:
+            self._remove(ticket, now)
+
+    def _update(self, ticket: Ticket, state: PermitState, now: int, *, is_first: bool) -> None:
+        """Apply the report of a held permit to one of its limits."""
+        pool = self._pool(ticket.key, now)
+        pool.update(ticket, state)
         if state.phase in {"running", "finished"}:
             self._count(state.limit, "steps", int(not ticket.started and not is_first))
             pool.start(ticket, now - state.age_ns)
@@ -163,29 +181,36 @@ class Allocator:
             pool.retry_at = max(pool.retry_at, now - state.age_ns + state.retry_after_ns)
             self._count(state.limit, "retry_afters", int(not is_first))
         if state.phase in {"finished", "returned"}:
-            self._count(state.limit, "tokens", 0 if is_first else state.used or 0)
-            self._remove(ticket, now)
+            self._count(state.limit, "tokens", 0 if is_first else pool.counted_tokens(state) or 0)
 
     def _enqueue(self, ticket: Ticket, now: int) -> None:
         state = ticket.state
-        pool = self._pool(_key_of(state), now)
+        pool = self._pool(ticket.key, now)
         if state.spare:
             self._spares.append(ticket)
             return
         worker = self._workers[ticket.session]
         worker.tickets[state.id] = ticket
-        pool.queue.add(ticket)
-        self._unchecked.append(ticket)
+        if ticket.joint:
+            self._joint.add(ticket, now)
+        else:
+            pool.queue.add(ticket)
+        self._unchecked += ticket.parts
 
     def _remove(self, ticket: Ticket, now: int) -> None:
         del self._workers[ticket.session].tickets[ticket.state.id]
-        self._pool(_key_of(ticket.state), now).remove(ticket, now)
+        if ticket.joint and ticket.charges is None:
+            self._joint.remove(ticket, now)
+            return
+        for part in ticket.parts:
+            self._pool(part.key, now).remove(part, now)
 
     def _write_off(self, tickets: Iterable[Ticket], now: int) -> None:
         """End permits whose outcome is unknown. They count towards the rates, since they may have started."""
         for ticket in tickets:
             if ticket.charges is not None:
-                self._pool(_key_of(ticket.state), now).start(ticket, now)
+                for part in ticket.parts:
+                    self._pool(part.key, now).start(part, now)
             self._remove(ticket, now)
 
     def _pool(self, key: PoolKey, now: int) -> Pool:
@@ -194,16 +219,21 @@ class Allocator:
         pool = self.pools.get(key)
         if pool is None:
             pool = self.pools[key] = Pool()
-            self._configure(key[0], pool, now)
+            self._configure(key, pool, now)
             if key[0] in self._inherited:
                 pool.requests.assume_busy_until(self._old_leases_end)
                 pool.tokens.assume_busy_until(self._old_leases_end)
         return pool
 
-    def _configure(self, limit: str, pool: Pool, now: int) -> None:
-        if limit in self._records:
-            pool.configure(self._records[limit].quota, now)
-            self._remember_ns = max(self._remember_ns, pool.window_ns)
+    def _configure(self, key: PoolKey, pool: Pool, now: int) -> None:
+        record = self._records.get(key[0])
+        if record is None:
+            return
+        pool.configure(record.quota_of(key[1]), now)
+        pool.count_cached = record.definition.count_cached
+        for meter in (pool.requests, pool.tokens):
+            if not meter.is_durable:
+                self._remember_ns = max(self._remember_ns, meter.window_ns)
 
     def _count(self, limit: str, total: str, amount: int) -> None:
         if limit not in self.counts:
@@ -230,9 +260,13 @@ class Allocator:
                 self.pools[key].due = NEVER
                 self._changed[key] = None
         self._grant_spares(now)
-        for key in self._changed:
-            self._serve(key, now)
-        self._changed.clear()
+        while self._changed:  # a step with several limits changes other pools too
+            for key in list(self._changed):
+                self._serve(key, now)
+                del self._changed[key]
+        for ticket in self._usage.save(self.pools, now):
+            ticket.unsaved = False
+            self._send_grant(ticket.parts[0], now)
         if self._timers:
             self.due = min(self.due, self._timers[0][0])
         self._answer()
@@ -275,17 +309,31 @@ class Allocator:
         records = self._context.ledger.state.limits
         if records != self._records:
             changed = {name for name, record in records.items() if record != self._records.get(name)}
+            for name in sorted(changed & self._records.keys()):
+                if records[name].resumes != self._records[name].resumes:
+                    self._end_retry_after(name)
             self._records = dict(records)
             for key, pool in self.pools.items():
                 if key[0] in changed:
                     self._changed[key] = None
-                    self._configure(key[0], pool, now)
+                    self._configure(key, pool, now)
                     self._recall(pool.unstarted)
-                    self._unchecked += pool.queue
+            for worker in self._workers.values():
+                waiting = (ticket for ticket in worker.tickets.values() if ticket.charges is None)
+                self._unchecked += (part for ticket in waiting for part in ticket.parts if part.state.limit in changed)
         proposals = self._context.proposals
         for name, definition in self._wanted.items():
             if not self._is_defined(name) and not proposals.busy("limit", name) and not proposals.full:
                 self._context.propose(("limit", name), DefineLimitCommand(definition=definition))
+
+    def _end_retry_after(self, limit: str) -> None:
+        for key, pool in self.pools.items():
+            if key[0] == limit:
+                pool.retry_at = 0
+        # The workers would otherwise report the pause to the next leader.
+        for session, worker in self._workers.items():
+            worker.resumed.append(limit)
+            self._to_answer[session] = None
 
     def _is_defined(self, limit: str) -> bool:
         """Whether the ledger has the limit as the code defines it. Only then would the next leader know to recover."""
@@ -314,19 +362,22 @@ class Allocator:
                 continue
             if not self._is_defined(ticket.state.limit):
                 self._unchecked.append(ticket)
-            elif reason := self._why_impossible(worker, ticket.state):
-                self._remove(ticket, now)
+            elif reason := self._why_impossible(worker, ticket, now):
+                self._remove(ticket.parts[0], now)
                 worker.refused[ticket.state.id] = reason
                 self._to_answer[ticket.session] = None
 
-    def _why_impossible(self, worker: _Worker, state: PermitState) -> str:
-        pool = self.pools[_key_of(state)]
+    def _why_impossible(self, worker: _Worker, ticket: Ticket, now: int) -> str:
+        state = ticket.state
+        pool = self._pool(ticket.key, now)
         if not pool.can_ever_fit(state):
             return (
                 f"it needs about {state.tokens} tokens, and limit {state.limit} allows only {pool.quota.tokens}. "
                 "Send less, or raise the limit"
             )
-        for outer in state.holding if pool.quota.concurrency else ():
+        if not pool.quota.concurrency or pool.shares_slot(ticket):
+            return ""
+        for outer in state.holding:
             if (outer, state.limit) not in worker.nestings and outer in self._nested_in(state.limit):
                 return (
                     f"it needs limit {state.limit} inside a step that holds limit {outer}, while other steps nest "
@@ -349,7 +400,7 @@ class Allocator:
             worker = self._workers.get(ticket.session)
             if worker is None or state.id in worker.tickets:
                 continue
-            pool = self._pool(_key_of(state), now)
+            pool = self._pool(ticket.key, now)
             if not self.closed_by(state.limit) and pool.can_spare(state, now):
                 pool.hold(ticket, now)
                 worker.tickets[state.id] = ticket
@@ -360,7 +411,10 @@ class Allocator:
 
     def _serve(self, key: PoolKey, now: int) -> None:
         """Grant and recall the permits of one pool, and set its timer."""
-        pool = self.pools[key]
+        pool = self._pool(key, now)
+        self._usage.changed(key, pool)
+        if pool.kept_until <= now:
+            pool.free_kept_slot()
         if pool.is_idle(now):
             # The pool of a whole limit stays, with what it has learned about tokens.
             if key[1]:
@@ -368,15 +422,14 @@ class Allocator:
             return
         due = NEVER
         while pool.queue and not self.closed_by(key[0]):
-            ticket = pool.grant_next(now, lambda session: self._is_responsive(session, now))
-            if isinstance(ticket, int):
+            ticket = pool.grant_next(now, lambda session: self._is_responsive(session, now), self._joint.take_turn)
+            if isinstance(ticket, Ticket):
+                self._granted(ticket.parts[0], now)
+                self._count(key[0], "waited_ns", now - ticket.since)
+            elif ticket > now:
                 due = ticket
                 break
-            worker = self._workers[ticket.session]
-            worker.granted.append(ticket.state.id)
-            worker.unacknowledged_since = min(worker.unacknowledged_since, now)
-            self._to_answer[ticket.session] = None
-            self._count(key[0], "waited_ns", now - ticket.since)
+        due = min(due, pool.kept_until)
 
         if pool.retry_at > now or self.closed_by(key[0]) == "paused":
             self._recall(pool.unstarted)
@@ -391,8 +444,26 @@ class Allocator:
             pool.due = due
             heappush(self._timers, (due, key))
 
+    def _granted(self, step: Ticket, now: int) -> None:
+        if step.joint:
+            self._joint.remove(step, now)
+        for part in step.parts:
+            if self.pools[part.key].is_durable:
+                self._usage.withhold(part)
+        self._send_grant(step, now)
+
+    def _send_grant(self, step: Ticket, now: int) -> None:
+        """Tell a worker of its permit, unless that has ended or the ledger has yet to count it."""
+        worker = self._workers.get(step.session)
+        if worker is None or step.state.id not in worker.tickets or any(part.unsaved for part in step.parts):
+            return
+        worker.granted.append(step.state.id)
+        worker.unacknowledged_since = min(worker.unacknowledged_since, now)
+        self._to_answer[step.session] = None
+
     def _recall(self, tickets: Iterable[Ticket]) -> None:
-        for ticket in tickets:
+        for part in tickets:
+            ticket = part.parts[0]
             if not ticket.recalled:
                 ticket.recalled = True
                 self._workers[ticket.session].recalled.append(ticket.state.id)
@@ -411,13 +482,11 @@ class Allocator:
                 recalled=tuple(worker.recalled),
                 refused=worker.refused,
                 remember_ns=self._remember_ns,
+                resumed=tuple(worker.resumed),
             )
             self._context.send(session, answer)
             worker.granted = []
             worker.recalled = []
             worker.refused = {}
+            worker.resumed = []
         self._to_answer.clear()
-
-
-def _key_of(state: PermitState) -> PoolKey:
-    return state.limit, state.key

@@ -5,7 +5,10 @@ Two rules must both allow a grant:
 * The *window* is the guarantee. An amount counts from its grant until one period after its start was reported. So no
   delay between the grant and the start can put more than the quota into any one period.
 * The *pace* spreads the quota over the period (the generic cell rate algorithm). Without it a batch would spend a
-  minute's quota in seconds, and an urgent step would have to wait for the rest of that minute.
+  minute's quota in seconds, and an urgent step would have to wait for the rest of that minute. ``burst=`` says how
+  far steps may run ahead of it.
+
+A rate with a long period is *durable*: the ledger stores its window (`coordinator.leader.limits.usage`).
 """
 
 from __future__ import annotations
@@ -15,6 +18,8 @@ from itertools import count
 from typing import TYPE_CHECKING, Final
 
 import msgspec
+
+from protocol.control.permits import LONG_PERIOD_NS
 
 if TYPE_CHECKING:
     from protocol.control.permits import Rate
@@ -33,6 +38,18 @@ _BURST_NS_MIN: Final = 100_000_000
 """Lets a short period catch up after a late timer."""
 _UNKNOWN_WAIT_NS_MAX: Final = 5_000_000_000
 """The longest that a new leader waits for the sake of use that it may not know of."""
+_BUCKETS: Final = 30
+"""A durable window merges its starts into this many buckets, so its size does not depend on the number of steps."""
+_SECOND: Final = 1_000_000_000
+
+
+class _Bucket(msgspec.Struct, order=True):
+    """Amounts that leave the window together, one period after the last of them has started."""
+
+    at: int
+    number: int
+    amount: int = 0
+    expired: bool = False
 
 
 class Charge(msgspec.Struct):
@@ -41,7 +58,13 @@ class Charge(msgspec.Struct):
     amount: int
     paced: float
     """The amount by which it has advanced the pace."""
-    in_window: bool = True
+    bucket: _Bucket | None = None
+    """None until it has started."""
+
+    @property
+    def in_window(self) -> bool:
+        """Whether the meter counts it."""
+        return self.bucket is None or not self.bucket.expired
 
 
 class Meter:
@@ -53,14 +76,50 @@ class Meter:
         self.unit_ns = 0.0
         """How long the pace takes for an amount of 1."""
         self._total = 0
-        self._started: list[tuple[int, int, Charge]] = []
+        self._started: list[_Bucket] = []
         """A heap, by the time of the start."""
+        self._newest: _Bucket | None = None
+        self._burst: float | None = None
         self._numbers = count()
         self._paid_at = 0
         """When the pace will have caught up with all grants so far."""
 
-    def configure(self, rate: Rate | None, now: int) -> None:
+    @property
+    def is_durable(self) -> bool:
+        """Whether the ledger stores its use."""
+        return self.rate is not None and self.rate.period_ns >= LONG_PERIOD_NS
+
+    def dump(self, now: int, wall_offset: int) -> tuple[tuple[int, int], ...]:
+        """Return the window in the form of `StoredUsage`. A grant that has not started counts from now."""
+        if not self.is_durable:
+            return ()
+        unstarted = self.used(now) - sum(bucket.amount for bucket in self._started)
+        entries = [(bucket.at, bucket.amount) for bucket in sorted(self._started)]
+        # Starts from before a change of the period, and the unstarted ones, are not merged yet.
+        merged: dict[int, tuple[int, int]] = {}
+        for at, amount in (*entries, (now, unstarted)):
+            if amount:
+                _, earlier = merged.get(self._interval(at), (0, 0))
+                merged[self._interval(at)] = (at + wall_offset + _SECOND - 1) // _SECOND, earlier + amount
+        return tuple(merged.values())
+
+    def load(self, stored: tuple[tuple[int, int], ...], now: int, wall_offset: int) -> None:
+        """Continue the window and the pace from the result of `dump`."""
+        if not stored:
+            return
+        self._paid_at = -NEVER
+        for second, amount in stored:
+            at = min(now, second * _SECOND - wall_offset)
+            self.start(self.reserve(amount, amount, at), at)
+        # A bucket's steps were spread over its interval, so the pace was at most one burst and one step ahead.
+        self._paid_at = min(self._paid_at, at + self._burst_ns(urgent=False) + int(self.unit_ns))
+
+    def _interval(self, at: int) -> int:
+        return at * _BUCKETS // self.window_ns
+
+    def configure(self, rate: Rate | None, now: int, burst: float | None = None) -> None:
         """Change the rate. Use within the window keeps counting."""
+        self._burst = burst
         if rate == self.rate:
             return
         ahead = max(0, self._paid_at - now) / self.unit_ns if self.unit_ns else 0
@@ -74,31 +133,38 @@ class Meter:
 
     def assume_busy_until(self, instant: int) -> None:
         """Continue the pace of an earlier leader as if it had granted all that it could until then."""
-        if self.rate is not None:
+        if self.rate is not None and not self.is_durable:
             burst = self._burst_ns(urgent=False)
             wait = self._burst_ns(urgent=True) - burst + int(self.unit_ns)
             self._paid_at = max(self._paid_at, instant + burst + min(wait, _UNKNOWN_WAIT_NS_MAX))
 
     def used(self, now: int) -> int:
         """Return the amount in the window."""
-        while self._started and self._started[0][0] + self.window_ns <= now:
-            charge = heappop(self._started)[2]
-            charge.in_window = False
-            self._total -= charge.amount
+        while self._started and self._started[0].at + self.window_ns <= now:
+            bucket = heappop(self._started)
+            bucket.expired = True
+            self._total -= bucket.amount
         return self._total
 
-    def ready_at(self, amount: int, now: int, *, urgent: bool) -> int:
-        """Return `now` if the amount can be granted, or else when to ask again."""
+    def ready_at(self, amount: int, now: int, *, urgent: bool, borrows: bool = False) -> int:
+        """Return `now` if the amount can be granted, or else when to ask again. One that `borrows` is not paced."""
         used = self.used(now)
         if self.rate is None or not amount:
             return now
         paced = max(now, self._paid_at - self._burst_ns(urgent=urgent))
+        if borrows or (self._burst == 1 and self.is_durable):
+            paced = now
         if used + amount <= self.rate.amount:
             return paced
-        return max(paced, self._started[0][0] + self.window_ns) if self._started else NEVER
+        return max(paced, self._started[0].at + self.window_ns) if self._started else NEVER
 
     def _burst_ns(self, *, urgent: bool) -> int:
-        assert self.rate is not None
+        if self.rate is None:
+            return 0
+        if self._burst is not None:
+            fraction = self._burst + (_URGENT_BURST - _BURST) * urgent
+            # The step that uses up the burst may start, and the one after it may not.
+            return max(0, int((fraction * self.rate.amount - 0.5) * self.unit_ns))
         return max(int(self.rate.period_ns * (_URGENT_BURST if urgent else _BURST)), _BURST_NS_MIN)
 
     def reserve(self, amount: int, expected: float, now: int) -> Charge:
@@ -107,9 +173,27 @@ class Meter:
         self._paid_at = max(self._paid_at, now) + int(expected * self.unit_ns)
         return Charge(amount, expected)
 
+    def inherit(self, amount: int, used: int | None, now: int) -> Charge:
+        """Count an earlier leader's grant, which that leader has paced. `used` is None if it is not known yet."""
+        paced = amount if used is None else used
+        if self.is_durable:
+            return Charge(paced, paced, _Bucket(now, 0, expired=True))  # the stored usage includes it
+        self.reserve(amount, 0, now)
+        return Charge(amount, paced)
+
     def start(self, charge: Charge, at: int) -> None:
         """Let a charge leave the window one period after this instant."""
-        heappush(self._started, (at, next(self._numbers), charge))
+        if charge.bucket is not None:
+            return
+        bucket = self._newest
+        if bucket and self.is_durable and not bucket.expired and self._interval(at) <= self._interval(bucket.at):
+            bucket.at = max(bucket.at, at)  # raising the largest entry keeps the heap valid
+        else:
+            bucket = _Bucket(at, next(self._numbers))
+            heappush(self._started, bucket)
+            self._newest = max(self._newest or bucket, bucket)
+        bucket.amount += charge.amount
+        charge.bucket = bucket
 
     def settle(self, charge: Charge, amount: int, now: int) -> None:
         """Replace a reservation with the amount that was used."""
@@ -120,4 +204,6 @@ class Meter:
             self.start(self.reserve(amount - charge.amount, 0, now), now)
         elif charge.in_window:
             self._total -= charge.amount - amount
+            if charge.bucket is not None:
+                charge.bucket.amount -= charge.amount - amount
             charge.amount = amount

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 from coordinator.leader.limits.meter import NEVER, Charge, Meter
 from coordinator.leader.limits.queue import FairQueue, Ticket
-from protocol.control.permits import Quota, parse_rate
+from protocol.control.permits import Quota, StoredUsage, parse_rate
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -20,6 +20,10 @@ _SAMPLES: Final = 64
 """How many finished steps the token reservations are learned from."""
 _FIRST_GUESS: Final = 10
 """Before any step has finished, one without an estimate reserves the token quota divided by this."""
+_DURABLE_GUESS_MAX: Final = 10_000
+"""Bounds that guess for a long period, where a crash or a cancellation would leave it standing for days."""
+_KEPT_SLOT_NS: Final = 10_000_000_000
+"""How long a slot stays free for a step that waits for another limit. The bound rules out deadlocks."""
 
 
 class Pool:
@@ -48,30 +52,50 @@ class Pool:
         """By how many tokens recent steps have exceeded their estimates, and when they ended."""
         self._used_fraction = 1.0
         """The moving average of the tokens used, over the tokens reserved."""
+        self.count_cached = True
+        self._cached = 0
+        """The cached tokens of the last step, if they do not count. The next step probably has as many."""
+        self._may_lend = True
+        self._kept_for: Ticket | None = None
+        self.kept_until = NEVER
 
     def configure(self, quota: Quota, now: int) -> None:
         """Set the figures. Running steps continue even if they exceed them."""
         self.quota = quota
-        self.requests.configure(parse_rate(quota.rate) if quota.rate else None, now)
-        self.tokens.configure(parse_rate(quota.tokens) if quota.tokens else None, now)
+        self.requests.configure(parse_rate(quota.rate) if quota.rate else None, now, quota.burst)
+        self.tokens.configure(parse_rate(quota.tokens) if quota.tokens else None, now, quota.burst)
 
     @property
     def window_ns(self) -> int:
         """How long a started step counts against the rates."""
         return max(self.requests.window_ns, self.tokens.window_ns)
 
+    @property
+    def is_durable(self) -> bool:
+        """Whether the ledger stores some of its use."""
+        return self.requests.is_durable or self.tokens.is_durable
+
+    def usage(self, now: int, wall_offset: int) -> StoredUsage:
+        """Return what the ledger should store."""
+        return StoredUsage(self.requests.dump(now, wall_offset), self.tokens.dump(now, wall_offset))
+
     def is_idle(self, now: int) -> bool:
         """Whether the pool can be dropped without forgetting any use."""
         return not (self.queue or self.held or self.retry_at > now or self.requests.used(now) or self.tokens.used(now))
 
     def can_ever_fit(self, state: PermitState) -> bool:
-        """Whether the step's estimate is within the token quota of a whole period."""
-        return self.tokens.rate is None or state.tokens <= self.tokens.rate.amount
+        """Whether the step's estimate is within the token quota of a whole period, or may be once it is cached."""
+        return self.tokens.rate is None or not self.count_cached or state.tokens <= self.tokens.rate.amount
 
     # --- granting -----------------------------------------------------------------------------------------------------
 
-    def grant_next(self, now: int, is_responsive: Callable[[int], bool]) -> Ticket | int:
-        """Grant a permit to the next step of a responsive session, or return when to try again."""
+    def grant_next(
+        self, now: int, is_responsive: Callable[[int], bool], take_turn: Callable[[Ticket, int], bool] | None = None
+    ) -> Ticket | int:
+        """Grant a permit to the next step of a responsive session, or return when to try again, which may be `now`.
+
+        `take_turn` is `JointSteps.take_turn`.
+        """
         self.requests.used(now)  # expires old requests, so that none of them is inherited
         heads = [ticket for ticket in self.queue.heads() if is_responsive(ticket.session)]
         self.blocked_by = "concurrency" if heads else "worker"
@@ -87,6 +111,9 @@ class Pool:
         ready_at, self.blocked_by = self._ready_at(ticket.state, now, requests=0 if heir else 1)
         if ready_at > now:
             return ready_at
+        if ticket.joint and take_turn is not None and not take_turn(ticket, now):
+            return now
+        self._may_lend = True
         if heir:
             self.queue.remove(ticket)
         else:
@@ -97,9 +124,44 @@ class Pool:
 
     def can_spare(self, state: PermitState, now: int) -> bool:
         """Whether a permit is free that no step is waiting for."""
-        if self.queue or self._free_slots() <= 0 or not self.can_ever_fit(state):
+        # A spare permit of a durable rate would be stored as used.
+        if self.queue or self.is_durable or self._free_slots() <= 0 or not self.can_ever_fit(state):
             return False
         return self._ready_at(state, now, requests=1)[0] <= now
+
+    def shares_slot(self, ticket: Ticket) -> bool:
+        """Whether a step is nested in one that has a slot here."""
+        return ticket.slot in self._slots
+
+    def has_slot_for(self, ticket: Ticket) -> bool:
+        """Whether the concurrency allows a step."""
+        return self.shares_slot(ticket) or self._free_slots() + (self._kept_for is ticket) > 0
+
+    def can_join(self, ticket: Ticket, now: int) -> bool:
+        """Whether a step whose turn has come under another limit can have this one's permit too."""
+        if (self.queue and not ticket.had_turn) or not self.has_slot_for(ticket):
+            return False
+        # Two busy paces are never ready at the same instant. So one step at a time may run ahead of this one.
+        borrows = bool(self.queue) and self._may_lend
+        requests = 0 if self._inherited_request(ticket) else 1
+        return self._ready_at(ticket.state, now, requests=requests, borrows=borrows)[0] <= now
+
+    def join(self, ticket: Ticket, now: int) -> None:
+        """Grant a permit for which `can_join` holds."""
+        self._may_lend = False
+        self.hold(ticket, now)
+
+    def keep_slot(self, ticket: Ticket, now: int) -> None:
+        """Keep one slot free for a while, since two busy limits never have a free slot at the same instant."""
+        if self._kept_for is None and self.queue:
+            self._kept_for = ticket
+            self.kept_until = now + _KEPT_SLOT_NS
+
+    def free_kept_slot(self, ticket: Ticket | None = None) -> None:
+        """Undo `keep_slot` for this step, or for any."""
+        if ticket in {None, self._kept_for}:
+            self._kept_for = None
+            self.kept_until = NEVER
 
     def _inherited_request(self, ticket: Ticket) -> Charge | None:
         """Return the parent's request that a first nested step can take over."""
@@ -117,14 +179,14 @@ class Pool:
         return running
 
     def _free_slots(self) -> int:
-        return (self.quota.concurrency or NEVER) - len(self._slots)
+        return (self.quota.concurrency or NEVER) - len(self._slots) - (self._kept_for is not None)
 
-    def _ready_at(self, state: PermitState, now: int, *, requests: int) -> tuple[int, str]:
+    def _ready_at(self, state: PermitState, now: int, *, requests: int, borrows: bool = False) -> tuple[int, str]:
         urgent = state.priority > 0
         return max(
             (self.retry_at, "retry-after"),
-            (self.requests.ready_at(requests, now, urgent=urgent), "rate"),
-            (self.tokens.ready_at(self._reservation(state), now, urgent=urgent), "tokens"),
+            (self.requests.ready_at(requests, now, urgent=urgent, borrows=borrows), "rate"),
+            (self.tokens.ready_at(self._reservation(state), now, urgent=urgent, borrows=borrows), "tokens"),
         )
 
     def _reservation(self, state: PermitState) -> int:
@@ -133,8 +195,19 @@ class Pool:
             return state.tokens
         quota = self.tokens.rate.amount
         if not self._excess and not state.tokens:
-            return max(1, quota // _FIRST_GUESS)
-        return min(quota, state.tokens + max(self._excess, default=(0, 0))[0])
+            guess = max(1, quota // _FIRST_GUESS)
+            return min(guess, _DURABLE_GUESS_MAX) if self.tokens.is_durable else guess
+        # At least 1, or a step would start although the quota is used up.
+        return max(1, min(quota, self._estimate(state) + max(self._excess, default=(0, 0))[0]))
+
+    def _estimate(self, state: PermitState) -> int:
+        return max(0, state.tokens - self._cached)
+
+    def counted_tokens(self, state: PermitState) -> int | None:
+        """Return the tokens of a finished step that count here, or None if they are unknown."""
+        if state.used is None or self.count_cached:
+            return state.used
+        return max(0, state.used - state.cached)
 
     # --- permit lifecycle ---------------------------------------------------------------------------------------------
 
@@ -144,12 +217,13 @@ class Pool:
             # The request now counts from the nested step's start, which is when it is really sent.
             self.requests.settle(inherited, 0, now)
         tokens = self._reservation(ticket.state)
-        ticket.charges = (
-            self.requests.reserve(1, 1 if paced else 0, now),
-            self.tokens.reserve(tokens, tokens * self._used_fraction if paced else 0, now),
-        )
-        if not paced:
-            ticket.charges[1].paced = tokens if ticket.state.used is None else ticket.state.used
+        ticket.estimate = self._estimate(ticket.state)
+        if paced:
+            expected = tokens * self._used_fraction
+            ticket.charges = self.requests.reserve(1, 1, now), self.tokens.reserve(tokens, expected, now)
+        else:
+            used = self.counted_tokens(ticket.state)
+            ticket.charges = self.requests.inherit(1, None, now), self.tokens.inherit(tokens, used, now)
         self._first_request.setdefault(ticket.slot, ticket.charges[0])
         self.held[ticket] = None
         self.unstarted[ticket] = None
@@ -183,14 +257,17 @@ class Pool:
             del self._first_request[ticket.slot]
         _decrement(self._by_tenant, (ticket.session, ticket.state.tenant))
         requests, tokens = ticket.charges
-        used = ticket.state.used
+        used = self.counted_tokens(ticket.state)
         if not ticket.started:
             del self.unstarted[ticket]
             self.requests.settle(requests, 0, now)
             self.tokens.settle(tokens, 0, now)
             self.queue.refund(ticket)
+        elif ticket.state.failed and used == 0:
+            self.tokens.settle(tokens, 0, now)  # it says nothing about the size of the next step
         elif used is not None:
-            self._excess.append((max(0, used - ticket.state.tokens), now))
+            self._cached = 0 if self.count_cached else ticket.state.cached
+            self._excess.append((max(0, used - min(ticket.estimate, self._estimate(ticket.state))), now))
             # Samples also expire. One huge step makes the next ones slow, so counting alone would keep it for hours.
             while self._excess[0][1] < now - self.tokens.window_ns:
                 self._excess.popleft()

@@ -12,7 +12,9 @@ A permit that is returned unused, as by a step whose result was already recorded
 from __future__ import annotations
 
 from collections import OrderedDict
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, TypeAlias
+
+from msgspec.structs import replace
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
@@ -22,11 +24,28 @@ if TYPE_CHECKING:
 
 PASSES_MAX: Final = 9
 
+PoolKey: TypeAlias = tuple[str, str]
+"""A limit's name, and a value of its ``per`` label."""
+
 
 class Ticket:
     """The leader's record of one permit, from its request until its end."""
 
-    __slots__ = ("charges", "cost", "passes", "recalled", "session", "since", "started", "state")
+    __slots__ = (
+        "charges",
+        "convoy",
+        "cost",
+        "estimate",
+        "had_turn",
+        "joint",
+        "passes",
+        "recalled",
+        "session",
+        "since",
+        "started",
+        "state",
+        "unsaved",
+    )
 
     def __init__(self, session: int, state: PermitState, now: int) -> None:
         self.session = session
@@ -41,6 +60,31 @@ class Ticket:
         """How often its priority had been passed over when it was granted."""
         self.started = False
         self.recalled = False
+        self.estimate = 0
+        """The step's estimate when it was granted, without the tokens that were expected to be cached."""
+        self.unsaved = False
+        """Whether it is granted, but the ledger has yet to count it."""
+        self.joint: tuple[Ticket, ...] = ()
+        """For a step with several limits, its ticket for each (`coordinator.leader.limits.joint`)."""
+        self.convoy: Mapping[Ticket, None] | None = None
+        """While such a step is in this ticket's queue: that step, and those that wait behind it."""
+        self.had_turn = False
+        """Whether such a step has been at the front of this ticket's queue."""
+        if state.also:
+            states = (replace(state, limit=limit, key=key, tenant=tenant, also=()) for limit, key, tenant in state.also)
+            self.joint = (self, *(Ticket(session, other, now) for other in states))
+            for part in self.joint:
+                part.joint = self.joint
+
+    @property
+    def parts(self) -> tuple[Ticket, ...]:
+        """The step's ticket for each of its limits. The first one stands for the step."""
+        return self.joint or (self,)
+
+    @property
+    def key(self) -> PoolKey:
+        """Identifies its pool."""
+        return self.state.limit, self.state.key
 
     @property
     def slot(self) -> tuple[int, int]:
@@ -63,7 +107,13 @@ class FairQueue:
         return bool(self._lines)
 
     def __iter__(self) -> Iterator[Ticket]:
-        return (ticket for line in self._lines.values() for ticket in line)
+        for line in self._lines.values():
+            for ticket in line:
+                if ticket.convoy is None:
+                    yield ticket
+                else:
+                    index = ticket.parts.index(ticket)
+                    yield from (step.parts[index] for step in ticket.convoy)
 
     def add(self, ticket: Ticket) -> None:
         """Queue a step."""
@@ -123,7 +173,12 @@ class FairQueue:
 
 
 def _line_of(ticket: Ticket) -> tuple[object, ...]:
-    state = ticket.state
+    # Steps with several limits enter a queue when they are old already, and must not stand behind newer ones.
+    return *line_of(ticket.session, ticket.state), bool(ticket.joint)
+
+
+def line_of(session: int, state: PermitState) -> tuple[object, ...]:
+    """Return what tells the steps of one pool apart, other than their age."""
     # A step that shares a slot can start when no slot is free, so it must not stand behind one that cannot.
     shared_slot = 0 if state.slot == state.id else state.slot
-    return state.priority, state.tenant, ticket.session, shared_slot
+    return state.priority, state.tenant, session, shared_slot

@@ -21,7 +21,7 @@ _TENANTS_MAX: Final = 100
 _MS: Final = 1_000_000
 
 
-class LimitFigures(msgspec.Struct):
+class LimitFigures(msgspec.Struct, omit_defaults=True):
     """The figures of a limit. Null: that one is not limited."""
 
     concurrency: int | None
@@ -30,6 +30,8 @@ class LimitFigures(msgspec.Struct):
     """Maximum steps started per period, such as ``600/m``."""
     tokens: str | None
     """Maximum model tokens per period."""
+    burst: str | None = None
+    """The share of a rate that may be used at once, such as ``25%``. Absent if it is not set."""
 
 
 class TenantUse(msgspec.Struct):
@@ -45,6 +47,10 @@ class TenantUse(msgspec.Struct):
     """How long the oldest of these has waited."""
     backlog: int = 0
     """Agents whose turns have not started, because enough like them are waiting already."""
+    requests: int = 0
+    """With ``per``, its permits in the current period of ``rate``."""
+    tokens: int = 0
+    """With ``per``, its tokens in the current period of ``tokens``."""
 
 
 class LimitUse(msgspec.Struct):
@@ -65,7 +71,7 @@ class LimitUse(msgspec.Struct):
     tokens: int = 0
     """Tokens used or reserved in the current period of ``tokens``."""
     tenants: list[TenantUse] = []
-    """Up to 100, longest wait first."""
+    """Up to 100, by longest wait and then by highest use."""
 
 
 class LimitStatus(msgspec.Struct, kw_only=True):
@@ -81,6 +87,8 @@ class LimitStatus(msgspec.Struct, kw_only=True):
     """The label whose values each have the whole quota, or empty."""
     fair_by: str
     """The label whose values share the quota evenly, or empty."""
+    overrides: dict[str, LimitFigures] = {}
+    """The figures in force for the values of ``per`` that have their own."""
     paused: bool
     """Whether an operator has paused it."""
     use: LimitUse | None
@@ -89,15 +97,15 @@ class LimitStatus(msgspec.Struct, kw_only=True):
 
 def limit_statuses(records: Mapping[str, LimitRecord], allocator: Allocator | None, now: int) -> list[LimitStatus]:
     """Describe all limits."""
-    pools: dict[str, list[Pool]] = {}
-    for (name, _), pool in allocator.pools.items() if allocator else ():
-        pools.setdefault(name, []).append(pool)
+    pools: dict[str, dict[str, Pool]] = {}
+    for (name, key), pool in allocator.pools.items() if allocator else ():
+        pools.setdefault(name, {})[key] = pool
     statuses = []
     for name, record in sorted(records.items()):
         use = None
         if allocator is not None:
             backlogs = [backlog for backlog in allocator.backlogs() if backlog.limit == name]
-            use = _use(pools.get(name, []), backlogs, now)
+            use = _use(pools.get(name, {}), backlogs, now)
             if use.waiting:
                 use.blocked_by = allocator.closed_by(name) or use.blocked_by
         status = LimitStatus(
@@ -106,6 +114,10 @@ def limit_statuses(records: Mapping[str, LimitRecord], allocator: Allocator | No
             in_code=_figures(record.definition.quota),
             per=record.definition.per,
             fair_by=record.definition.fair_by,
+            overrides={
+                tenant: _figures(record.quota_of(tenant))
+                for tenant in sorted(record.definition.overrides | record.tenant_overrides)
+            },
             paused=record.paused,
             use=use,
         )
@@ -127,19 +139,25 @@ def waits_of_task(allocator: Allocator, now: int, task: str, behind: Iterable[st
 
 
 def _figures(quota: Quota) -> LimitFigures:
-    return LimitFigures(quota.concurrency, quota.rate, quota.tokens)
+    burst = None if quota.burst is None else f"{quota.burst * 100:g}%"
+    return LimitFigures(quota.concurrency, quota.rate, quota.tokens, burst)
 
 
-def _use(pools: list[Pool], backlogs: list[LimitBacklog], now: int) -> LimitUse:
+def _use(pools: dict[str, Pool], backlogs: list[LimitBacklog], now: int) -> LimitUse:
     use = LimitUse()
     tenants: dict[str, TenantUse] = {}
 
     def row_of(name: str) -> TenantUse:
         return tenants.setdefault(name, TenantUse(name))
 
-    for pool in pools:
-        use.requests += pool.requests.used(now) if pool.quota.rate else 0
-        use.tokens += pool.tokens.used(now) if pool.quota.tokens else 0
+    for key, pool in pools.items():
+        requests = pool.requests.used(now) if pool.quota.rate else 0
+        tokens = pool.tokens.used(now) if pool.quota.tokens else 0
+        use.requests += requests
+        use.tokens += tokens
+        if key and (requests or tokens):
+            row_of(key).requests = requests
+            row_of(key).tokens = tokens
         for ticket in {ticket.slot: ticket for ticket in pool.held if not ticket.state.spare}.values():
             use.running += 1
             row_of(tenant_of(ticket.state)).running += 1
@@ -153,5 +171,7 @@ def _use(pools: list[Pool], backlogs: list[LimitBacklog], now: int) -> LimitUse:
     for backlog in backlogs:
         use.backlog += backlog.turns
         row_of(backlog.tenant).backlog += backlog.turns
-    use.tenants = sorted(tenants.values(), key=lambda row: (-row.oldest_wait_ms, row.tenant))[:_TENANTS_MAX]
+    use.tenants = sorted(
+        tenants.values(), key=lambda row: (-row.oldest_wait_ms, -row.tokens, -row.requests, row.tenant)
+    )[:_TENANTS_MAX]
     return use

@@ -26,6 +26,9 @@ if TYPE_CHECKING:
     from coordinator.runtime.api.metrics import Exposition
     from coordinator.runtime.api.running import RunningCoordinator
 
+_TENANT_CHARS_MAX = 1_000
+"""Keeps a change within the size of a ledger command."""
+
 
 class LimitList(msgspec.Struct):
     """The limits that steps have used."""
@@ -57,24 +60,33 @@ class LimitRequests:
         """Override figures of a limit. The change applies at once, and outlasts restarts and deploys.
 
         Body:
-            concurrency: Maximum number of concurrent steps. Required without ``rate``, ``tokens`` or ``reset``.
+            concurrency: Maximum concurrent steps. Required without ``rate``, ``tokens``, ``burst`` or ``reset``.
             rate: Maximum steps started per period, such as ``600/m``.
             tokens: Maximum model tokens per period, such as ``200000/m``.
-            reset: true: first drop all earlier overrides, and use the values declared in the code.
+            burst: The share of a rate that may be used at once, such as ``25%``.
+            tenant: Change only the figures of this value of the limit's ``per`` label.
+            reset: true: first drop the earlier overrides of these figures, and use the values declared in the code.
 
         Returns:
             `coordinator.leader.limits.view.LimitStatus`.
         """
         if not self._service.leads:
             return await self._service.forward.pass_on(request)
-        body = await read_object(request, {"concurrency": int, "rate": str, "tokens": str, "reset": bool})
-        if not body:
-            raise ApiError(400, "bad-value", "nothing to change", "give concurrency, rate, tokens or reset")
+        body = await read_object(
+            request, {"concurrency": int, "rate": str, "tokens": str, "burst": str, "tenant": str, "reset": bool}
+        )
+        if not body.keys() - {"tenant"}:
+            raise ApiError(400, "bad-value", "nothing to change", "give concurrency, rate, tokens, burst or reset")
+        tenant = body.get("tenant", "")
+        if "tenant" in body and not (0 < len(tenant) <= _TENANT_CHARS_MAX and tenant.isprintable()):
+            raise ApiError(400, "bad-value", f"tenant must be 1 to {_TENANT_CHARS_MAX} printable characters")
         try:
-            override = checked_quota(body.get("concurrency"), body.get("rate"), body.get("tokens"))
+            override = checked_quota(body.get("concurrency"), body.get("rate"), body.get("tokens"), body.get("burst"))
         except ValueError as error:
             raise ApiError(400, "bad-value", str(error)) from None
-        command = ChangeLimitCommand(limit=_name(request), override=override, reset=body.get("reset", False))
+        command = ChangeLimitCommand(
+            limit=_name(request), tenant=tenant, override=override, reset=body.get("reset", False)
+        )
         return json_answer(await self._apply(command))
 
     async def pause(self, request: web.Request) -> web.Response:
@@ -88,7 +100,7 @@ class LimitRequests:
         return json_answer(await self._apply(ChangeLimitCommand(limit=_name(request), paused=True)))
 
     async def resume(self, request: web.Request) -> web.Response:
-        """Resume a paused limit.
+        """Resume a paused limit, and end any pause that the service has asked for with ``Retry-After``.
 
         Returns:
             `coordinator.leader.limits.view.LimitStatus`.

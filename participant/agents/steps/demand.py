@@ -14,16 +14,16 @@ _TOKENS_MAX: Final = 1 << 53
 
 
 class Demand(NamedTuple):
-    """What one step needs of a limit."""
+    """What one step needs of its limits."""
 
-    limit: LimitDefinition
+    limits: tuple[LimitDefinition, ...]
     tokens: int
 
 
 class Limited(NamedTuple):
     """The ``__cleancut_limit__`` attribute of a step's function, or a `StepSpec.limit`."""
 
-    limit: LimitDefinition
+    limits: tuple[LimitDefinition, ...]
     tokens: float | Callable[..., float]
 
     def demand(self, function: Callable[..., Any], arguments: tuple[Any, ...], keywords: dict[str, Any]) -> Demand:
@@ -39,7 +39,7 @@ class Limited(NamedTuple):
             elif not hasattr(function, "__cleancut_limit__"):
                 arguments = (function, *arguments)  # its ``__call__`` is decorated
             tokens = tokens(*arguments, **keywords)
-        return Demand(self.limit, checked_tokens(self.limit.name, tokens))
+        return Demand(self.limits, checked_tokens(self.limits[0].name, tokens))
 
 
 def checked_tokens(limit: str, tokens: object) -> int:

@@ -4,15 +4,27 @@ from __future__ import annotations
 
 import functools
 import inspect
+import json
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from contextvars import ContextVar
 from typing import Any, Final, TypeVar, cast
+
+import msgspec
 
 from participant.agents.steps.demand import Limited, checked_tokens
 from participant.state.fields import TURN_CONTEXT
 from participant.state.warn_once import warn_once
-from protocol.control.permits import LABEL_NAME, LIMIT_NAME, LimitDefinition, checked_quota
+from protocol.control.permits import (
+    LABEL_NAME,
+    LIMIT_NAME,
+    LONG_PERIOD_NS,
+    LimitDefinition,
+    Quota,
+    checked_quota,
+    parse_rate,
+)
+from protocol.limits import COMMAND_BYTES_MAX
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -27,10 +39,14 @@ class Limit:
     Args:
         name: Identifies the limit in the cluster, and in ``cleancut limits``.
         concurrency: Maximum number of concurrent steps.
-        rate: The most steps that start in any one period, such as ``"600/m"`` or ``"100/10s"``. The units are s, m, h
-            and d. Starts are spread evenly over the period.
-        tokens: The most model tokens, input and output together, in any one period, such as ``"200000/m"``.
+        rate: The most steps that start in any one period, such as ``"600/min"`` or ``"100/10s"``.
+        tokens: The most model tokens, input and output together, in any one period, such as ``"200k/min"`` or
+            ``"5M per month"``. A month is 30 days. Usage over an hour or more survives restarts.
+        burst: The share of `rate` and `tokens` that may be used at once, such as ``"25%"`` or 0.25. With ``"100%"`` the
+            limit is a budget. By default, starts are spread evenly over the period.
+        count_cached: Whether input tokens that the provider has read from its cache count towards `tokens`.
         per: A label. Each of its values gets the whole quota to itself.
+        overrides: Other figures for some values of `per`, such as ``{"acme": {"tokens": "50M/month"}}``.
         fair_by: A label. Its values get equal shares of the quota while they compete for it.
 
     Raises:
@@ -46,7 +62,10 @@ class Limit:
         concurrency: int | None = None,
         rate: str | None = None,
         tokens: str | None = None,
+        burst: float | str | None = None,
+        count_cached: bool = True,
         per: str | None = None,
+        overrides: Mapping[str, Mapping[str, Any]] | None = None,
         fair_by: str | None = None,
     ) -> None:
         if not isinstance(cast("object", name), str) or not re.match(LIMIT_NAME, name):
@@ -59,7 +78,9 @@ class Limit:
         try:
             self._definition = LimitDefinition(
                 name=name,
-                quota=checked_quota(concurrency, rate, tokens),
+                quota=checked_quota(concurrency, rate, tokens, burst),
+                count_cached=bool(count_cached),
+                overrides=_checked_overrides(overrides or {}),
                 per=_label("per", per),
                 fair_by=_label("fair_by", fair_by),
             )
@@ -67,6 +88,11 @@ class Limit:
             raise ValueError(f"limit {name}: {error}") from None
         if per is not None and self._definition.per == self._definition.fair_by:
             raise ValueError(f"limit {name}: with per={per!r} each {per} has a quota of its own; remove fair_by=")
+        if overrides and per is None:
+            raise ValueError(f"limit {name}: overrides= needs per=, the label whose values it names")
+        if burst is not None and rate is None and tokens is None:
+            raise ValueError(f"limit {name}: burst= is a share of rate= or tokens=; set one of them")
+        _warn_of_even_pace(self._definition)
 
     @property
     def name(self) -> str:
@@ -80,10 +106,43 @@ class Limit:
 def describe_limit(definition: LimitDefinition) -> str:
     """Format a definition as the code that creates it."""
     quota = definition.quota
-    settings = {"concurrency": quota.concurrency, "rate": quota.rate, "tokens": quota.tokens}
-    settings |= {"per": definition.per, "fair_by": definition.fair_by}
+    settings: dict[str, object] = {"concurrency": quota.concurrency, "rate": quota.rate, "tokens": quota.tokens}
+    settings |= {"burst": quota.burst, "per": definition.per, "fair_by": definition.fair_by}
+    settings["overrides"] = msgspec.to_builtins(definition.overrides)
     given = ", ".join(f"{name}={value!r}" for name, value in settings.items() if value)
+    if not definition.count_cached:
+        given += ", count_cached=False"
     return f"Limit({definition.name!r}, {given})"
+
+
+def _checked_overrides(overrides: object) -> dict[str, Quota]:
+    expected = "overrides must map label values to concurrency, rate, tokens or burst, as in {'acme': {'rate': '9/s'}}"
+    if not isinstance(overrides, Mapping):
+        raise ValueError(f"{expected}; got {overrides!a:.60}")  # noqa: TRY004 - as for all arguments of `Limit`
+    quotas = {}
+    for tenant, figures in overrides.items():
+        if not isinstance(tenant, str) or not isinstance(figures, Mapping) or figures.keys() - Quota.__struct_fields__:
+            raise ValueError(f"{expected}; got {tenant!a:.60}: {figures!a:.60}")
+        try:
+            quotas[tenant] = checked_quota(**figures)
+        except ValueError as error:
+            raise ValueError(f"for {tenant!a:.60}, {error}") from None
+    # The whole definition travels in one ledger command.
+    if len(json.dumps(msgspec.to_builtins(quotas))) > COMMAND_BYTES_MAX * 3 // 4:
+        raise ValueError(f"{len(quotas)} overrides are too many for the code; use `cleancut limits set --tenant`")
+    return quotas
+
+
+def _warn_of_even_pace(definition: LimitDefinition) -> None:
+    for override in (Quota(), *definition.overrides.values()):
+        quota = definition.quota.overridden_by(override)
+        for rate in filter(None, (quota.rate, quota.tokens)):
+            if quota.burst is None and parse_rate(rate).period_ns >= LONG_PERIOD_NS:
+                warn_once(
+                    f"limit {definition.name} spreads {rate} evenly over its period, so steps wait although quota is "
+                    "left. Set burst='100%' to allow all of it at once, or burst='2%' to keep an even pace"
+                )
+                return
 
 
 def _label(setting: str, label: object) -> str:
@@ -94,35 +153,49 @@ def _label(setting: str, label: object) -> str:
     return label.lower()
 
 
-def limited_by(limit: Limit, tokens: float | Callable[..., float] = 0) -> Limited:
-    """Validate a limit and an estimate that a user gave."""
-    if not isinstance(limit, Limit):
-        raise TypeError(f"expected a Limit, such as Limit('model', concurrency=20); got {limit!a:.80}")
+def limited_by(limit: Limit | Sequence[Limit], tokens: float | Callable[..., float] = 0) -> Limited:
+    """Validate the limits and the estimate that a user gave."""
+    limits: Sequence[Any] = limit if isinstance(limit, list | tuple) else [limit]
+    if not limits or not all(isinstance(member, Limit) for member in limits):
+        raise TypeError(f"expected a Limit, such as Limit('model', concurrency=20), or a list; got {limit!a:.80}")
     if not callable(tokens):
-        checked_tokens(limit.name, tokens)
-    return Limited(limit._definition, tokens)  # noqa: SLF001 - of this module
+        checked_tokens(limits[0].name, tokens)
+    return _combined([member._definition for member in limits], tokens)  # noqa: SLF001 - of this module
 
 
-def limited(limit: Limit, *, tokens: float | Callable[..., float] = 0) -> Callable[[F], F]:
+def _combined(definitions: Sequence[LimitDefinition], tokens: float | Callable[..., float]) -> Limited:
+    by_name: dict[str, LimitDefinition] = {}
+    for definition in definitions:
+        if definition.name in by_name:
+            raise TypeError(f"the step already has a limit named {definition.name}; apply it once, or rename one")
+        by_name[definition.name] = definition
+    return Limited(tuple(by_name[name] for name in sorted(by_name)), tokens)
+
+
+def limited(limit: Limit | Sequence[Limit], *more: Limit, tokens: float | Callable[..., float] = 0) -> Callable[[F], F]:
     """Decorate a function so that it needs a permit of `limit` whenever it runs as a step. A direct call needs none.
 
     Args:
-        limit: The limit.
+        limit: The limit, or a list of limits.
+        *more: Further limits. The step starts when all allow it, and holds none of them while it waits.
         tokens: An estimate of the model tokens that a call uses, or a function that computes one from the call's
             arguments. It is reserved, and then replaced with what the step gives to `report_usage`. Without an
             estimate, the largest recent usage is reserved.
 
     Raises:
-        TypeError: `limit` is not a `Limit`, or the function already has one.
+        TypeError: `limit` is not a `Limit`, or the function already has it or another estimate.
         ValueError: The estimate is not a number of 0 or more.
     """
-    mark = limited_by(limit, tokens)
+    given = _combined([found for member in (limit, *more) for found in limited_by(member, tokens).limits], tokens)
 
     def decorate(function: F) -> F:
         if not inspect.isroutine(function) or isinstance(function, staticmethod | classmethod):
             raise TypeError(f"@limited needs a function or method, got {function!a:.80}; put it directly above the def")
-        if hasattr(function, "__cleancut_limit__"):
-            raise TypeError(f"{function.__name__} already has a limit; to apply two, nest one step inside another")
+        mark = given
+        if (earlier := getattr(function, "__cleancut_limit__", None)) is not None:
+            if tokens and earlier.tokens and tokens != earlier.tokens:
+                raise TypeError(f"{function.__name__} has two estimates; give tokens= once, for all of its limits")
+            mark = _combined(earlier.limits + given.limits, tokens or earlier.tokens)
 
         # The mark goes on a wrapper, since the function may be a library's, or be used under another limit elsewhere.
         def plain(*arguments: object, **keywords: object) -> object:

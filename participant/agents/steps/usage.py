@@ -19,7 +19,9 @@ if TYPE_CHECKING:
 _MODEL_CHARS_MAX: Final = 100
 
 
-def report_usage(*, input_tokens: int = 0, output_tokens: int = 0, cost: SupportsFloat = 0.0, model: str = "") -> None:
+def report_usage(
+    *, input_tokens: int = 0, output_tokens: int = 0, cached_tokens: int = 0, cost: SupportsFloat = 0.0, model: str = ""
+) -> None:
     """Report the running step's usage. ``cleancut task show`` adds it up for each task.
 
     Call it in the function of a step, as often as you like: the figures add up, also over attempts. They are recorded
@@ -28,6 +30,7 @@ def report_usage(*, input_tokens: int = 0, output_tokens: int = 0, cost: Support
     Args:
         input_tokens: The number of tokens that the model read.
         output_tokens: The number of tokens that it generated.
+        cached_tokens: How many of `input_tokens` the provider read from its cache. See `Limit`.
         cost: The cost in a currency of your choice, the same for all steps.
         model: The model's name.
 
@@ -35,6 +38,7 @@ def report_usage(*, input_tokens: int = 0, output_tokens: int = 0, cost: Support
         ValueError: A figure is negative or not finite.
     """
     figures = {"input_tokens": int(input_tokens), "output_tokens": int(output_tokens), "cost": float(cost)}
+    figures["cached_tokens"] = int(cached_tokens)
     for name, figure in figures.items():
         if not (0 <= figure < 1 << 53 and math.isfinite(figure)):
             raise ValueError(f"report_usage: {name} is {figure}; it must be a non-negative number below 2**53")
@@ -54,6 +58,7 @@ def notes_with_usage(note: str, usage: dict[str, Any], token: str, journal: Iter
     The usage of nested steps is included, because a replay no longer reaches them.
     """
     usage = dict(usage)
+    usage.pop("cached_tokens", None)  # only limits use it
     notes = [note]
     for step in journal:
         if step.state == "done" and step_around(step.name) == token and (used := note_in(step.reason, USED)):

@@ -108,7 +108,7 @@ class Service:
         ({"concurrency": True}, "concurrency must be"),
         ({"rate": 600}, "rate must be"),
         ({"rate": "0/s"}, "rate must be"),
-        ({"tokens": "10/week"}, "tokens must be"),
+        ({"tokens": "10/moon"}, "tokens must be"),
         ({"rate": "1/s", "per": ""}, "per must be the name of a label"),
         ({"rate": "1/s", "per": "a", "fair_by": "A"}, "remove fair_by"),
     ],

@@ -37,6 +37,7 @@ def list_limits(session: Session) -> None:
         columns, [row for status in statuses for row in _rows(status)], numbers=("WAITING", "BACKLOG", "OLDEST WAIT")
     )
     for status in statuses:
+        _print_overrides(status)
         if status["quota"] != status["in_code"]:
             name = status["limit"]
             note(
@@ -61,7 +62,8 @@ def _rows(status: dict[str, Any]) -> list[list[object]]:
     if status["per"] or status["fair_by"]:
         for tenant in use.get("tenants", ()):
             name = tenant["tenant"] or "(no label)"
-            rows.append([f"  {name}", tenant["running"], "", "", *_queue(tenant), ""])
+            used = (tenant.get("requests") or "", tenant.get("tokens") or "")
+            rows.append([f"  {name}", tenant["running"], *used, *_queue(tenant), ""])
     return rows
 
 
@@ -82,16 +84,28 @@ def _figures(quota: dict[str, Any]) -> str:
 @click.option("--concurrency", type=int, metavar="N", help="Maximum number of concurrent steps.")
 @click.option("--rate", metavar="N/PERIOD", help="Maximum steps started per period, such as 600/m.")
 @click.option("--tokens", metavar="N/PERIOD", help="Maximum model tokens per period, such as 200000/m.")
+@click.option("--burst", metavar="PERCENT", help="The share of a rate that may be used at once, such as 25%.")
+@click.option("--tenant", metavar="VALUE", help="Change only the figures of this value of the limit's per= label.")
 @click.option("--reset", is_flag=True, help="Drop earlier changes, and use the values declared in the code.")
 @pass_session
 def set_limit(
-    session: Session, *, name: str, concurrency: int | None, rate: str | None, tokens: str | None, reset: bool
+    session: Session,
+    *,
+    name: str,
+    concurrency: int | None,
+    rate: str | None,
+    tokens: str | None,
+    burst: str | None,
+    tenant: str | None,
+    reset: bool,
 ) -> None:
     """Change a limit on all workers. The change outlasts restarts and deploys, until --reset."""
-    given = {"concurrency": concurrency, "rate": rate, "tokens": tokens, "reset": reset or None}
+    given = {"concurrency": concurrency, "rate": rate, "tokens": tokens, "burst": burst, "reset": reset or None}
     body = {key: value for key, value in given.items() if value is not None}
     if not body:
-        raise click.UsageError("pass --concurrency, --rate, --tokens or --reset")
+        raise click.UsageError("pass --concurrency, --rate, --tokens, --burst or --reset")
+    if tenant is not None:
+        body["tenant"] = tenant
     _print(session, session.client.call("PUT", "limits", name, body=body))
 
 
@@ -107,7 +121,7 @@ def pause(session: Session, *, name: str) -> None:
 @click.argument("name")
 @pass_session
 def resume(session: Session, *, name: str) -> None:
-    """Resume a paused limit."""
+    """Resume a paused limit, and end any Retry-After of the service."""
     _print(session, session.client.call("POST", "limits", name, "resume"))
 
 
@@ -117,3 +131,9 @@ def _print(session: Session, status: dict[str, Any]) -> None:
     else:
         state = "paused" if status["paused"] else "active"
         say(f"limit {status['limit']} is {state}: {_figures(status['quota'])}")
+        _print_overrides(status)
+
+
+def _print_overrides(status: dict[str, Any]) -> None:
+    for tenant, quota in status.get("overrides", {}).items():
+        say(f"limit {status['limit']} for {tenant!r}: {_figures(quota)}")

@@ -126,7 +126,7 @@ class PermitClient:
     def request(self, wanted: PermitState, since: int, holder: Holder | None) -> Request:
         """Take a spare permit that is large enough, or ask the leader. A slot of 0 stands for a new one."""
         # The leader checks each nesting of limits, so a nested step always asks.
-        if holder is not None and not wanted.slot and not wanted.holding:
+        if holder is not None and not (wanted.slot or wanted.holding or wanted.also):
             for spare in self._spares.get((wanted.limit, wanted.key), ()):
                 if wanted.tokens <= spare.state.tokens:
                     self._remove_spare(spare)
@@ -143,11 +143,11 @@ class PermitClient:
         """Whether many of this worker's requests will be granted before this one."""
         if wanted.spare or wanted.slot or wanted.holding or len(self.requests) <= _LONG_QUEUE:
             return False
-        queue = wanted.limit, wanted.key, wanted.tenant, wanted.priority
+        queue = wanted.limit, wanted.key, wanted.tenant, wanted.priority, wanted.also
         length = 0
         for request in islice(reversed(self.requests.values()), _SEARCHED_MAX):
             state = request.state
-            if state.phase == "waiting" and (state.limit, state.key, state.tenant, state.priority) == queue:
+            if state.phase == "waiting" and (state.limit, state.key, state.tenant, state.priority, state.also) == queue:
                 length += 1
                 if length > _LONG_QUEUE:
                     return True
@@ -217,6 +217,8 @@ class PermitClient:
         self._unanswered = False
         self._lease_ends = answer.sent_at + PERMIT_LEASE_NS
         self._remember_ns = answer.remember_ns
+        for limit in answer.resumed:
+            self._end_retry_after(limit)
         woken = self._need_lease
         self._need_lease = {}
         for request in filter(None, map(self.requests.get, answer.granted)):
@@ -241,6 +243,11 @@ class PermitClient:
                 request.holder.refuse(answer.refused[request.state.id])
         for holder in woken:
             holder.wake()
+
+    def _end_retry_after(self, limit: str) -> None:
+        for request in self._finished:
+            if limit in (request.state.limit, *(name for name, _, _ in request.state.also)):
+                request.state.retry_after_ns = 0
 
     def _report(self, request: Request | None = None, *, may_wait: bool = False) -> None:
         if request is not None:

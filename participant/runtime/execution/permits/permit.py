@@ -47,17 +47,21 @@ class Permit:
         self, client: PermitClient, context: Context, call: StepCall, wait: Callable[[Context, Permit], Awaitable[None]]
     ) -> None:
         assert call.demand is not None, "the step has a limit"
-        limit = self._limit = call.demand.limit
-        client.define(limit)
+        limits = self._limits = call.demand.limits
+        for definition in limits:
+            client.define(definition)
+        limit = self._limit = limits[0]
+        self._names = [definition.name for definition in limits]
         self._client = client
         self._wait = wait
         self._call = call
         self._loop = asyncio.get_running_loop()
-        self.labels = tuple(filter(None, (limit.per, limit.fair_by)))
-        """The labels by which its limit tells tenants apart."""
+        self.labels = tuple(label for definition in limits for label in (definition.per, definition.fair_by) if label)
+        """The labels by which its limits tell tenants apart."""
         labels = labels_in(tuple(context.headers.items()))
         enclosing = [inner.permit for inner in enclosing_steps(context) if inner.permit is not None]
-        self._parent = next((permit for permit in enclosing if permit._limit.name == limit.name), None)
+        self._parent = next((permit for permit in enclosing if set(permit._names) & set(self._names)), None)
+        is_covered = self._parent is not None and set(self._names) <= set(self._parent._names)
         self._wanted: PermitState = PermitState(
             id=0,
             slot=0,
@@ -66,7 +70,8 @@ class Permit:
             tenant=labels.get(limit.fair_by, ""),
             priority=getattr(context.host.agent, "__cleancut_priority__", 0),
             tokens=call.demand.tokens,
-            holding=() if self._parent else tuple(permit._limit.name for permit in enclosing),
+            holding=() if is_covered else tuple(name for permit in enclosing for name in permit._names),
+            also=tuple((other.name, labels.get(other.per, ""), labels.get(other.fair_by, "")) for other in limits[1:]),
             task=context.origin,
         )
         self.queue = limit.name, tenant_of(self._wanted)
@@ -81,6 +86,7 @@ class Permit:
         self._usage: dict[str, Any] | None = None
         """The step's reported usage. None until `use`."""
         self._settled_tokens = 0
+        self._settled_cached = 0
         self._error: BaseException | None = None
         self._calling = False
         self._waits_outside = 0
@@ -169,6 +175,7 @@ class Permit:
             inner.permit = self
         self._usage = usage
         self._settled_tokens = _tokens_in(usage)  # of earlier attempts
+        self._settled_cached = usage.get("cached_tokens", 0)
 
         async def awaiting(*arguments: object, **keywords: object) -> object:
             self._calling = True
@@ -201,7 +208,7 @@ class Permit:
         if self._request is not None and self._request.state.phase == "granted":
             uncontended = self._client.clock.now() - self._since < _CONTENDED_NS
             is_outermost = self._parent is None and not self._wanted.holding
-            self._client.started(self._request, wants_spare=uncontended and is_outermost)
+            self._client.started(self._request, wants_spare=uncontended and is_outermost and not self._wanted.also)
 
     def _returned(self) -> None:
         self._calling = False
@@ -232,6 +239,10 @@ class Permit:
             return
         self._request = None
         if request.state.phase == "running":
+            cached = (self._usage or {}).get("cached_tokens", 0)
+            request.state.cached = cached - self._settled_cached
+            self._settled_cached = cached
+            request.state.failed = isinstance(self._error, Exception)
             self._client.end(request, self._tokens_used(), 0 if self._error is None else retry_after_ns(self._error))
         else:
             self._client.end(request)
@@ -241,11 +252,14 @@ class Permit:
         self._settled_tokens += used
         if used or self._has_nested:
             return used
+        if isinstance(self._error, Exception):
+            return 0
         if self._error is not None:
-            return None
-        if self._limit.quota.tokens and not self._wanted.tokens and self.released:
+            return None  # it was cancelled, and the service may still be working on it
+        counting = [limit.name for limit in self._limits if limit.quota.tokens]
+        if counting and not self._wanted.tokens and self.released:
             warn_once(
-                f"step {plain_name(self._call.name)} counts as 0 tokens of limit {self._limit.name}. "
+                f"step {plain_name(self._call.name)} counts as 0 tokens of limit {counting[0]}. "
                 "Call report_usage() in it, or give it an estimate with tokens="
             )
         return self._wanted.tokens
