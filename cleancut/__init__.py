@@ -24,7 +24,7 @@ from protocol.version import __version__ as __version__
 if TYPE_CHECKING:
     # isort: off
     from cleancut import a2a as a2a, adapters as adapters, sinks as sinks, stores as stores, testing as testing
-    from cleancut import chat as chat
+    from cleancut import chat as chat, streams as streams
     from cleancut.adapters import (
         Attachment as Attachment,
         History as History,
@@ -58,5 +58,5 @@ else:
             "participant.state": ("KeyedState",),
             "protocol": _protocol.__all__,
         },
-        modules=("a2a", "adapters", "chat", "sinks", "stores", "testing"),
+        modules=("a2a", "adapters", "chat", "sinks", "stores", "streams", "testing"),
     )

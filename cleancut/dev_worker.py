@@ -30,6 +30,7 @@ from participant.rules.rule import Rule
 from participant.runtime.participant import Participant
 from participant.runtime.shared.user_code.tracebacks import traceback_of
 from participant.sinks.base import Sink
+from participant.sources import Source
 from protocol.errors import ConfigError, SnapshotError
 from protocol.limits import LEAVE_SECONDS
 
@@ -80,6 +81,7 @@ def participant_for(app: object, folder: str, http: str) -> Participant:
     agents = []
     hosts = {}
     sinks = []
+    sources = []
     rules = []
     for item, factory in _flatten(app):
         if isinstance(item, Agent):
@@ -90,13 +92,25 @@ def participant_for(app: object, folder: str, http: str) -> Participant:
             rules.append(item)
         elif isinstance(item, Sink):
             sinks.append(item)
+        elif isinstance(item, Source):
+            sources.append(item)
         else:
-            raise ConfigError("MODULE:AGENTS", f"{item!r:.100} is not an agent, an agent class, a sink or a rule")
+            raise ConfigError(
+                "MODULE:AGENTS", f"{item!r:.100} is not an agent, an agent class, a source, a sink or a rule"
+            )
     if not agents and not hosts:
         raise ConfigError("MODULE:AGENTS", "it holds no agents: specify a list of agents, or of their classes")
     # `database=""` ignores CLEANCUT_DATABASE, which may point at production.
     participant = Participant(
-        *agents, hosts=hosts, sinks=sinks, rules=rules, folder=folder, database="", http=http, strict_await=True
+        *agents,
+        hosts=hosts,
+        sinks=sinks,
+        sources=sources,
+        rules=rules,
+        folder=folder,
+        database="",
+        http=http,
+        strict_await=True,
     )
     program = participant._program  # noqa: SLF001 - internal API
     program.has_all_kinds = True

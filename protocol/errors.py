@@ -163,6 +163,10 @@ class Overloaded(LimitExceeded):
     """Too much is in flight; outside input is refused until it drains."""
 
 
+class OutboxFull(Overloaded):
+    """A turn cannot emit until sinks have taken earlier outputs. It then runs again, whatever its failure policy is."""
+
+
 class ConfigError(SnapshotError):
     """A setting is wrong.
 

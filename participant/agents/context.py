@@ -54,7 +54,7 @@ from participant.state.encoding.message_id import PrintedId
 from participant.state.warn_once import warn_once
 from protocol.control.tasks import TaskStatus
 from protocol.envelope import BY_HANDLER, BY_START, START_TYPE, Envelope, Timer
-from protocol.errors import ConfigError, LimitExceeded, LocalProtocolError, Overloaded
+from protocol.errors import ConfigError, LimitExceeded, LocalProtocolError, OutboxFull
 from protocol.headers import CLEANUP, TRACE, Headers, checked_headers
 from protocol.ids import MESSAGE_ID_BYTES, AgentId, agent_id
 from protocol.limits import CALL_SECONDS, MESSAGE_BYTES_MAX, TOKEN_CHARS_MAX
@@ -93,6 +93,14 @@ _1970: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
 T = TypeVar("T")
 F = TypeVar("F", bound=Callable[..., Awaitable[Any]])
+
+
+class Encoded(NamedTuple):
+    """A message that another process has already encoded."""
+
+    type: str
+    version: int
+    body: bytes
 
 
 class CallSettings(NamedTuple):
@@ -428,17 +436,40 @@ class Context:
         except TypeError:
             raise TypeError('the agent comes first, and then the message: ctx.send("kind/name", message)') from None
         if known is None:
-            known = agent_id(target)
-            self.check_open()
-            check = host.check_target
-            if check is None or check(host.id, known, message):
-                if len(host.checked_targets) >= TARGETS_REMEMBERED_MAX:
-                    host.checked_targets.clear()
-                host.checked_targets[target] = known
+            known = self._check_target(target, message)
         if task is False and labels is None and headers is None:
             self.sends.append(self._envelope(known, host.registry.encode(message, host.id)))
             return None
         return self.start_task(known, host.registry.encode(message, host.id), *new_task(task, labels, headers))
+
+    def _check_target(self, target: str, message: object) -> AgentId:
+        host = self.host
+        known = agent_id(target)
+        self.check_open()
+        check = host.check_target
+        if check is None or check(host.id, known, message):
+            if len(host.checked_targets) >= TARGETS_REMEMBERED_MAX:
+                host.checked_targets.clear()
+            host.checked_targets[target] = known
+        return known
+
+    def send_input(self, target: str, message: object, token: str) -> None:
+        """Internal: start a task with a message whose id derives only from `token`, whichever turn sends it.
+
+        Its steps and outputs are thus recognized after a rollback. The caller must send each token once.
+        """
+        host = self.host
+        known = host.checked_targets.get(target) or self._check_target(target, message)
+        name, version, body = message if type(message) is Encoded else host.registry.encode(message, host.id)
+        hasher = host.hasher
+        hasher.reset()
+        hasher.update(b"cleancut record\0" + token.encode())
+        identity = hasher.digest(MESSAGE_ID_BYTES)
+        envelope = Envelope(identity, host.id, known, name, version, body, self.taken_in, 0, 0, token, None, token)
+        data = encode_envelope(envelope)
+        if len(data) > MESSAGE_BYTES_MAX:
+            raise too_long(name, len(data))
+        self.sends.append((envelope, data))
 
     def start_task(self, target: AgentId, content: tuple[str, int, bytes], token: str, headers: Headers) -> str:
         """Internal: send the first message of a new task, and return its token. By default that is the message id."""
@@ -684,7 +715,7 @@ class Context:
             Unsavable: A part of the payload cannot be saved.
             LimitExceeded: Too long, or too many in one turn.
             Overloaded: Too many outputs wait already, because no epoch commits or a sink takes none. Do not catch it:
-                the turn then fails, and the agent's failure policy has the message handled again.
+                the turn is undone, and runs again when there is room, however long that takes.
         """
         if self.closed or self.calls is not None:
             self._check_outside_step("ctx.emit")
@@ -696,7 +727,7 @@ class Context:
                 f"agent {host.id} emits to {name[:80]!a}, and its participant has no such sink: add it to sinks=[...]",
             )
         if host.emit_refusal:
-            raise Overloaded(f"agent {host.id} cannot emit to {name!r} now: {host.emit_refusal}")
+            raise OutboxFull(f"agent {host.id} cannot emit to {name!r} now: {host.emit_refusal}")
         data = encode_payload(payload, host.id)
         if len(data) > MESSAGE_BYTES_MAX:
             raise LimitExceeded(f"output of {len(data)} bytes to {name!r} exceeds the limit of {MESSAGE_BYTES_MAX}")

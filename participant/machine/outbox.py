@@ -346,6 +346,11 @@ class Outbox:
         return sum(queue.in_flight for queue in self._queues.values())
 
     @property
+    def is_congested(self) -> bool:
+        """Whether more than half of the capacity is used. Sources pause then, and refused turns keep waiting."""
+        return 2 * self.waiting_bytes > self._bytes_max
+
+    @property
     def holds(self) -> bool:
         """Whether outputs wait for a rule's verdicts."""
         return self._clearance is not None

@@ -58,6 +58,7 @@ from participant.runtime.persistence.disk.processes import NOTED
 from participant.runtime.shared.observer import Observer
 from participant.runtime.shared.program import Program
 from participant.sinks.base import Sink
+from participant.sources import Source
 from protocol.control.embedded import ApiPort
 from protocol.control.tasks import TaskAction, TaskStatus
 from protocol.errors import ConfigError, Overloaded, Refused
@@ -117,6 +118,7 @@ class Participant(Lifecycle, UndoMethods):
             to a factory that takes the name. Participants that host the same kind share its agents.
         sinks: Where agents here emit to (`Context.emit`). Each participant whose agents emit to a sink needs it, under
             the same name.
+        sources: Streams that feed agents: see `cleancut.streams`. Participants with the same source share its splits.
         hooks: Context managers that wrap each turn and step, for traces and metrics: see `Hook`.
         rules: Invariants over all agents of the cluster, evaluated here on each committed epoch: see `rule`.
         id: Name of this participant.
@@ -217,6 +219,7 @@ class Participant(Lifecycle, UndoMethods):
         takes: Iterable[type[Agent]] | Mapping[str, Callable[[str], Agent]] = (),
         hosts: Iterable[type[Agent]] | Mapping[type[Agent], Callable[[str], Agent]] = (),
         sinks: Iterable[Sink] = (),
+        sources: Iterable[Source] = (),
         hooks: Iterable[Hook] = (),
         rules: Iterable[Rule] = (),
         control: Control | None = None,
@@ -301,6 +304,7 @@ class Participant(Lifecycle, UndoMethods):
             takes=takes,
             hosts=hosts,
             sinks=sinks,
+            sources=sources,
             hooks=hooks,
             rules=rules,
             allow_cloudpickle=config.allow_cloudpickle,
@@ -961,7 +965,7 @@ def _no_setting(name: str) -> ConfigError:
 
     known = [field.name for field in fields(ParticipantConfig)]
     close = get_close_matches(
-        name, [*known, "messages", "takes", "hosts", "sinks", "hooks", "folder", "http"], n=1, cutoff=0.7
+        name, [*known, "messages", "takes", "hosts", "sinks", "sources", "hooks", "folder", "http"], n=1, cutoff=0.7
     )
     close = ["folder"] if name in {"dir", "directory", "path"} else close
     return ConfigError(name, f"is not a setting of a participant{f'; did you mean {close[0]}?' if close else ''}")

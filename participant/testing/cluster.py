@@ -55,6 +55,7 @@ from participant.runtime.shared.program import hosted_classes
 from participant.runtime.shared.user_code.hooks import listed_hooks
 from participant.sinks.base import Sink
 from participant.sinks.memory import MemorySink
+from participant.sources import Source, listed_sources
 from participant.testing.backend import ClusterBackend
 from participant.testing.clock import ManualClock
 from participant.testing.coordinator import coordinator_in_memory
@@ -85,6 +86,8 @@ _STEP_NS: Final = 10_000_000
 _STEP_SECONDS: Final = 0.002
 """Real time of one such wait."""
 _QUIET_ROUNDS: Final = 3
+_QUIET_ROUNDS_WITH_SOURCES: Final = 24
+"""A record passes through several tasks before it causes a turn."""
 _SLOW_NS: Final = 10_000_000_000
 """Real time after which a wait logs a warning."""
 _PATIENCE_NS: Final = 2_000_000_000
@@ -122,6 +125,7 @@ class Cluster(UndoMethods):
         max_steps: As for `Participant`.
         messages: As for `Participant`; not needed.
         sinks: Where agents emit to; `cleancut.sinks.MemorySink` is one for tests. Shared by all participants.
+        sources: As for `Participant`; `cleancut.streams.MemorySource` is one for tests. Shared by all participants.
         hooks: As for `Participant`. Shared by all participants.
         rules: As for `Participant`. All participants have them, and `epoch` waits for their `verdicts`.
         faults: What happens to frames on the network: see `participant.runtime.network.transports.memory`.
@@ -147,6 +151,7 @@ class Cluster(UndoMethods):
         max_steps: int = STEPS_MAX,
         messages: Iterable[type] = (),
         sinks: Iterable[Sink] = (),
+        sources: Iterable[Source] = (),
         hooks: Iterable[Hook] = (),
         rules: Iterable[Rule] = (),
         faults: Faults | None = None,
@@ -164,6 +169,8 @@ class Cluster(UndoMethods):
         self._groups = [(group,) if isinstance(group, Agent) else tuple(group) for group in agents or [()]]
         self._messages = tuple(messages)
         self._sinks = tuple(sinks)
+        self._sources = listed_sources(sources)
+        self._on_demand = [*self._hosted, *(source.reader_class for source in self._sources)]
         self._hooks: Sequence[Hook] = listed_hooks(hooks)
         self._rules = listed_rules(rules)
         self._stand_ins: StandIns | None = None
@@ -195,7 +202,7 @@ class Cluster(UndoMethods):
         self._task_progress: object = None
         self._agents: dict[str, Agent] = {}
         self._registry = MessageRegistry.of_agents(
-            [*self._hosted, *(agent for group in self._groups for agent in group)], self._messages
+            [*self._on_demand, *(agent for group in self._groups for agent in group)], self._messages
         )
 
     @classmethod
@@ -250,7 +257,7 @@ class Cluster(UndoMethods):
                 await participant.__aenter__()
                 started.append(participant)
             await self.coordinator.wait_members(*self.participants)
-            if self._hosted:
+            if self._on_demand:
                 await self._while_time_passes(self.coordinator.wait_balanced())
             self._has_started = True
             await self.idle()
@@ -279,6 +286,7 @@ class Cluster(UndoMethods):
             strict=self._strict,
             strict_await=self._raise_errors,
             sinks=self._sinks,
+            sources=self._sources,
             hooks=self._hooks,
             rules=self._rules,
             allow_cloudpickle=True,
@@ -362,7 +370,7 @@ class Cluster(UndoMethods):
         by_shard = (
             member
             for member in self.participants.values()
-            if self._hosted and agent in _driver(member).machine.router.shards
+            if self._on_demand and agent in _driver(member).machine.router.shards
         )
         host = self._hosts.get(agent) or next(by_shard, None)
         if host is None:
@@ -762,7 +770,8 @@ class Cluster(UndoMethods):
         """Run the event loop until the cluster has been idle for several consecutive iterations."""
         quiet = rounds = 0
         slow_at = monotonic_ns() + _SLOW_NS
-        while quiet < _QUIET_ROUNDS:
+        needed = _QUIET_ROUNDS_WITH_SOURCES if self._sources else _QUIET_ROUNDS
+        while quiet < needed:
             rounds += 1
             # A handler may await something real. A short sleep now and then keeps this wait from using a whole
             # processor.

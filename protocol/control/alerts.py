@@ -55,6 +55,10 @@ MISSING_AGENT: Final = "missing-agent"
 """Messages wait for an agent that nobody hosts."""
 OUTPUT_IN_DOUBT: Final = "output-in-doubt"
 """An output was recently set aside, and its sink cannot determine whether it took effect."""
+RECORDS_GONE: Final = "records-gone"
+"""A split of a source has stopped, because its broker has deleted records that were not read."""
+SOURCE_UNAVAILABLE: Final = "source-unavailable"
+"""A source cannot be read."""
 UNDONE_CALLS: Final = "undone-calls"
 """A recent rollback undid calls that had already been answered."""
 HELD_MESSAGE: Final = "held-message"
@@ -84,6 +88,8 @@ KINDS: Final = (
     STOPPED,
     DEAD_LETTERS,
     OUTPUT_IN_DOUBT,
+    RECORDS_GONE,
+    SOURCE_UNAVAILABLE,
     GAP,
     LOST_INPUT,
     UNDONE_CALLS,

@@ -35,6 +35,7 @@ from protocol.control.operator_requests import ConsultRequest, ReadReply, ReadSt
 from protocol.control.permits import LimitBacklog, LimitDefinition, PermitState
 from protocol.control.rules import Clearance, VerdictState
 from protocol.control.same_version import PROTOCOL_VERSION
+from protocol.control.sources import SplitStatus
 from protocol.control.tasks import TaskControl, TaskRequest
 from protocol.control.triggers import Triggers
 from protocol.control.written import NOTHING_WRITTEN, Written
@@ -127,6 +128,8 @@ class Heartbeat(Control, frozen=True, kw_only=True, tag="heartbeat"):
     written: Written = NOTHING_WRITTEN
     backlogs: tuple[LimitBacklog, ...] | msgspec.UnsetType = msgspec.UNSET
     """The turns that limits hold back, for display."""
+    sources: tuple[SplitStatus, ...] | msgspec.UnsetType = msgspec.UNSET
+    """The splits that it reads, for display."""
     ending: bool = False
     """It has received a shutdown signal. Coordinators that are also shutting down wait for it."""
     workspaces: bool = False

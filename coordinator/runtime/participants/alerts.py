@@ -27,10 +27,12 @@ from protocol.control.alerts import (
     NOT_JOINED,
     OUTPUT_IN_DOUBT,
     PAUSED_LIMIT,
+    RECORDS_GONE,
     RETRYING,
     RULE_BROKEN,
     RULE_UNKNOWN,
     SAVEPOINT_INPUT,
+    SOURCE_UNAVAILABLE,
     STOPPED,
     SUSPENDED,
     UNDONE_CALLS,
@@ -122,6 +124,16 @@ _TEXTS: Final = {
         "output in doubt",
         "outputs in doubt",
         "it is not sent again; the log of {participant} has each key, so look them up at the service",
+    ),
+    RECORDS_GONE: AlertText(
+        "split stopped at deleted records",
+        "splits stopped at deleted records",
+        "to accept the loss and read what is left, run `cleancut sources continue {agent}`",
+    ),
+    SOURCE_UNAVAILABLE: AlertText(
+        "split of a source cannot be read",
+        "splits of sources cannot be read",
+        "check the broker and the source's settings; reading continues by itself, and `cleancut sources` shows the lag",
     ),
     UNDONE_CALLS: AlertText(
         "answered call was undone",
@@ -238,7 +250,7 @@ def alert(participant: str, reported: Alert) -> dict[str, Any]:
         name=shlex.quote(reported.detail.partition(" ")[0]),  # of a rule or a limit
     )
     return {
-        # disk-full, database-away, blocked-loop, unreachable-peer, not-joined, rule-broken, rule-unknown, failed-start, missing-code, cannot-wake, stopped, dead-letters, output-in-doubt, gap, lost-input, undone-calls, deadlock, suspended, missing-agent, held-message, paused-limit, unsaved-files, incomplete-history, savepoint-input, async-standby or retrying  # noqa: E501, RUF100 - the docs generator reads one line
+        # disk-full, database-away, blocked-loop, unreachable-peer, not-joined, rule-broken, rule-unknown, failed-start, missing-code, cannot-wake, stopped, dead-letters, output-in-doubt, records-gone, source-unavailable, gap, lost-input, undone-calls, deadlock, suspended, missing-agent, held-message, paused-limit, unsaved-files, incomplete-history, savepoint-input, async-standby or retrying  # noqa: E501, RUF100 - the docs generator reads one line
         "kind": reported.kind,
         "participant": participant,  # the reporting participant
         "agent": reported.agent or None,  # the affected agent, if any

@@ -15,7 +15,7 @@ from blake3 import blake3
 from participant.agents.failures.retry_after import retry_after_ns
 from protocol.envelope import Envelope
 from protocol.epochs.journal import FinishedStep
-from protocol.errors import NoHost, describe
+from protocol.errors import NoHost, OutboxFull, describe
 from protocol.plain import Plain
 
 NS_PER_SECOND: Final = 1_000_000_000
@@ -167,6 +167,20 @@ def _reason(error: BaseException) -> str:
     return describe(error) if first is error else f"{describe(error)}: {describe(first)}"
 
 
+_OUTBOX_BACKOFF: Final = Backoff(first=60.0, maximum=60.0, jitter=DEFAULT_JITTER)
+"""Only a fallback: the wait ends as soon as the outbox has room."""
+_CAUSES_MAX: Final = 16
+
+
+def _outbox_full_in(error: BaseException | None) -> OutboxFull | None:
+    """Find the refusal of an emit, also if a task group or a framework has wrapped it."""
+    for _ in range(_CAUSES_MAX):
+        if error is None or isinstance(error, OutboxFull):
+            return error
+        error = error.exceptions[0] if isinstance(error, BaseExceptionGroup) else error.__cause__ or error.__context__
+    return None
+
+
 def decide(
     policy: FailurePolicy, *, agent: str, message: Envelope, data: bytes, error: BaseException, attempt: int, now: int
 ) -> FailureOutcome:
@@ -181,6 +195,10 @@ def decide(
         attempt: From 1.
         now: Driver time, nanoseconds.
     """
+    if (full := _outbox_full_in(error)) is not None:
+        # This is backpressure, and not the message's fault. The count does not grow, so the attempts never run out.
+        pause = _OUTBOX_BACKOFF.wait_ns(1, message.id)
+        return RetryAfter(at=now + pause, attempt=max(1, attempt - 1), reason=describe(full))
     reason = _reason(error)
     if isinstance(error, NoHost) and attempt < DEFAULT_RETRY.attempts:
         # Participants start in any order. That must not dead-letter a message, whatever the policy says.

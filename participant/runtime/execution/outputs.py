@@ -120,8 +120,12 @@ class OutputDelivery(Part):
         lease: LeaseManager,
         changed: Callable[[], None] = lambda: None,
         delivered: Callable[[Sequence[bytes]], None] = lambda _: None,
+        has_room: Callable[[], None] = lambda: None,
         stands_in: bool = False,
     ) -> None:
+        self._has_room = has_room
+        """Called when the turns that could not emit should run again."""
+        self._was_full = False
         self._is_recovery_worker = stands_in
         self._sinks = {sink.name: sink for sink in sinks}
         if len(self._sinks) < len(sinks):
@@ -204,6 +208,10 @@ class OutputDelivery(Part):
         """Request an epoch from a task, since the state machine accepts no event while it applies a topology."""
         if self._outbox.lacks_epoch:
             self._listener.epoch_wanted("outputs wait for a rule")
+
+    @property
+    def is_congested(self) -> bool:
+        return self._outbox.is_congested
 
     @property
     def withheld(self) -> bool:
@@ -331,6 +339,9 @@ class OutputDelivery(Part):
                         delivered_ids.append(host.outputs.pop(number).id)
                 self._delivered(delivered_ids)
                 self._changed()
+                if self._was_full and not self.is_congested:
+                    self._was_full = False
+                    self._has_room()
             case DeliverBatch():
                 if self._writer.session:
                     self._spawn(effect)
@@ -360,6 +371,7 @@ class OutputDelivery(Part):
                 self._listener.epoch_wanted(effect.reason)
             case RefuseEmits():
                 self._emits_refused = effect.reason
+                self._was_full |= bool(effect.reason)
                 for host in self._hosts.values():
                     host.emit_refusal = effect.reason
             case SetOutboxTimer():

@@ -120,6 +120,9 @@ class Driver(Wiring):
     def _load_reported(self, header: FrameHeader, body: bytes) -> None:
         self._pacer.report_received(header, body)
 
+    def _overloaded_elsewhere(self) -> set[str]:
+        return self._pacer.overloaded_elsewhere()
+
     def _table(self) -> dict[type[Any], Callable[[Any], None]]:
         """For each kind of effect, the function that carries it out."""
         table: dict[type[Any], Callable[[Any], None]] = {

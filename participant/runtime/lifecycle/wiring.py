@@ -84,6 +84,7 @@ from participant.runtime.shared.lifetime import Lifetime
 from participant.runtime.shared.observer import observed_input
 from protocol.channels.frames import FrameCodec
 from protocol.control.messages import TaskAnswered, TasksChanged
+from protocol.errors import OutboxFull
 from protocol.system.disk_space import DiskSpace
 
 if TYPE_CHECKING:
@@ -91,6 +92,7 @@ if TYPE_CHECKING:
 
     from participant.config import ParticipantConfig
     from participant.machine.events import Delivery, Event
+    from participant.runtime.api.ingress.sources import Sources
     from participant.runtime.base.part import Part
     from participant.runtime.cluster.tasks.discards import Discards
     from participant.runtime.cluster.tasks.local import LocalTasks
@@ -200,6 +202,7 @@ class Wiring(ABC):
                 report_alerts=lambda: self.heartbeats.report_waiting(),
             )
         self._make_hosting(resources)
+        self.sources = self._make_sources(resources)
         self._make_control(resources, boot_id)
         path = None if folder is None else folder.path
         self._original = None if path is None or observer is not None else CopyDetector(path, self.tasks)
@@ -245,6 +248,7 @@ class Wiring(ABC):
             OutsideChanges(),
             UnusedSchedules(self.core, program, self.sleepers),
             peer_watch,
+            self.sources,
             program.hooks,
         )
         self._parts: list[Part] = [part for part in parts if part is not None]
@@ -388,6 +392,7 @@ class Wiring(ABC):
             listener=DeliveryOutcomes(core, events=self.events),
             changed=self._outputs_changed.set,
             delivered=self._outputs_delivered,
+            has_room=self._retry_emits,
             stands_in=bool(self.program.stands_in),
             lease=self.lease,
         )
@@ -669,6 +674,21 @@ class Wiring(ABC):
             allow_cloudpickle=config.allow_cloudpickle,
         )
 
+    def _make_sources(self, resources: Resources) -> Sources | None:
+        if not self.program.sources:
+            return None
+        from participant.runtime.api.ingress.sources import Sources
+
+        return Sources(
+            self.core,
+            self.program,
+            resources,
+            gate=self.input,
+            scheduler=self.scheduler,
+            outputs=self.output_delivery,
+            overloaded_elsewhere=self._overloaded_elsewhere,
+        )
+
     def _make_control(self, resources: Resources, boot_id: str) -> None:
         """Create the parts that serve the coordinators and clients."""
         core = self.core
@@ -740,6 +760,7 @@ class Wiring(ABC):
             retention=self.retention,
             replies=self.replies,
             restart=self._restart_time,
+            sources=self.sources,
         )
         requests = Requests(
             core,
@@ -784,6 +805,14 @@ class Wiring(ABC):
         if self.turn_log is not None and outputs:
             self.turn_log.delivered(outputs)
 
+    def _retry_emits(self) -> None:
+        if not self.scheduler.running:
+            return
+        for host in self.scheduler.needing_attention():
+            if host.next_retry() is not None:
+                host.retry_now(OutboxFull)
+                self.scheduler.reschedule(host.id)
+
     def _ledger(self) -> str:
         """Return the name of this participant's effect ledger."""
         return NONE if self.steps is None else self.steps.extras.ledger_name
@@ -806,6 +835,9 @@ class Wiring(ABC):
 
     @abstractmethod
     def _deliver_here(self, delivery: Delivery) -> None: ...
+
+    @abstractmethod
+    def _overloaded_elsewhere(self) -> set[str]: ...
 
     @abstractmethod
     def guarded(self, callback: Callable[[], None]) -> Callable[[], None]: ...

@@ -19,6 +19,7 @@ from participant.rules.rule import Rule, listed_rules
 from participant.runtime.shared.roster import Roster
 from participant.runtime.shared.user_code.exits import contained
 from participant.runtime.shared.user_code.hooks import Hooks
+from participant.sources import Source, listed_sources
 from participant.state.fields import CutClock
 from protocol.errors import ConfigError, RecoveryError, SnapshotError
 from protocol.ids import check_name
@@ -45,6 +46,7 @@ class Program:
             with the agent's name.
         hosts: On-demand agents, which are created by their first message: their classes, or class -> factory.
         sinks: Destinations of the agents' outputs.
+        sources: Streams that feed the agents. Each adds a hosted kind.
         hooks: Context managers that wrap turns and steps.
         rules: Invariants over all agents.
         allow_cloudpickle: The participant's setting.
@@ -61,6 +63,7 @@ class Program:
         takes: Iterable[type[Agent]] | Mapping[str, Callable[[str], Agent]],
         sinks: Iterable[Sink],
         hosts: Iterable[type[Agent]] | Mapping[type[Agent], Callable[[str], Agent]] = (),
+        sources: Iterable[Source] = (),
         hooks: Iterable[Hook] = (),
         rules: Iterable[Rule] = (),
         allow_cloudpickle: bool,
@@ -70,7 +73,9 @@ class Program:
         self.sinks = tuple(sinks)
         self.hooks = Hooks(hooks)
         self.rules = listed_rules(rules)
-        on_demand = hosted_classes(hosts)
+        drivers = {source.reader_class: source.driver() for source in listed_sources(sources)}
+        self.sources = tuple(drivers.values())
+        on_demand = hosted_classes(hosts) | {cls: driver.make_reader for cls, driver in drivers.items()}
         hosted: dict[str, Callable[[str], Agent]] = {}
         for cls, factory in on_demand.items():
             if cls.serializer == "cloudpickle" and not allow_cloudpickle:
@@ -162,6 +167,7 @@ class Program:
         program.hooks = Hooks()
         program.cut_clock = CutClock()
         program.rules = ()
+        program.sources = ()
         program.versions = MessageVersions((), self.registry)  # it runs no turn, so it reads no message
         program.roster = Roster(AgentHost(agent, self.registry, program.cut_clock) for agent in program.agents)
         program.allow_carrying(named=True)

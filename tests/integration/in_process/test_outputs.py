@@ -22,7 +22,7 @@ from participant import (
 )
 from participant.sinks import FileSink, MemorySink
 from participant.testing import Cluster
-from protocol.errors import ConfigError, FencedError, Overloaded, RecoveryError, Unsavable
+from protocol.errors import ConfigError, FencedError, RecoveryError, Unsavable
 from protocol.offline.reader import EpochReader
 from tests.integration.fleet import Fleet
 from tests.waiting import until
@@ -193,15 +193,13 @@ async def test_too_many_held_outputs_stop_emitting_until_they_have_left() -> Non
         await cluster.idle()
         await cluster.send("buyer/main", Order(2))
         await cluster.idle()
-        (letter,) = cluster.dead_letters
-        assert letter.reason.startswith(f"{Overloaded.__name__}: agent buyer/main cannot emit to 'receipts' now")
+        (retry,) = participant.retrying
+        assert retry.reason.startswith("OutboxFull: agent buyer/main cannot emit to 'receipts' now")
         await cluster.epoch()
         await cluster.idle()
-        await cluster.send("buyer/main", Order(3))
-        await cluster.idle()
         await cluster.epoch()
         await cluster.idle()
-        assert sink.values == [{"n": 1}, {"n": 3}]
+        assert sink.values == [{"n": 1}, {"n": 2}]
 
 
 # --- a rollback, by hand ----------------------------------------------------------------------------------------------

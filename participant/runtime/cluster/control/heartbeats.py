@@ -14,6 +14,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from participant.runtime.api.ingress.replies import Replies
+    from participant.runtime.api.ingress.sources import Sources
     from participant.runtime.cluster.control.retention import Retention
     from participant.runtime.cluster.hosting.folder_check import FolderCheck
     from participant.runtime.cluster.hosting.scrubber import Scrubber
@@ -43,6 +44,7 @@ class Heartbeats:
         retention: Retention,
         replies: Replies,
         restart: Callable[[], Restart] | None,
+        sources: Sources | None,
     ) -> None:
         self._core = core
         self._folder_check = folder_check
@@ -57,6 +59,7 @@ class Heartbeats:
         self._retention = retention
         self._replies = replies
         self._restart = restart
+        self._sources = sources
 
     def message(self) -> Heartbeat | None:
         """The message that renews the lease; None: there is no lease."""
@@ -79,6 +82,8 @@ class Heartbeats:
             beat = msgspec.structs.replace(beat, workspaces=True)
         if backlogs := self._scheduler.admission.behind_limits():
             beat = msgspec.structs.replace(beat, backlogs=tuple(backlogs.values()))
+        if self._sources is not None:
+            beat = msgspec.structs.replace(beat, sources=self._sources.status())
         if self._ending:
             beat = msgspec.structs.replace(beat, ending=True)
         if self._restart is not None:

@@ -80,6 +80,10 @@ class Pacer:
             return
         self._start()
 
+    def overloaded_elsewhere(self) -> set[str]:
+        """Return the kinds for which peers report a load."""
+        return {name.partition("/")[0] for _, loads in self._remote.values() for name in loads}
+
     def _start(self) -> None:
         if self._timer is None:
             self._scheduler.executor.pace = self._charge

@@ -1,0 +1,34 @@
+"""What workers report about their sources, and the names that commands need to address a source's reader agents."""
+
+from __future__ import annotations
+
+from typing import Final, Literal, TypeAlias
+
+import msgspec
+
+READER_KIND_PREFIX: Final = "source."
+SKIP_TYPE: Final = "source.skip"
+"""The message that lets a stopped reader skip deleted records."""
+SPLITS_LISTED_MAX: Final = 512
+"""Splits in one heartbeat, which keeps it well below the size limit of a control message."""
+
+SplitState: TypeAlias = Literal["starting", "reading", "paused", "unavailable", "stopped", "fork"]
+
+
+class SplitStatus(msgspec.Struct, frozen=True, kw_only=True):
+    """The progress of one split: a partition, a stream or a queue."""
+
+    source: str
+    split: str
+    """Empty if the source has not listed its splits."""
+    agent: str
+    """The reader agent, whose state is the position."""
+    state: SplitState
+    position: str = ""
+    """Everything up to here was read."""
+    records: int = 0
+    """Records that were read."""
+    lag: int | None = None
+    """Records that wait in the broker, if it can tell."""
+    detail: str = ""
+    """Why it is not reading."""

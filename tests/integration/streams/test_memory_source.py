@@ -1,0 +1,182 @@
+"""Sources in `testing.Cluster`: positions in the cut, restores, dead letters and backpressure."""
+
+import pytest
+
+from cleancut import Agent, ConfigError, Context, DeadLetter, Participant, handler
+from cleancut.sinks import MemorySink
+from cleancut.streams import MemorySource
+from cleancut.streams.readers import Skip
+from cleancut.testing import Cluster
+from participant.machine.outbox import Outbox
+from participant.runtime.api.ingress import sources
+from tests.stream_shop import PAID, Account, Deposit, route, splits_of
+
+both_modes = pytest.mark.parametrize("batch", [False, True])
+
+
+def shop(source, **settings):
+    return Cluster([], [], hosts=[Account], sources=[source], sinks=[MemorySink("receipts")], strict=True, **settings)
+
+
+def splits(cluster):
+    return splits_of(*cluster.participants.values())
+
+
+def alerts(cluster):
+    return [alert.kind for member in cluster.participants.values() for alert in member._running().sources.alerts()]
+
+
+@both_modes
+@pytest.mark.parametrize("interval", [0, 0.1])
+async def test_restore_reads_again_in_other_chunks_without_a_second_payment_or_output(batch, interval):
+    source = MemorySource("orders", range(3), route=route, batch=batch)
+    async with shop(source) as cluster:
+        saved = await cluster.epoch()
+        assert saved.state("source.orders/0")["position"] == 2
+        for numbers in ([3, 4, 5], [6], [7, 8]):
+            for number in numbers:
+                source.append(number)
+            await cluster.idle()
+        await cluster.epoch()
+        source.interval = interval
+        await cluster.crash("p1")
+        await cluster.restore(saved)
+        source.append(9)
+        await cluster.advance(3)
+        await cluster.wait_quiet()
+        assert cluster["account/ann"].numbers == PAID == cluster.sinks["receipts"].values == list(range(10))
+
+
+async def test_new_splits_are_found_and_spread_over_the_workers():
+    source = MemorySource("orders", route=route)
+    async with shop(source) as cluster:
+        for number in range(24):
+            source.append(number, key=number % 8, split=f"ü/{number % 8}")
+        await cluster.idle()
+        assert [cluster[f"account/{key}"].numbers for key in range(8)] == [[key, key + 8, key + 16] for key in range(8)]
+        assert all(splits_of(member) for member in cluster.participants.values())
+        assert [split.lag for split in splits(cluster)] == [0] * 9
+
+
+async def test_latest_start_survives_a_rollback_and_does_not_apply_to_later_splits():
+    source = MemorySource("orders", range(3), route=route, start="latest")
+    async with shop(source) as cluster:
+        source.append(3)
+        source.append(4, split=1)
+        await cluster.idle()
+        await cluster.restore(None)
+        await cluster.idle()
+        assert sorted(cluster["account/ann"].numbers) == sorted(PAID) == [3, 4]
+
+
+@both_modes
+@pytest.mark.parametrize(
+    "mistake",
+    [
+        lambda: 1 / 0,
+        lambda: Deposit(1),
+        lambda: ("no name", Deposit(1)),
+        lambda: ("misspelt/ann", Deposit(1)),
+        lambda: ("account/ann", Deposit(object())),
+    ],
+)
+async def test_unreadable_record_is_a_dead_letter_that_can_be_retried(batch, mistake):
+    source = MemorySource(
+        "orders", route=lambda record: mistake() if record.position == 1 else route(record), batch=batch
+    )
+    async with shop(source) as cluster:
+        await cluster.advance(31)
+        for number in range(3):
+            source.append(number)
+        await cluster.idle()
+        assert PAID == [0, 2]
+        source.route = route
+        assert await cluster.retry_dead_letters() == 1
+        await cluster.idle()
+        assert PAID == [0, 2, 1]
+
+
+async def test_deleted_records_stop_only_their_split_until_it_is_continued():
+    source = MemorySource("orders", [0], route=route)
+    async with shop(source) as cluster:
+        source.append(1)
+        source.append(2)
+        source.trim(2)
+        source.append(10, split=1)
+        await cluster.send("source.orders/0", Skip("7"))
+        await cluster.advance("2m")
+        assert (PAID, alerts(cluster)) == ([0, 10], ["records-gone"])
+        await cluster.send("source.orders/0", Skip("0"))
+        await cluster.idle()
+        assert (PAID, alerts(cluster)) == ([0, 10, 2], [])
+
+
+async def test_outage_ends_by_itself_and_an_idle_source_runs_no_turns():
+    source = MemorySource("orders", [0], route=route)
+    async with shop(source) as cluster:
+        turns = cluster.statistics()["turns"]
+        await cluster.advance("10m")
+        source.available = False
+        source.append(1)
+        await cluster.advance(20)
+        assert (cluster.statistics()["turns"], alerts(cluster)) == (turns, ["source-unavailable"])
+        source.available = True
+        await cluster.advance(2)
+        assert (PAID, alerts(cluster)) == ([0, 1], [])
+
+
+async def test_reader_pauses_only_for_the_backlog_of_its_own_agents(monkeypatch):
+    class Slow(Agent, kind="slow"):
+        @handler
+        async def on_deposit(self, ctx: Context, deposit: Deposit) -> None:
+            if not deposit.number:
+                await ctx.sleep(10)
+
+    monkeypatch.setattr(sources, "BACKLOG_BYTES_MAX", 10_000)
+    slow = MemorySource("slow", range(3000), route=lambda record: ("slow/a", Deposit(record.position)))
+    other = MemorySource("orders", [0], route=route)
+    async with Cluster(hosts=[Slow, Account], sources=[slow, other], sinks=[MemorySink("receipts")]) as cluster:
+        other.append(1)
+        await cluster.advance(5)
+        assert [(split.state, split.lag) for split in splits(cluster)] == [("paused", 2000), ("reading", 0)]
+        await cluster.advance(10)
+        assert [split.lag for split in splits(cluster)] == [0, 0]
+
+
+@pytest.mark.parametrize("wraps", [False, True])
+async def test_sink_outage_pauses_the_reader_and_causes_no_dead_letters(monkeypatch, tmp_path, wraps):
+    class Printer(Agent, kind="printer"):
+        failure = DeadLetter()
+
+        @handler
+        def on_deposit(self, ctx: Context, deposit: Deposit) -> None:
+            try:
+                ctx.emit("receipts", deposit.number)
+            except Exception as error:
+                if wraps:
+                    raise RuntimeError("the tool has failed") from error
+                raise
+
+    monkeypatch.setitem(Outbox.__init__.__kwdefaults__, "bytes_max", 10_000)
+    source = MemorySource("orders", range(15), route=lambda record: ("printer/a", Deposit(record.position)))
+    sink = MemorySink("receipts")
+    sink.failures = 10**9
+    settings = {"local": str(tmp_path), "durability": "turn"}
+    async with Cluster(hosts=[Printer], sources=[source], sinks=[sink], **settings) as cluster:
+        await cluster.advance("30m")
+        source.append(15)
+        await cluster.idle()
+        assert [(split.state, split.lag) for split in splits(cluster)] == [("paused", 1)]
+        sink.failures = 0
+        await cluster.advance(32)
+        await cluster.wait_quiet()
+        await cluster.advance(2)
+        await cluster.wait_quiet()
+        assert (sink.values, cluster.dead_letters) == (list(range(16)), ())
+
+
+def test_wrong_sources_are_refused_with_the_remedy(tmp_path):
+    source = MemorySource("orders", route=route)
+    for wrong, remedy in ((source, "must be a list"), ([source, source], "rename one"), (["redis://"], "not a source")):
+        with pytest.raises(ConfigError, match=remedy):
+            Participant(hosts=[Account], folder=tmp_path, sources=wrong)
