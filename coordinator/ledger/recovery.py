@@ -174,7 +174,7 @@ def mark_gap(state: LedgerState, evidence: Evidence, *, at: int) -> None:
 
 def mark_older_database(state: LedgerState, *, at: int) -> None:
     """Open a gap after a database was recovered. Even one that looks empty may have lost workers and their steps."""
-    why = "the database was put back or has failed over, and what was done after its last commit is lost"
+    why = "the database was restored or has failed over, and may have lost commits"
     state.gaps = state.gaps.with_open(Gap(name=f"recover/{state.session}", why=why, at=at))
 
 

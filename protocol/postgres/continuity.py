@@ -16,8 +16,8 @@ a promotion or a restore, and they did not                         `PENDING`    
 =================================================================  ===================  ==============
 
 `PENDING` is decided by a *roll call* in the mark, during which nobody writes the ledger. If every member finds its own
-last commits, nothing was lost. If one misses a commit or does not answer in time, or there are no members to ask, the
-database counts as `OLDER`.
+last commits, nothing was lost. If one misses a commit or does not answer in time, the database counts as `OLDER`. So it
+does if there are no members to ask, unless its WAL shows a planned switchover (`protocol.postgres.switchover`).
 """
 
 from __future__ import annotations
@@ -169,6 +169,15 @@ def roll_call_opened(now: Reading, members: tuple[str, ...]) -> Mark:
     # Without members nobody can tell whether workers came and went after this state of the database.
     mark = marked(now, older=not members)
     return replace(mark, awaited=members, deadline=now.clock + ROLL_CALL_NS // 1000)
+
+
+def promoted_without_members(now: Reading, *, switched_over: bool) -> Mark:
+    """The mark after a promotion or a restore of a cluster whose workers had all left."""
+    recorded = now.mark.site
+    # The WAL vouches only for the latest promotion. An earlier one may have lost commits.
+    promoted_once = recorded.timeline is not None and now.site.timeline == recorded.timeline + 1
+    lossless = switched_over and promoted_once and now.site.branch == recorded.branch
+    return marked(now, older=not lossless)
 
 
 def roll_call_answered(now: Reading, member: str, *, found_commits: bool) -> Mark:

@@ -14,6 +14,7 @@ import msgspec
 from protocol.errors import ConfigError, FencedError, StoreError
 from protocol.postgres import continuity
 from protocol.postgres.continuity import Mark, Reading, Site, Verdict
+from protocol.postgres.switchover import was_switched_over
 from protocol.system.disk_space import SERVER_UNAVAILABLE
 
 if TYPE_CHECKING:
@@ -189,7 +190,9 @@ class Witness:
         if verdict is not Verdict.PENDING:
             return continuity.marked(now, older=verdict is Verdict.OLDER)
         if now.has_branched:
-            return continuity.roll_call_opened(now, self._members())
+            if members := self._members():
+                return continuity.roll_call_opened(now, members)
+            return continuity.promoted_without_members(now, switched_over=was_switched_over(self._pool))
         member = self._member
         # A new process with a member's id knows nothing of that member's commits.
         if self._seen is not None and member is not None and member.id in now.mark.awaited:

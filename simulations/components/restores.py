@@ -37,7 +37,7 @@ from coordinator.runtime.database import recovery, rows
 from protocol.errors import ConfigError, FencedError, StoreError
 from protocol.ids import ClusterName
 from protocol.limits import ROLL_CALL_NS
-from protocol.postgres import continuity, receipts, witness
+from protocol.postgres import continuity, receipts, switchover, witness
 from protocol.postgres.cluster import Cluster
 from protocol.postgres.continuity import Mark, Site
 from protocol.restore.forks import read_fork
@@ -58,6 +58,7 @@ _CLUSTER: Final = Cluster(ClusterName("shop"), bytes(range(32)), "")
 _LIVE = "live"
 _STAGING = "staging"
 _STEPS: Final = 120
+_COMMIT_RECORD: Final = (0x00, 1)
 _RESTORE_METHODS: Final = ("dump", "template", "data only", "point in time", "base backup", "snapshot", "neon")
 
 
@@ -80,6 +81,8 @@ class _Database(LedgerTables):
         self.members: frozenset[str] = frozenset()
         """The oracle's own record of who the ledger lists."""
         self.clock = 0
+        self.last_streamed: tuple[int, int] | None = None
+        """The type of the last WAL record that this server received before its promotion."""
 
     @property
     def stamp(self) -> str:
@@ -92,6 +95,12 @@ class _Database(LedgerTables):
         if statement is witness.READ:
             flags = self.synchronous, self.reloaded, self.from_backup
             return [(self.stamp, self.mark, self.head["beat"], *flags, self.clock, *astuple(self.site))]
+        if statement is switchover.AROUND_PROMOTION:
+            if self.last_streamed is None:
+                return []
+            header = switchover.RECORD_HEADER
+            wal = header.pack(0, *self.last_streamed) + header.pack(1000, *switchover.END_OF_RECOVERY)
+            return [(wal, 1000, 1000 + header.size, 8192)]
         if statement is receipts.MISSING_COMMITS:
             own = zip(values["names"], values["counts"], strict=True)
             return [(sum(self.logs.get(name, 0) < count for name, count in own),)]
@@ -167,6 +176,12 @@ class _Process:
         self.election.polled(state, 0, 0)
         self._dump = state.dump or ""
 
+    def resign(self) -> None:
+        """Record that all workers have left, and release the lease."""
+        self.look()
+        write = self._next_write()
+        self.rows.write(write._replace(after=write.after._replace(holder="")))
+
     def _next_write(self) -> Write:
         """Take the lease, and make all running workers the members."""
         ledger = Ledger(_CLUSTER.name)
@@ -226,6 +241,7 @@ class World:
             if not (self._workers and self._workers[-1].where == where and self._workers[-1].began):
                 raise Violation("no worker runs after the operator's command")
         self._switch_over_without_an_operator()
+        self._switch_over_without_workers()
 
     def _switch_over_without_an_operator(self) -> None:
         self._workers.clear()
@@ -246,6 +262,39 @@ class World:
         self._let_roll_call_expire()
         self._start(_LIVE)
         self._expect_progress("after a switchover that no member survived")
+
+    def _switch_over_without_workers(self) -> None:
+        self._shut_down_workers()
+        recoveries = self.counts["recoveries"]
+        self._promote_after(switchover.SHUTDOWN_CHECKPOINT)
+        self._start(_LIVE)
+        self._expect_progress("after a switchover without workers")
+        if self.counts["recoveries"] != recoveries:
+            raise Violation("a planned switchover without workers opens a gap")
+
+        # This standby has also seen all workers leave, but it misses their successor.
+        self._shut_down_workers()
+        detached = deepcopy(self.databases[_LIVE])
+        self._start(_LIVE)
+        self._expect_progress("after a restart of the workers")
+        self._shut_down_workers()
+        self.databases[_LIVE] = detached
+        self._excused = False
+        self._promote_after(_COMMIT_RECORD)
+        if self.random.chance(1, 2):
+            self._promote_after(switchover.SHUTDOWN_CHECKPOINT)
+        self._start(_LIVE)
+        self._expect_progress("after the promotion of a detached standby")
+
+    def _shut_down_workers(self) -> None:
+        last = self._workers[-1]
+        self._workers.clear()
+        last.resign()
+
+    def _promote_after(self, last_record: tuple[int, int]) -> None:
+        live = self.databases[_LIVE]
+        live.site = replace(live.site, started=next(self.numbers), timeline=(live.site.timeline or 0) + 1)
+        live.last_streamed = last_record
 
     def _expect_progress(self, when: str) -> None:
         before = self.counts["commits"]
@@ -445,6 +494,13 @@ BUGS: Final[dict[str, tuple[object, str, Any]]] = {
     "no-roll-call": (rows, "read_members", lambda _: lambda *_: ()),
     "roll-call-never-ends": (continuity, "roll_call_waited", lambda _: lambda now: now.mark),
     "silence-confirms": (continuity, "roll_call_waited", lambda _: lambda now: replace(now.mark, awaited=())),
+    "wal-ignored": (switchover, "follows_shutdown", lambda _: lambda *_: False),
+    "any-stream-is-complete": (switchover, "follows_shutdown", lambda _: lambda *_: True),
+    "earlier-promotion-ignored": (
+        continuity,
+        "promoted_without_members",
+        lambda _: lambda now, *, switched_over: continuity.marked(now, older=not switched_over),
+    ),
     "start-ignored": _blind_to("started"),
     "reload-ignored": _patch_verdict(lambda now, seen: (now._replace(reloaded=False), seen)),
     "base-backup-ignored": _patch_verdict(lambda now, seen: (now._replace(from_backup=False), seen)),

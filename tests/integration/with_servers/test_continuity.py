@@ -18,6 +18,7 @@ from protocol.postgres import continuity
 from protocol.postgres.cluster import TABLES, create_cluster, read_cluster, require_complete_tables
 from protocol.postgres.pool import Pool
 from protocol.postgres.receipts import Receipts
+from protocol.postgres.switchover import END_OF_RECOVERY, RECORD_HEADER, SHUTDOWN_CHECKPOINT, follows_shutdown
 from protocol.postgres.witness import Member
 from protocol.storage import open_store
 from tests import backups, databases
@@ -310,3 +311,36 @@ def test_a_roll_call_finds_lost_commits_that_no_beat_has_followed(stack, monkeyp
     with pytest.raises(StoreError, match="may have lost commits"):
         Coordinator(members["member"].url)  # it has the member's id, but cannot answer for it
     assert gap_after_a_start(members["member"].url)
+
+
+@pytest.mark.parametrize("case", ["planned", *thorough("detached", "crashed")])
+def test_without_workers_only_a_streamed_shutdown_avoids_the_gap(stack, case):
+    primary = stack.enter_context(databases.postgresql_server())
+    permitted, denied = backups.new_database(primary), backups.new_database(primary)
+    sql(primary, "GRANT EXECUTE ON FUNCTION pg_read_binary_file(text, bigint, bigint, boolean) TO team", permitted)
+    standby = stack.enter_context(databases.postgresql_server(standby_of=primary))
+    for name in (permitted, denied):
+        Coordinator(url_of(name, primary, standby)).pool.close()
+    backups.await_standby(primary, standby)
+    if case == "detached":
+        backups.promote(standby)
+        primary.shut_down()
+    else:
+        if case == "planned":
+            primary.shut_down()
+        primary.crash()
+        backups.promote(standby)
+    sql(standby, "CHECKPOINT")
+    assert (gap_after_a_start(url_of(permitted, primary, standby)) is None) == (case == "planned")
+    assert "may have lost" in gap_after_a_start(url_of(denied, primary, standby)).why
+
+
+@pytest.mark.parametrize("page_ends_after", [8, 16, 64, 120, 128, 136])
+def test_a_page_header_does_not_hide_the_shutdown_record(page_ends_after):
+    start = 8192 - page_ends_after
+    records = RECORD_HEADER.pack(0, *SHUTDOWN_CHECKPOINT) + bytes(96) + RECORD_HEADER.pack(start, *END_OF_RECOVERY)
+    wal = records[:page_ends_after] + b"\xff" * 24 + records[page_ends_after:]
+    promoted_at = start + (144 if page_ends_after < 120 else 120)
+    assert follows_shutdown(wal, start, promoted_at, 8192)
+    assert not follows_shutdown(wal[8:], start + 8, promoted_at, 8192)
+    assert not follows_shutdown(bytes(len(wal)), start, promoted_at, 8192)

@@ -188,7 +188,7 @@ def _recover_database(
         note("it is a copy in dry-run: it does no steps, and delivers no outputs. Start its workers")
     else:
         note(
-            "input since the database's last commit is lost, "
+            "any input since the database's last commit is lost, "
             "and outputs since then may be delivered again. Start the workers"
         )
         if recovered.ledger.state.leap is not None:

@@ -139,7 +139,7 @@ class PostgresEffects(BaseEffects):
         database = self._database
         async with self._reading:
             gap, lags = await asyncio.to_thread(database.losses, self._closed_gaps)
-        lost = f"{database.where} has lost commits in a failover or a restore"
+        lost = f"{database.where} may have lost commits in a failover or a restore"
         alerts = [Alert(kind=GAP, gap=gap, detail=lost)] if gap else []
         lagging = f"{database.where} has a standby for which commits do not wait"
         return [*alerts, Alert(kind=ASYNC_STANDBY, detail=lagging)] if lags else alerts
@@ -215,7 +215,7 @@ class PostgresEffects(BaseEffects):
             self._held.pop(token, None)
             if outcome[0] == "gap":
                 gap = outcome[-1].decode()
-                lost = f"the database has lost commits ({gap})"
+                lost = f"the database may have lost commits ({gap})"
                 return Known(answer.entry, doubt=f"may have been done before: {lost}", gaps=(gap,))
             row = None if outcome[1] is None else self._rows().row_of(*outcome[1:])
             change, answer = _apply(rule, row, fence)

@@ -323,8 +323,8 @@ class Database:
         """Open a gap: commits were lost, so any participant may have run steps that the database does not know."""
         for (gap,) in self.run(_GAP, gap=f"postgresql/{secrets.token_hex(6)}")[:1]:
             log.warning(
-                "%s has lost commits in a failover or a restore, so steps that it does not know are resolved or in "
-                "doubt. When you have checked the steps of that time, close the gap: `cleancut steps close-gap %s`",
+                "%s may have lost commits in a failover or a restore, so steps that it does not know are resolved "
+                "or in doubt. After checking the steps of that time, close the gap: `cleancut steps close-gap %s`",
                 self.where,
                 gap,
             )
