@@ -39,8 +39,8 @@ HOST_CONNECTIONS_MAX: Final = 4_096
 replies."""
 HTTP_IDLE_SECONDS: Final = 30.0
 """A connection must bring a complete request within this time. Otherwise slow clients could take all connections."""
-HTTP_HANDSHAKE_SECONDS: Final = 5.0
-"""From a connection to the end of its TLS handshake."""
+HTTP_HANDSHAKE_SECONDS: Final = 10.0
+"""From a connection to the end of its TLS handshake. It exceeds the longest time that a client waits for one."""
 
 
 class Ticket(msgspec.Struct, frozen=True, kw_only=True):

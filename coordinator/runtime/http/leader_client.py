@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from coordinator.runtime.http.errors import ApiError, read_body
 from coordinator.runtime.http.signed_requests import bearer_token, signer
+from protocol.control.hosts import HTTP_HANDSHAKE_SECONDS
 from protocol.lazy import LazyModule
 from protocol.streams import take_complete_events
 from protocol.values import exact_json
@@ -116,7 +117,7 @@ class LeaderClient:
                     headers=headers,
                     middlewares=(signer(token, data),),
                     allow_redirects=False,
-                    timeout=aiohttp.ClientTimeout(total=seconds, connect=min(seconds, CONNECT_SECONDS_MAX)),
+                    timeout=aiohttp.ClientTimeout(total=seconds, connect=min(seconds, _connect_seconds(url))),
                 ) as response,
             ):
                 answer = bytearray()
@@ -154,7 +155,7 @@ class LeaderClient:
                 headers={FORWARDED: self._me},
                 middlewares=(signer(token, b""),),
                 allow_redirects=False,
-                timeout=aiohttp.ClientTimeout(sock_connect=CONNECT_SECONDS_MAX, sock_read=silence_max),
+                timeout=aiohttp.ClientTimeout(sock_connect=_connect_seconds(url), sock_read=silence_max),
             ) as response:
                 if response.status == 404:
                     error = (await response.json())["error"]
@@ -198,6 +199,11 @@ class LeaderClient:
         self._closed = True
         for session in list(self._sessions.values()):
             await session.close()
+
+
+def _connect_seconds(url: str) -> float:
+    """A busy leader also pays for a TLS handshake that is abandoned, so wait for as long as it does."""
+    return HTTP_HANDSHAKE_SECONDS if url.startswith("https://") else CONNECT_SECONDS_MAX
 
 
 def was_forwarded(request: web.Request) -> bool:

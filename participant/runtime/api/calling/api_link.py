@@ -211,7 +211,9 @@ class ApiLink:
         may_give_up = (brief or method == "GET") and len(data or b"") <= _SMALL_BYTES
         if agent and finder is not None and entrance.connect is None and (url := await finder.url(agent)):
             try:
-                read_timeout = _HOST_SECONDS + seconds_for(len(data or b"")) if brief else 0
+                # Pings tell a frozen worker from a slow one, which a short timeout would only make slower.
+                is_pinged = may_give_up and (entrance.workers or self._workers)
+                read_timeout = _HOST_SECONDS + seconds_for(len(data or b"")) if brief and not is_pinged else 0
                 async with (
                     await self._watching(entrance, url, finder) if may_give_up else nullcontext(),
                     await self._send(

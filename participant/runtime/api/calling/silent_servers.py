@@ -19,6 +19,10 @@ if TYPE_CHECKING:
 _QUIET_SECONDS: Final = 0.75
 _PATIENCE_SECONDS: Final = 1.0
 _PATIENCE_SECONDS_MAX: Final = 16.0
+_SECONDS_PER_REQUEST: Final = 0.02
+"""A ping waits behind the pending requests, so each of them extends its timeout."""
+_DECAY: Final = 0.9
+"""A throttled worker runs in spurts, so one quick ping proves little. Each aborted request costs it a new handshake."""
 _SERVERS_MAX: Final = 1024
 """Above this number, servers without pending requests are evicted."""
 
@@ -64,11 +68,12 @@ class SilentServers:
             if left > 0:
                 await asyncio.sleep(left)
                 continue
+            seconds = min(server.patience + len(server.waiting) * _SECONDS_PER_REQUEST, _PATIENCE_SECONDS_MAX)
             with suppress(TimeoutError):
-                async with asyncio.timeout(server.patience):
+                async with asyncio.timeout(seconds):
                     await ping()
                 server.heard_at = self._clock()
-                server.patience = max(_PATIENCE_SECONDS, 2 * (server.heard_at - asked_at))
+                server.patience = max(_PATIENCE_SECONDS, 2 * (server.heard_at - asked_at), server.patience * _DECAY)
             if server.heard_at < asked_at:
                 server.patience = min(2 * server.patience, _PATIENCE_SECONDS_MAX)
                 while server.waiting:

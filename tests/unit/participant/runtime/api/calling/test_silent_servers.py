@@ -29,3 +29,20 @@ async def test_only_requests_to_a_server_that_has_stopped_answering_are_given_up
     reply.set()
     assert await slow
     await servers.close()
+
+
+async def test_a_burst_extends_the_time_for_a_ping(monkeypatch):
+    monkeypatch.setattr(silent_servers, "_QUIET_SECONDS", 0.001)
+    monkeypatch.setattr(silent_servers, "_PATIENCE_SECONDS", 0.001)
+    servers, reply = silent_servers.SilentServers(), asyncio.Event()
+
+    async def slow_ping():
+        await asyncio.sleep(0.05)
+        reply.set()
+
+    async def request():
+        async with servers.watching("busy", slow_ping):
+            return await reply.wait()
+
+    assert all(await asyncio.gather(*(request() for _ in range(500))))
+    await servers.close()
