@@ -433,6 +433,11 @@ class InputIndex:
         """Whether this log was created after an epoch, whose input position then refers to a different log."""
         return bool(self._begun) and self._begun[0][0] == 1 and self._joins[0].epoch >= epoch > 0
 
+    def reaches(self, epoch: int) -> bool:
+        """Whether the index goes back to this epoch, so that it knows the first membership after it."""
+        known = (*self._cuts, *(mark.epoch for mark in self._marks), *(join.epoch for join in self._joins))
+        return any(number <= epoch for number in known)
+
     def position_at(self, epoch: int, end: int) -> int:
         """Position after which inputs enter again in a restore to an epoch that does not have this participant.
 

@@ -12,14 +12,14 @@ from typing import TYPE_CHECKING, Any, Final
 from coordinator.policy import PolicySettings
 from coordinator.retention import DEFAULT
 from coordinator.runtime.api import views
-from coordinator.runtime.api.later_input import check_input, read_choice, with_later_input
+from coordinator.runtime.api.later_input import read_choice, with_later_input
 from coordinator.runtime.api.ledger_reader import no_savepoint
+from coordinator.runtime.api.restore_check import RestoreChecks, read_renames
 from coordinator.runtime.http.errors import ApiError, json_answer, read_object
 from coordinator.runtime.participants.outside_edits import save_outside_edits
 from protocol.errors import IllegalName
 from protocol.ids import agent_id, participant_id, savepoint_name
-from protocol.limits import RENAMES_MAX
-from protocol.restore.leaving_out import MISSING_HINT, UNKNOWN_HINT
+from protocol.restore.leaving_out import UNKNOWN_HINT
 from protocol.restore.plan import RestorePlan
 
 if TYPE_CHECKING:
@@ -248,6 +248,7 @@ class Operations:
             not-committed: The epoch is not committed.
             bad-map: The map names an agent that is not in the epoch, or a name that is taken.
             no-later-input: No input after the epoch has one of the tokens.
+            incompatible: A participant cannot load an agent's state, or lacks a sink for its outputs.
             input-missing: A participant no longer has all input that came after the epoch.
             left-out-full: The ledger cannot remember more tokens as left out.
             corrupt: The epoch is damaged.
@@ -284,7 +285,7 @@ class Operations:
                 epoch = 0
             else:
                 epoch = self._reader.record(request).epoch
-            await self._require_input(epoch)
+            await RestoreChecks(self._service, self._reader).require_restorable(epoch, renames, dict(moves))
             if choice.tokens:
                 ledger = self._service.ledger
                 plan = RestorePlan(epoch=ledger.lineage.recovery_epoch if epoch is None else epoch, agents=())
@@ -317,13 +318,6 @@ class Operations:
         if wait:
             await self._wait_begun(number)
         return json_answer(views.rollback(self._service.ledger.state.rollbacks[number]), status=201)
-
-    async def _require_input(self, epoch: int | None) -> None:
-        # Every log keeps the input after the epoch that a crash would roll back to.
-        if epoch is None or epoch == self._service.ledger.lineage.recovery_epoch:
-            return
-        if problems := (await check_input(self._service, epoch)).problems():
-            raise ApiError(409, "input-missing", f"the epoch cannot be restored: {problems[0]}", MISSING_HINT)
 
     async def _wait_begun(self, incarnation: int) -> None:
         ledger = self._service.ledger
@@ -377,16 +371,6 @@ def _moves(document: dict[str, Any]) -> tuple[tuple[str, str], ...]:
         raise ApiError(400, "too-many", f"{len(document)} moves; at most {MOVES_MAX} are allowed")
     try:
         return tuple(sorted((str(agent_id(agent)), str(participant_id(name))) for agent, name in document.items()))
-    except IllegalName as error:
-        raise ApiError(400, "bad-name", str(error)) from None
-
-
-def read_renames(document: dict[str, Any]) -> dict[str, str]:
-    """Validate a map from agent ids in the epoch to their new ids."""
-    if len(document) > RENAMES_MAX:
-        raise ApiError(400, "too-many", f"{len(document)} agents are mapped; at most {RENAMES_MAX} can be")
-    try:
-        return {str(agent_id(old)): str(agent_id(new)) for old, new in document.items()}
     except IllegalName as error:
         raise ApiError(400, "bad-name", str(error)) from None
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from time import monotonic
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
@@ -23,15 +23,16 @@ from coordinator.runtime.api.later_input import (
     run_since,
     with_later_input,
 )
-from coordinator.runtime.api.operations import read_renames
 from coordinator.runtime.http.errors import ApiError, json_answer, read_object
 from protocol.control.messages import Inspect, Inspected
 from protocol.epochs.digests import manifest_key
 from protocol.epochs.documents import decode_manifest
-from protocol.ids import Epoch
-from protocol.limits import MANIFEST_BYTES_MAX
+from protocol.errors import IllegalName, ObjectCorrupt, ObjectMissing
+from protocol.ids import Epoch, agent_id
+from protocol.limits import MANIFEST_BYTES_MAX, RENAMES_MAX
 from protocol.offline.reader import EpochReader
 from protocol.restore.damage import Damage, check_epoch
+from protocol.restore.leaving_out import MISSING_HINT
 from protocol.restore.plan import AgentCode, RestorePlan, restore_plan, saved_agents
 from protocol.restore.renames import rename_problem, renamed_epoch
 from protocol.shards import Shards
@@ -51,6 +52,8 @@ if TYPE_CHECKING:
 
 ANSWER_SECONDS_MAX: Final = 40.0
 """Generous, because participants decode the epoch's agent states."""
+_BEFORE_RESTORE_SECONDS: Final = 10.0
+"""Shorter, because a participant that hangs may be the reason for the restore."""
 READ_SECONDS_MAX: Final = 60.0
 SAMPLES_PACKS_SECONDS: Final = 0.5
 """Time budget for reading packs in a sampled check. A user is waiting, so only the newest are read."""
@@ -105,6 +108,73 @@ class RestoreChecks:
         record = await self._reader.readmission(request) or self._reader.record(request)
         if isinstance(record, EpochRecord) and not record.kept:
             raise ApiError(409, "not-committed", f"epoch {record.epoch} is {record.fate}: it cannot be restored")
+        plan, _ = await self._plan(
+            record.epoch,
+            record.manifest,
+            renames,
+            samples=samples,
+            messages=body.get("messages", True),
+            allow_unclaimed=body.get("allow_unclaimed", False),
+        )
+        # A departed host's input is replayed later by a recovery worker, so always show it in the preview.
+        gone = any(host.may_have_shared_log and not host.live for host in run_since(service, record.epoch))
+        if choice or gone or body.get("inputs"):
+            plan = await with_later_input(service, plan, choice)
+        return json_answer(
+            plan.document(allow_unclaimed=body.get("allow_unclaimed", False), brief=body.get("brief", False))
+        )
+
+    async def require_restorable(self, epoch: int | None, renames: Mapping[str, str], moves: Mapping[str, str]) -> None:
+        """Refuse a restore that would fail at a participant. None is the latest epoch. Works only on the leader.
+
+        The leader's state machine checks the rest before it stops any agent: placement and damage.
+        """
+        ledger = self._service.ledger
+        if epoch is None:
+            epoch = ledger.lineage.recovery_epoch
+            if any(rollback.renames or rollback.dropped for rollback in ledger.lineage.rollbacks_since(epoch)):
+                return  # The restore repeats these changes, and the check would not.
+        record = ledger.state.epochs.get(epoch)
+        unfit: Mapping[str, str] = {}
+        if not epoch:
+            plan = await check_input(self._service, epoch)
+        elif record is None or not record.kept:
+            return
+        else:
+            try:
+                plan, unfit = await self._plan(
+                    epoch,
+                    record.manifest,
+                    renames,
+                    moves=moves,
+                    samples=True,
+                    messages=False,
+                    seconds=_BEFORE_RESTORE_SECONDS,
+                )
+            except (ObjectCorrupt, ObjectMissing):
+                return  # The state machine records the damage, and may fall back to an older epoch.
+        if plan.missing_input:
+            problem = f"the log of {plan.missing_input[0]} no longer has all input that came after it"
+            raise ApiError(409, "input-missing", f"the epoch cannot be restored: {problem}", MISSING_HINT)
+        if unfit:
+            agent = min(unfit)
+            hint = "nothing was touched; start participants with the right code and sinks"
+            raise ApiError(409, "incompatible", f"the epoch cannot be restored: {agent}: {unfit[agent]}", hint)
+
+    async def _plan(
+        self,
+        epoch: int,
+        digest: str,
+        renames: Mapping[str, str],
+        *,
+        samples: bool,
+        messages: bool,
+        allow_unclaimed: bool = False,
+        moves: Mapping[str, str] | None = None,
+        seconds: float = ANSWER_SECONDS_MAX,
+    ) -> tuple[RestorePlan, dict[str, str]]:
+        """Return the plan, and the participants' reasons for each agent that they cannot load."""
+        service = self._service
         suspended = frozenset(service.ledger.state.suspended_agents())
         live = [
             msgspec.structs.replace(host, agents=(*host.agents, *sorted(suspended.intersection(host.declared))))
@@ -116,14 +186,14 @@ class RestoreChecks:
         for host in live:
             host.shards |= free & Shards.all_of(host.hosts)
             free -= host.shards
-        parts = () if renames or body.get("allow_unclaimed") else service.ledger.handovers.surviving(record.epoch)
+        parts = () if renames or allow_unclaimed else service.ledger.handovers.surviving(epoch)
         suspended_shards = Shards.union(part.shards for part in parts) - Shards.union(host.shards for host in live)
         manifest, saved, damage, unread = await self._read(
-            record.epoch, record.manifest, suspended_shards, messages=body.get("messages", True), samples=samples
+            epoch, digest, suspended_shards, messages=messages, samples=samples
         )
-        shares = _shares([agent for member in manifest.members for agent in member.agents], live, renames)
+        shares = _shares([agent for member in manifest.members for agent in member.agents], live, renames, moves or {})
         answers = await asyncio.gather(
-            *(self._inspect(host, record.epoch, shares[host.id], samples=samples) for host in live)
+            *(self._inspect(host, epoch, shares[host.id], seconds, samples=samples) for host in live)
         )
         gathered = _Gathered(live, answers)
         problem = rename_problem(
@@ -133,10 +203,10 @@ class RestoreChecks:
             placed_shards(service.ledger.state),
         )
         if problem:
-            raise ApiError(409, "bad-map", problem, f"`cleancut epoch state {record.epoch}` lists its agents")
-        if record.epoch < (horizon := service.ledger.state.horizon):
+            raise ApiError(409, "bad-map", problem, f"`cleancut epoch state {epoch}` lists its agents")
+        if epoch < (horizon := service.ledger.state.horizon):
             gathered.notes.append(
-                f"steps and outputs between epochs {record.epoch} and {horizon} are forgotten by retention: "
+                f"steps and outputs between epochs {epoch} and {horizon} are forgotten by retention: "
                 "outputs may be delivered again, and unknown steps are resolved or in doubt until the gap is closed"
             )
         manifest, saved = renamed_epoch(manifest, saved, renames)
@@ -159,17 +229,10 @@ class RestoreChecks:
         plan = _without_suspended(
             msgspec.structs.replace(plan, unread=unread), stay - gathered.here.keys(), samples=samples
         )
-        plan = msgspec.structs.replace(plan, missing_input=lacking_input(live, answers))
-        # A departed host's input is replayed later by a recovery worker, so always show it in the preview.
-        gone = any(host.may_have_shared_log and not host.live for host in run_since(service, record.epoch))
-        if choice or gone or body.get("inputs"):
-            plan = await with_later_input(service, plan, choice)
-        return json_answer(
-            plan.document(allow_unclaimed=body.get("allow_unclaimed", False), brief=body.get("brief", False))
-        )
+        return msgspec.structs.replace(plan, missing_input=lacking_input(live, answers)), gathered.unfit
 
     async def _inspect(
-        self, record: ParticipantRecord, epoch: int, agents: Sequence[str], *, samples: bool
+        self, record: ParticipantRecord, epoch: int, agents: Sequence[str], seconds: float, *, samples: bool
     ) -> Inspected | str:
         """The participant's answer, or why there is none."""
         hub = self._service.driver.hub
@@ -185,7 +248,7 @@ class RestoreChecks:
                     shards=record.shards,
                     samples=samples,
                 ),
-                ANSWER_SECONDS_MAX,
+                seconds,
             )
         except ApiError as error:
             return error.message
@@ -206,6 +269,16 @@ class RestoreChecks:
         return await self._service.driver.in_thread(read, READ_SECONDS_MAX)
 
 
+def read_renames(document: dict[str, Any]) -> dict[str, str]:
+    """Validate a map from agent ids in the epoch to their new ids."""
+    if len(document) > RENAMES_MAX:
+        raise ApiError(400, "too-many", f"{len(document)} agents are mapped; at most {RENAMES_MAX} can be")
+    try:
+        return {str(agent_id(old)): str(agent_id(new)) for old, new in document.items()}
+    except IllegalName as error:
+        raise ApiError(400, "bad-name", str(error)) from None
+
+
 def _hosts(live: Sequence[ParticipantRecord]) -> dict[str, str]:
     """Map each agent to its host, or else to a participant that declares it: a manual restore skips lost hosts."""
     declared = {agent: record.id for record in reversed(live) for agent in record.declared}
@@ -223,11 +296,11 @@ def _without_suspended(plan: RestorePlan, stay: set[str], *, samples: bool) -> R
 
 
 def _shares(
-    agents: Sequence[str], live: Sequence[ParticipantRecord], renames: Mapping[str, str]
+    agents: Sequence[str], live: Sequence[ParticipantRecord], renames: Mapping[str, str], moves: Mapping[str, str]
 ) -> dict[str, list[str]]:
     """Assign each agent to a participant for decoding: its host, or else one that accepts its kind."""
     shares: dict[str, list[str]] = {record.id: [] for record in live}
-    hosts = _hosts(live)
+    hosts = _hosts(live) | {agent: target for agent, target in moves.items() if target in shares}
     takers: dict[str, list[str]] = {}
     for record in live:
         for kind in record.kinds:

@@ -150,10 +150,9 @@ async def test_new_code_is_checked_against_an_epoch_before_anything_is_touched_a
 
         async with running(made, sink, local, ShopForgot("a"), ShopForgot("b")) as participants:
             await connected(made, participants)
-            # And if it is tried all the same, it fails before anything is delivered, and says why.
-            status, rollback = await restore(made)
-            assert (status, rollback["state"]) == (201, "failed")
-            assert "no migration from 1 to 2" in rollback["failure"]["cause"]
+            status, refusal = await restore(made)
+            assert (status, refusal["error"]["code"]) == (409, "incompatible")
+            assert "no migration from 1 to 2" in refusal["error"]["message"]
 
         async with running(made, sink, local, ShopV2("a"), ShopV2("b")) as participants:
             await connected(made, participants)
@@ -180,9 +179,9 @@ async def test_new_code_is_checked_against_an_epoch_before_anything_is_touched_a
             plan = await check(made)
             assert fates(plan) == {"shop/a": "refused", "shop/b": "refused"}
             assert "state cannot be downgraded" in plan["problems"][0]
-            status, rollback = await restore(made)
-            assert (status, rollback["state"]) == (201, "failed")
-            assert "state cannot be downgraded" in rollback["failure"]["cause"]
+            status, refusal = await restore(made)
+            assert (status, refusal["error"]["code"]) == (409, "incompatible")
+            assert "state cannot be downgraded" in refusal["error"]["message"]
 
 
 async def test_a_rolling_update_has_both_versions_alive_and_renamed_classes_take_their_agents_under_old_ids(

@@ -155,6 +155,13 @@ async def test_redis_pages_match_the_whole_ledger_and_read_only_their_part(tmp_p
                 assert LedgerView({step.token: step for step in read}).newest_steps(before, agent, 3) == expected
                 before = cursor(expected[-1])
         assert len(await effects.select_entries(Selection("buyer/a"), FENCE)) == 20
+        await effects.close_turn(list(whole.recent)[:10], 0, FENCE)
+        await effects.close_turn(list(whole.recent)[10:20], 1, FENCE)
+        whole = LedgerView({step.token: step for step in await effects.entries()})
+        await effects._redis.config_resetstat()
+        for epoch in range(3):
+            assert await effects.steps_after(epoch, 2) == whole.steps_after(epoch, 2)
+        assert (await effects._redis.info("commandstats"))["cmdstat_hgetall"]["calls"] == 6
         await effects.close_turn(whole.recent, 1, FENCE)
         await effects.prune(2, FENCE)
         assert await effects._redis.zcard(index) == 0

@@ -91,18 +91,23 @@ async def test_a_restore_that_lacks_input_is_refused_until_the_loss_is_allowed(t
         assert "would be lost" in await cleancut("epoch restore before --check")
     async with Participant(Counter("a"), folder=tmp_path):
         await cleancut("epoch restore before --yes", Exit.REFUSED)
+        await cleancut("epoch restore start --yes", Exit.REFUSED)
     await cleancut("epoch restore before --yes")  # its next start decides
     async with Participant(Counter("a"), folder=tmp_path, allow_lost_input=True) as team:
         assert await team.call("counter/a", Say("")) < 13
 
 
-async def test_a_restore_that_lacks_a_sink_is_refused(tmp_path, cleancut):
+async def test_a_restore_that_lacks_a_sink_is_refused(tmp_path, cleancut, monkeypatch):
     async with Participant(Mailer("a"), folder=tmp_path, durability="epoch", sinks=[MemorySink("mail")]) as team:
         await team.call("mailer/a", Say("hello"))
     store = open_store(str(tmp_path / "store"), cluster=team.config.cluster)
     async with Participant(Mailer("a"), folder=tmp_path, durability="epoch"):
         epoch = next(number for number in count(1) if EpochReader.open(store, number).outputs("mailer/a"))
         assert "holds outputs for sink 'mail'" in await cleancut(f"epoch restore {epoch} --check", Exit.REFUSED)
+        # The route must refuse by itself, for callers that ask for no preview.
+        monkeypatch.setattr("coordinator.cli.commands.epochs.restore._preview", lambda *_, **__: None)
+        assert "incompatible" in await cleancut(f"epoch restore {epoch} --yes", Exit.REFUSED)
+        assert not json.loads(await cleancut("status"))["recovery"]["rollbacks"]
 
 
 @pytest.mark.parametrize("declared", [["main"], []])

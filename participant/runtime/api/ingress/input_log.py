@@ -400,6 +400,19 @@ class InputLog(Part):
         missing = self.missing(epoch, position, ancestry)
         if missing is not None and not self.allow_lost:
             raise missing
+        if missing is None and self.lacks_input(epoch, position):
+            log.warning(
+                "%s no longer reaches back to epoch %d, so the restore may skip input. Send that input again",
+                self._log.where,
+                epoch,
+            )
+
+    def lacks_input(self, epoch: int, position: int | None) -> bool:
+        """Whether a restore would fail for lack of input, or could skip some. See `hold` for arguments."""
+        # The record of where a membership began is deleted with its input, so a later process cannot name the loss.
+        if position is None and self._log.extent.first > 1 and not self._index.reaches(epoch):
+            return True
+        return self.missing(epoch, position) is not None
 
     def missing(self, epoch: int, position: int | None, ancestry: Ancestry | None = None) -> InputsMissing | None:
         """Return the input that a restore would have to replay and the log lacks. See `hold` for arguments."""
@@ -468,8 +481,8 @@ class InputLog(Part):
         if position >= self._log.next:
             # The disk was lost, or is an older copy. Positions that were used before must not be used again.
             lost = f"the log ends at {self._log.next - 1} and the epoch holds inputs up to {position}"
-            self.lost = self.lost or f"{lost}: what was acknowledged after it is lost"
-            log.warning("%s: %s: what was acknowledged after it is lost", self._log.where, lost)
+            self.lost = self.lost or f"{lost}: any input that was acknowledged after it is lost"
+            log.warning("%s: %s: any input that was acknowledged after it is lost", self._log.where, lost)
             carried = self._index.carried(self._log.next)
             self._log.reset_with([encode_record(carried)], first=position + 1)
             await self._log.wait_durable(position + 1)

@@ -104,7 +104,7 @@ class Requests:
             position = await self._inspection.input_position(epoch, self._core.id)
         except SnapshotError as error:
             return msgspec.structs.replace(answer, notes=(*answer.notes, f"its input log was not checked: {error}"))
-        if log.missing(epoch, position) is None:
+        if not log.lacks_input(epoch, position):
             return answer
         if not log.allow_lost:
             return msgspec.structs.replace(answer, lacks_input=True)

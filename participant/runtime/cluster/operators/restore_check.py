@@ -108,7 +108,7 @@ async def _effects(epoch: int, steps: StepRunner | None, notes: list[str]) -> tu
     if steps is None:
         return [], None
     try:
-        entries, count = await steps.search(lambda view: view.steps_after(epoch, LISTED_MAX))
+        entries, count = await steps.steps_after(epoch, LISTED_MAX)
     except Exception as error:  # noqa: BLE001 - the restore plan does not require the effect ledger
         notes.append(f"the effect ledger does not answer: {str(error) or type(error).__name__}")
         return [], None

@@ -124,6 +124,13 @@ class LedgerClient:
 
         return await self.ask(answer)
 
+    async def steps_after(self, epoch: int, limit: int) -> tuple[list[Entry], int]:
+        """See `LedgerView.steps_after`. Raises the same errors as `ask`."""
+        on_server = self.extras.steps_after
+        if on_server is None:
+            return await self.search(lambda view: view.steps_after(epoch, limit))
+        return await self.ask(lambda: on_server(epoch, limit))
+
     async def _ensure_open(self) -> None:
         """Open the ledger with the current fencing token. From then on it refuses older ones."""
         while self._opened != self.fence():

@@ -155,6 +155,7 @@ class StepRunner(Part):
         self.extras = self._ledger.extras
         """The backend's optional capabilities."""
         self.search = self._ledger.search
+        self.steps_after = self._ledger.steps_after
         self.tokens = TokenLookup(self._ledger, hosts)
         self._running = RunningSteps(self._ledger, self, StepSlots(max_steps))
         self.stay = self._running.stay

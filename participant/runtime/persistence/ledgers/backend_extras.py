@@ -40,6 +40,9 @@ class BackendExtras:
         self.select: Callable[[Selection, FencingToken], Coroutine[None, None, list[Entry]]] | None
         self.select = getattr(backend, "select_entries", None)
         """Returns at least the selected entries, without reading the whole ledger."""
+        self.steps_after: Callable[[int, int], Coroutine[None, None, tuple[list[Entry], int]]] | None
+        self.steps_after = getattr(backend, "steps_after", None)
+        """`LedgerView.steps_after`, without reading the whole ledger."""
         self.statistics: Callable[[], dict[str, int]] = getattr(backend, "statistics", dict)
         self.expire: Callable[..., Coroutine[None, None, None]] | None = getattr(backend, "expire", None)
         self.redact: Callable[..., Coroutine[None, None, None]] | None = getattr(backend, "redact", None)

@@ -374,6 +374,22 @@ class RedisEffects(BaseEffects):
                     break
         return selected
 
+    async def steps_after(self, epoch: int, limit: int) -> tuple[list[Entry], int]:
+        """See `BackendExtras`. Of the steps that are only counted, no arguments or results leave the server."""
+        keys = self._keys
+        unclosed = await self._unclosed(None)
+        tokens = list(unclosed.union(await self._call(self._redis.zrangebyscore(keys[3], epoch, "+inf"))))
+        steps: list[tuple[int, bytes]] = []
+        for start in range(0, len(tokens), _READ_AT_ONCE):
+            batch = tokens[start : start + _READ_AT_ONCE]
+            pipe = self._redis.pipeline(transaction=False)
+            for token in batch:
+                pipe.hmget(keys[4] + token.decode(), ["kind", "state", "claimed_at"])
+            for token, (kind, state, claimed_at) in zip(batch, await self._call(pipe.execute()), strict=True):
+                if kind and _text(kind) == Kind.STEP.value and _text(state) != State.RELEASED.value:
+                    steps.append((int(claimed_at), token))
+        return await self._read([token for _, token in sorted(steps)[:limit]]), len(steps)
+
     async def _newest(self, before: Cursor | None, size: int) -> AsyncGenerator[list[bytes]]:
         """Yield batches of tokens, newest first."""
         index = self._keys[1]
