@@ -78,6 +78,8 @@ OPT_IN_WORKLOADS: Final = (
     "undo",
     "left-out",
     "routine",
+    "routine-raft",
+    "routine-mqtt",
     "edits",
 )
 """Workloads that run only when selected with `--workload`. Each generates its own options and faults."""

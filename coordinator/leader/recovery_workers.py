@@ -9,6 +9,8 @@ Rules:
       missing (`incompatibility`).
     * Any host is eligible, whatever its code. Only the recovery worker can find out that a log needs specific code.
     * A recovery worker gets a session only while its host is assigned, so no participant can impersonate another.
+    * The takeover delay is cut short while a host is shutting down. That host needs an epoch within its grace period,
+      and no epoch completes while a member is lost. An early recovery undoes nothing.
     * Recovery is needed even after a rollback without the participant, since its log may hold acknowledged input.
     * After `cleancut recover`, the ledger may not know where a log is. Hosts then look for it in their database.
 """
@@ -162,6 +164,8 @@ class RecoveryWorkers:
         """How long to wait for the participant itself to return. 0 means forever."""
         policy = self._context.ledger.policy
         wait_ns = 0 if policy.recovery == "off" else policy.takeover_after_ns
+        if _delays_shutdown(absent):
+            wait_ns = min(wait_ns, RECOVERY_RETRY_NS)
         # A recovery worker is also lost when the participant returns and takes its log. Give it time to register.
         return RECOVERY_RETRY_NS if absent.record.stands_in and wait_ns and not self._context.in_database else wait_ns
 
@@ -240,6 +244,10 @@ class RecoveryWorkers:
             return None
         member = next(member for member in state.topology.members if member.id == record.id)
         return NewMember(member=member, ancestry=ledger.lineage.ancestry, restored=took_part(state.rollback))
+
+
+def _delays_shutdown(absent: _Absent) -> bool:
+    return any(host.hands_over for host in absent.able)
 
 
 def _has_code(host: ParticipantRecord, agents: set[str]) -> bool:

@@ -69,6 +69,8 @@ def simulate() -> None:
             "undo",
             "left-out",
             "routine",
+            "routine-raft",
+            "routine-mqtt",
             "edits",
         ]
     ),

@@ -91,6 +91,8 @@ class SeedRange(click.ParamType[range]):
             "undo",
             "left-out",
             "routine",
+            "routine-raft",
+            "routine-mqtt",
             "edits",
             ALL,
         ]

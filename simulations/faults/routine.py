@@ -18,6 +18,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+from coordinator.policy import PolicySettings
 from protocol.limits import EPOCH_DEADLINE_NS, SILENCE_NS
 from simulations.options import ADDITIONS, LEADER, Fault, Options, Run
 from simulations.workloads.routine.workload import Routine
@@ -76,6 +77,29 @@ def generate_routine(seed: int) -> Run:
         faults.append(Fault(kind="unreachable-joiner", at_ns=SECOND, for_ns=random.between(*_INTERRUPTION_NS)))
     options.faults_ns = max(fault.at_ns + fault.for_ns for fault in faults) + MS
     return Run(options=options, faults=sorted(faults, key=lambda fault: fault.at_ns))
+
+
+def generate_routine_with_raft(seed: int, *, broker: bool) -> Run:
+    """The same run with three separate coordinators. Only the workers' logs are in the database."""
+    run = generate_routine(seed)
+    options = run.options
+    options.one_url = options.brisk = False
+    options.coordinators = 3
+    options.takeover_ns = PolicySettings().takeover_after_ns
+    options.broker = broker
+    options.listens = not broker
+    random = stream(seed, "routine with raft")
+    # Separate coordinators need no route to the workers' ports, so they cannot turn away an unreachable worker.
+    run.faults = [fault for fault in run.faults if fault.kind != "unreachable-joiner"]
+    for fault in run.faults:
+        if fault.who == LEADER:
+            fault.kind = random.pick(("pause-coordinator", "crash-leader"))
+            fault.who = ""
+        elif fault.kind == "database-down" and broker and random.chance(1, 2):
+            # A broker that restarts drops every frame.
+            fault.kind = "lose"
+            fault.rate = 1000
+    return run
 
 
 def _generate_options(seed: int, random: Prng) -> Options:

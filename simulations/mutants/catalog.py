@@ -1887,6 +1887,12 @@ MUTANTS: Final[dict[str, Mutant]] = {
         blind=False,
         workload="routine",
     ),
+    "shutdown-awaits-takeover": Mutant(
+        what="a shutdown waits out the takeover delay of a lost worker",
+        patch=at_detection.shutdown_awaits_takeover,
+        blind=False,
+        workload="routine-mqtt",
+    ),
     "leader-port-ignored": Mutant(
         what="a dead leader gets the whole silence timeout", patch=at_detection.leader_port_ignored, **_ONE_URL
     ),

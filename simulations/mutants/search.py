@@ -424,6 +424,7 @@ EXPECTED_INVARIANTS: Final = {
     "stays-with-leader": "L3",
     "impatient-with-workers": "P16",
     "impatient-with-leader": "P16",
+    "shutdown-awaits-takeover": "P16",
     "leader-port-ignored": "I82",
     "worker-port-ignored": "I82",
     "unreachable-admitted": "I82",

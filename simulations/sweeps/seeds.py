@@ -29,7 +29,7 @@ from simulations.faults.mixed import generate_mixed
 from simulations.faults.operators.asking import ASKS_ONE_OF, add_asks
 from simulations.faults.partitioned_host import CUT_OFF_ONE_OF, generate_partitioned_host
 from simulations.faults.replay import generate_replay
-from simulations.faults.routine import generate_routine
+from simulations.faults.routine import generate_routine, generate_routine_with_raft
 from simulations.faults.ruled import generate_rules
 from simulations.faults.swarm import generate_faults, generate_rota, generate_swarm_run
 from simulations.faults.tasks import generate_tasks
@@ -69,6 +69,8 @@ _DRAWS: Final[dict[str, Callable[[int], Run]]] = {
     "left-out": generate_left_out,
     "edits": generate_edits,
     "routine": generate_routine,
+    "routine-raft": partial(generate_routine_with_raft, broker=False),
+    "routine-mqtt": partial(generate_routine_with_raft, broker=True),
 }
 
 

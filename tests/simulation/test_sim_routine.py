@@ -51,6 +51,14 @@ def test_the_oracle_rejects_what_is_not_routine(fault, finding):
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("seed", range(60))
-def test_generated_operations_need_no_operator(seed):
-    outcome = run(generate_run(seed, workload="routine"))
+@pytest.mark.parametrize("workload", ["routine", "routine-raft", "routine-mqtt"])
+def test_generated_operations_need_no_operator(seed, workload):
+    outcome = run(generate_run(seed, workload=workload))
     assert outcome.ok, outcome.text
+
+
+@pytest.mark.parametrize("workload", ["routine-raft", "routine-mqtt"])
+def test_with_raft_a_deploy_after_a_crashed_canary_needs_no_operator(workload):
+    outcome = run(generate_run(10, workload=workload))
+    assert outcome.ok, outcome.text
+    assert {"canary", "roll-forward"} <= outcome.fired.keys()

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from coordinator.election import Election
+from coordinator.leader import recovery_workers
 from coordinator.leader.fitness import Fitness
 from coordinator.leader.leases import Leases
 from coordinator.leader.probing import Prober
@@ -47,3 +48,8 @@ def unreachable_kept(patcher: Patcher) -> None:
 def failed_commits_ignored(patcher: Patcher) -> None:
     """Heartbeats keep the session of a worker that cannot commit."""
     patcher.method(Fitness, "reported", lambda _: lambda self, session, alerts, now: None)
+
+
+def shutdown_awaits_takeover(patcher: Patcher) -> None:
+    """A worker that is shutting down waits out the takeover delay of a lost one."""
+    patcher.method(recovery_workers, "_delays_shutdown", lambda _: lambda absent: False)

@@ -67,6 +67,7 @@ from simulations.processes.chaos.run import host_names, run
     help="Only deploys, scaling, pauses and database maintenance, on loopback. Counts what needs an operator. "
     "Needs PostgreSQL's programs, but not root.",
 )
+@click.option("--raft", is_flag=True, help="With --routine: three Raft coordinators and log=, instead of database=.")
 @click.option(
     "--durability", type=click.Choice(["epoch", "turn"]), help="Durability mode [epoch; with postgres, turn]."
 )
@@ -83,6 +84,7 @@ def main(
     log: str,
     database: bool,
     routine: bool,
+    raft: bool,
     durability: str | None,
     as_json: bool,
 ) -> None:
@@ -91,10 +93,13 @@ def main(
     Exit code 4: something was lost or done twice, or with --hosts, a failure was not reported,
     or with --routine, an operator was needed.
     """
-    if routine and any((hosts, database, store, durability, log != "disk", transport != "websocket")):
+    if routine and any((hosts, database, store, durability, log != "disk")):
         raise click.UsageError(
-            "--routine uses default settings: combine it only with --seconds, --seed, --participants, --dir and --json"
+            "--routine uses default settings: "
+            "combine it only with --raft, --transport, --seconds, --seed, --participants, --dir and --json"
         )
+    if raft and not routine:
+        raise click.UsageError("--raft needs --routine; the other runs use Raft unless you pass --database")
     if database and (store or durability == "epoch"):
         raise click.UsageError(
             "the workers of --database have the default settings: leave --store and --durability out"
@@ -125,7 +130,7 @@ def main(
 
     async def work() -> Outcome:
         if routine:
-            outcome = Outcome(seed=seed, participants=participants, transport=transport)
+            outcome = Outcome(seed=seed, participants=participants, coordinators=3 if raft else 0, transport=transport)
             await RoutineRun(folder, outcome, report).run(seconds)
             return outcome
         if network is None or (log == "disk" and not database):

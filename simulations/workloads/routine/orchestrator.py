@@ -197,10 +197,12 @@ class Orchestrator:
         yield from self._wait(ready, f"workers {names} do not join")
 
     def _wait(self, condition: Callable[[], bool], problem: str) -> Iterator[None]:
-        deadline = self._cluster.world.now + _TIMEOUT_NS
+        # Nobody joins while the policy waits for a crashed canary to return.
+        timeout_ns = _TIMEOUT_NS + self._cluster.options.takeover_ns
+        deadline = self._cluster.world.now + timeout_ns
         while not condition():
             if self._cluster.world.now > deadline:
-                raise LivenessViolation("P16", f"{problem} within {_TIMEOUT_NS // SECOND} s")
+                raise LivenessViolation("P16", f"{problem} within {timeout_ns // SECOND} s")
             yield
 
     def _sleep(self, duration_ns: int) -> Iterator[None]:

@@ -38,7 +38,7 @@ _STEP_MS: Final = (100, 3000)
 _LONG_ORDER_SECONDS: Final = (3.0,) * 14
 """The steps of a turn that outlasts a worker's grace period."""
 _STALLED_NS: Final = 40 * SECOND
-"""Time without any payment or finished work after which agents count as stalled."""
+"""Time without any payment or finished work after which agents count as stalled, beyond the takeover delay."""
 
 
 class _Forms(PlainForms):
@@ -164,8 +164,9 @@ class Routine(WorkloadWithoutTotal):
         epochs_before = cluster.oracles.manifests_checked
         waiting: list[str] | None = None
         progress_at = cluster.world.now
+        stalled_ns = _STALLED_NS + cluster.options.takeover_ns
         while waiting or cluster.oracles.manifests_checked == epochs_before:
-            if cluster.world.now > max(progress_at, self._oracle.last_payment_at) + _STALLED_NS:
+            if cluster.world.now > max(progress_at, self._oracle.last_payment_at) + stalled_ns:
                 epochs = cluster.oracles.manifests_checked - epochs_before
                 raise LivenessViolation("P16", f"work is stalled after {epochs} more epochs: {waiting}")
             self._advance()

@@ -4,17 +4,19 @@ from __future__ import annotations
 
 import asyncio
 import time
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
 import aiohttp
 
 from protocol.control import alerts
 from protocol.errors import StoreError
-from protocol.postgres.cluster import read_cluster
 from simulations.processes.demo.cluster import ClusterFailed
 
 if TYPE_CHECKING:
-    from protocol.postgres.pool import Pool
+    from collections.abc import Awaitable, Callable
+
+    from simulations.processes.chaos.routine.setups import Api
 
 _NEED_AN_OPERATOR: Final = frozenset(
     {
@@ -46,10 +48,10 @@ def pages_in(status: dict[str, Any]) -> dict[str, str]:
 
 
 class Pager:
-    """Reads the API of whichever worker leads. Its methods raise `ClusterFailed` if they wait too long."""
+    """Reads the cluster's API. Its methods raise `ClusterFailed` if they wait too long."""
 
-    def __init__(self, pool: Pool, session: aiohttp.ClientSession) -> None:
-        self._pool = pool
+    def __init__(self, find_api: Callable[[], Awaitable[Api]], session: aiohttp.ClientSession) -> None:
+        self._find_api = find_api
         self._session = session
         self.pages: dict[str, str] = {}
         """Everything that `pages_in` has found, even if it went away later."""
@@ -88,16 +90,17 @@ class Pager:
 
     async def _try_get(self, route: str) -> dict[str, Any] | None:
         try:
-            cluster = await asyncio.to_thread(read_cluster, self._pool)
-            if cluster is None or not cluster.leader:
-                return None
-            async with self._session.get(
-                f"{cluster.leader}/v1/{route}?fresh=1",
-                ssl=cluster.trust(),
-                headers={"Authorization": f"Bearer {cluster.keys.token('viewer')}", "Connection": "close"},
-                timeout=_REQUEST_TIMEOUT,
-                raise_for_status=True,
-            ) as response:
-                return dict(await response.json())
-        except (StoreError, TimeoutError, aiohttp.ClientError):
+            api = await self._find_api()
+        except StoreError:
             return None
+        for url in api.urls:
+            with suppress(TimeoutError, aiohttp.ClientError):
+                async with self._session.get(
+                    f"{url}/v1/{route}?fresh=1",
+                    ssl=api.tls or True,
+                    headers={"Authorization": f"Bearer {api.token}", "Connection": "close"},
+                    timeout=_REQUEST_TIMEOUT,
+                    raise_for_status=True,
+                ) as response:
+                    return dict(await response.json())
+        return None

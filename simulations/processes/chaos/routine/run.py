@@ -10,18 +10,17 @@ import signal
 import socket
 import time
 from collections import Counter
-from contextlib import AsyncExitStack, closing
+from contextlib import AsyncExitStack
 from typing import TYPE_CHECKING, Final
 
 import aiohttp
 
-from participant import Client
 from protocol.errors import SnapshotError
-from protocol.postgres.pool import Pool
 from simulations.processes.chaos import database
 from simulations.processes.chaos.fleet import kill
 from simulations.processes.chaos.routine.customers import Customers, differences
 from simulations.processes.chaos.routine.pager import Pager
+from simulations.processes.chaos.routine.setups import start_setup
 from simulations.processes.chaos.routine.workers import Workers
 from simulations.processes.demo.cluster import ClusterFailed
 from simulations.processes.demo.ports import free_ports
@@ -33,6 +32,7 @@ if TYPE_CHECKING:
 
     from simulations.processes.chaos.outcome import Outcome
     from simulations.processes.chaos.routine.workers import Worker
+    from simulations.processes.demo.children import Child
 
 OPERATIONS: Final = (
     "deploy",
@@ -43,8 +43,8 @@ OPERATIONS: Final = (
     "switchover",
     "database-restart",
     "canary",
-    "unreachable-joiner",
 )
+"""Those of every setup."""
 _LOOPBACK: Final = "127.0.0.1"
 _BETWEEN_OPERATIONS_MS: Final = (2000, 5000)
 _INTERRUPTION_MS: Final = (2000, 6000)
@@ -52,11 +52,18 @@ _TRIAL_SECONDS: Final = 12.0
 """Long enough for an extra worker to be given shards and to finish orders."""
 
 
-def operations(seed: int) -> Iterator[str]:
-    """Endless rounds, each with every operation once."""
+def operations(seed: int, *, raft: bool = False, transport: str = "websocket") -> Iterator[str]:
+    """Endless rounds, each with every operation of the setup once."""
+    kinds = list(OPERATIONS)
+    if raft:
+        kinds.append("coordinator-restarts")
+    if transport == "mqtt":
+        kinds.append("broker-restart")
+    elif not raft:
+        kinds.append("unreachable-joiner")  # Only a leader that is a worker tests the ports of the others.
     random = stream(seed, "routine operations")
     while True:
-        yield from shuffled(random, OPERATIONS)
+        yield from shuffled(random, kinds)
 
 
 class RoutineRun:
@@ -64,7 +71,7 @@ class RoutineRun:
 
     Args:
         folder: An empty folder.
-        outcome: Has the seed and the number of workers.
+        outcome: Has the seed, the transport, and the numbers of workers and Raft coordinators.
         say: Called with a line for each operation.
     """
 
@@ -72,6 +79,7 @@ class RoutineRun:
         self._folder = folder
         self._bank = folder / "bank.txt"
         self._outcome = outcome
+        self._raft = outcome.coordinators > 0
         self._say = say
         self._random = stream(outcome.seed, "routine details")
         self._release = "old"
@@ -107,13 +115,13 @@ class RoutineRun:
         self._bank.touch()
         pair = database.pair(self._folder, host=_LOOPBACK, ports=free_ports(2), synchronous=False)
         self._database = await stack.enter_async_context(pair)
-        self._workers = Workers(self._database.url, self._bank, logs)
+        self._setup = await start_setup(
+            stack, self._folder, self._database.url, raft=self._raft, transport=self._outcome.transport
+        )
+        self._workers = Workers(self._setup.worker_settings, self._bank, logs)
         stack.push_async_callback(self._workers.kill_all)
-        pool = stack.enter_context(closing(Pool(self._database.url)))
-        self._pager = Pager(pool, await stack.enter_async_context(aiohttp.ClientSession()))
-        client = Client(database=self._database.url)
-        stack.push_async_callback(client.close)
-        self._customers = Customers(client, self._outcome.seed)
+        self._pager = Pager(self._setup.find_api, await stack.enter_async_context(aiohttp.ClientSession()))
+        self._customers = Customers(self._setup.client, self._outcome.seed)
         stack.push_async_callback(self._customers.cancel)
 
     async def _work(self, seconds: float) -> None:
@@ -141,7 +149,7 @@ class RoutineRun:
         self._say(f"{outcome.participants} workers; {seconds:.0f} s of routine operations with seed {outcome.seed}")
         started = time.monotonic()
         await self._sleep(_BETWEEN_OPERATIONS_MS)
-        for operation in operations(outcome.seed):
+        for operation in operations(outcome.seed, raft=self._raft, transport=outcome.transport):
             self._say(f"{time.monotonic() - started:7.2f}  {operation}, on the {self._release} release")
             await self._carry_out(operation)
             await self._sleep(_BETWEEN_OPERATIONS_MS)
@@ -183,7 +191,7 @@ class RoutineRun:
             case "scale":
                 await self._scale()
             case "pause":
-                await self._pause(self._random.pick(self._workers.running))
+                await self._pause(self._random.pick(self._workers.running).process)
             case "pause-leader":
                 await self._pause(await self._leader())
             case "switchover":
@@ -194,6 +202,14 @@ class RoutineRun:
                 await self._crash_canary()
             case "unreachable-joiner":
                 await self._join_unreachable()
+            case "broker-restart":
+                assert self._setup.broker is not None
+                await self._restart(self._setup.broker)
+            case "coordinator-restarts":
+                for coordinator in self._setup.coordinators.values():
+                    await self._restart(coordinator)
+                    await self._sleep(_BETWEEN_OPERATIONS_MS)
+                    await self._pager.complete_status()
             case _:
                 raise ValueError(f"{operation!r} is not a routine operation")
 
@@ -231,17 +247,24 @@ class RoutineRun:
         for _ in surplus:
             await self._workers.start(self._release)
 
-    async def _leader(self) -> Worker:
+    async def _leader(self) -> Child:
         leader = (await self._pager.complete_status())["leader"]
+        if self._raft:
+            return self._setup.coordinators[leader]
         for worker in self._workers.running:
             if worker.participant == leader:
-                return worker
+                return worker.process
         raise ClusterFailed(f"the leader is {leader}, which is not one of the running workers")
 
-    async def _pause(self, worker: Worker) -> None:
-        worker.process.signal(signal.SIGSTOP)
+    async def _restart(self, server: Child) -> None:
+        await server.stop()
         await self._sleep(_INTERRUPTION_MS)
-        worker.process.signal(signal.SIGCONT)
+        await server.start_again()
+
+    async def _pause(self, process: Child) -> None:
+        process.signal(signal.SIGSTOP)
+        await self._sleep(_INTERRUPTION_MS)
+        process.signal(signal.SIGCONT)
 
     async def _crash_canary(self) -> None:
         canary = await self._workers.start("new")

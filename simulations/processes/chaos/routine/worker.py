@@ -1,4 +1,4 @@
-"""A worker with default settings. Its command line has the arguments of `serve`.
+"""A worker with default settings. The first argument of `serve` is on standard input, the others on the command line.
 
 The new release adds a kind, a handler, a message field and a state field. It also edits the cart's handler, whose turns
 are open at each deploy: an argument gets a field, harmless steps are added, removed and moved, and `ctx.patched` adds a
@@ -8,6 +8,7 @@ payment. No payment is repeatable or has a resolver.
 from __future__ import annotations
 
 import asyncio
+import json
 import logging
 import signal
 import sys
@@ -15,7 +16,7 @@ import time
 from dataclasses import dataclass, make_dataclass
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from participant import Agent, Context, Participant, handler, keyed, message, value
 
@@ -228,15 +229,13 @@ class Auditor(ShopAgent, kind="auditor"):
 _RELEASES: Final[dict[str, tuple[type[ShopAgent], ...]]] = {"old": (Cart, Till), "new": (NewCart, NewTill, Auditor)}
 
 
-async def serve(database: str, bank: str, release: str, style: str, advertise: str) -> None:
+async def serve(settings: dict[str, Any], bank: str, release: str, style: str) -> None:
     """Print the worker's id once it has joined, and work until SIGTERM.
 
     With the style ``run``, Cleancut handles the signal. With ``block``, the program leaves its ``async with`` block, as
     a web server does.
     """
-    worker = Participant(
-        hosts={cls: partial(cls, bank=Path(bank)) for cls in _RELEASES[release]}, database=database, advertise=advertise
-    )
+    worker = Participant(hosts={cls: partial(cls, bank=Path(bank)) for cls in _RELEASES[release]}, **settings)
     async with worker:
         await worker.wait_member()
         sys.stdout.write(f"{worker.id}\n")
@@ -250,4 +249,4 @@ async def serve(database: str, bank: str, release: str, style: str, advertise: s
 
 if __name__ == "__main__":
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(name)s %(message)s")
-    asyncio.run(serve(*sys.argv[1:]))
+    asyncio.run(serve(json.loads(sys.stdin.readline()), *sys.argv[1:]))

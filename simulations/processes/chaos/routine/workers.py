@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import signal
 import sys
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from simulations.processes.chaos.fleet import kill
 from simulations.processes.demo import children
@@ -30,8 +31,9 @@ class Worker:
 class Workers:
     """The workers of one run."""
 
-    def __init__(self, database: str, bank: Path, logs: Path) -> None:
-        self._command = [sys.executable, "-m", "simulations.processes.chaos.routine.worker", database, str(bank)]
+    def __init__(self, settings: dict[str, Any], bank: Path, logs: Path) -> None:
+        self._command = [sys.executable, "-m", "simulations.processes.chaos.routine.worker", str(bank)]
+        self._settings = settings
         self._logs = logs
         self._processes: list[children.Child] = []
         self.running: list[Worker] = []
@@ -42,9 +44,13 @@ class Workers:
         number = len(self._processes) + 1
         name = f"worker-{number}"
         style = "run" if number % 2 else "block"
-        command = [*self._command, release, style, advertise]
+        command = [*self._command, release, style]
+        settings = {**self._settings, "advertise": advertise}
+        if "coordinators" in settings:
+            settings |= {"id": name, "local": str(self._logs.parent / name)}
         process = await children.start(name, command, log=self._logs / f"{name}.log")
         self._processes.append(process)
+        await process.write_line(json.dumps(settings))
         return process
 
     async def start(self, release: str) -> Worker:
