@@ -39,7 +39,7 @@ from coordinator.runtime.http.event_stream import EventLog
 from coordinator.runtime.http.leader_client import LeaderClient
 from coordinator.runtime.http.listener import IDLE_SECONDS_MAX, Listener, raise_open_files
 from coordinator.runtime.ledger_events import LedgerEvents
-from protocol.control.hosts import WORKERS_HEADER
+from protocol.control.hosts import HTTP_HANDSHAKE_SECONDS, WORKERS_HEADER
 from protocol.errors import RecoveryError, Refused, SnapshotError, StoreError, Unreachable
 from protocol.host_certificates import server_context
 from protocol.ids import CoordinatorId
@@ -172,7 +172,10 @@ class DatabaseService:
         self._outage_detector = OutageDetector()
         self.driver.hub.on_busy_report = lambda worker: self._outage_detector.busy(worker, self.clock.now())
         self._copies = LedgerCopies(self.ledger, self.driver, self.store, self.keys)
-        self.forward = LeaderClient(name, lambda: self.leader_url, seconds_max=60.0, tls=cluster.trust())
+        # The leader also runs agents, so it may be slow, and it would pay for each abandoned handshake.
+        self.forward = LeaderClient(
+            name, lambda: self.leader_url, seconds_max=60.0, tls=cluster.trust(), connect_seconds=HTTP_HANDSHAKE_SECONDS
+        )
         self.listener = _Listeners()
         self._runner: web.AppRunner | None = None
         self._rounds: asyncio.Task[None] | None = None

@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, Any, Final
 
 from coordinator.runtime.http.errors import ApiError, read_body
 from coordinator.runtime.http.signed_requests import bearer_token, signer
-from protocol.control.hosts import HTTP_HANDSHAKE_SECONDS
 from protocol.lazy import LazyModule
 from protocol.streams import take_complete_events
 from protocol.values import exact_json
@@ -46,6 +45,7 @@ class LeaderClient:
         leader_url: ``http://host:port`` of the leader; None: it is not known, or this coordinator leads.
         seconds_max: For the whole exchange.
         tls: Checks the certificate of an HTTPS leader; None uses the system trust store.
+        connect_seconds: For a connection and its TLS handshake. A long one needs `abort_stale_requests`.
     """
 
     def __init__(
@@ -55,7 +55,9 @@ class LeaderClient:
         *,
         seconds_max: float,
         tls: ssl.SSLContext | None = None,
+        connect_seconds: float = CONNECT_SECONDS_MAX,
     ) -> None:
+        self._connect_seconds = connect_seconds
         self._tls = tls
         self._me = me
         self._leader_url = leader_url
@@ -117,7 +119,7 @@ class LeaderClient:
                     headers=headers,
                     middlewares=(signer(token, data),),
                     allow_redirects=False,
-                    timeout=aiohttp.ClientTimeout(total=seconds, connect=min(seconds, _connect_seconds(url))),
+                    timeout=aiohttp.ClientTimeout(total=seconds, connect=min(seconds, self._connect_seconds)),
                 ) as response,
             ):
                 answer = bytearray()
@@ -155,7 +157,7 @@ class LeaderClient:
                 headers={FORWARDED: self._me},
                 middlewares=(signer(token, b""),),
                 allow_redirects=False,
-                timeout=aiohttp.ClientTimeout(sock_connect=_connect_seconds(url), sock_read=silence_max),
+                timeout=aiohttp.ClientTimeout(sock_connect=self._connect_seconds, sock_read=silence_max),
             ) as response:
                 if response.status == 404:
                     error = (await response.json())["error"]
@@ -199,11 +201,6 @@ class LeaderClient:
         self._closed = True
         for session in list(self._sessions.values()):
             await session.close()
-
-
-def _connect_seconds(url: str) -> float:
-    """A busy leader also pays for a TLS handshake that is abandoned, so wait for as long as it does."""
-    return HTTP_HANDSHAKE_SECONDS if url.startswith("https://") else CONNECT_SECONDS_MAX
 
 
 def was_forwarded(request: web.Request) -> bool:
