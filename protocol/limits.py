@@ -108,6 +108,8 @@ STEPS_MAX: Final = 1_000
 """Default of ``max_steps``. A turn with a running step takes about 25 kB, and usually holds one connection."""
 QUEUEING_TENANTS_MAX: Final = 1_000
 """Tenants that may have queueing turns for one kind and message type. The others wait as messages, round-robin."""
+THROTTLED_TURNS_MAX: Final = 10_000
+"""Tenants of one kind and message type that may wait long for permits. Each keeps a turn of about 25 kB in memory."""
 BACKLOG_MESSAGES_PER_AGENT_MAX: Final = 64
 """An agent with more waiting messages is loaded. They then take more memory than the agent itself."""
 PACING_BYTES: Final = 32 * MIB

@@ -18,6 +18,7 @@ from cleancut.adapters.following import LineDetails, RunningExchange, items_of, 
 from cleancut.adapters.messages import Attachment, History, Line, Say
 from cleancut.adapters.transcript import Answer, Transcript, wake_followers, writing_into
 from participant import Agent, Context, DeadLetter, Rejected, Retry, handler, keyed, value
+from participant.agents.calls.errors import is_repairable
 from participant.agents.steps.errors import decode_error, encode_error
 from participant.agents.steps.nested import top_of
 from participant.agents.steps.rules import Parking
@@ -122,7 +123,9 @@ class Conversation(Agent, sleeps_while_waiting=True):
                 await ctx.commit()
             raise
         except Rejected as rejection:
-            if transcript.led_to_something or ctx.committed:
+            if is_repairable(rejection) and not ctx.is_call:
+                await self._protect_uncommitted_calls(ctx, transcript, remember, is_final=True)
+            elif transcript.led_to_something or ctx.committed:
                 await self._close(ctx, transcript, remember)
                 self.unfinished = _Unfinished(message, rejection=encode_error(rejection))
                 await ctx.commit()
@@ -130,9 +133,7 @@ class Conversation(Agent, sleeps_while_waiting=True):
         except (Parking, FencedError, NoHost):
             raise
         except Exception:
-            kept = self.unfinished and self.unfinished.transcript
-            if transcript.done() != (kept.done() if kept else []):
-                await self._protect_uncommitted_calls(ctx, transcript, remember)
+            await self._protect_uncommitted_calls(ctx, transcript, remember)
             raise
         self._add(ctx, transcript.lines(), last=True)
         self.unfinished = None
@@ -159,10 +160,15 @@ class Conversation(Agent, sleeps_while_waiting=True):
         self._add(ctx, written.take_settled())
         self.unfinished = _Unfinished(ctx.message_id.hex(), copy.deepcopy(written))
 
-    async def _protect_uncommitted_calls(self, ctx: Context, transcript: Transcript, remember: Remember) -> None:
+    async def _protect_uncommitted_calls(
+        self, ctx: Context, transcript: Transcript, remember: Remember, *, is_final: bool = False
+    ) -> None:
         """Handle a failure after uncommitted tool calls. The model must not see another message without those calls."""
+        kept = self.unfinished and self.unfinished.transcript
+        if transcript.done() == (kept.done() if kept else []):
+            return
         policy = self.failure
-        if isinstance(policy, Retry) and ctx.attempt < policy.attempts:
+        if isinstance(policy, Retry) and ctx.attempt < policy.attempts and not is_final:
             vars(self)["failure"] = replace(policy, order="agent")
         elif isinstance(policy.then if isinstance(policy, Retry) else policy, DeadLetter):
             await self._close(ctx, transcript, remember)

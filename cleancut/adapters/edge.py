@@ -14,6 +14,7 @@ another outage, such as a node's broken connection     retry
 anything else, such as a bug                           reject if it recurs and a caller waits
 =====================================================  ==========================================
 
+Only the application's own `Rejected` discards a message that no caller awaits. The others make it a dead letter.
 After the last row, the caller can retry with the same idempotency key (`participant.agents.calls.retry_point`).
 """
 
@@ -24,6 +25,7 @@ from cleancut.adapters.keys import hide_keys
 from cleancut.adapters.models import noted_failure, rejection_for
 from cleancut.adapters.tools import tool_failure
 from participant import Rejected, current
+from participant.agents.calls.errors import repairable
 from participant.agents.failures.retry_after import errors_in
 from participant.agents.steps.rules import Parking
 from protocol.errors import FencedError, NoHost, describe
@@ -66,4 +68,4 @@ def verdict(error: BaseException, *, lasting: tuple[type[BaseException], ...] = 
     turn = ctx.host.turn
     if has_recurred and not is_permanent and turn is not None:
         turn.unclassified_error = error
-    return Rejected(describe(error), error=type(error).__name__) if is_permanent or has_recurred else None
+    return repairable(describe(error), error=type(error).__name__) if is_permanent or has_recurred else None

@@ -17,6 +17,7 @@ from cleancut.adapters.recording.streams import complete_streams
 from cleancut.adapters.turns import Work, awaited, setting
 from cleancut.adapters.values import is_user_defined
 from participant import Backoff, Codec, Context, Rejected, Restarted, Retry, current
+from participant.agents.calls.errors import repairable
 from participant.agents.failures.policies import DEFAULT_JITTER
 from participant.agents.failures.retry_after import errors_in, retry_after_ns
 from participant.agents.replay.lanes import ONE_LANE
@@ -59,7 +60,7 @@ def rejection_for(error: BaseException, failure: Failure) -> Rejected | None:
     # An exception group's message only counts its members.
     cause = next((inner for inner in errors_in(error) if not isinstance(inner, BaseExceptionGroup)), error)
     with_status = f" with status {failure.status}" if failure.status else ""
-    return Rejected(
+    return repairable(
         f"the model has refused the request{with_status}: {cause}", status=failure.status, error=type(error).__name__
     )
 

@@ -11,7 +11,8 @@ from cleancut.adapters.identity.parts import changed_keys, parts_of
 from cleancut.adapters.identity.scope import Scope
 from cleancut.adapters.messages import Say, SayWith
 from cleancut.adapters.values import Changes
-from participant import Context, Rejected
+from participant import Context
+from participant.agents.calls.errors import repairable
 
 Configure: TypeAlias = Callable[[Context, dict[str, Any]], Mapping[str, Any] | Awaitable[Mapping[str, Any]]]
 """Takes a turn's context and its message's settings, and returns options that replace those of the kind."""
@@ -32,14 +33,14 @@ async def options_for(
     settings = dict(message.settings) if isinstance(message, SayWith) else {}
     if configure is None:
         if settings:
-            raise Rejected(f"{ctx.self_id} takes no settings. Pass configure= to its kind(), or send a plain Say.")
+            raise repairable(f"{ctx.self_id} takes no settings. Pass configure= to its kind(), or send a plain Say.")
         return {}
     try:
         returned = configure(ctx, settings)
         options: object = await returned if inspect.isawaitable(returned) else returned
     except (LookupError, ValueError, TypeError) as error:
         name = type(error).__name__
-        raise Rejected(f"{ctx.self_id} cannot use the message's settings: {name}: {error}", error=name) from error
+        raise repairable(f"{ctx.self_id} cannot use the message's settings: {name}: {error}", error=name) from error
     if not isinstance(options, Mapping):
         raise TypeError(f"configure= must return a dict of options, got {type(options).__name__}")
     unknown = options.keys() - set(allowed)

@@ -30,6 +30,7 @@ from cleancut.adapters.resumable_tools import SafeSection, record, record_blocki
 from cleancut.adapters.tool_code import MADE_OF_STEPS, Analysis, read
 from cleancut.adapters.turns import Work, awaited, in_turn, setting
 from participant import CallFailed, CallTimeout, Codec, NotDone, Rejected, current
+from participant.agents.calls.errors import repairable
 from participant.agents.failures.retry_after import errors_in
 from participant.agents.steps.demand import Limited
 from participant.agents.steps.rules import PLAIN, Parking, WithSteps, is_async
@@ -246,7 +247,7 @@ def tool_failure(error: BaseException) -> Rejected | None:
                 log.warning(
                     "agent %s: tool %a has failed, so the message is rejected", current().self_id, tool, exc_info=cause
                 )
-                return Rejected(f"tool {tool} has failed with {describe(cause)}", tool=tool)
+                return repairable(f"tool {tool} has failed with {describe(cause)}", tool=tool)
     return None
 
 

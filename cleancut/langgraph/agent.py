@@ -64,6 +64,7 @@ from cleancut.langgraph.tuples import with_lists
 from cleancut.langgraph.values import Values, ref_of
 from cleancut.langgraph.writes import can_save, check_targets
 from participant import Context, Limit, Rejected, handler, keyed, message, value
+from participant.agents.calls.errors import repairable
 from participant.agents.steps.interruptions import Interruptions
 from participant.state.warn_once import warn_once
 from participant.state.workspace import Folder, as_field
@@ -530,9 +531,9 @@ def kind(
         @handler
         async def on_say(self, ctx: Context, say: Say) -> Any:
             if input is None and "messages" not in given.channels:
-                raise Rejected(f"the graph of {name} has no messages: send it Run(input), or give kind() an input=")
+                raise repairable(f"the graph of {name} has no messages: send it Run(input), or give kind() an input=")
             if input is not None and say.parts:
-                raise Rejected(f"the input= of {name} takes only a text: send files with Run(input)")
+                raise repairable(f"the input= of {name} takes only a text: send files with Run(input)")
             graph_input = {"messages": [message_of(say)]} if input is None else input(say.text)
             output = await self.run(ctx, graph_input, said=say, **await run_options(ctx, say))
             hides_state = isinstance(given.output_channels, list) and given.output_channels != given.stream_channels

@@ -17,7 +17,7 @@ from cleancut.adapters.values import stay_awake
 from cleancut.langgraph import pinned
 from cleancut.langgraph.pinned import keys
 from cleancut.langgraph.values import Values
-from participant import Rejected
+from participant.agents.calls.errors import repairable
 from participant.state.warn_once import warn_once
 
 _RECORDED_BYTES_MAX: Final = 4 << 20
@@ -107,7 +107,7 @@ class StreamRecorder:
             return
         decoded = msgpack.decode(record)
         if isinstance(decoded, str):
-            raise Rejected(f"the run cannot be resumed: {decoded}. {_REMEDY}")
+            raise repairable(f"the run cannot be resumed: {decoded}. {_REMEDY}")
         items, blobs = decoded
         values = Values(self._serde, blobs)
         with setting(var_child_runnable_config, self._config):  # the stream writer reads its namespace there

@@ -17,7 +17,7 @@ from msgspec import msgpack
 from cleancut.adapters.values import stay_awake
 from cleancut.langgraph.pinned import keys, sanitize_untracked_values_in_send
 from cleancut.langgraph.values import Values
-from participant import Rejected
+from participant.agents.calls.errors import repairable
 from participant.state.warn_once import warn_once
 
 _WRITES: Final = "cleancut_writes_"
@@ -67,7 +67,7 @@ def encode_value(values: Values, value: Any, channels: Mapping[str, Any], what: 
 def decode_value(values: Values, ref: bytes) -> Any:
     """Decode the result of `encode_value`. Raises `Rejected` if the value could not be saved."""
     if ref[:1] == b"!":
-        raise Rejected(ref[1:].decode())
+        raise repairable(ref[1:].decode())
     return values.load(ref)
 
 
@@ -108,7 +108,7 @@ def check_targets(writes: Iterable[tuple[str, Any]], channels: Mapping[str, Any]
         for target in (name, *(f"branch:to:{send.node}" for send in sends if isinstance(send, Send))):
             node = target.rpartition(":")[2]
             if target.startswith(("branch:to:", "join:")) and f"branch:to:{node}" not in channels and node[:2] != "__":
-                raise Rejected(
+                raise repairable(
                     f"the run should resume at the node {node}, which the graph no longer has. So it ends here, and an "
                     "open question of that node is withdrawn. Send the message again",
                     node=node,

@@ -25,6 +25,7 @@ from cleancut.openai_agents.listing import list_team
 from cleancut.openai_agents.pinned import FRAMEWORK
 from cleancut.openai_agents.steps import RUN, Run, check, team
 from participant import Agent, Context, Limit, handler, keyed, value
+from participant.agents.calls.errors import REPAIRABLE
 from participant.agents.steps.interruptions import Interruptions
 from participant.state.warn_once import warn_once
 from participant.state.workspace import Folder, as_field
@@ -224,6 +225,7 @@ def kind(
                         raise
                     vars(rejection).setdefault("guardrail", guardrail.get_name() if guardrail else "")
                     if guardrail:
+                        vars(rejection).pop(REPAIRABLE, None)  # a guardrail is the application's own decision
                         rejection.args = (f"the guardrail {guardrail.get_name()} has stopped the turn",)
                     raise rejection from error if rejection is not error else error.__cause__
                 for answer in (entry for entry in transcript.entries if isinstance(entry, Answer) and entry.id):

@@ -65,7 +65,7 @@ def turn_at_cut(host: AgentHost, origin: int) -> SleepingTurn | None:
     return (
         host.stored_snapshot.waits
         if host.stored_snapshot
-        else replace(host.suspended_turn, messages=without_bodies(host)).shifted(-origin)
+        else replace(host.suspended_turn, messages=without_bodies(host), throttled=False).shifted(-origin)
     )
 
 

@@ -496,6 +496,10 @@ class Cluster(UndoMethods):
             )
 
     async def _idle(self) -> None:
+        for member in self.participants.values():
+            # Agents leave memory only after an epoch, and a test takes none unless it asks for one.
+            if (driver := member._driver) is not None:  # noqa: SLF001 - None if it has ended
+                driver.scheduler.admission.flows.throttle.expect_no_eviction()
         for _ in range(_TRAVEL_STEPS_MAX):
             await self._settle()
             self._raise_handler_error()

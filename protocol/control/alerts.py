@@ -69,6 +69,8 @@ SUSPENDED: Final = "suspended"
 """Agents are waiting for a host after theirs shut down gracefully. Raised by the leader."""
 PAUSED_LIMIT: Final = "paused-limit"
 """Steps wait for a limit that an operator has paused. Raised by the leader."""
+MAX_STEPS: Final = "max-steps"
+"""Steps have been waiting for a slot for a minute, because ``max_steps`` are running."""
 RULE_BROKEN: Final = "rule-broken"
 """A user-defined rule is violated in the latest epoch it was evaluated on. Raised by the leader."""
 RULE_UNKNOWN: Final = "rule-unknown"
@@ -98,6 +100,7 @@ KINDS: Final = (
     MISSING_AGENT,
     HELD_MESSAGE,
     PAUSED_LIMIT,
+    MAX_STEPS,
     UNSAVED_FILES,
     INCOMPLETE_HISTORY,
     SAVEPOINT_INPUT,

@@ -202,5 +202,6 @@ class LimitBacklog(NamedTuple):
     """Turns of one tenant that a worker has not started, because enough like them already wait for a limit."""
 
     limit: str
+    """Several names are joined by ``+``."""
     tenant: str
     turns: int

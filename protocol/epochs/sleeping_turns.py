@@ -46,6 +46,9 @@ class SleepingTurn(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     """It is in ``ctx.sleep``."""
     steps: tuple[str, ...] = ()
     """Ids of the steps that enclose the wait. All are repeatable."""
+    throttled: bool = False
+    """It waits for a permit, and runs when this process recalls it. `until` is then the time of its suspension. The
+    flag is never stored, so any other process finds the turn due."""
 
     def shifted(self, ns: int) -> "SleepingTurn":
         """Return a copy with all times moved `ns` later."""

@@ -1979,6 +1979,28 @@ MUTANTS: Final[dict[str, Mutant]] = {
         blind=False,
         workload="limits",
     ),
+    "limit-forgets-usage": Mutant(
+        what="a new leader renews every budget",
+        patch=at_limits.forgets_usage,
+        blind=False,
+        workload="limits",
+    ),
+    "limit-checks-one-of-several": Mutant(
+        what="a step with several limits waits for only one",
+        patch=at_limits.checks_one_of_several,
+        blind=False,
+        workload="limits",
+    ),
+    "limit-blocks-its-flow": Mutant(
+        what="a long queue for a limit holds back turns that do not need it",
+        patch=at_admission.long_waits_block,
+        **_BACKLOG,
+    ),
+    "limit-never-recalls": Mutant(
+        what="a turn that was suspended in a limit's queue never runs again",
+        patch=at_admission.throttled_not_recalled,
+        **_BACKLOG,
+    ),
     "limit-strict-priority": Mutant(
         what="a lower priority gets no permit while a higher one waits",
         patch=at_limits.strict_priority,

@@ -3,6 +3,7 @@
 * I90: no step starts beyond the concurrency, the request rate or the token rate.
 * I91: no permit leaks. Once the work is done, the whole concurrency can be used at once.
 * I92: no tenant and no priority starves.
+* I130: no change of leader renews a budget.
 """
 
 from __future__ import annotations
@@ -16,6 +17,9 @@ if TYPE_CHECKING:
     from simulations.cluster.cluster import SimulatedCluster
     from simulations.cluster.participant import ParticipantProcess
 
+BUDGET: Final = 3
+"""The requests of the tenant `PAYER` in a whole run."""
+PAYER: Final = "payer"
 _TENANT_PASSES: Final = 5
 _PRIORITY_PASSES: Final = 9
 """How many steps may start on a waiting step's worker before its tenant or its priority is served, besides those that
@@ -51,6 +55,7 @@ class LimitOracle:
         self._term = 0
         self.last_start = 0
         self.peak = 0
+        self.spent = 0
 
     def started(self, call: LimitedCall) -> None:
         """Check a request that arrives. A violation ends the run, without passing through the step."""
@@ -60,6 +65,7 @@ class LimitOracle:
         try:
             self._check_concurrency(call)
             self._check_rates(call)
+            self._check_budget(call)
             self._check_fairness(call)
         except Violation as violation:
             call.process.loop.fail(violation)
@@ -97,6 +103,11 @@ class LimitOracle:
         tokens = sum(other.tokens for other in counted)
         if tokens > self._tokens:
             raise Violation("I90", f"{call.process.name} brings the period to {tokens} of {self._tokens} tokens")
+
+    def _check_budget(self, call: LimitedCall) -> None:
+        self.spent += call.tenant == PAYER
+        if self.spent > BUDGET:
+            raise Violation("I130", f"{call.process.name} sends request {self.spent} of a budget of {BUDGET}")
 
     def _check_fairness(self, call: LimitedCall) -> None:
         """Count only starts on the waiting step's own worker, since these show that it can reach the leader."""

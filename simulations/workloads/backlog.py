@@ -4,6 +4,8 @@ Most jobs wait in the backlog while participants crash, roll back and hand shard
 own kind from inside a step, which would deadlock if a waiting step kept its slot or a call waited for admission.
 `simulations.oracles.admission` checks the bounds, and `simulations.oracles.recovery.shards` that each job is in every
 epoch exactly once, and is finished in the end.
+
+In one of 32 runs most jobs first wait for a limit that is stuck. The others must finish meanwhile (I131).
 """
 
 from __future__ import annotations
@@ -11,9 +13,11 @@ from __future__ import annotations
 import asyncio  # noqa: TID251 - steps sleep in virtual time
 from typing import TYPE_CHECKING, ClassVar, Final
 
-from participant import Agent, Context, handler, keyed
+from participant import Agent, Context, Limit, current, handler, keyed, limited
 from simulations.oracles.admission import AdmissionOracle
 from simulations.workloads.customers import Customers, Once, Visit
+from simulations.world.event_queue import SECOND
+from simulations.world.violations import LivenessViolation
 
 if TYPE_CHECKING:
     from simulations.cluster.cluster import SimulatedCluster
@@ -22,6 +26,8 @@ if TYPE_CHECKING:
 
 JOBS: Final = 20
 _BURSTS: Final = 2
+_THROTTLED_JOBS: Final = JOBS - 4
+_STUCK_UNTIL_NS: Final = 35 * SECOND
 
 
 class Feeder(Agent, kind="door"):
@@ -61,6 +67,11 @@ class Job(Agent, kind="job"):
             expected = self.got[ctx.source] = self.got.get(ctx.source, 0) + 1
             problem = f"{self.id} gets message {visit.number} of {ctx.source} instead of {expected}"
             self._workload.oracle.expect(visit.number == expected, problem)
+        if self._workload.has_limit and int(self.id.partition("/")[2]) < _THROTTLED_JOBS:
+            with self._workload.admission_oracle.turn(self.process):
+                await ctx.step(self._wait_for_service, repeatable=True)
+        else:
+            self._workload.unthrottled.add(self.id)
         choice = ctx.message_id[0] % 12
 
         async def delegate() -> None:
@@ -79,6 +90,10 @@ class Job(Agent, kind="job"):
         """Serve another job, which needs a slot too."""
         await ctx.step(self._work, repeatable=True)
 
+    @limited(Limit("stuck", concurrency=1))
+    async def _wait_for_service(self) -> None:
+        await current().sleep(max(0, _STUCK_UNTIL_NS - self._workload.now()) / SECOND)
+
     async def _work(self) -> None:
         with self._workload.admission_oracle.step(self.process):
             await asyncio.sleep(0.15)
@@ -96,6 +111,17 @@ class Bursts(Customers):
         self.settings["max_steps"] = self._random.pick((1, 1, 2))
         self.idle_after = self._random.pick((0.2, 0.2, 60.0))
         self.admission_oracle = AdmissionOracle(self.settings["max_steps"], self.oracle.expect)
+        self.has_limit = options.seed % 32 == 7
+        self.unthrottled: set[str] = set()
+        """The jobs that have started without needing the limit."""
+
+    def connected(self, cluster: SimulatedCluster) -> None:
+        super().connected(cluster)
+        self._world = cluster.world
+
+    def now(self) -> int:
+        """Return the simulated time."""
+        return self._world.now
 
     def take(self, agent: str) -> Agent:
         kind, _, name = agent.partition("/")
@@ -105,5 +131,10 @@ class Bursts(Customers):
         """There is no outside input."""
 
     def check_liveness(self, cluster: SimulatedCluster) -> None:
+        if self.has_limit:
+            cluster.world.run(_STUCK_UNTIL_NS - 1)
+        started = set(self.unthrottled)
         super().check_liveness(cluster)
+        if self.has_limit and (late := self.unthrottled - started):
+            raise LivenessViolation("I131", f"{min(late)} has waited for a limit that it does not need")
         self.oracle.raise_deferred()

@@ -1,6 +1,7 @@
 """Workload `limits`: a large tenant, small ones and an urgent kind share one `Limit`.
 
 Steps fail and are retried, are abandoned while they wait, and nest. `simulations.oracles.limits` checks the run.
+In a quarter of the runs one more tenant also needs a monthly budget, which it uses up.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ import msgspec
 
 from participant import Agent, Backoff, Context, Limit, NotDone, Retry, current, handler, limited, report_usage
 from protocol.errors import SnapshotError
-from simulations.oracles.limits import LimitedCall, LimitOracle
+from simulations.oracles.limits import BUDGET, PAYER, LimitedCall, LimitOracle
 from simulations.workloads.awaited import WorkloadWithoutTotal
 from simulations.world.event_queue import MS, SECOND
 from simulations.world.prng import stream
@@ -26,6 +27,9 @@ if TYPE_CHECKING:
 
 _ESTIMATE: Final = 100
 _RETRY: Final = Retry(attempts=2, backoff=Backoff(first=0.01))
+_BUDGET: Final = Limit(
+    "spending", rate="9/month", burst="100%", per="tenant", overrides={PAYER: {"rate": f"{BUDGET}/month"}}
+)
 _STALLED_NS: Final = 30 * SECOND
 _POLL_NS: Final = 200 * MS
 
@@ -64,6 +68,9 @@ class Reader(Agent, kind="reader"):
         async def outer(_number: int) -> None:
             await current().step(request, service, intent=number, repeatable=True)
 
+        if job.tenant == PAYER:
+            await ctx.step(limited(_BUDGET)(request), service, intent=number, repeatable=True)
+            return
         oracle.waiting[service.call] = None
         try:
             with suppress(TimeoutError):
@@ -142,9 +149,19 @@ class Limited(WorkloadWithoutTotal):
             self._plan(worker, "large", random.between(6, 11), 0)
             self._plan(worker, "small", 2, random.between(SECOND // 2, 2 * SECOND))
         self._plan("p1", "chat", random.pick((1, 1, 1, 1, 26)), random.between(SECOND // 2, 2 * SECOND))
+        if self._has_budget:
+            # Most of these steps wait to the end, so the check for leaks also shows that they hold no permit.
+            for worker in self.targets:
+                self._submit(worker, PAYER, (("plain", 300),) * (BUDGET + 1), 0)
+
+    @property
+    def _has_budget(self) -> bool:
+        return self.options.seed % 8 in {4, 6}
 
     def agents(self, participant: str) -> list[Agent]:
         readers = [Reader(f"{tenant}-{participant}", self) for tenant in ("large", "small")]
+        if self._has_budget:
+            readers.append(Reader(f"{PAYER}-{participant}", self))
         return [*readers, UrgentReader(f"chat-{participant}", self)]
 
     def connect(self, process: ParticipantProcess, sinks: list[Sink]) -> None:
@@ -164,7 +181,8 @@ class Limited(WorkloadWithoutTotal):
         self._jobs += 1
         job = Job(f"job-{self._jobs}", tenant, steps)
         agent = f"{'urgent' if tenant == 'chat' else 'reader'}/{tenant}-{worker}"
-        self.unfinished[job.name] = None
+        if tenant != PAYER:
+            self.unfinished[job.name] = None
         acknowledged = []
 
         async def send(process: ParticipantProcess) -> None:

@@ -15,6 +15,8 @@ from cleancut import pydantic_ai as pydantic_adapter
 from cleancut.adapters.recording import clients
 from cleancut.adapters.recording.exchange import Exchange
 from cleancut.testing import Cluster
+from protocol.control.permits import Quota
+from tests.integration.in_process.test_quotas import change
 
 MODEL = Limit("model", rate="1/m", tokens="10000/m")
 CRM = Limit("crm", rate="1/h")
@@ -124,3 +126,26 @@ async def test_recorded_requests_honour_retry_after_and_fail_if_they_cannot_fit(
         assert "needs about 12500 tokens" in responses[0].text
         await cluster.advance(2)
         assert len(responses) == 3
+
+
+@each_adapter
+@pytest.mark.parametrize("too_long", ["message", "tool result"])
+async def test_a_refused_message_without_a_caller_can_be_retried(rig, build, too_long, tmp_path):
+    looked_up = []
+    long_text = "word " * 10_000
+
+    def lookup(name: str) -> str:
+        """Find a customer."""
+        looked_up.append(name)
+        return long_text
+
+    rig.model.script = lambda call: "done" if looked_up else [("lookup", {"name": "ann"})]
+    kind = build(lookup, {"model": [Limit("model", tokens="10k/m"), Limit("slots", concurrency=2)]})
+    async with Cluster(hosts=[kind], local=str(tmp_path)) as cluster:
+        await cluster.send("desk/ann", Say(long_text if too_long == "message" else "hi"), token="job")
+        await cluster.advance(30)
+        await change(cluster, "model", override=Quota(tokens="10000000/m"))
+        assert await cluster.task("job").retry_failed() == 1
+        await cluster.advance(30)
+        assert (await cluster.task("job").status()).state == "done"
+    assert (looked_up, len(rig.model.calls)) == (["ann"], 2)

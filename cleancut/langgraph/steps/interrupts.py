@@ -20,7 +20,7 @@ from cleancut.langgraph.pinned import keys, recast_checkpoint_ns
 from cleancut.langgraph.saver import Local
 from cleancut.langgraph.steps.caller import Caller
 from cleancut.langgraph.threads import Thread
-from participant import Rejected
+from participant.agents.calls.errors import repairable
 
 log = logging.getLogger("cleancut.langgraph")
 Outcome = tuple[str, Any]
@@ -36,7 +36,7 @@ class _Subgraphs(Local):
 
     async def aget_tuple(self, config: Any) -> Any:
         if keys.NS_END not in (ns := config[keys.CONF]["checkpoint_ns"]):
-            raise Rejected(
+            raise repairable(
                 f"subgraph {ns} has checkpointer=True, which is not supported; keep its state in the parent's"
             )
         return await super().aget_tuple(config)
@@ -100,7 +100,7 @@ async def outcome_of(caller: Caller, work: Callable[[], Any], given: dict[str, A
         pad = given.get(keys.CONFIG_KEY_SCRATCHPAD)
         if pad and pad.interrupt_counter() > len(pad.resume) and interrupt.args[0]:
             return "interrupt", caller.run.question(interrupt.args[0][0])
-        raise Rejected(
+        raise repairable(
             "a subgraph has stopped where it cannot resume. In a subgraph, use interrupt() instead of interrupt_before "
             "and interrupt_after"
         ) from None

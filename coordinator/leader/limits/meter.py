@@ -108,11 +108,11 @@ class Meter:
         if not stored:
             return
         self._paid_at = -NEVER
-        for second, amount in stored:
-            at = min(now, second * _SECOND - wall_offset)
+        starts = [(min(now, second * _SECOND - wall_offset), amount) for second, amount in stored]
+        for at, amount in starts:
             self.start(self.reserve(amount, amount, at), at)
         # A bucket's steps were spread over its interval, so the pace was at most one burst and one step ahead.
-        self._paid_at = min(self._paid_at, at + self._burst_ns(urgent=False) + int(self.unit_ns))
+        self._paid_at = min(self._paid_at, starts[-1][0] + self._burst_ns(urgent=False) + int(self.unit_ns))
 
     def _interval(self, at: int) -> int:
         return at * _BUCKETS // self.window_ns

@@ -104,7 +104,7 @@ def limit_statuses(records: Mapping[str, LimitRecord], allocator: Allocator | No
     for name, record in sorted(records.items()):
         use = None
         if allocator is not None:
-            backlogs = [backlog for backlog in allocator.backlogs() if backlog.limit == name]
+            backlogs = [backlog for backlog in allocator.backlogs() if name in backlog.limit.split("+")]
             use = _use(pools.get(name, {}), backlogs, now)
             if use.waiting:
                 use.blocked_by = allocator.closed_by(name) or use.blocked_by
@@ -127,7 +127,7 @@ def limit_statuses(records: Mapping[str, LimitRecord], allocator: Allocator | No
 
 def waits_of_task(allocator: Allocator, now: int, task: str, behind: Iterable[str] = ()) -> list[LimitWait]:
     """Return the limits for which a task's steps wait, and those `behind` whose queues its turns have not started."""
-    waits = {name: LimitWait(limit=name) for name in behind}
+    waits = {name: LimitWait(limit=name) for names in behind for name in names.split("+")}
     for (name, _), pool in allocator.pools.items():
         ages_ms = [(now - ticket.since) // _MS for ticket in pool.queue if ticket.state.task == task]
         if ages_ms or (pool.queue and name in waits and not waits[name].steps):

@@ -22,6 +22,7 @@ from protocol.control.alerts import (
     INCOMPLETE_HISTORY,
     KINDS,
     LOST_INPUT,
+    MAX_STEPS,
     MISSING_AGENT,
     MISSING_CODE,
     NOT_JOINED,
@@ -191,6 +192,11 @@ _TEXTS: Final = {
         "steps wait for a paused limit",
         "run `cleancut limits resume {name}`; `cleancut limits list` also shows the backlog behind these steps",
     ),
+    MAX_STEPS: AlertText(
+        "participant has been at max_steps for over a minute",
+        "participants have been at max_steps for over a minute",
+        "look for steps that hang with `cleancut steps list`; otherwise raise max_steps=, or add workers",
+    ),
     UNSAVED_FILES: AlertText(
         "agent has files that are not saved",
         "agents have files that are not saved",
@@ -250,7 +256,7 @@ def alert(participant: str, reported: Alert) -> dict[str, Any]:
         name=shlex.quote(reported.detail.partition(" ")[0]),  # of a rule or a limit
     )
     return {
-        # disk-full, database-away, blocked-loop, unreachable-peer, not-joined, rule-broken, rule-unknown, failed-start, missing-code, cannot-wake, stopped, dead-letters, output-in-doubt, records-gone, source-unavailable, gap, lost-input, undone-calls, deadlock, suspended, missing-agent, held-message, paused-limit, unsaved-files, incomplete-history, savepoint-input, async-standby or retrying  # noqa: E501, RUF100 - the docs generator reads one line
+        # disk-full, database-away, blocked-loop, unreachable-peer, not-joined, rule-broken, rule-unknown, failed-start, missing-code, cannot-wake, stopped, dead-letters, output-in-doubt, records-gone, source-unavailable, gap, lost-input, undone-calls, deadlock, suspended, missing-agent, held-message, paused-limit, max-steps, unsaved-files, incomplete-history, savepoint-input, async-standby or retrying  # noqa: E501, RUF100 - the docs generator reads one line
         "kind": reported.kind,
         "participant": participant,  # the reporting participant
         "agent": reported.agent or None,  # the affected agent, if any

@@ -6,6 +6,7 @@ labels that the kind's limits name in ``per=`` and ``fair_by=``.
 A flow is closed while enough of its turns have a step that is *queueing*: waiting for a slot, a thread, a permit, a
 workspace or a read of the effect ledger. Starting more would only use memory. Other waits never close a flow.
 Each tenant may have at least one queueing turn, because a limit can only be fair between steps that have reached it.
+A long wait for a permit stops counting (`participant.agents.admission.throttle`).
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from typing import TYPE_CHECKING, Final
 
 from participant.agents.admission.breaker import Breaker
 from participant.agents.admission.fair_queue import Flow, Group
+from participant.agents.admission.throttle import Line, PermitWait, Throttle
 from participant.agents.messaging.message_types import RESERVED_PREFIX
 from protocol.headers import labels_in
 from protocol.limits import QUEUEING_TENANTS_MAX, STEPS_MAX
@@ -38,6 +40,7 @@ class Flows:
     def __init__(self, max_steps: int = STEPS_MAX) -> None:
         self.max_steps = max_steps
         self.breaker = Breaker(max_steps)
+        self.throttle = Throttle(max_steps)
         self.priorities: dict[str, int] = {}
         """Kind -> its priority."""
         self.labels: dict[str, tuple[str, ...]] = {}
@@ -52,8 +55,8 @@ class Flows:
         """Called when a flow may have opened."""
         self.on_labels: Callable[[], None] = lambda: None
         """Called when a kind has gained a label, which changes the flows of its messages."""
-        self.limit_waits: dict[object, tuple[AgentHost, tuple[str, str]]] = {}
-        """For each step that waits for a permit: its agent, and its limit and tenant."""
+        self.on_retry: Callable[[AgentHost, type[Exception]], None] = lambda _host, _error: None
+        """Called when an operator has ended the ``Retry-After`` of an error that an agent got."""
         self._steps: dict[object, tuple[AgentHost, Flow]] = {}
 
     def of(self, message: Envelope) -> Flow:
@@ -90,16 +93,15 @@ class Flows:
         turns = len(tenants.get(flow, ()))
         # A priority only helps steps that are in the queue when slots become free, which can be all of them at once.
         share = 1 if flow.group.priority > min(self.priorities.values(), default=0) else _QUEUEING_SHARE
-        return flow not in self.paced and turns * len(tenants) * share < self.max_steps
+        return flow not in self.paced and turns * len(tenants) * share < self.max_steps and self.throttle.is_open(flow)
 
     def limited(self) -> dict[Flow, tuple[str, str]]:
         """Return the flows that have a step waiting for a permit, each with the limit and the tenant."""
-        known = dict(self._steps.values())  # each heartbeat asks, so labels are not parsed again
-        return {known.get(host) or self.of_turn(host): queue for host, queue in self.limit_waits.values()}
+        return {line.flow: (line.limit, line.tenant) for _, line, _ in self.throttle.waits.values()}
 
     def has_capacity(self, group: Group) -> bool:
         """Whether a group may start more turns. Otherwise a label with a value per message would admit them all."""
-        return len(self.queueing.get(group, ())) < QUEUEING_TENANTS_MAX
+        return len(self.queueing.get(group, ())) < QUEUEING_TENANTS_MAX and self.throttle.has_capacity(group)
 
     @contextmanager
     def queueing_step(self, host: AgentHost, labels: Iterable[str] = ()) -> Iterator[None]:
@@ -110,6 +112,21 @@ class Flows:
             yield
         finally:
             self.remove(step)
+
+    @contextmanager
+    def permit_wait(self, host: AgentHost, labels: Iterable[str], queue: tuple[str, str], since: int) -> Iterator[None]:
+        """Like `queueing_step`, for a wait in the `queue` of a limit and a tenant."""
+        step = object()
+        self.add(step, host, labels)
+        flow = self._steps[step][1]
+        if host.wake_flow is not None and host.mailbox:
+            flow = self.of(host.mailbox[0][0])  # its line must not depend on what has woken it
+        self.throttle.add(step, PermitWait(host, Line(flow, *queue), since))
+        try:
+            yield
+        finally:
+            self.remove(step)
+            self.throttle.remove(step)
 
     def add(self, step: object, host: AgentHost, labels: Iterable[str] = ()) -> None:
         """Count a step as queueing. `labels` are those by which its limits tell tenants apart."""

@@ -62,6 +62,8 @@ class TurnQueue:
         """Waiting agents that are in memory."""
         self.restored: set[str] = set()
         """Agents that were loaded before a restart. They were ahead of the backlog, so their first wait is too."""
+        self._early: dict[str, bytes] = {}
+        """Agent -> the message for which it was loaded before its flow had a queue. That message is ahead of it."""
         self._unsorted: list[str] = []
         """Agents of the backlog that `regroup` has not queued yet, newest first."""
         self.controls: TaskControls | None = None
@@ -79,13 +81,26 @@ class TurnQueue:
             return True
         if not message.attempts:  # a timer that keeps failing must keep counting against the other due timers
             host.wake_flow = None
-        if self._must_wait(self.flows.of(message)) and not self._is_exempt(host):
+        flow = self.flows.of(message)
+        is_ahead = self._early.pop(host.id, None) == message.id and flow in self.queue.flows
+        if self._must_wait(flow) and not is_ahead and not self._is_exempt(host):
             self.add(host)
             return False
         self.resident.pop(host.id, None)
         if self.restored:
             self.restored.discard(host.id)
         return True
+
+    def is_next(self, host: AgentHost) -> bool:
+        """Whether an agent's next message is ahead of all that wait here."""
+        if not (self.queue.flows and host.mailbox):
+            return False
+        return host.admitted or self._early.get(host.id) == host.mailbox[0][0].id
+
+    def loads_directly(self, message: Envelope) -> None:
+        """Note that a message's agent is loaded at once, so that later messages in the backlog do not overtake it."""
+        if not (self.queue.flows or self.flows.queueing) or not self._must_wait(self.flows.of(message)):
+            self._early[message.target] = message.id
 
     def add(self, host: AgentHost) -> None:
         """Queue an agent that is in memory. It keeps its position if it already waits in the same flow."""
@@ -141,6 +156,8 @@ class TurnQueue:
 
     def remove(self, host: AgentHost) -> None:
         """Forget an agent that has left memory."""
+        self._early.pop(host.id, None)
+        self.flows.throttle.left_memory(host)
         self.resident.pop(host.id, None)
         self.restored.discard(host.id)
         self._unstall(host)
@@ -205,10 +222,14 @@ class TurnQueue:
     def behind_limits(self) -> dict[Flow, LimitBacklog]:
         """Return the flows whose waiting agents a limit holds back. For display only."""
         waiting = self.queue.flows
-        if not waiting:
-            return {}
-        limited = self.flows.limited()
-        return {flow: LimitBacklog(*queue, len(waiting[flow])) for flow, queue in limited.items() if flow in waiting}
+        limited = self.flows.limited() if waiting else {}
+        backlogs = {
+            flow: LimitBacklog(*queue, len(waiting[flow])) for flow, queue in limited.items() if flow in waiting
+        }
+        for line, agents in self.flows.throttle.suspended.items():
+            queued = backlogs[line.flow].turns if line.flow in backlogs else 0
+            backlogs[line.flow] = LimitBacklog(line.limit, line.tenant, queued + len(agents))
+        return backlogs
 
     def pop(self, held: Container[str]) -> tuple[str, Flow] | None:
         """Return the next agent to admit, and its flow. `held` agents are skipped until `regroup`.
@@ -277,6 +298,7 @@ class TurnQueue:
         self.resident = {}
         self.queue = FairQueue()
         self.breaker.withheld.clear()
+        self.flows.throttle.drop(self.flows.throttle.line_of)
         for host in list(self._stalled):
             self._unstall(host)
 

@@ -13,7 +13,7 @@ from blake3 import blake3
 
 from participant.agents.agent import Agent, Handler
 from participant.agents.calls.answer_types import as_defined_now, encode_answer, returned_by, schema_of, type_named
-from participant.agents.calls.errors import Rejected
+from participant.agents.calls.errors import REPAIRABLE, Rejected
 from participant.agents.messaging import redefinition
 from participant.agents.messaging.message_types import class_of, named, subclasses_of
 from participant.agents.messaging.messages import too_long
@@ -85,6 +85,8 @@ def rejection_in(error: BaseException | None) -> Rejected | None:
 
 def rejection(request: Envelope, error: Rejected, *, read: bool = False) -> Answer:
     """Build the answer to a rejected request. The error's cause is omitted, because it is not meant for callers."""
+    if request.source == OUTSIDE:
+        vars(error).pop(REPAIRABLE, None)  # only a calling agent needs it, in case it has no caller itself
     cause = error.__cause__
     object.__setattr__(error, "__cause__", None)
     data = encode_error(error)

@@ -2,7 +2,14 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 from protocol.errors import SnapshotError
+
+REPAIRABLE: Final = "_cleancut_repairable"
+"""The attribute that `repairable` sets. It is no subclass, because callers and histories show an error's class."""
+UNTOUCHED: Final = "untouched"
+"""Its value if the rejected call has had no effect, so that the calling agent may send it again."""
 
 
 class CallFailed(SnapshotError):
@@ -36,3 +43,19 @@ class Rejected(Exception):
     def __init__(self, *arguments: object, **data: object) -> None:
         super().__init__(*arguments)
         vars(self).update(data)
+
+
+def repairable(reason: str, **data: object) -> Rejected:
+    """Return a rejection that comes from Cleancut or an adapter, and is not the application's decision.
+
+    A waiting caller gets it like any other. A message without one becomes a dead letter, so that it can be retried
+    once the cause is fixed.
+    """
+    return Rejected(reason, **data, **{REPAIRABLE: True})
+
+
+def is_repairable(error: BaseException | None) -> bool:
+    """Whether an error, or any member of a group, comes from `repairable`."""
+    if isinstance(error, BaseExceptionGroup):
+        return any(map(is_repairable, error.exceptions))
+    return isinstance(error, Rejected) and REPAIRABLE in vars(error)

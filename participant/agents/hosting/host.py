@@ -452,7 +452,7 @@ class AgentHost:
         due = self.timers[0][0] if self.timers else None
         retry = None if self.turn is not None else self.next_retry()
         if self.suspended_turn is not None:
-            retry = self.suspended_turn.until
+            retry = None if self.suspended_turn.throttled else self.suspended_turn.until
         if retry is None or due is None:
             return due if retry is None else retry
         return min(due, retry)
@@ -507,7 +507,7 @@ class AgentHost:
 
     def retry_now(self, error: type[Exception]) -> None:
         """End the backoff of the messages that failed with this type of error, because its cause is gone."""
-        reason = f"{error.__name__}:"
+        reason = error.__name__
         if self.failure is not None and self.failure.reason.startswith(reason):
             self.wait_until = 0
         self.retries.end_backoff(reason)
@@ -516,6 +516,7 @@ class AgentHost:
         """Let a turn that was suspended, or parked because its resolver raised, run again once it is due."""
         if (
             self.suspended_turn is not None
+            and not self.suspended_turn.throttled
             and self.suspended_turn.until is not None
             and self.suspended_turn.until <= now
         ):

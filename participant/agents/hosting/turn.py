@@ -29,12 +29,14 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from participant.agents.agent import Handler
+from participant.agents.calls.errors import is_repairable
 from participant.agents.context import Context
 from participant.agents.failures.failed_steps import reset_failed_steps
 from participant.agents.failures.policies import (
     RESOLVER_BACKOFF,
     DeadLettered,
     FailureOutcome,
+    Retry,
     RetryAfter,
     Stopped,
     decide,
@@ -308,6 +310,8 @@ class Turn(msgspec.Struct, eq=False):
         policy = host.agent.failure
         if host.must_succeed:
             policy = until_it_succeeds(policy, self.context.attempt)
+        elif isinstance(policy, Retry) and is_repairable(error):
+            policy = policy.then  # it would fail in the same way until somebody fixes the cause
         outcome = decide(
             policy,
             agent=host.id,

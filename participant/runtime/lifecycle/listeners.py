@@ -185,6 +185,9 @@ class DriverAgentLoader:
     def load_target(self, message: Envelope) -> AgentHost | None:
         return self._parts.on_demand.begin(message)
 
+    def evict_soon(self, host: AgentHost) -> None:
+        self._parts.sleepers.evict_soon(host)
+
     def load_admitted(self, agent: str) -> AgentHost | None:
         discards = self._parts.discards
         if discards is not None and discards.intercept(agent):

@@ -86,6 +86,9 @@ class _NoOtherAgents:
     def load_admitted(self, _agent: str) -> None:
         return None
 
+    def evict_soon(self, _host: object) -> None:
+        pass
+
     def loading_count(self) -> int:
         return 0
 

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 from participant.agents.admission.backlog import Backlog
 from participant.agents.admission.fair_queue import FairQueue
 from participant.agents.admission.flows import Flows
+from participant.agents.admission.throttle import Throttle
 from participant.agents.admission.turn_queue import TurnQueue
 from participant.runtime.execution.steps.step_slots import StepSlots
 
@@ -37,3 +38,13 @@ def backlog_not_saved(patcher: Patcher) -> None:
 def backlog_not_resumed(patcher: Patcher) -> None:
     """A backlog that was restored or handed over is never admitted."""
     patcher.method(TurnQueue, "regroup", lambda _: lambda self: None)
+
+
+def long_waits_block(patcher: Patcher) -> None:
+    """A wait for a permit closes its flow, however long it lasts."""
+    patcher.method(Throttle, "is_long", lambda _: lambda self, wait, now: False)
+
+
+def throttled_not_recalled(patcher: Patcher) -> None:
+    """A turn that was suspended in a limit's queue never runs again."""
+    patcher.method(Throttle, "recall", lambda recall: lambda self, line, at_most: recall(self, line, 0))

@@ -6,7 +6,9 @@ from typing import TYPE_CHECKING
 
 from coordinator.leader.limits.allocator import Allocator
 from coordinator.leader.limits.meter import Meter
+from coordinator.leader.limits.pool import Pool
 from coordinator.leader.limits.queue import FairQueue
+from coordinator.leader.limits.usage import UsageStore
 
 if TYPE_CHECKING:
     from simulations.world.patcher import Patcher
@@ -37,3 +39,13 @@ def ignores_tenants(patcher: Patcher) -> None:
 def strict_priority(patcher: Patcher) -> None:
     """A lower priority gets nothing while a higher one waits."""
     patcher.method(FairQueue, "serve", lambda serve: lambda self, *given: (serve(self, *given), self._passes.clear()))
+
+
+def forgets_usage(patcher: Patcher) -> None:
+    """A new leader does not load the stored usage."""
+    patcher.method(UsageStore, "load", lambda _: lambda self, key, pool, now: None)
+
+
+def checks_one_of_several(patcher: Patcher) -> None:
+    """A step with several limits starts as soon as one of them allows it."""
+    patcher.method(Pool, "can_join", lambda _: lambda self, ticket, now: True)

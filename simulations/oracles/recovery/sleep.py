@@ -93,7 +93,9 @@ class SleepOracle:
         if listed != expected or len(asleep) != len(expected):
             raise Violation("I51", f"{name} counts {len(asleep)} sleepers and lists {listed}; there are {expected}")
         filed = [agent for agent in expected if agent in asleep.filed]
-        not_queued = (agent for agent in filed if agent not in driver.scheduler.admission.due)
+        admission = driver.scheduler.admission
+        queued = {*admission.due, *admission.flows.throttle.line_of}
+        not_queued = (agent for agent in filed if agent not in queued)
         dues = [due for agent in not_queued if (due := first_timer(driver.sleepers.record(agent))) is not None]
         alarm = asleep.filed.next_due()
         if dues and (alarm is None or alarm > min(dues)):

@@ -88,9 +88,10 @@ async def test_a_monthly_budget_survives_a_restart(tmp_path, ending):
             await team.call(f"doer/{name}", Go(name), labels={"tenant": "a"})
         await getattr(team, ending)()
     async with Participant(hosts=[kind], folder=tmp_path) as team:
-        for name in ("a3", "a4", "b1"):
+        await team.call("doer/a3", Go("a3"), labels={"tenant": "a"})
+        for name in ("a4", "b1"):
             await team.ingest(f"doer/{name}", Go(name), token=name, labels={"tenant": name[0]})
-        await until(lambda: {"a3", "b1"} <= {*kind.done})
+        await until(lambda: "b1" in kind.done)
         (wait,) = (await team.task("a4").status()).limits
         assert wait.blocked_by == "tokens"
 
@@ -174,4 +175,4 @@ async def test_resuming_a_limit_ends_a_retry_after():
         await send(cluster, "b")
         assert not cluster.done
         await change(cluster, "model", paused=False)
-        assert "b" in cluster.done
+        assert sorted(cluster.done) == ["a", "b"]

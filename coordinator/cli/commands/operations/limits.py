@@ -62,8 +62,8 @@ def _rows(status: dict[str, Any]) -> list[list[object]]:
     if status["per"] or status["fair_by"]:
         for tenant in use.get("tenants", ()):
             name = tenant["tenant"] or "(no label)"
-            used = (tenant.get("requests") or "", tenant.get("tokens") or "")
-            rows.append([f"  {name}", tenant["running"], *used, *_queue(tenant), ""])
+            spent = (tenant.get("requests") or "", tenant.get("tokens") or "")
+            rows.append([f"  {name}", tenant["running"], *spent, *_queue(tenant), ""])
     return rows
 
 

@@ -56,7 +56,7 @@ class Holder(Protocol):
 class Request:
     """One permit that the leader knows, or is about to."""
 
-    __slots__ = ("holder", "since", "state")
+    __slots__ = ("holder", "on_resume", "since", "state")
 
     def __init__(self, state: PermitState, since: int, holder: Holder | None) -> None:
         self.state = state
@@ -64,6 +64,8 @@ class Request:
         """When it was requested or, once it is running, when it started."""
         self.holder = holder
         """None for a spare permit, and for one that has ended."""
+        self.on_resume: Callable[[], None] | None = None
+        """Called if an operator ends the ``Retry-After`` with which it has failed."""
 
 
 class PermitClient:
@@ -128,7 +130,7 @@ class PermitClient:
         # The leader checks each nesting of limits, so a nested step always asks.
         if holder is not None and not (wanted.slot or wanted.holding or wanted.also):
             for spare in self._spares.get((wanted.limit, wanted.key), ()):
-                if wanted.tokens <= spare.state.tokens:
+                if wanted.tokens <= spare.state.tokens and not self._would_overtake(wanted):
                     self._remove_spare(spare)
                     spare.state = replace(wanted, id=spare.state.id, slot=spare.state.slot, phase="granted")
                     spare.holder = holder
@@ -138,6 +140,12 @@ class PermitClient:
         self.requests[number] = request
         self._report(request, may_wait=self._joins_long_queue(wanted))
         return request
+
+    def _would_overtake(self, wanted: PermitState) -> bool:
+        """Whether an earlier step is still waiting for the leader's answer."""
+        recent = (request.state for request in islice(reversed(self.requests.values()), _SEARCHED_MAX))
+        waiting = ((state.limit, state.key) for state in recent if state.phase == "waiting" and not state.spare)
+        return (wanted.limit, wanted.key) in waiting
 
     def _joins_long_queue(self, wanted: PermitState) -> bool:
         """Whether many of this worker's requests will be granted before this one."""
@@ -248,6 +256,9 @@ class PermitClient:
         for request in self._finished:
             if limit in (request.state.limit, *(name for name, _, _ in request.state.also)):
                 request.state.retry_after_ns = 0
+                if request.on_resume is not None:
+                    request.on_resume()
+                    request.on_resume = None
 
     def _report(self, request: Request | None = None, *, may_wait: bool = False) -> None:
         if request is not None:

@@ -15,16 +15,17 @@ from __future__ import annotations
 import asyncio
 import contextvars
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
-from participant.agents.calls.errors import Rejected
+from participant.agents.calls.errors import repairable
 from participant.agents.failures.retry_after import retry_after_ns
 from participant.agents.steps.limit import HAS_PERMIT
 from participant.agents.steps.nested import InnerContext, enclosing_steps
 from participant.agents.steps.rules import is_async
 from participant.effects.entries import plain_name
 from participant.state.warn_once import warn_once
-from protocol.control.permits import PermitState, tenant_of
+from protocol.control.permits import PermitState
 from protocol.headers import labels_in
 
 if TYPE_CHECKING:
@@ -44,7 +45,12 @@ class Permit:
     """Joins the queue when it is created. Wait until it `is_ready`, call the function through `use`, and `release`."""
 
     def __init__(
-        self, client: PermitClient, context: Context, call: StepCall, wait: Callable[[Context, Permit], Awaitable[None]]
+        self,
+        client: PermitClient,
+        context: Context,
+        call: StepCall,
+        wait: Callable[[Context, Permit], Awaitable[None]],
+        retry_now: Callable[[type[Exception]], None],
     ) -> None:
         assert call.demand is not None, "the step has a limit"
         limits = self._limits = call.demand.limits
@@ -54,6 +60,8 @@ class Permit:
         self._names = [definition.name for definition in limits]
         self._client = client
         self._wait = wait
+        self._retry_now = retry_now
+        """Ends the backoff of the agent's message that has failed with this type of error."""
         self._call = call
         self._loop = asyncio.get_running_loop()
         self.labels = tuple(label for definition in limits for label in (definition.per, definition.fair_by) if label)
@@ -74,9 +82,10 @@ class Permit:
             also=tuple((other.name, labels.get(other.per, ""), labels.get(other.fair_by, "")) for other in limits[1:]),
             task=context.origin,
         )
-        self.queue = limit.name, tenant_of(self._wanted)
-        """Its limit and its tenant, as operators see them."""
-        self._since = client.clock.now()
+        tenant = "/".join(filter(None, map(labels.get, dict.fromkeys(self.labels))))
+        self.queue = "+".join(self._names), tenant
+        """Its limits and its tenant, as operators see them."""
+        self.since = client.clock.now()
         self._request: Request | None = None
         self._waiters: list[asyncio.Future[None]] = []
         self._nested: list[Permit] = []
@@ -103,6 +112,11 @@ class Permit:
         """Whether it counts against the limit now."""
         request = self._request  # read once, since the step's thread asks too
         return request is not None and request.state.phase != "waiting"
+
+    @property
+    def was_used(self) -> bool:
+        """Whether the step's function may have been called."""
+        return self._usage is not None
 
     def is_ready(self) -> bool:
         """Whether the step can proceed: to call its function, or to fail because it can never get a permit."""
@@ -139,13 +153,11 @@ class Permit:
 
     def refuse(self, reason: str) -> None:
         self._refusal = f"step {plain_name(self._call.name)} cannot run: {reason}"
-        # A rejected message leaves no dead letter, and its sender may not be waiting.
-        warn_once(f"limit {self._limit.name} rejects a step {plain_name(self._call.name)}; see `cleancut task show`")
         self._end_request()
         self.wake()
 
     def _ask(self) -> None:
-        self._request = self._client.request(self._wanted, self._since, self)
+        self._request = self._client.request(self._wanted, self.since, self)
         if self.is_granted:
             self.wake()  # it has taken a spare permit
 
@@ -168,7 +180,7 @@ class Permit:
             Rejected: The step can never get a permit.
         """
         if self._refusal:
-            raise Rejected(self._refusal, limit=self._limit.name)
+            raise repairable(self._refusal, limit=self._limit.name)
         assert self._request is not None, "it is ready"
         self._wanted.slot = self._request.state.slot
         if inner is not None:
@@ -206,7 +218,7 @@ class Permit:
 
     def _started(self) -> None:
         if self._request is not None and self._request.state.phase == "granted":
-            uncontended = self._client.clock.now() - self._since < _CONTENDED_NS
+            uncontended = self._client.clock.now() - self.since < _CONTENDED_NS
             is_outermost = self._parent is None and not self._wanted.holding
             self._client.started(self._request, wants_spare=uncontended and is_outermost and not self._wanted.also)
 
@@ -243,7 +255,10 @@ class Permit:
             request.state.cached = cached - self._settled_cached
             self._settled_cached = cached
             request.state.failed = isinstance(self._error, Exception)
-            self._client.end(request, self._tokens_used(), 0 if self._error is None else retry_after_ns(self._error))
+            pause_ns = 0 if self._error is None else retry_after_ns(self._error)
+            if pause_ns and isinstance(self._error, Exception):
+                request.on_resume = partial(self._retry_now, type(self._error))
+            self._client.end(request, self._tokens_used(), pause_ns)
         else:
             self._client.end(request)
 
@@ -278,13 +293,13 @@ class Permit:
         finally:
             self._waits_outside -= 1
             if not self._waits_outside and not self.released:
-                self._since = self._client.clock.now()
+                self.since = self._client.clock.now()
                 self._wanted.prepaid = False
                 self._ask()
             while not abandoned and self._request is not None and not self.is_ready():
                 await self._wait(context, self)
             if self._refusal and not abandoned:
-                raise Rejected(self._refusal, limit=self._limit.name)
+                raise repairable(self._refusal, limit=self._limit.name)
 
 
 def _tokens_in(usage: dict[str, Any]) -> int:

@@ -12,7 +12,7 @@ import asyncio
 import logging
 from typing import TYPE_CHECKING, Any
 
-from participant.agents.calls.errors import Rejected
+from participant.agents.calls.errors import Rejected, repairable
 from participant.agents.replay.history import identity_in
 from participant.agents.steps.identity import Match
 from participant.agents.steps.legacy import legacy_encoding, legacy_intents
@@ -54,7 +54,7 @@ def place_by_input(context: Context, call: Call) -> Rejected | None:
             "calls in a fixed order"
         )
         log.error("agent %s: %s", context.self_id, reason)
-        return Rejected(reason)
+        return repairable(reason)
     records = matcher.inputs.unclaimed(call)
     for record in records:
         if run.records.step_id_of(record) in run.top.nested.parent_ids:

@@ -203,6 +203,16 @@ class Sleepers(Part):
             self._count_in_batch(host)
         return host
 
+    def evict_soon(self, host: AgentHost) -> None:
+        """Put an agent with a suspended turn to sleep without waiting for `idle_after`."""
+        if not self._idle_ns:
+            self._scheduler.admission.flows.throttle.expect_no_eviction()
+            return
+        before = self._batch_idle_ns
+        self._leaving.add(host)
+        self._scan_sooner(before)
+        self.watch()
+
     def _count_in_batch(self, host: AgentHost) -> None:
         before = self._batch_idle_ns
         self._from_backlog.add(host)
@@ -234,6 +244,7 @@ class Sleepers(Part):
     def drop(self, gone: Shards) -> None:
         """Leave the sleeping agents of these shards out of all later epochs."""
         self._core.roster.backlog.drop(gone)
+        self._scheduler.admission.flows.throttle.drop(gone)
         for agent in (*self.asleep.filed.drop(gone), *filter(gone.__contains__, self.asleep.recent)):
             self.remove(agent)
 
@@ -480,6 +491,8 @@ class Sleepers(Part):
 
     def _wake_for_timer(self, agent: str) -> None:
         admission = self._scheduler.admission
+        if agent in admission.flows.throttle.line_of:
+            return  # it is recalled when its line has room, and no timer can fire before its turn ends
         # Once many are resident, timers always go through admission, which counts their steps towards their flow.
         if len(self._core.roster.hosts) >= admission.flows.max_steps:
             admission.add_due(agent, self.record(agent))

@@ -36,7 +36,7 @@ from contextlib import nullcontext, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from participant.agents.calls.errors import Rejected
+from participant.agents.calls.errors import Rejected, is_repairable
 from participant.agents.hosting.host import files_of
 from participant.agents.hosting.in_threads import call_hooked, renew_for_async
 from participant.agents.hosting.running import watched
@@ -73,6 +73,7 @@ from participant.runtime.execution.steps.inner import InnerSteps, first_undecide
 from participant.runtime.execution.steps.thread_slots import STEP_POOL, Slot
 from participant.runtime.execution.steps.time_limit import LateTimers, TimeLimit
 from participant.runtime.shared.user_code.exits import EXITS, contained
+from protocol.envelope import OUTSIDE
 from protocol.epochs.course import IN_DOUBT, RAN, RESOLVED
 from protocol.errors import FencedError, Unsavable, describe
 from protocol.measures import HistogramsByName
@@ -407,13 +408,17 @@ class StepCaller:
                 record_interrupted(run_of(context), call)
                 raise  # a nested step has parked the turn
             except (StepFailed, Rejected) as error:
-                self._update_course(call, RAN, claim_id)
-                return await self._record_outcome(
-                    token, claim_id, State.FAILED, result=encode_error(error), reason=str(error)
-                )
+                if not is_repairable(error) or (context.is_call and context.source == OUTSIDE):
+                    self._update_course(call, RAN, claim_id)
+                    return await self._record_outcome(
+                        token, claim_id, State.FAILED, result=encode_error(error), reason=str(error)
+                    )
+                # A recorded failure would be replayed when the dead letter is retried.
+                doubtful = permit is None or permit.was_used
+                failure: Exception = error
             except NotDone as error:
                 doubtful = False
-                failure: Exception = error
+                failure = error
             except Exception as error:  # noqa: BLE001 - the user's code, or what it calls
                 failure = error
             else:
@@ -431,7 +436,7 @@ class StepCaller:
                     permit.release()
                 if self._lease is not None:
                     self._lease.calls -= 1
-            is_last = attempt >= call.retry.attempts or step.elsewhere
+            is_last = attempt >= call.retry.attempts or step.elsewhere or is_repairable(failure)
             # After `NotDone` the next attempt has the same claim.
             how = IN_DOUBT if doubtful and not call.repeatable else RAN
             notes = self._update_course(call, how, claim_id if doubtful or is_last else b"")

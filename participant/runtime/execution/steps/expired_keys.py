@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from participant.agents.calls.errors import Rejected
+from participant.agents.calls.errors import repairable
 from participant.effects.entries import plain_name
 from participant.state.warn_once import warn_once
 from protocol.limits import KEYS_KEPT_SECONDS
@@ -33,7 +33,7 @@ class ExpiredKeys:
             return
         step = plain_name(entry.name)
         if self._rejects:
-            raise Rejected(
+            raise repairable(
                 f"token {context.origin!a} was used for an earlier input, whose step {step} is still recorded. "
                 "The token has expired, so its reply is gone. If this is a new request, send it with a new token"
             )

@@ -154,9 +154,10 @@ class StepGate:
         """Join the queue of a step's limit."""
         from participant.runtime.execution.permits.permit import Permit
 
-        return (
-            None if self._permit_client is None else Permit(self._permit_client(), context, call, self.wait_for_permit)
-        )
+        if self._permit_client is None:
+            return None
+        retry_now = partial(self.flows.on_retry, context.host)
+        return Permit(self._permit_client(), context, call, self.wait_for_permit, retry_now)
 
     async def wait_for_permit(self, context: Context, permit: Permit) -> None:
         """Wait until a permit may be ready, or a drain has closed the gate."""
@@ -200,16 +201,9 @@ class StepGate:
         """Count a step as queueing, which holds back further turns like its own. `labels` tell tenants apart."""
         return self.flows.queueing_step(context.host, labels)
 
-    @contextmanager
-    def queueing_for(self, permit: Permit, context: Context) -> Iterator[None]:
-        """Like `queueing`, and record for operators which limit holds those turns back."""
-        wait = object()
-        self.flows.limit_waits[wait] = context.host, permit.queue
-        try:
-            with self.queueing(context, permit.labels):
-                yield
-        finally:
-            del self.flows.limit_waits[wait]
+    def queueing_for(self, permit: Permit, context: Context) -> AbstractContextManager[None]:
+        """Like `queueing`, for a wait that may become long."""
+        return self.flows.permit_wait(context.host, permit.labels, permit.queue, permit.since)
 
     @contextmanager
     def backing_off(self, context: Context) -> Iterator[None]:

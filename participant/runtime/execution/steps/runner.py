@@ -157,7 +157,7 @@ class StepRunner(Part):
         self.search = self._ledger.search
         self.steps_after = self._ledger.steps_after
         self.tokens = TokenLookup(self._ledger, hosts)
-        self._running = RunningSteps(self._ledger, self, StepSlots(max_steps))
+        self._running = RunningSteps(self._ledger, self, StepSlots(max_steps, clock.now))
         self.stay = self._running.stay
         self.strict = strict
         self.strict_await = strict or strict_await

@@ -9,20 +9,29 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from participant.agents.admission.fair_queue import FairQueue
 from participant.agents.admission.flows import may_take_slot
+from protocol.control.alerts import MAX_STEPS, Alert
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from participant.agents.admission.fair_queue import Flow, Group
     from participant.agents.steps.rules import StepCall
+
+_ALERT_AFTER_NS: Final = 60_000_000_000
+"""A burst that fills the slots for less than this is no problem."""
 
 
 class StepSlots:
     """The slots of one participant. Steps are identified by the `id` of their `StepCall`."""
 
-    def __init__(self, max_steps: int) -> None:
+    def __init__(self, max_steps: int, now: Callable[[], int]) -> None:
+        self._now = now
+        self._full_since: int | None = None
+        """Since when steps have been waiting without a break."""
         self._max_steps = max_steps
         self.uncontended_below = max_steps / 2
         """While fewer slots are held, no step waits for one."""
@@ -46,7 +55,21 @@ class StepSlots:
         granted = asyncio.get_running_loop().create_future()
         self.queue.push(flow, (call, granted), first=urgent)
         self._grant()
+        if not self.queue.flows:
+            self._full_since = None
+        elif self._full_since is None:
+            self._full_since = self._now()
         return granted
+
+    def alerts(self) -> list[Alert]:
+        """Report that steps have been waiting for slots for long."""
+        if self._full_since is None or self._now() - self._full_since < _ALERT_AFTER_NS:
+            return []
+        kinds = {
+            flow.group.kind for flow, steps in self.queue.flows.items() if not all(wait.done() for _, wait in steps)
+        }
+        detail = f"{len(self.held)} steps run with max_steps={self._max_steps}; waiting: {', '.join(sorted(kinds))}"
+        return [Alert(kind=MAX_STEPS, detail=detail)] if kinds else []
 
     def holds(self, call: StepCall) -> bool:
         """Whether a step has a slot."""
@@ -59,6 +82,8 @@ class StepSlots:
             self._by_group[group] -= 1
         if self.queue.flows:
             self._grant()
+        else:
+            self._full_since = None
 
     def _grant(self) -> None:
         while (flow := self.queue.next_flow(self._has_capacity)) is not None:

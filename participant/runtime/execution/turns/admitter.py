@@ -50,6 +50,7 @@ class Admitter:
         self._listener = listener
         self._flows = admission.flows
         self._flows.on_open = self._flow_opened
+        self._flows.throttle.on_open = self._flow_opened
         self._breaker = admission.breaker
         self._breaker.on_release = self._released
         self._probe_timer: Cancellable | None = None
@@ -75,9 +76,8 @@ class Admitter:
         has_room = len(self._queue.agents) < min(_CROWD, self._flows.max_steps)
         controls = self._admission.controls
         may_run = controls is None or not controls.mode_of(envelope)
-        if has_room and may_run and envelope.target not in self._admission.backlog.by_agent:
-            return False
-        return self._admission.defers(envelope, data, crowded=self.crowded)
+        needs_no_queue = has_room and may_run and envelope.target not in self._admission.backlog.by_agent
+        return not needs_no_queue and self._admission.defers(envelope, data, crowded=self.crowded)
 
     def _flow_opened(self, flow: Flow) -> None:
         if self._admission.queue.flows:

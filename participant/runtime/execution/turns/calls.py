@@ -29,7 +29,15 @@ from participant.agents.calls import journal as call_journal
 from participant.agents.calls.answer_types import schema_of
 from participant.agents.calls.answers import failure_message, signal, value_of
 from participant.agents.calls.deadlocks import Probe, Prober, Wait, decode_probe, format_cycle, oldest_by_target
-from participant.agents.calls.errors import CallCancelled, CallDeadlock, CallFailed, CallTimeout
+from participant.agents.calls.errors import (
+    REPAIRABLE,
+    UNTOUCHED,
+    CallCancelled,
+    CallDeadlock,
+    CallFailed,
+    CallTimeout,
+    Rejected,
+)
 from participant.agents.calls.journal import RequestIds
 from participant.agents.context import Context
 from participant.agents.hosting.cancelling import CLEANUP_SUFFIX, CancelTarget, calls_to_cancel, new_mark
@@ -458,6 +466,10 @@ class CallRunner:
             operation.error = recorded
             raise decode_error(recorded)
         note = decode_note(caller.entry(name, request_id).result)
+        if not note.since and note.answer is not None and _may_be_sent_again(note.answer):
+            # `attempt_failed` has cleared the time, so this is the retry of a dead letter, whose cause may be fixed.
+            self._send_request(caller, call, context.within, envelope, read=False)
+            note = decode_note(caller.entry(name, request_id).result)
         if not note.error and note.answer is None:
             if not note.since:
                 note = self._update_entry(caller, name, request_id, since=self._stamp())
@@ -479,7 +491,14 @@ class CallRunner:
                     run.history.record_read(_read_key(envelope), encode(note.answer))
                 run.records.record_reply(note.answer.value or note.answer.error)
                 module = type(caller.host.agent).__module__
-                return value_of(note.answer, note.target, wanted=settings.answer, request=request, module=module)
+                try:
+                    return value_of(note.answer, note.target, wanted=settings.answer, request=request, module=module)
+                except Rejected as rejected:
+                    if vars(rejected).get(REPAIRABLE) == UNTOUCHED:
+                        if not note.entries:
+                            self._update_entry(caller, name, request_id, entries=caller.entries)
+                        caller.raised.append((rejected, name, request_id))
+                    raise
             description = failure_message(note.target, request_id, note.answer.reason, read=note.answer.read)
             error_type = CallCancelled if note.answer.reason == CANCELLED else CallFailed
             note = self._update_entry(
@@ -776,6 +795,10 @@ class CallRunner:
             call_journal.record_call(host, entry)
         self.environment.log_call(host.id, entry, sends)
         self._send(sends)
+
+
+def _may_be_sent_again(answer: Answer) -> bool:
+    return bool(answer.error) and vars(decode_error(answer.error)).get(REPAIRABLE) == UNTOUCHED
 
 
 def _read_key(request: Envelope) -> bytes:

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from participant.agents.calls.answers import rejection, rejection_in, signal
+from participant.agents.calls.errors import REPAIRABLE, UNTOUCHED, is_repairable
 from participant.agents.hosting.cancelling import MARK, has_cleaned_up, is_due, later_turns, mark_of, why_left_out
 from participant.agents.hosting.turn import TurnResult
 from participant.agents.replay.before_commit import BEFORE_COMMIT, entry_of
@@ -23,6 +24,7 @@ from participant.runtime.execution.replay.resumed_cleanup import ResumedCleanup
 from participant.runtime.execution.replay.run import run_of
 from protocol.calls import ANSWER_TYPE, CANCELLED, CHAT_PREFIX, REJECTED, Answer
 from protocol.envelope import OUTSIDE
+from protocol.epochs.journal import REPLAY_HISTORY
 from protocol.errors import describe
 
 if TYPE_CHECKING:
@@ -202,6 +204,8 @@ class Canceller:
         host = turn.context.host
         calls = turn.context.calls
         rejected = rejection_in(error)
+        if is_repairable(error) and not turn.envelope.is_call:
+            return False  # nobody would learn of it, and the input would be lost
         # `on_start` cannot be rejected, since the agent cannot run without it.
         if rejected is None or host.in_lifecycle_turn or (calls is not None and calls.parking is not None):
             return False
@@ -216,6 +220,10 @@ class Canceller:
                 turn.handler_name,
                 describe(rejected),
             )
+        elif is_repairable(rejected):
+            journal = host.journals.get(turn.envelope.turn_id, {})
+            has_acted = turn.context.committed or any(step.kind != REPLAY_HISTORY for step in journal.values())
+            vars(rejected)[REPAIRABLE] = True if has_acted or "tool" in vars(rejected) else UNTOUCHED
         self._end_turn(host, turn, rejected)
         return True
 

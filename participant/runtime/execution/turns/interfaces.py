@@ -70,6 +70,10 @@ class AgentLoader(Protocol):
         """Create or wake an admitted agent. Return None if it cannot run, as when its messages are cancelled."""
         ...
 
+    def evict_soon(self, host: AgentHost, /) -> None:
+        """Put an agent with a suspended turn to sleep without waiting for ``idle_after``."""
+        ...
+
     def loading_count(self) -> int:
         """Return the number of agents that wait for their state to be read."""
         ...

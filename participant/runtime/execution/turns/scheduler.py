@@ -48,6 +48,7 @@ from participant.runtime.execution.turns.guarded_tasks import agent_of
 from participant.runtime.execution.turns.handler_tasks import HandlerTask, HandlerTasks
 from participant.runtime.execution.turns.ready_queue import ReadyQueue, ScheduledAgent
 from participant.runtime.execution.turns.suspension import waits_of
+from participant.runtime.execution.turns.throttler import Throttler
 from participant.runtime.execution.turns.wake_ups import WakeUps
 from participant.snapshots.sleepers import without_bodies
 from protocol.calls import SIGNAL
@@ -108,6 +109,7 @@ class TurnScheduler(Part):
         self._context = contextvars.copy_context()
         self._flows = Flows() if steps is None else steps.gate.flows
         self._flows.on_labels = self.regroup
+        self._flows.on_retry = self._retry_now
 
         self.queue = ReadyQueue()
         self.admission = TurnQueue(self._flows, Backlog() if backlog is None else backlog)
@@ -136,6 +138,7 @@ class TurnScheduler(Part):
             loader=loader,
             listener=listener,
         )
+        self._throttler = Throttler(clock, self, loader, self._batch)
         self._failures = FailedTurns(
             clock=clock,
             queue=self.queue,
@@ -188,9 +191,14 @@ class TurnScheduler(Part):
         return self._running
 
     @property
+    def is_draining(self) -> bool:
+        """Whether a shutdown or a handover keeps some turns from starting."""
+        return bool(self.paused or self.held or (self._steps is not None and self._steps.gate.drains))
+
+    @property
     def busy(self) -> bool:
         """Whether a turn is running or can begin."""
-        queued = self.admission.queue.flows or self.admission.breaker.withheld
+        queued = self.admission.queue.flows or self.admission.breaker.withheld or self._flows.throttle.shortened
         return bool(self.queue.ready or queued or self._handlers.running or self._threads.abandoned)
 
     @property
@@ -231,7 +239,7 @@ class TurnScheduler(Part):
         return len(self._wake_ups)
 
     def alerts(self) -> list[Alert]:
-        return self.calls.alerts()
+        return self.calls.alerts() + ([] if self._steps is None else self._steps.gate.step_slots.alerts())
 
     def statistics(self) -> dict[str, int]:
         return {
@@ -290,6 +298,8 @@ class TurnScheduler(Part):
                     continue
                 if self._loader.load_target(envelope) is None:
                     continue
+                if may_defer:
+                    self.admission.loads_directly(envelope)
                 scheduled = agents[envelope.target]
             last = host = scheduled.host
             if not is_plain:
@@ -387,6 +397,8 @@ class TurnScheduler(Part):
                 self.executor.suspects.clear_current()
             # Also after an error: the turns that have committed must not be separated from their messages.
             self._batch.flush()
+        if self.admission.queue.flows:
+            self._throttler.watch()
         self.slice_ns_max = max(self.slice_ns_max, stopwatch() - began)
         return bool(ready or (self.admission.queue.groups and self._admitter.may_admit()))
 
@@ -535,15 +547,21 @@ class TurnScheduler(Part):
                 host.turn.abandon()
                 self.queue.flag(host)
 
-    def suspend(self, hosts: Iterable[AgentHost]) -> None:
-        """Suspend these agents' turns if they are only waiting. Each is replayed when its wait ends."""
+    def suspend(self, hosts: Iterable[AgentHost], *, throttled: bool = False) -> None:
+        """Suspend these agents' turns if they are only waiting. Each is replayed when its wait ends.
+
+        `throttled` turns wait for permits, and the caller must recall them.
+        """
         handlers: dict[object, HandlerTask] = {}
-        for host in hosts:
+        for position, host in enumerate(hosts):
             if host.turn is None:
                 continue
-            waits = waits_of(host, self._steps, self.calls)
+            waits = waits_of(host, self._steps, self.calls, throttled=throttled)
             if waits is None:
                 continue
+            if throttled:
+                # Distinct times keep the order after a restart.
+                waits = replace(waits, throttled=True, until=self._clock.now() + position)
             handlers = handlers or {handler.task: handler for handler in self._handlers.running}
             handler = handlers[host.turn.task]
             scheduled = self.queue.agents[host.id]
@@ -554,7 +572,8 @@ class TurnScheduler(Part):
             if host in self._threads.abandoned:
                 self._unschedule([scheduled])
             host.suspended_turn = host.last_suspended_turn = waits
-            self.admission.stall(host, self._flows.of_turn(host))
+            if not throttled:
+                self.admission.stall(host, self._flows.of_turn(host))
             host.touch()
             self.queue.flag(host)
             self._wake_ups.schedule(scheduled)
@@ -620,10 +639,16 @@ class TurnScheduler(Part):
         self.queue.enqueue(self.queue.agents[agent])
         self._listener.wake()
 
+    def _retry_now(self, host: AgentHost, error: type[Exception]) -> None:
+        if self._runs_here(host):
+            host.retry_now(error)
+            self.reschedule(host.id)
+
     def apply_controls(self, controls: TaskControls) -> None:
         """Check all paused messages and steps again, because a task was paused, resumed or cancelled."""
         self.controls = self.calls.controls = controls if controls.table else None
         self.admission.controls = self.controls
+        self._flows.throttle.unpause()
         blocked = controls.blocked
         controls.blocked = {}
         for agent in blocked:
@@ -735,7 +760,8 @@ class TurnScheduler(Part):
                 break
             ended = stopwatch()
             counts[(ended - lap).bit_length()] += 1  # `DurationHistogram.add`, without the cost of a call
-            if (lap := ended) >= end:
+            # A new agent that stopped after its ``on_start`` would lose its place in a batch.
+            if (lap := ended) >= end and not (needs_admission and self.admission.is_next(host)):
                 more = True
                 break
         else:

@@ -8,6 +8,8 @@ That is safe if replay loses nothing and repeats nothing that must happen only o
     * No asyncio timer or step timeout is pending, since replay would restart it.
     * No adapter has asked to keep it awake.
     * It is not still replaying, and none of the agent's messages is cancelled.
+
+A *throttled* turn awaits only permits instead (`participant.agents.admission.throttle`).
 """
 
 from __future__ import annotations
@@ -35,13 +37,22 @@ if TYPE_CHECKING:
     from participant.runtime.execution.turns.calls import CallRunner
 
 
-def may_be_suspended(host: AgentHost) -> bool:
+def may_be_suspended(host: AgentHost, *, throttled: bool = False) -> bool:
     """Whether the agent has a running turn, its class allows suspension, and it could sleep afterwards."""
-    if host.turn is None or host.turn.stays_awake or not (host.on_demand and host.agent.__cleancut_sleeps__):
+    if host.turn is None or host.turn.stays_awake or not host.on_demand:
+        return False
+    if not (host.agent.__cleancut_sleeps__ or (throttled and _may_restart(host.turn.context))):
         return False
     # With a custom `capture`, nothing stops a handler's `finally` from changing the state after its turn.
     must_stay_awake = host.capture_cell is not None or host.in_lifecycle_turn or host.dead_letters or host.retries
     return not must_stay_awake and len(host.mailbox) <= SLEEPING_MESSAGES_MAX
+
+
+def _may_restart(context: Context) -> bool:
+    """Whether a throttled turn may be suspended although its class has not asked for that."""
+    # Without `strict`, only a turn that has done nothing yet is, since a handler may not expect the cancellation.
+    run = run_of(context)
+    return context.strict or (not context.committed and run.sequencer.calls_started == run.calls.queued)
 
 
 def progress_of(host: AgentHost) -> tuple[int, ...]:
@@ -56,14 +67,16 @@ def progress_of(host: AgentHost) -> tuple[int, ...]:
     )
 
 
-def waits_of(host: AgentHost, steps: StepRunner | None, calls: CallRunner) -> SleepingTurn | None:
+def waits_of(
+    host: AgentHost, steps: StepRunner | None, calls: CallRunner, *, throttled: bool = False
+) -> SleepingTurn | None:
     """Describe what an agent's turn is waiting for, or return None if it cannot be suspended."""
-    if host.turn is None or host.turn.context.run is None or not may_be_suspended(host):
+    if host.turn is None or host.turn.context.run is None or not may_be_suspended(host, throttled=throttled):
         return None
     contexts = list(_contexts(host.turn.context))
     if any(MARK in journal for journal in host.journals.values()):
         return None  # a message is cancelled
-    if not all(_is_idle(context, calls) for context in contexts):
+    if not all(_is_idle(context, calls, throttled=throttled) for context in contexts):
         return None
     if any(cast("InnerContext", inner).stays_awake for inner in contexts[1:]):
         return None
@@ -82,6 +95,8 @@ def waits_of(host: AgentHost, steps: StepRunner | None, calls: CallRunner) -> Sl
     if steps is not None and steps.questions.has_updates(host, tokens):
         return None
     sleeps = [end for context in contexts for end in calls.sleep_deadlines(context)]
+    if throttled and (waits or sleeps or host.questions):
+        return None
     deadlines = [question.deadline for question in host.questions.values() if question.deadline is not None]
     questions = tuple(
         SleepingQuestion(
@@ -116,7 +131,7 @@ def _contexts(context: Context) -> Iterator[Context]:
         yield from _contexts(inner.context)
 
 
-def _is_idle(context: Context, calls: CallRunner) -> bool:
+def _is_idle(context: Context, calls: CallRunner, *, throttled: bool) -> bool:
     run = run_of(context)
     steps = context.calls
     sequencer = run.sequencer
@@ -140,7 +155,7 @@ def _is_idle(context: Context, calls: CallRunner) -> bool:
     if sequencer.suspended:
         return False  # it waits for the end of a drain, which wakes no sleeping turn
     permit = cast("InnerContext", context).permit if context.within else None
-    if steps.queued or (permit is not None and permit.is_granted):
+    if (steps.queued and not throttled) or (permit is not None and permit.is_granted):
         return False  # permits and their queue exist only in memory
     waiting = steps.waiting + len(run.inner) + len(calls.sleep_deadlines(context))
     if waiting != sum(position[0] != CALL for position in sequencer.calls):
