@@ -98,6 +98,8 @@ class PolicySettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
 
     keep_history_ns: _Count = 0
     """For how long the records of turns are kept, counted back from the newest epoch. 0: there is no history."""
+    rebalance: Literal["off", "auto"] = "off"
+    """``auto``: move shards off a host that has had more than 1.25 times the mean load for three minutes."""
 
     def __post_init__(self) -> None:
         if self.silence_timeout_ns < 1_000 * MILLISECOND_NS:
@@ -163,6 +165,7 @@ class PolicySettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
             "min_interval_ms": self.min_interval_ns // MILLISECOND_NS,
             "max_interval_ms": self.max_interval_ns // MILLISECOND_NS,
             "keep_history_ms": self.keep_history_ns // MILLISECOND_NS,
+            "rebalance": self.rebalance,
         }
 
 

@@ -37,6 +37,10 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     """Those of its shards that it has stopped, to hand them over. The others hold their messages for them."""
     drained: bool = False
     """No messages are in flight to the `releasing` shards. The member also holds back its own messages to them."""
+    cordoned: bool | msgspec.UnsetType = msgspec.UNSET
+    """An operator wants it to have no shards (``cleancut participants drain``)."""
+    reserved: Shards | msgspec.UnsetType = msgspec.UNSET
+    """The shards that a rebalancing moves to it."""
 
     def holds(self, agent: str) -> bool:
         """Whether an agent is placed here, by its name or by its shard."""

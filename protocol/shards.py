@@ -60,6 +60,14 @@ class Shards(msgspec.Struct, frozen=True, omit_defaults=True, dict=True):
         return _from_bits(bits)
 
     @classmethod
+    def of(cls, shards: Iterable[tuple[str, int]]) -> Shards:
+        """The shards with these kinds and numbers."""
+        bits: dict[str, int] = {}
+        for kind, number in shards:
+            bits[kind] = bits.get(kind, 0) | 1 << number
+        return _from_bits(bits)
+
+    @classmethod
     def union(cls, sets: Iterable[Shards]) -> Shards:
         """The shards that are in any of these sets."""
         bits: dict[str, int] = {}
@@ -167,38 +175,71 @@ class ShardHost(Protocol):
     def shards(self) -> Shards:
         """The shards that it has now."""
 
+    @property
+    def cordoned(self) -> bool | msgspec.UnsetType:
+        """Whether an operator wants it to have no shards."""
+
+    @property
+    def reserved(self) -> Shards | msgspec.UnsetType:
+        """The shards that a rebalancing moves to it."""
+
 
 class EvenShares:
     """How many shards of each kind each host should have. The shares of a kind differ by at most one.
 
     The larger shares go first to hosts that already have that many, so as few shards as possible move. Moving shards
     towards these shares does not change them. The leader and the hosts therefore agree throughout a rebalancing.
+
+    A cordoned host has no share, unless all hosts of the kind are cordoned: its agents must run somewhere. A reserved
+    shard already counts for its next host.
     """
 
     def __init__(self, hosts: Iterable[ShardHost]) -> None:
         by_kind: dict[str, list[ShardHost]] = {}
+        self.reserved = NO_SHARDS
         for host in hosts:
+            if host.reserved:
+                self.reserved |= host.reserved
             for kind in host.hosts:
                 by_kind.setdefault(kind, []).append(host)
         self._shares: dict[str, dict[str, int]] = {}
-        for kind, group in by_kind.items():
+        for kind, candidates in by_kind.items():
+            group = [host for host in candidates if not host.cordoned] or candidates
             least, remainder = divmod(SHARDS, len(group))
-            ranked = sorted([(host.shards.count(kind) <= least, host.id) for host in group])
+            ranked = sorted([(self._count(host, kind) <= least, host.id) for host in group])
             self._shares[kind] = {name: least + (rank < remainder) for rank, (_, name) in enumerate(ranked)}
 
     def share(self, host: str, kind: str) -> int:
         """Return how many shards of a kind a host should have."""
         return self._shares.get(kind, {}).get(host, 0)
 
+    def _count(self, host: ShardHost, kind: str) -> int:
+        if not self.reserved:
+            return host.shards.count(kind)
+        return ((host.shards - self.reserved) | (host.reserved or NO_SHARDS)).count(kind)
+
+    def _promised(self, host: ShardHost) -> Shards:
+        """The shards of a host that are reserved for others."""
+        if not self.reserved:
+            return NO_SHARDS
+        return (host.shards & self.reserved) - (host.reserved or NO_SHARDS)
+
     def has_surplus(self, host: ShardHost) -> bool:
-        """Whether a host has more than its share of any kind."""
-        return any(host.shards.count(kind) > self.share(host.id, kind) for kind in host.hosts)
+        """Whether a host has shards to give away."""
+        has_too_many = any(self._count(host, kind) > self.share(host.id, kind) for kind in host.hosts)
+        return has_too_many or bool(self._promised(host))
+
+    def surplus(self, host: ShardHost, among: Shards) -> Shards:
+        """Choose from `among` the shards that a host should give away."""
+        others = among - self.reserved
+        excess = (others.first(kind, self._count(host, kind) - self.share(host.id, kind)) for kind in others.kinds)
+        return Shards.union((among & self._promised(host), *excess))
 
     def top_up(self, host: ShardHost, free: Shards) -> Shards:
-        """Return those of the `free` shards that a host needs to reach its shares."""
-        return Shards.union(
-            free.first(kind, self.share(host.id, kind) - host.shards.count(kind)) for kind in free.kinds
-        )
+        """Return those of the `free` shards that are reserved for a host, or that it needs to reach its shares."""
+        others = free - self.reserved
+        needed = (others.first(kind, self.share(host.id, kind) - self._count(host, kind)) for kind in others.kinds)
+        return Shards.union((free & (host.reserved or NO_SHARDS), *needed))
 
 
 def is_balanced(hosts: Sequence[ShardHost]) -> bool:

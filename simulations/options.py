@@ -75,6 +75,7 @@ OPT_IN_WORKLOADS: Final = (
     "tasks",
     "keys",
     "erasure",
+    "skew",
     "undo",
     "left-out",
     "routine",

@@ -34,10 +34,12 @@ if TYPE_CHECKING:
         ChangeLimitCommand,
         CloseGapCommand,
         ControlTaskCommand,
+        CordonCommand,
         ForgetRuleCommand,
         GrantCommand,
         OverruleCommand,
         ReadmitCommand,
+        ReserveCommand,
         RetireKindCommand,
         RevokeCommand,
         TaskEndedCommand,
@@ -348,6 +350,8 @@ class CommandRequested(Plain, frozen=True, kw_only=True):
         | OverruleCommand
         | ForgetRuleCommand
         | ChangeLimitCommand
+        | CordonCommand
+        | ReserveCommand
         | CloseGapCommand
         | ControlTaskCommand
         | TaskEndedCommand

@@ -162,7 +162,8 @@ class Handovers:
         ]
         takers = [member for member in self._not_failed(part, members, now) if share_of(part, member, adopt=True)]
         if takers:
-            self._send_resume(part, min(takers, key=lambda taker: len(taker.agents)), NO_SHARDS, now, adopt=True)
+            best = min(takers, key=lambda taker: (bool(taker.cordoned), len(taker.agents)))
+            self._send_resume(part, best, NO_SHARDS, now, adopt=True)
 
     def ready(self, lease: Lease, message: ResumeReady, now: Instant) -> None:
         """A member has loaded agents, or says why it cannot."""
@@ -269,7 +270,7 @@ class Handovers:
         members = [
             record for member in state.topology.members if (record := self._eligible(member.session)) is not None
         ]
-        members.sort(key=lambda record: (len(record.agents), record.id))
+        members.sort(key=lambda record: (bool(record.cordoned), len(record.agents), record.id))
         pairs = [(part.key, record.session) for part in state.suspended for record in members]
         self._since = {pair: self._since.get(pair, now) for pair in pairs}
         self._failures = {pair: failure for pair, failure in self._failures.items() if pair in self._since}

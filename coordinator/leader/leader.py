@@ -73,6 +73,7 @@ from coordinator.leader.events import (
 from coordinator.leader.fitness import Fitness
 from coordinator.leader.handovers import Handovers
 from coordinator.leader.live import LiveNotes
+from coordinator.leader.load_balancer import LoadBalancer
 from coordinator.leader.members import Members
 from coordinator.leader.recovery_workers import RecoveryWorkers
 from coordinator.leader.rollbacks import Rollbacks
@@ -194,6 +195,7 @@ class Leader:
         )
         self._rollbacks = Rollbacks(self._context, fences, self._recovery_workers)
         self._handovers = Handovers(self._context)
+        self.balancer = LoadBalancer(self._context)
         self._rules = Rules(self._context)
         self.limits: Allocator | None = None
         """None unless this coordinator leads and the cluster uses limits."""
@@ -308,7 +310,7 @@ class Leader:
         message = event.message
         if not self._active or not isinstance(message, Heartbeat | EpochProgress):
             return False
-        if isinstance(message, Heartbeat) and MISSING_AGENT in message.alerts.totals:
+        if isinstance(message, Heartbeat) and (message.load or MISSING_AGENT in message.alerts.totals):
             return False
         lease = self._context.leases.lease_of(event.connection)
         if lease is None or lease.session != message.session:
@@ -594,6 +596,8 @@ class Leader:
                 lease.backlogs = message.backlogs or ()
                 self._members.wrote(lease.participant, message.written)
                 self.fitness.reported(lease.session, message.alerts, now)
+                if message.load:
+                    self.balancer.reported(lease, message.load, now)
                 if MISSING_AGENT in message.alerts.totals:
                     self._handovers.missing(message.alerts, now)
                 self._epochs.heartbeat(lease.session, message.open_epochs)

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from protocol.control.lease import LeaseRule
+from protocol.control.load import LoadReport
 from protocol.control.permits import LimitBacklog
 from protocol.ids import Instant
 from protocol.limits import LEASE_CHECKS, LEASE_NS, RECONNECT_NS
@@ -48,6 +49,7 @@ class Lease(msgspec.Struct, kw_only=True):
     """Extra lease time, until its next message arrives."""
     has_registered: bool = False
     """It has registered with this leader."""
+    load: LoadReport | None = None
     backlogs: tuple[LimitBacklog, ...] = ()
     """From its last heartbeat."""
     rule: LeaseRule = "none"

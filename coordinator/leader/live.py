@@ -44,6 +44,10 @@ class LiveNotes:
         lease = self._context.leases.lease(session)
         return (self._now - lease.heard_at) // MILLISECOND_NS if lease is not None else None
 
+    def load(self, session: int) -> float | None:
+        lease = self._context.leases.lease(session)
+        return None if lease is None or lease.load is None else round(lease.load.total, 4)
+
     def with_reports(self, record: EpochRecord) -> EpochRecord:
         """The record of an epoch, including the reports that this leader has buffered."""
         return self._epochs.with_reports(record)

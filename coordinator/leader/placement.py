@@ -77,7 +77,9 @@ def place(
     def any_host(agent: str) -> str | None:
         kind = agent.partition("/")[0]
         candidates = [record.id for record in live.values() if kind in record.kinds and not record.stands_in]
-        return declared.get(agent) or min(candidates, key=lambda name: (load[name], name), default=None)
+        return declared.get(agent) or min(
+            candidates, key=lambda name: (bool(live[name].cordoned), load[name], name), default=None
+        )
 
     def take(agent: str, target: str) -> None:
         load[target] += 1

@@ -321,6 +321,27 @@ class RebalanceCommand(CommandBase, frozen=True, kw_only=True, tag="rebalance"):
     releases: Annotated[tuple[ReleaseNote, ...], msgspec.Meta(min_length=1)]
 
 
+class CordonCommand(CommandBase, frozen=True, kw_only=True, tag="cordon"):
+    """Keep shards off a participant, or allow them again (`coordinator.ledger.balancing`)."""
+
+    kind: ClassVar[str] = "cordon"
+    command_version: ClassVar[int] = LATER_KINDS
+    v: int = LATER_KINDS
+    participant: Name
+    cordoned: bool
+
+
+class ReserveCommand(CommandBase, frozen=True, kw_only=True, tag="reserve"):
+    """Choose the next hosts of some shards (`coordinator.ledger.balancing`)."""
+
+    kind: ClassVar[str] = "reserve"
+    command_version: ClassVar[int] = LATER_KINDS
+    v: int = LATER_KINDS
+    topology: Positive
+    reservations: tuple[tuple[Positive, Shards], ...]
+    """A session, and the shards that move to it."""
+
+
 class ResumeCommand(CommandBase, frozen=True, kw_only=True, tag="resume"):
     """A member has loaded suspended agents, and hosts them from now on.
 
@@ -742,6 +763,8 @@ Command: TypeAlias = (
     | SuspendCommand
     | ReleaseCommand
     | RebalanceCommand
+    | CordonCommand
+    | ReserveCommand
     | BeginCommand
     | ResumeCommand
     | TopologyCommand

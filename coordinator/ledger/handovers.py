@@ -20,6 +20,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from msgspec import UNSET
+
 from coordinator.ledger.records import MEMBER
 from coordinator.ledger.results import Result, no, yes
 from coordinator.ledger.shards import record_former_host
@@ -107,9 +109,8 @@ class Handovers:
             return record
         if topology != state.topology.version or record.hands_over or record.releasing:
             return no("topology-changed", f"{record.id} has a different topology now, or a change is pending")
-        # Some shards must stay: `kept_with` infers from them that the member has kept other senders' messages.
-        if command.shards - record.shards or not record.shards - command.shards:
-            return no("foreign", f"{record.id} can release only shards that it has, and not all of them")
+        if command.shards - record.shards:
+            return no("foreign", f"{record.id} can release only shards that it has")
         record.releasing = record.shards & command.shards
         record.need_ledger = None if command.shared_ledger else ()
         self._participants.membership_changed()
@@ -129,6 +130,7 @@ class Handovers:
                 need_ledger=record.need_ledger,
                 shards=record.releasing,
                 release=state.session,
+                emptied=not (record.shards - record.releasing) or UNSET,
             )
             self._add_part(part, epoch)
             record.shards -= record.releasing
@@ -190,6 +192,9 @@ class Handovers:
         record.resumed = command.ticket
         state.epochs[part.epoch].resumed_after = state.epoch
         record.shards |= part.shards & command.shards
+        for host in state.participants.values():
+            if host.reserved:
+                host.reserved = (host.reserved - command.shards) or UNSET
         self._participants.place(record, tuple(sorted((*record.agents, *agents))))
         self._participants.update_member(record)
         if record.id != part.participant:

@@ -57,6 +57,8 @@ Results are JSON objects: ``{"ok": true, ...}`` or ``{"ok": false, "code": ..., 
 ``no-rule``             no rule has this name; ``holds-nothing``: it only alerts; ``still-hosted``; ``too-many``
 ``task-cancelled``      a cancelled task cannot be paused or resumed
 ``no-limit``            no step has used a limit of this name
+``last-host``           no other participant can take the shards of the one that is to be drained
+``not-ready``           the hosts have changed since a rebalancing was planned
 ``foreign``             the session has no part in this rollback
 ======================  ===============================================================================================
 """
@@ -70,6 +72,7 @@ from typing import Final, assert_never
 import msgspec
 from blake3 import blake3
 
+from coordinator.ledger.balancing import cordon, reserve
 from coordinator.ledger.catalogs import register_catalog
 from coordinator.ledger.commands import (
     COMMAND_VERSION,
@@ -84,6 +87,7 @@ from coordinator.ledger.commands import (
     CommitCommand,
     ConfigureCommand,
     ControlTaskCommand,
+    CordonCommand,
     DefineLimitCommand,
     DismissCommand,
     FenceCommand,
@@ -104,6 +108,7 @@ from coordinator.ledger.commands import (
     RegisterCommand,
     ReleaseCommand,
     ReportsCommand,
+    ReserveCommand,
     RestoredCommand,
     ResumeCommand,
     RetainCommand,
@@ -368,6 +373,10 @@ class Ledger:
                 return self.handovers.retire_kind(command)
             case RebalanceCommand():
                 return self.handovers.rebalance(command)
+            case CordonCommand():
+                return cordon(self.state, self.participants, command)
+            case ReserveCommand():
+                return reserve(self.state, self.participants, command)
             case BeginCommand():
                 return self.epochs.refuse_while_open() or self.handovers.begin(command)
             case ResumeCommand():

@@ -129,6 +129,10 @@ class ParticipantRecord(msgspec.Struct, kw_only=True):
     """Its key in `LedgerState.catalogs`; 0 if it has none."""
     last_epoch: int = 0
     """The epoch that completed its graceful shutdown. A rollback to an earlier one resets this to 0."""
+    cordoned: bool | msgspec.UnsetType = msgspec.UNSET
+    """An operator wants it to have no shards (``cleancut participants drain``)."""
+    reserved: Shards | msgspec.UnsetType = msgspec.UNSET
+    """The shards that a rebalancing moves to it."""
 
     @property
     def has_handed_over(self) -> bool:
@@ -198,6 +202,8 @@ class ParticipantRecord(msgspec.Struct, kw_only=True):
             shards=self.shards,
             releasing=self.releasing,
             drained=self.drained,
+            cordoned=self.cordoned,
+            reserved=self.reserved,
         )
 
 

@@ -189,6 +189,8 @@ class Registration:
             fresh=self._next_id_seed(known, session),
             ended=None if known is None or not self._rollback_decides(known) else known.ended,
         )
+        if known is not None:
+            record.cordoned = known.cordoned
         if resumption is not None:
             assert known is not None
             # It is a member as before. No topology has the new session yet; the next one has it.

@@ -59,6 +59,7 @@ def reassign(state: LedgerState, *, even: bool) -> None:
         kept = before.get(record.id, NO_SHARDS) & Shards.all_of(record.hosts if record.live else ())
         record.shards = kept.naming(named) if kept else kept
         record.cancel_release()
+        record.reserved = msgspec.UNSET
     hosts = [record for _, record in sorted(state.participants.items()) if record.hosts and record.live]
     _assign(state, hosts, even=even)
     # Record former hosts even if the ending incarnation never ran: they may have had the shards in an earlier one.

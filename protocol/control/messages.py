@@ -31,6 +31,7 @@ from protocol.control.answered import AnsweredCall
 from protocol.control.catalogs import CatalogStatus
 from protocol.control.gaps import NO_GAPS, Gaps
 from protocol.control.lease import LeaseRule
+from protocol.control.load import LoadReport
 from protocol.control.operator_requests import ConsultRequest, ReadReply, ReadStreams
 from protocol.control.permits import LimitBacklog, LimitDefinition, PermitState
 from protocol.control.rules import Clearance, VerdictState
@@ -134,6 +135,8 @@ class Heartbeat(Control, frozen=True, kw_only=True, tag="heartbeat"):
     """It has received a shutdown signal. Coordinators that are also shutting down wait for it."""
     workspaces: bool = False
     """Its agents have workspaces, so it is asked to save outside edits before a triggered epoch."""
+    load: LoadReport | msgspec.UnsetType = msgspec.UNSET
+    """Set once per `protocol.control.load.REPORT_NS`."""
 
 
 class RenewLease(Control, frozen=True, kw_only=True, tag="renew-lease"):

@@ -353,6 +353,8 @@ class LeftAt(msgspec.Struct, frozen=True, kw_only=True):
     epoch: Number
     started_at: Count
     """See `Manifest.started_at`."""
+    emptied: bool | msgspec.UnsetType = msgspec.UNSET
+    """The participant released all its shards, but stayed a member."""
 
 
 class ManifestMember(msgspec.Struct, frozen=True, kw_only=True):

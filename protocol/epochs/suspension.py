@@ -46,6 +46,8 @@ class SuspendedPart(msgspec.Struct, frozen=True, kw_only=True):
     do."""
     release: int = 0
     """If the participant has stayed and only released shards: a number that no session has."""
+    emptied: bool | msgspec.UnsetType = msgspec.UNSET
+    """It released all its shards. The snapshot alone would then suggest that it has left (`kept_with`)."""
 
     @property
     def key(self) -> int:
@@ -64,7 +66,7 @@ class SuspendedPart(msgspec.Struct, frozen=True, kw_only=True):
             snapshot=self.snapshot,
             agents=self.agents,
             shards=self.shards or msgspec.UNSET,
-            left=LeftAt(epoch=self.epoch, started_at=self.started_at),
+            left=LeftAt(epoch=self.epoch, started_at=self.started_at, emptied=self.emptied),
         )
 
     def without(self, agents: Collection[str], shards: Shards = NO_SHARDS) -> SuspendedPart | None:
@@ -75,9 +77,7 @@ class SuspendedPart(msgspec.Struct, frozen=True, kw_only=True):
         return msgspec.structs.replace(self, agents=rest, shards=left) if rest or left else None
 
 
-def kept_with(
-    snapshot: LocalSnapshot, agents: Collection[str] | None, shards: Shards = NO_SHARDS
-) -> Callable[[Envelope], bool]:
+def kept_with(snapshot: LocalSnapshot, row: ManifestMember | None) -> Callable[[Envelope], bool]:
     """Return a predicate for the snapshot's unrouted messages that remain suspended.
 
     A message stays with its sender, so that it is sent before that agent's next one. Any other moves with the first
@@ -85,13 +85,14 @@ def kept_with(
 
     Args:
         snapshot: The local snapshot.
-        agents: The agents that are still suspended, or None if nothing is.
-        shards: Its shards that are still suspended.
+        row: What is still suspended, or None if nothing is.
     """
-    if agents is None:
+    if row is None:
         return lambda _: False
     had = snapshot.shards or NO_SHARDS
-    if not had - shards and len(agents) == sum(agent.id not in had for agent in snapshot.agents):
+    shards = row.shards or NO_SHARDS
+    has_everything = not had - shards and len(row.agents) == sum(agent.id not in had for agent in snapshot.agents)
+    if has_everything and not (row.left and row.left.emptied):
         return lambda _: True
-    senders = frozenset(agents)
+    senders = frozenset(row.agents)
     return lambda message: message.source in senders or message.source in shards

@@ -205,7 +205,7 @@ class EpochReader:
         if suspended is not None:
             named = frozenset(suspended.agents)
             shards = suspended.shards or NO_SHARDS
-            self._waits[participant] = kept_with(snapshot, named, shards)
+            self._waits[participant] = kept_with(snapshot, suspended)
             agents = tuple(agent for agent in snapshot.agents if agent.id in named or agent.id in shards)
             snapshot = msgspec.structs.replace(snapshot, agents=agents, incoming=(), outgoing=())
         self._snapshots[participant] = snapshot

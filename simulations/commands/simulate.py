@@ -66,6 +66,7 @@ def simulate() -> None:
             "tasks",
             "keys",
             "erasure",
+            "skew",
             "undo",
             "left-out",
             "routine",

@@ -88,6 +88,7 @@ class SeedRange(click.ParamType[range]):
             "tasks",
             "keys",
             "erasure",
+            "skew",
             "undo",
             "left-out",
             "routine",

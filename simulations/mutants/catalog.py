@@ -1458,6 +1458,12 @@ MUTANTS: Final[dict[str, Mutant]] = {
         what="a host that joins gets no shards", patch=at_shards.never_released, **_SHARDS, world=_SLOW
     ),
     "uneven-shares": Mutant(what="the last host gets too few shards", patch=at_shards.uneven, **_SHARDS, world=_SLOW),
+    "cordon-ignored": Mutant(
+        what="a drained host keeps its shards", patch=at_shards.cordon_ignored, blind=False, workload="skew"
+    ),
+    "reservation-ignored": Mutant(
+        what="a rebalancing moves nothing", patch=at_shards.reservation_ignored, blind=False, workload="skew"
+    ),
     "older-copy-unnoticed": Mutant(
         what="an outdated copy of a participant's disk is accepted as current",
         patch=at_external.older_copy_unnoticed,

@@ -31,6 +31,7 @@ from simulations.faults.partitioned_host import CUT_OFF_ONE_OF, generate_partiti
 from simulations.faults.replay import generate_replay
 from simulations.faults.routine import generate_routine, generate_routine_with_raft
 from simulations.faults.ruled import generate_rules
+from simulations.faults.skew import generate_skew
 from simulations.faults.swarm import generate_faults, generate_rota, generate_swarm_run
 from simulations.faults.tasks import generate_tasks
 from simulations.faults.undo import generate_undo
@@ -63,6 +64,7 @@ _DRAWS: Final[dict[str, Callable[[int], Run]]] = {
     "backlog": generate_backlog,
     "keys": generate_keys,
     "erasure": generate_erasure,
+    "skew": generate_skew,
     "waiters": generate_waiters,
     "tasks": generate_tasks,
     "undo": generate_undo,

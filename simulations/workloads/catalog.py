@@ -31,6 +31,7 @@ from simulations.workloads.ring import Ring
 from simulations.workloads.rota import Rota
 from simulations.workloads.routine.workload import Routine
 from simulations.workloads.ruled import Ruled
+from simulations.workloads.skew import Skew
 from simulations.workloads.sub_agents import SubAgents
 from simulations.workloads.tasks import Tasks
 from simulations.workloads.token_retries import TokenRetries
@@ -87,6 +88,7 @@ _KINDS: Final[dict[str, type[Workload]]] = {
     "backlog": Bursts,
     "keys": Keys,
     "erasure": Erasing,
+    "skew": Skew,
     "waiters": Waiters,
     "tasks": Tasks,
     "undo": Undoing,

@@ -27,6 +27,7 @@ from coordinator.runtime.api import views
 from coordinator.runtime.api.agent_messages import add_ingest_routes
 from coordinator.runtime.api.agents import add_agent_routes
 from coordinator.runtime.api.alerts import ClusterAlerts, add_alert_metrics
+from coordinator.runtime.api.balancing import add_balancing_routes
 from coordinator.runtime.api.dead_letters import add_dead_letter_routes
 from coordinator.runtime.api.gaps import GapRequests
 from coordinator.runtime.api.group import add_group_routes
@@ -467,5 +468,6 @@ def build_app(service: RunningCoordinator) -> web.Application:
     app.router.add_post("/v1/gaps/close", GapRequests(service).close)
     add_rule_routes(app, service, reader)
     add_limit_routes(app, service, reader)
+    add_balancing_routes(app, service)
     add_page(app)
     return app

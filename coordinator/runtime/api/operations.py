@@ -66,6 +66,7 @@ _HINT_OF: Final = {
     "sealed": "a sealed epoch can be aborted only while it is unable to commit",
     "store": "check the store with `cleancut doctor`; the epoch continues automatically once it works again",
     "no-participant": "`cleancut participants` lists them",
+    "last-host": "start another participant that hosts this kind, or undrain one",
     "still-there": "stop it first",
     "still-awaited": "restart it, or continue without it: `cleancut epoch restore latest`",
     "retention-off": "set a retention rule: `cleancut policy set --keep-last 100`",

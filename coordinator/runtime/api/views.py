@@ -43,6 +43,10 @@ class LiveView(Protocol):
         """The current epoch schedule; None if epochs are manual."""
         ...
 
+    def load(self, session: int) -> float | None:
+        """The session's last reported load; None if unknown."""
+        ...
+
     def heartbeat_age_ms(self, session: int) -> int | None:
         """Time since the session's last heartbeat; None if unknown."""
         ...
@@ -227,6 +231,7 @@ def savepoint(ledger: Ledger, name: str) -> dict[str, Any]:
 def participant(record: ParticipantRecord, live: LiveView | None) -> dict[str, Any]:
     """One participant."""
     known = live is not None and record.live
+    expected = record.reserved if record.live and record.reserved else NO_SHARDS
     return {
         "id": record.id,  # of the participant
         "session": record.session,  # its newest
@@ -237,6 +242,10 @@ def participant(record: ParticipantRecord, live: LiveView | None) -> dict[str, A
         "agents": list(record.agents),  # agents that it hosts
         "declared": list(record.declared),  # agents that its program declares
         "shards": (record.shards if record.state != LEFT else NO_SHARDS).counts(),  # by kind: how many of 1024 it has
+        "shards_expected": int(sum(expected.counts().values())),  # how many a rebalancing has yet to move to it
+        "drained": bool(record.cordoned),  # whether an operator keeps shards off it
+        # seconds of turns per second, over the last minute; null if that is not known here
+        "load": live.load(record.session) if live is not None and known else None,
         "kinds": list(record.kinds),  # agent kinds that it can take over
         "agent_versions": dict(sorted(record.agent_versions.items())),  # kind -> version of the saved state
         "targets": None if record.targets is None else list(record.targets),  # participants that it sends to; null: all

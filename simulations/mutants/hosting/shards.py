@@ -69,3 +69,22 @@ def begins_without_undone(patcher: Patcher) -> None:
     from participant.runtime.execution.steps.token_lookup import TokenLookup
 
     patcher.method(TokenLookup, "add_host", lambda _: lambda _self, _host: None)
+
+
+def cordon_ignored(patcher: Patcher) -> None:
+    """The members do not learn that a host is drained."""
+    _omit_from_topology(patcher, "cordoned")
+
+
+def reservation_ignored(patcher: Patcher) -> None:
+    """The members do not learn which shards a rebalancing moves."""
+    _omit_from_topology(patcher, "reserved")
+
+
+def _omit_from_topology(patcher: Patcher, field: str) -> None:
+    from msgspec import UNSET
+    from msgspec.structs import replace
+
+    from coordinator.ledger.records import ParticipantRecord
+
+    patcher.method(ParticipantRecord, "member", lambda member: lambda self: replace(member(self), **{field: UNSET}))

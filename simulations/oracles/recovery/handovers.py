@@ -226,7 +226,8 @@ class Handovers:
 
 
 def _is_complete(cut: RecordedCut, part: SuspendedPart) -> bool:
-    return part.shards == cut.shards and all(map(part.holds, cut.states))
+    """Whether a part has all of a cut. A member that stays keeps other senders' messages, even without shards."""
+    return not part.release and part.shards == cut.shards and all(map(part.holds, cut.states))
 
 
 def _resumed_part(cut: RecordedCut, before: SuspendedPart | None, after: SuspendedPart | None) -> RecordedCut:

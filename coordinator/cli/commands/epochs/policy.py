@@ -94,6 +94,7 @@ def show(session: Session) -> None:
 @click.option(
     "--keep-history", type=DURATION, help="Keep the records of turns this long (30d); 0s: none, and delete all."
 )
+@click.option("--rebalance", type=click.Choice(["auto", "off"]), help="Move shards by load continuously (off).")
 @keep_options
 @pass_session
 def set_policy(
@@ -119,6 +120,7 @@ def set_policy(
     fallback: str | None,
     durability: str | None,
     keep_history: int | None,
+    rebalance: str | None,
     **keep: int | None,
 ) -> None:
     """Change some settings. The others stay as they are.
@@ -146,6 +148,7 @@ def set_policy(
         "fallback": fallback,
         "durability": durability,
         "keep_history_ms": keep_history,
+        "rebalance": rebalance,
     }
     changes = {name: value for name, value in changes.items() if value is not None}
     rules = given_rules(keep)
@@ -170,6 +173,8 @@ def set_policy(
     say(f"policy is now: {policy_line(document)}")
     if rules:
         say(f"it keeps: {describe_retention(document)}")
+    if rebalance is not None:
+        say(f"rebalance: {rebalance}")
     if keep_history is not None:
         say(f"history: {_history(keep_history)}")
 
@@ -216,6 +221,7 @@ def _print(document: Any, chosen: dict[str, Any] | None) -> None:  # noqa: ANN40
             ("recovery", get("recovery")),
             ("silence timeout", format_duration(get("silence_timeout_ms"))),
             ("takeover after", format_duration(get("takeover_after_ms")) if get("takeover_after_ms") else "never"),
+            ("rebalance", get("rebalance")),
             ("durability", get("durability")),
             ("damaged epoch", _fallback(get("fallback"))),
             ("rollbacks at most", _rollbacks(get("max_rollbacks"), get("rollback_window_ms"))),

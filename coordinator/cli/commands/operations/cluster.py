@@ -8,6 +8,7 @@ import click
 
 from coordinator.cli.arguments.command_line import with_connection_flags
 from coordinator.cli.arguments.settings import pass_session
+from coordinator.cli.commands.operations.balancing import drain, rebalance, undrain
 from coordinator.cli.display.alerts import alerts_line, print_alerts
 from coordinator.cli.display.output import (
     field,
@@ -132,7 +133,7 @@ def status(session: Session, *, fresh: bool, incarnations: bool) -> None:
         )
 
 
-@click.group(invoke_without_command=True)
+@click.group(invoke_without_command=True, commands=[drain, undrain, rebalance])
 @_fresh_option
 @pass_session
 def participants(session: Session, *, fresh: bool) -> None:
@@ -150,21 +151,22 @@ def participants(session: Session, *, fresh: bool) -> None:
         say("no participant has registered yet")
         return
     print_table(
-        ("PARTICIPANT", "SESSION", "STATE", "HEARD", "ADDRESS", "AGENTS", "WAITING", "CAUSE"),
+        ("PARTICIPANT", "SESSION", "STATE", "HEARD", "ADDRESS", "AGENTS", "LOAD", "WAITING", "CAUSE"),
         [
             (
                 field(row, "id"),
                 field(row, "session"),
-                field(row, "state"),
+                _state(row),
                 _age(field(row, "heartbeat_age_ms")),
                 field(row, "address"),
                 _hosted(row),
+                _load(field(row, "load")),
                 _waiting_here(row),
                 field(row, "cause"),
             )
             for row in known
         ],
-        numbers=("SESSION",),
+        numbers=("SESSION", "LOAD"),
         spare=("ADDRESS", "SESSION"),
     )
 
@@ -234,6 +236,17 @@ def _takeover_line(takeover: object) -> str | None:
     shares = listed([f"{count} at {name}" for name, count in takeover["participants"].items()], 4)
     calls = plural(takeover["answered_calls"], "answered call") + (f" ({shares})" if takeover["participants"] else "")
     return f"would undo everybody's turns since {since}, with {calls}"
+
+
+def _state(participant: object) -> object:
+    state = field(participant, "state")
+    if not field(participant, "drained"):
+        return state
+    return f"{state}, {'draining' if _hosted(participant) else 'drained'}"
+
+
+def _load(load: object) -> str:
+    return f"{load:.2f}" if isinstance(load, int | float) else ""
 
 
 def _hosted(participant: object) -> str:

@@ -84,6 +84,8 @@ class Heartbeats:
             beat = msgspec.structs.replace(beat, backlogs=tuple(backlogs.values()))
         if self._sources is not None:
             beat = msgspec.structs.replace(beat, sources=self._sources.status())
+        if load := self._scheduler.load.poll(self._core.machine.router.shards, self._core.clock.now()):
+            beat = msgspec.structs.replace(beat, load=load)
         if self._ending:
             beat = msgspec.structs.replace(beat, ending=True)
         if self._restart is not None:

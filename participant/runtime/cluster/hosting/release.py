@@ -53,7 +53,7 @@ def _delivers(host: AgentHost) -> bool:
 
 
 class ShardRelease(Part):
-    """Gives shards of one participant to hosts that have joined."""
+    """Gives shards of one participant to the hosts that should have them (`EvenShares`)."""
 
     def __init__(
         self,
@@ -74,9 +74,11 @@ class ShardRelease(Part):
         self._task: asyncio.Task[None] | None = None
         self._gone = asyncio.Event()
         self._hosts: tuple[int, ...] = ()
-        """Sessions of the members that host on-demand agents."""
+        """Sessions of the members that take shards."""
+        self._promised = NO_SHARDS
+        """The shards here that are reserved for other hosts."""
         self._pause = 0.0
-        """The backoff before the next attempt. It is reset only when the set of hosts changes."""
+        """The backoff before the next attempt. It is reset when the set of hosts changes, or more is promised."""
         self._offered: set[str] = set()
         """Carried agents whose shards were offered to these members."""
         self._warned = False
@@ -86,11 +88,16 @@ class ShardRelease(Part):
         topology = self._core.machine.topology
         if not self._program.hosted or topology is None:
             return
-        hosts = tuple(member.session for member in topology.members if member.hosts)
+        hosts = tuple(member.session for member in topology.members if member.hosts and not member.cordoned)
         if hosts != self._hosts:
             self._hosts = hosts
             self._offered = set()
             self._end_pause()
+        reserved = Shards.union(member.reserved for member in topology.members if member.reserved)
+        promised = reserved & self._core.machine.router.shards
+        if promised - self._promised:
+            self._end_pause()
+        self._promised = promised
         self._start()
 
     def woken(self, agent: str) -> None:
@@ -146,14 +153,16 @@ class ShardRelease(Part):
         if machine.topology is None or machine.leaving or machine.suspending or self._departure.in_progress:
             return NO_SHARDS
         misplaced = among & Shards.around(host.id for host in self._core.roster.hosts if self._runs_elsewhere(host))
-        if misplaced and mine - misplaced:  # the ledger lets no member release all of its shards
+        if misplaced and mine - misplaced:
             return misplaced
-        if all(count == 1 for count in mine.counts().values()):
-            return NO_SHARDS  # a last shard is never surplus
-        shares = EvenShares(member for member in machine.topology.members if not member.leaving)
-        return Shards.union(
-            among.first(kind, mine.count(kind) - shares.share(self._core.id, kind)) for kind in mine.kinds
-        )
+        staying = {member.id: member for member in machine.topology.members if not member.leaving}
+        if self._core.id not in staying:
+            return NO_SHARDS
+        me = staying[self._core.id]
+        has_only_last_shards = all(count == 1 for count in mine.counts().values())
+        if has_only_last_shards and not me.cordoned and not self._promised:
+            return NO_SHARDS
+        return EvenShares(staying.values()).surplus(me, among)
 
     async def _run(self) -> None:
         try:

@@ -30,6 +30,7 @@ from participant.runtime.execution.turns.handler_tasks import HandlerTask, Handl
 from participant.runtime.shared.user_code.exits import EXITS, contained
 from participant.runtime.shared.user_code.watch import WATCH
 from participant.state.fields import TURN_CONTEXT
+from protocol.control.load import WINDOW_NS
 
 if TYPE_CHECKING:
     import contextvars
@@ -230,7 +231,9 @@ class TurnExecutor:
         else:
             outside.run(self._finish, scheduled, turn, None)
         finally:
-            scheduled.times.add(self._clock.now() - began)
+            took = self._clock.now() - began
+            scheduled.times.add(took)
+            scheduled.shard_time.ns += min(took, WINDOW_NS)  # the rest belongs to windows that are over
             self._handlers.started.discard(task)
             self._handlers.running.pop(handler, None)
             handler.ended()

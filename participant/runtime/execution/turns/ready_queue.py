@@ -9,18 +9,20 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from participant.agents.hosting.host import AgentHost
+    from protocol.control.load import TurnTime
     from protocol.measures import DurationHistogram
 
 
 class ScheduledAgent:
     """One agent's scheduling state."""
 
-    __slots__ = ("host", "queued", "times", "wake_at", "wakes")
+    __slots__ = ("host", "queued", "shard_time", "times", "wake_at", "wakes")
 
-    def __init__(self, host: AgentHost, times: DurationHistogram) -> None:
+    def __init__(self, host: AgentHost, times: DurationHistogram, shard_time: TurnTime) -> None:
         self.host = host
         self.times = times
         """The turn duration histogram, shared by all agents of the kind."""
+        self.shard_time = shard_time
         self.queued = False
         """Whether `ReadyQueue.enqueue` must skip it: it is in the queue already, or is blocked."""
         self.wake_at = 0

@@ -52,6 +52,7 @@ from participant.runtime.execution.turns.throttler import Throttler
 from participant.runtime.execution.turns.wake_ups import WakeUps
 from participant.snapshots.sleepers import without_bodies
 from protocol.calls import SIGNAL
+from protocol.control.load import LoadMeter
 from protocol.errors import SnapshotError
 from protocol.limits import SLEEPING_MESSAGES_MAX, TURN_SLICE_NS
 from protocol.measures import HistogramsByName
@@ -182,6 +183,7 @@ class TurnScheduler(Part):
         self.controls: TaskControls | None = None
         """The paused and cancelled tasks; None while there are none."""
         self.times = HistogramsByName()
+        self.load = LoadMeter()
         self.turns_suspended = 0
         self.slice_ns_max = 0
 
@@ -607,7 +609,8 @@ class TurnScheduler(Part):
         host.calls_end_at_turn = None
         self._flows.priorities.setdefault(host.id.partition("/")[0], host.agent.__cleancut_priority__)
         host.in_thread = self._threads.run
-        scheduled = ScheduledAgent(host, self.times[host.id.partition("/")[0]])
+        shard_time = self.load.counter(host.id, on_demand=host.on_demand)
+        scheduled = ScheduledAgent(host, self.times[host.id.partition("/")[0]], shard_time)
         # Flagging an agent as queued keeps it out of the queue, so none of its turns starts.
         scheduled.queued = host in self._threads.abandoned or host.id in self.held or host.stored_snapshot is not None
         return scheduled
@@ -767,6 +770,7 @@ class TurnScheduler(Part):
         else:
             more = True
         scheduled.times.total += lap - began
+        scheduled.shard_time.ns += lap - began
         # Do this before the agent is queued again, so that timers fire even if it is never idle.
         if host.timers or host.wait_until or host.retries.held or host.parked is not None:
             self._wake_ups.schedule(scheduled)

@@ -129,8 +129,8 @@ def _released(
     """Return the unrouted messages that were held for the agents in `before`, but not for those suspended `after`."""
     name = f"unrouted messages of {snapshot.participant}"
     held = ((decode_envelope(data, name), data) for data in split_envelopes(joined(reader, snapshot.unrouted), name))
-    waited = kept_with(snapshot, before.agents, before.shards or NO_SHARDS)
-    waits = kept_with(snapshot, None) if after is None else kept_with(snapshot, after.agents, after.shards)
+    waited = kept_with(snapshot, before)
+    waits = kept_with(snapshot, None if after is None else after.row())
     return [delivery for delivery in held if waited(delivery[0]) and not waits(delivery[0])]
 
 

@@ -1,0 +1,112 @@
+"""``cleancut participants drain | undrain | rebalance``: move agents between running hosts."""
+
+from __future__ import annotations
+
+import time
+from typing import TYPE_CHECKING, Any, Final
+
+import click
+
+from coordinator.cli.arguments.settings import pass_session
+from coordinator.cli.display.output import listed, plural, print_json, print_table, say
+from coordinator.cli.exits import Exit, Failure
+from protocol.ids import participant_id
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from coordinator.cli.arguments.settings import Session
+
+_WAIT_SECONDS: Final = 120.0
+_POLL_SECONDS: Final = 0.25
+_no_wait_option = click.option("--no-wait", is_flag=True, help="Return before the shards have moved.")
+
+
+@click.command()
+@click.argument("name")
+@_no_wait_option
+@pass_session
+def drain(session: Session, *, name: str, no_wait: bool) -> None:
+    """Move all on-demand agents off a running participant, and keep it empty until `undrain`.
+
+    No step is interrupted. The command waits for two minutes, or for --timeout.
+    """
+    row = session.client.call("POST", "participants", participant_id(name), "drain")
+    if not no_wait:
+        row = _wait(session, lambda host: sum(host["shards"].values()) if host["id"] == name else 0)[name]
+    if row["agents"] and row["state"] != "left":
+        problem = f"{name} takes no shards now, but keeps the agents that are placed by name: {listed(row['agents'])}"
+        raise Failure(Exit.FAILED, problem, "stop it with SIGTERM, which hands them over", code="named-agents")
+    if session.as_json:
+        print_json(row)
+    else:
+        say(f"{name} is {'draining' if row['shards'] else 'drained'}")
+
+
+@click.command()
+@click.argument("name")
+@pass_session
+def undrain(session: Session, *, name: str) -> None:
+    """Give a drained participant its share of the agents again."""
+    row = session.client.call("POST", "participants", participant_id(name), "undrain")
+    if session.as_json:
+        print_json(row)
+    else:
+        say(f"{name} takes agents again")
+
+
+@click.command()
+@click.option("--dry-run", is_flag=True, help="Show the plan, and change nothing.")
+@_no_wait_option
+@pass_session
+def rebalance(session: Session, *, dry_run: bool, no_wait: bool) -> None:
+    """Move shards from busy participants to idle ones, by the turn time of the last minute.
+
+    `cleancut policy set --rebalance auto` does that continuously.
+    """
+    plan = _request_plan(session, dry_run=dry_run)
+    verb = "would move" if dry_run else "moving"
+    if plan["moves"] and not dry_run and not no_wait:
+        _wait(session, lambda host: host["shards_expected"])
+        verb = "moved"
+    if session.as_json:
+        print_json(plan)
+        return
+    rows = [
+        (host["participant"], f"{host['load']:.2f}", f"{host['load_after']:.2f}", host["swapped"])
+        for host in plan["hosts"]
+    ]
+    print_table(("PARTICIPANT", "LOAD", "AFTER", "SWAPPED"), rows, numbers=("LOAD", "AFTER", "SWAPPED"))
+    if plan["moves"]:
+        say(f"{verb} {plural(plan['moves'], 'shard')}")
+    else:
+        say("nothing to move: the load is even, or the busiest participant's work cannot be divided")
+
+
+def _request_plan(session: Session, *, dry_run: bool) -> dict[str, Any]:
+    """Repeat the request until all hosts have reported their load."""
+    deadline = time.monotonic() + (session.given.timeout or _WAIT_SECONDS)
+    while True:
+        try:
+            return dict(session.client.call("POST", "participants", "rebalance", body={"dry_run": dry_run}))
+        except Failure as failure:
+            if failure.code != "not-ready" or time.monotonic() >= deadline:
+                raise
+        time.sleep(1)
+
+
+def _wait(session: Session, unmoved: Callable[[dict[str, Any]], int]) -> dict[str, dict[str, Any]]:
+    """Wait until no participant has `unmoved` shards, and return the participants by id."""
+    deadline = time.monotonic() + (session.given.timeout or _WAIT_SECONDS)
+    while True:
+        hosts = session.client.read("participants", strict=True)["participants"]
+        remaining = sum(map(unmoved, hosts))
+        if not remaining:
+            return {host["id"]: host for host in hosts}
+        if time.monotonic() >= deadline:
+            hint = (
+                "they move when they can. A shard stays while a step runs, while epochs fail (see `cleancut status`), "
+                "or if it needs its host's own effect ledger (see that host's log)"
+            )
+            raise Failure(Exit.FAILED, f"{plural(remaining, 'shard')} did not move in time", hint, code="still-moving")
+        time.sleep(_POLL_SECONDS)
