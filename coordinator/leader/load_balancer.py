@@ -36,6 +36,7 @@ class AutoRebalance:
 
     def __init__(self) -> None:
         self._candidate: list[Move] = []
+        self._gain_required = _CONFIRMED_GAIN
         self._confirmations = 0
 
     def observe(self, hosts: Mapping[str, HostLoad]) -> list[Move]:
@@ -43,8 +44,9 @@ class AutoRebalance:
         loads = [host.total for host in hosts.values()]
         if not loads or max(loads) <= max(_LOAD_MIN, _SKEW_MAX * sum(loads) / len(loads)):
             self._candidate = []
-        elif gain(hosts, self._candidate) < _CONFIRMED_GAIN:
+        elif gain(hosts, self._candidate) < self._gain_required:
             self._candidate = plan_moves(hosts)
+            self._gain_required = max(_CONFIRMED_GAIN, gain(hosts, self._candidate) / 2)
             self._confirmations = 0
         else:
             self._confirmations += 1

@@ -1,7 +1,10 @@
 """Plans which shards to move so that the hosts have about the same load (`protocol.control.load`). No I/O.
 
-A plan consists of *swaps*: the busiest host trades a busy shard for the idlest shard of that kind at a less busy host.
+A plan consists of *swaps*: the busiest host trades a busy shard for a quiet shard of that kind at a less busy host.
 Each host thus keeps its number of shards, and `protocol.shards.EvenShares` has no reason to move them back.
+
+Measurements are noisy, and the most extreme ones are the most exaggerated. A plan that picked those would move less
+load than it predicts, so it takes the median of the suitable shards on both sides.
 """
 
 from __future__ import annotations
@@ -89,14 +92,14 @@ class _Planner:
             return False
         for other in others:
             if (swap := self._best_swap(busiest, other)) is not None:
-                kind, index = swap
-                self._move(kind, index, busiest, other)
-                self._move(kind, 0, other, busiest)
+                kind, given, taken = swap
+                self._move(kind, given, busiest, other)
+                self._move(kind, taken, other, busiest)
                 return True
         return False
 
-    def _best_swap(self, source: str, target: str) -> tuple[str, int] | None:
-        """Return the kind and index of the source's shard whose swap brings the two loads closest together."""
+    def _best_swap(self, source: str, target: str) -> tuple[str, int, int] | None:
+        """Return the kind and the indexes of two shards whose swap brings the hosts' loads closer together."""
         gap = self._loads[source] - self._loads[target]
         best = None
         best_relief = gap / 10_000  # not 0, or rounding would let two hosts merely trade their loads
@@ -104,13 +107,18 @@ class _Planner:
             theirs = self._unmoved[target].get(kind)
             if not theirs or len(self._groups | {(source, kind), (target, kind)}) > _GROUPS_MAX:
                 continue
-            idlest = theirs[0][0]
-            ideal = bisect_left(shards, (idlest + gap / 2, 0))
-            for index in range(max(0, ideal - 1), min(ideal + 1, len(shards))):
-                shifted = shards[index][0] - idlest
+            too_busy = bisect_left(shards, (theirs[0][0] + gap / 2, 0))
+            candidates = [too_busy] if too_busy < len(shards) else []
+            if too_busy:
+                comparable = bisect_left(shards, (shards[too_busy - 1][0] / 3, 0))
+                candidates.append((comparable + too_busy) // 2)
+            for given in candidates:
+                load = shards[given][0]
+                taken = bisect_left(theirs, (load / 2, 0)) // 2
+                shifted = load - theirs[taken][0]
                 relief = min(shifted, gap - shifted)
                 if relief > best_relief:
-                    best = kind, index
+                    best = kind, given, taken
                     best_relief = relief
         return best
 

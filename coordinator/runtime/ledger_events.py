@@ -43,6 +43,7 @@ from coordinator.ledger.commands import (
     ChangeLimitCommand,
     CloseGapCommand,
     ControlTaskCommand,
+    CordonCommand,
     DefineLimitCommand,
     ForgetRuleCommand,
     GrantCommand,
@@ -51,6 +52,7 @@ from coordinator.ledger.commands import (
     RebalanceCommand,
     RecordUsageCommand,
     ReleaseCommand,
+    ReserveCommand,
     ResumeCommand,
     RetainCommand,
     RetireCommand,
@@ -162,6 +164,8 @@ class LedgerEvents:
                 yield "participant-forgotten", {"participant": command.participant}
             case ResumeCommand():
                 yield "agents-resumed", {key: result[key] for key in ("participant", "agents", "former")}
+            case CordonCommand() | ReserveCommand():
+                pass  # the handovers that follow have their own events
             case RebalanceCommand():
                 for name, release in zip(result["participants"], command.releases, strict=True):
                     if name:

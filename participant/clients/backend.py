@@ -53,6 +53,11 @@ class Backend(Protocol):
     async def list_tasks(self, query: Mapping[str, str], seconds: float | None) -> dict[str, Any]:
         """Return a page as ``GET /v1/tasks`` does."""
 
+    async def forget_agents(self, pattern: str, seconds: float | None, *, dry_run: bool) -> list[str]: ...
+
+    async def erase_agents(self, body: Mapping[str, object], seconds: float | None) -> dict[str, Any]:
+        """Respond as ``POST /v1/agents/erase`` does."""
+
     async def pause(self) -> None:
         """Wait a moment before a request is repeated."""
 

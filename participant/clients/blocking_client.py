@@ -464,6 +464,18 @@ class BlockingClient:
         while (handle := thread.run(next_handle())) is not None:
             yield BlockingTaskHandle(handle, self._thread)
 
+    def forget_agents(self, pattern: str, *, dry_run: bool = False, timeout: float | None = 600) -> list[str]:
+        """See `Client.forget_agents`."""
+        return self._thread().run(self._client.forget_agents(pattern, dry_run=dry_run, timeout=timeout))
+
+    def erase_agents(
+        self, pattern: str, *, dry_run: bool = False, delete_folders: bool = False, timeout: float | None = 3600
+    ) -> dict[str, Any]:
+        """See `Client.erase_agents`."""
+        return self._thread().run(
+            self._client.erase_agents(pattern, dry_run=dry_run, delete_folders=delete_folders, timeout=timeout)
+        )
+
     def wait_quiet(self, *, timers: bool = False, timeout: float | None = 60) -> int:
         """See `Client.wait_quiet`."""
         return self._thread().run(self._client.wait_quiet(timers=timers, timeout=timeout))

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import os
+import secrets
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence
 from typing import Any, Final, Self, Unpack, overload
@@ -25,6 +26,7 @@ from participant.runtime.api.ingress.input_log import Taken
 from participant.runtime.api.ingress.reply_json import model_json
 from participant.runtime.execution.steps.settlement import AnswerResult, Question
 from participant.state.encoding.schema import type_name
+from protocol.agent_selection import AgentPattern
 from protocol.errors import Refused, Unsavable, describe
 from protocol.following import TranscriptUpdate
 from protocol.ids import agent_id
@@ -394,6 +396,44 @@ class Client(UndoMethods):
             if deadline.expired():
                 raise _incomplete("tasks", page["unanswered"])
             await self._backend.pause()
+
+    async def forget_agents(self, pattern: str, *, dry_run: bool = False, timeout: float | None = 600) -> list[str]:
+        """Delete the on-demand agents that match, and return their ids. It needs an operator's access token.
+
+        Args:
+            pattern: Such as ``customer/test-*``. In the name, ``*`` matches any text, and ``?`` one character.
+            dry_run: Only list them.
+            timeout: Seconds; None: no limit.
+
+        Raises:
+            Refused: The pattern is invalid, or a host is unavailable. Some agents may be forgotten already.
+        """
+        return await self._backend.forget_agents(AgentPattern(pattern).text, timeout, dry_run=bool(dry_run))
+
+    async def erase_agents(
+        self, pattern: str, *, dry_run: bool = False, delete_folders: bool = False, timeout: float | None = 3600
+    ) -> dict[str, Any]:
+        """Permanently erase the forgotten agents that match, and return the report of ``POST /v1/agents/erase``.
+
+        Args:
+            pattern: As in `forget_agents`.
+            dry_run: Only report what would be erased.
+            delete_folders: Also delete their workspace folders, except shared and adopted ones.
+            timeout: Seconds; None: no limit.
+
+        Raises:
+            Refused: ``not-forgotten``: call `forget_agents` first. ``not-erased``: it is incomplete; call it again.
+        """
+        body = {
+            "pattern": AgentPattern(pattern).text,
+            "dry_run": bool(dry_run),
+            "delete_folders": read_bool("delete_folders", delete_folders),
+            "token": secrets.token_hex(16),
+        }
+        report = await self._backend.erase_agents(body, timeout)
+        if problems := "; ".join(report["problems"]):
+            raise Refused("not-erased", f"the erasure is incomplete: {problems}. Repeat it when that is resolved")
+        return report
 
     async def wait_quiet(self, *, timers: bool = False, timeout: float | None = 60) -> int:
         """Wait until a snapshot shows no work left in any mailbox, turn or channel, and return its epoch.

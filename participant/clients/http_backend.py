@@ -167,6 +167,17 @@ class HttpBackend:
         async with self._within(seconds, "tasks"):
             return await self.link.ask("GET", "tasks", query=query, seconds=seconds)
 
+    async def forget_agents(self, pattern: str, seconds: float | None, *, dry_run: bool) -> list[str]:
+        body = {"pattern": pattern, "dry_run": dry_run}
+        async with self._within(seconds, "forget_agents"):
+            # A second request could delete new agents with the same names.
+            response = await self.link.ask("POST", "agents/forget", body=body, repeatable=dry_run, seconds=seconds)
+        return list(response["agents"])
+
+    async def erase_agents(self, body: Mapping[str, object], seconds: float | None) -> dict[str, Any]:
+        async with self._within(seconds, "erase_agents"):
+            return await self.link.ask("POST", "agents/erase", body=body, seconds=seconds)
+
     async def pause(self) -> None:
         await self.link.pause()
 

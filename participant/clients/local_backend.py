@@ -12,6 +12,7 @@ import asyncio
 import json
 import math
 from abc import ABC, abstractmethod
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar, Unpack
 
 import msgspec
@@ -21,7 +22,14 @@ from participant.runtime.api.calling.api_link import UNKNOWN_OUTCOME, ApiLink, E
 from participant.runtime.api.calling.retry_queue import new_backoff
 from participant.runtime.base.threads import in_thread
 from protocol.control.messages import Consult, Consulted
-from protocol.control.operator_requests import AnswerQuestion, ListQuestions, Page, ReadRecords, merged
+from protocol.control.operator_requests import (
+    AnswerQuestion,
+    ListQuestions,
+    Page,
+    ReadRecords,
+    forget_all_pages,
+    merged,
+)
 from protocol.control.tasks import controlled_states
 from protocol.errors import Overloaded, Refused
 from protocol.limits import CONSULT_ROWS_MAX
@@ -33,6 +41,7 @@ if TYPE_CHECKING:
     from participant.runtime.api.calling.stream import Stream
     from participant.runtime.api.calling.task_handle import TaskHandle
     from participant.runtime.api.ingress.input_log import Taken
+    from participant.runtime.lifecycle.folder_mode.open_folder import OpenFolder
     from participant.runtime.lifecycle.wiring import Wiring
     from protocol.control.operator_requests import ConsultRequest
 
@@ -56,6 +65,8 @@ class Host(Protocol):
     async def wait_quiet(self, *, timers: bool, timeout: float | None) -> int: ...
     async def _consult(self, request: Consult) -> Consulted: ...
     def _running(self) -> Wiring: ...
+    @property
+    def _open_folder(self) -> OpenFolder | None: ...
 
 
 class InProcessBackend(ABC):
@@ -141,6 +152,17 @@ class InProcessBackend(ABC):
             raise Refused("no-question", f"there is no question {token[:64]}")
         return await _consult(chosen, AnswerQuestion(token=token, answer=value, by="program"), seconds)
 
+    async def forget_agents(self, pattern: str, seconds: float | None, *, dry_run: bool) -> list[str]:
+        if down := self._unanswered(""):
+            raise Refused("not-ready", f"{down[0]['participant']} is not running; start it again first")
+        agents: list[str] = []
+        for member in self._members():
+            agents += await forget_all_pages(partial(_consult, member, seconds=seconds), pattern, dry_run=dry_run)
+        return sorted(agents)
+
+    async def erase_agents(self, body: Mapping[str, object], seconds: float | None) -> dict[str, Any]:
+        raise Refused("refused", "a cluster in memory cannot erase agents; test that with Participant(folder=...)")
+
     async def list_tasks(self, query: Mapping[str, str], seconds: float | None) -> dict[str, Any]:
         from protocol.offline.history import Lookup, Unanswered
         from protocol.offline.tasks import list_tasks, parse_task_query
@@ -220,6 +242,27 @@ class ParticipantBackend(InProcessBackend):
         if (coordinators := self._coordinators()) is not None:
             return await coordinators.list_tasks(query, seconds)
         return await super().list_tasks(query, seconds)
+
+    async def forget_agents(self, pattern: str, seconds: float | None, *, dry_run: bool) -> list[str]:
+        if (coordinators := self._coordinators()) is not None:
+            return await coordinators.forget_agents(pattern, seconds, dry_run=dry_run)
+        return await super().forget_agents(pattern, seconds, dry_run=dry_run)
+
+    async def erase_agents(self, body: Mapping[str, object], seconds: float | None) -> dict[str, Any]:
+        from participant.clients.discovery import Discovery
+        from participant.clients.http_backend import HttpBackend
+
+        if (coordinators := self._coordinators()) is not None:
+            return await coordinators.erase_agents(body, seconds)
+        if (folder := self._participant._open_folder) is None:
+            return await super().erase_agents(body, seconds)
+        # The leader's API runs an erasure, so a program in folder mode calls its own.
+        discovery = Discovery(folder=folder.path, database="", coordinators=(), token="", ca_file=None)
+        backend = HttpBackend(ApiLink(discovery.find, patient=True, direct=False))
+        try:
+            return await backend.erase_agents(body, seconds)
+        finally:
+            await backend.close()
 
     async def close(self) -> None:
         if self._http is not None:

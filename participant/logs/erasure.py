@@ -1,4 +1,4 @@
-"""Removes one agent's messages from the records of an input log, for ``cleancut agent erase``. No I/O.
+"""Removes some agents' messages from the records of an input log, for ``cleancut agent erase``. No I/O.
 
 Each message is replaced by a receipt for its idempotency key. Record numbers, which epochs refer to, stay the same. A
 rollback does not replay the message, and a sender's retry is still a duplicate.
@@ -15,18 +15,21 @@ from participant.logs.segment import array_header
 if TYPE_CHECKING:
     from participant.logs.inputs import LogRecord
     from participant.logs.parts import RecordRun
+    from protocol.agent_selection import AgentSelection
 
 
 class InputEraser:
-    """Selects and replaces the inputs to `agent`, up to the position `through` if one is given."""
+    """Selects and replaces the inputs to `agents`, up to the position `through` if one is given."""
 
-    def __init__(self, agent: str, through: int | None = None) -> None:
-        self._agent = agent
+    def __init__(self, agents: AgentSelection, through: int | None = None) -> None:
+        self._agents = agents
         self._through = through
-        self.needle = agent.encode()
+        self.needle = agents.prefix.encode()
         """Input is stored uncompressed, so data without these bytes need not be decoded."""
         self.count = 0
         """The inputs that `edit` has replaced."""
+        self.targets: set[str] = set()
+        """The agents of the inputs that were selected."""
 
     def selects(self, position: int, record: LogRecord) -> bool:
         """Whether to erase a record. Cancellation requests, which have no digest, hold only ids."""
@@ -34,7 +37,11 @@ class InputEraser:
             return False
         if not isinstance(record, InputRecord) or not record.digest:
             return False
-        return decode_envelope(record.envelope).target == self._agent
+        target = decode_envelope(record.envelope).target
+        if target not in self._agents:
+            return False
+        self.targets.add(target)
+        return True
 
     def edit(self, run: RecordRun) -> RecordRun:
         """Return consecutive records with the selected inputs replaced."""

@@ -8,7 +8,7 @@ in a cluster-wide order, so pages from several participants can be merged withou
 # No postponed annotations here: msgspec would compile each of them at every start.
 
 import json
-from collections.abc import Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Any, Final, Literal, NamedTuple, TypeAlias
 
 import msgspec
@@ -169,11 +169,34 @@ class ForgetAgent(msgspec.Struct, frozen=True, kw_only=True, tag="forget-agent")
     agent: str
 
 
-class EraseAgent(msgspec.Struct, frozen=True, kw_only=True, tag="erase-agent"):
-    """Run one phase of erasing a forgotten agent's data. An equal request polls the phase that is running."""
+class ForgetMatching(msgspec.Struct, frozen=True, kw_only=True, tag="forget-matching"):
+    """Delete one page of the on-demand agents that match a pattern. The response has ``agents`` and ``after``."""
 
-    agent: str
-    phase: Literal["preview", "erase", "purge", "folders"]
+    pattern: str
+    dry_run: bool
+    after: str = ""
+
+
+async def forget_all_pages(
+    ask: Callable[[ForgetMatching], Awaitable[dict[str, Any]]], pattern: str, *, dry_run: bool
+) -> list[str]:
+    """Ask one host until it has no more matching agents, and return their ids."""
+    agents: list[str] = []
+    after = ""
+    while True:
+        page = await ask(ForgetMatching(pattern=pattern, dry_run=dry_run, after=after))
+        agents += page["agents"]
+        if not (after := page["after"]):
+            return agents
+
+
+class EraseAgent(msgspec.Struct, frozen=True, kw_only=True, tag="erase-agent"):
+    """Run one phase of erasing forgotten agents' data. An equal request polls the phase that is running."""
+
+    agents: tuple[str, ...] = ()
+    pattern: str = ""
+    """Selects the agents instead, for ``find`` and ``search``."""
+    phase: Literal["progress", "find", "preview", "check", "erase", "purge", "folders", "search"]
     run: str
     """A random id, so that a new erasure never gets the findings of an abandoned one."""
     epoch: int = 0
@@ -181,6 +204,10 @@ class EraseAgent(msgspec.Struct, frozen=True, kw_only=True, tag="erase-agent"):
     incarnation: int = 0
     members: tuple[str, ...] = ()
     """All participants that get this request."""
+    retained: tuple[int, ...] = ()
+    """For ``search``: the epochs."""
+    progress: str = ""
+    """For ``progress``: what to keep for the next leader. Empty: only return what is kept."""
 
 
 class SaveOutsideEdits(msgspec.Struct, frozen=True, kw_only=True, tag="save-outside-edits"):
@@ -279,6 +306,7 @@ ConsultRequest: TypeAlias = (
     | ReadAgent
     | SaveOutsideEdits
     | EraseAgent
+    | ForgetMatching
     | FailureRequest
 )
 

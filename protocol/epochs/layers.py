@@ -207,14 +207,34 @@ def apply_layer(records: dict[str, bytes], data: bytes, name: str, undo: dict[st
     remaining = SNAPSHOT_OBJECT_BYTES_MAX
     for frame in frames:
         for agent, steps in _decoded(_page.decode, frame, name).items():
-            record = before = records.pop(agent, b"")
             if undo is not None:
-                undo.setdefault(agent, before)
-            for step in steps:
-                record = step if isinstance(step, bytes) else _patched(record, step, remaining, name)
-            remaining -= len(record) - len(before)
-            if record:
-                records[agent] = record
+                undo.setdefault(agent, records.get(agent, b""))
+            remaining -= _apply_steps(records, agent, steps, remaining, name)
+
+
+def skim_layer(records: dict[str, bytes], data: bytes, name: str) -> list[str]:
+    """Like `apply_layer`, but only for the records of no agent. Return the agents of which the layer has any bytes."""
+    frames = _frames(data, name)
+    next(frames, None)
+    agents = []
+    remaining = SNAPSHOT_OBJECT_BYTES_MAX
+    for frame in frames:
+        for key, steps in _decoded(_page.decode, frame, name).items():
+            if not is_agent(key):
+                remaining -= _apply_steps(records, key, steps, remaining, name)
+            elif any(steps):
+                agents.append(key)
+    return agents
+
+
+def _apply_steps(records: dict[str, bytes], key: str, steps: Iterable[Step], size_max: int, name: str) -> int:
+    """Change one record, and return by how many bytes it has grown."""
+    record = before = records.pop(key, b"")
+    for step in steps:
+        record = step if isinstance(step, bytes) else _patched(record, step, size_max, name)
+    if record:
+        records[key] = record
+    return len(record) - len(before)
 
 
 def packs_in(data: bytes, name: str) -> Iterator[str]:

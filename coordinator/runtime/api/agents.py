@@ -9,20 +9,32 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
+import msgspec
 from msgspec.structs import replace
 
 from coordinator.ledger.records import LOST
 from coordinator.runtime.api.erasure import AgentErasure
 from coordinator.runtime.api.operator_requests import QueryResult, document_of, pages_of
-from coordinator.runtime.api.routing import checked_agent
-from coordinator.runtime.http.errors import ApiError, json_answer, query_flag, query_number
+from coordinator.runtime.api.routing import checked_agent, checked_pattern
+from coordinator.runtime.http.errors import ApiError, json_answer, query_flag, query_number, read_object
 from protocol.control.alerts import DEAD_LETTERS, STOPPED
-from protocol.control.operator_requests import AGENTS_LISTED, ForgetAgent, ListAgents, Page, ReadAgent, agents_page
+from protocol.control.operator_requests import (
+    AGENTS_LISTED,
+    ForgetAgent,
+    ForgetMatching,
+    ListAgents,
+    Page,
+    ReadAgent,
+    agents_page,
+    forget_all_pages,
+)
 from protocol.errors import IllegalName
 from protocol.ids import check_name
 from protocol.limits import CONSULT_ROWS_MAX
+from protocol.shards import SHARDS
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -36,8 +48,18 @@ if TYPE_CHECKING:
     from protocol.shards import Shards
 
 _CONCURRENCY: Final = 32
+_FORGET_SECONDS_MAX: Final = 600.0
 _WAITS_SECONDS: Final = 2.0
 _SEARCH_CHARACTERS_MAX: Final = 1_000
+
+
+class ForgottenAgents(msgspec.Struct):
+    """The agents that matched a pattern."""
+
+    agents: list[str]
+    """Their ids, sorted."""
+    dry_run: bool
+    """Whether nothing was changed."""
 
 
 class AgentRequests:
@@ -265,6 +287,45 @@ class AgentRequests:
             self._service.events.record("agent-forgotten", time.time_ns() // 1_000_000, participant=record.id)
         return json_answer({"agent": agent, "forgotten": forgotten, "durable": durable}, status=200 if durable else 202)
 
+    async def forget_matching(self, request: web.Request) -> web.Response:
+        """Durably delete all on-demand agents that match a pattern.
+
+        Body:
+            pattern: Required. Such as ``customer/test-*``.
+            dry_run: true: only list them.
+
+        Returns:
+            `ForgottenAgents`.
+
+        Refusals:
+            not-ready: Shards of the kind are moving, or have no running host. Some agents may be forgotten already.
+        """
+        if not self._service.leads:
+            return await self._service.forward.pass_on(request, seconds_max=_FORGET_SECONDS_MAX)
+        body = await read_object(request, {"pattern": str, "dry_run": bool})
+        pattern = checked_pattern(body.get("pattern", ""))
+        dry_run = body.get("dry_run", False)
+        ledger = self._service.ledger
+
+        async def ask(record: ParticipantRecord, query: ForgetMatching) -> dict[str, Any]:
+            return document_of(record, await self._asking.ask(record, query))
+
+        version = ledger.state.topology.version
+        hosts = [record for record in ledger.participants.all() if record.live and record.shards.count(pattern.kind)]
+        hosted = sum(record.shards.count(pattern.kind) for record in hosts)
+        if pattern.kind in ledger.state.sharded and hosted < SHARDS:
+            problem = f"{SHARDS - hosted} shards of {pattern.kind} have no running host"
+            raise ApiError(409, "not-ready", problem, "see `cleancut participants`, and try again")
+        agents: list[str] = []
+        for record in hosts:
+            matches = await forget_all_pages(partial(ask, record), pattern.text, dry_run=dry_run)
+            agents += matches
+            if matches and not dry_run:
+                self._service.events.record("agent-forgotten", time.time_ns() // 1_000_000, participant=record.id)
+        if ledger.state.topology.version != version:
+            raise ApiError(409, "not-ready", "the hosts have changed, so agents may have been missed", "try again")
+        return json_answer(msgspec.to_builtins(ForgottenAgents(sorted(agents), dry_run)))
+
 
 def _kind(request: web.Request) -> str:
     try:
@@ -283,8 +344,11 @@ def add_agent_routes(
 ) -> None:
     """Register the routes for agents and timers."""
     requests = AgentRequests(service, reader, asking)
+    erasure = AgentErasure(service, asking)
     app.router.add_get("/v1/agents", requests.listed)
     app.router.add_get("/v1/timers", requests.timers)
     app.router.add_get("/v1/agents/{agent:.+}/state", requests.now)
     app.router.add_post("/v1/agents/{agent:.+}/forget", requests.forget)
-    app.router.add_post("/v1/agents/{agent:.+}/erase", AgentErasure(service, asking).erase)
+    app.router.add_post("/v1/agents/{agent:.+}/erase", erasure.erase)
+    app.router.add_post("/v1/agents/forget", requests.forget_matching)
+    app.router.add_post("/v1/agents/erase", erasure.erase_matching)

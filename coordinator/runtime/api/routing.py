@@ -9,7 +9,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Protocol
 
 from coordinator.runtime.http.errors import ApiError
-from protocol.errors import IllegalName
+from protocol.agent_selection import AgentPattern
+from protocol.errors import IllegalName, Refused
 from protocol.ids import AgentId, agent_id
 
 if TYPE_CHECKING:
@@ -22,6 +23,14 @@ if TYPE_CHECKING:
     from protocol.control.operator_requests import Listener, ReadReply
     from protocol.keys import ClusterKeys
     from protocol.members import Member
+
+
+def checked_pattern(text: str) -> AgentPattern:
+    """Parse a pattern of agents from a request."""
+    try:
+        return AgentPattern(text)
+    except Refused as error:
+        raise ApiError(400, "bad-value", str(error)) from None
 
 
 def checked_agent(text: str) -> AgentId:

@@ -268,11 +268,11 @@ class PagesToErase(NamedTuple):
         return [str(page) for page in (*self.owned, *self.unlinked)]
 
 
-def pages_to_erase(names: Iterable[str], agent: str, before: int | None) -> PagesToErase:
-    """Select from a folder's files what an agent saved before an epoch started, or at any time if that is None."""
+def pages_to_erase(names: Iterable[str], agents: Iterable[str], before: int | None) -> PagesToErase:
+    """Select from a folder's files what agents saved before an epoch started, or at any time if that is None."""
     pages = {page for page in map(Page.parse, names) if page}
-    owner = _owner(agent)
-    owned = {page for page in pages if page.owner == owner and (before is None or page.epoch < before)}
+    owners = set(map(_owner, agents))
+    owned = {page for page in pages if page.owner in owners and (before is None or page.epoch < before)}
     contents = {page for page in pages if page.owner == _NO_OWNER}
     linked = {page.content for page in pages - owned - contents}
     return PagesToErase(sorted(owned), sorted(contents - linked))

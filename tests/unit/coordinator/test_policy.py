@@ -58,6 +58,7 @@ def test_document_and_settings_are_the_same():
         "max_interval_ms": 9000,
         "durability": "turn",
         "keep_history_ms": 60_000,
+        "rebalance": "auto",
     }
     settings = PolicySettings.from_document(document)
     assert settings.interval_ns == 7_000_000

@@ -12,6 +12,7 @@ from coordinator.cli.arguments.command_line import with_connection_flags
 from coordinator.cli.arguments.id_prefixes import expand_prefixes, row_of
 from coordinator.cli.arguments.parameter_types import AGENT
 from coordinator.cli.arguments.settings import pass_session
+from coordinator.cli.commands.agents.matching import forget_matching, match_option, require_one_selection, yes_option
 from coordinator.cli.commands.agents.steps import DECISION_SECONDS, print_next_page, task_command, warn_unanswered
 from coordinator.cli.display.output import (
     field,
@@ -155,15 +156,24 @@ def resume(session: Session, *, name: AgentId) -> None:
 
 
 @click.command()
-@click.argument("name", type=AGENT, metavar="AGENT")
+@click.argument("name", type=AGENT, metavar="[AGENT]", required=False)
+@match_option
+@click.option("--dry-run", is_flag=True, help="With --match: list the agents, and change nothing.")
+@yes_option
 @pass_session
-def forget(session: Session, *, name: AgentId) -> None:
+def forget(session: Session, *, name: AgentId | None, pattern: str | None, dry_run: bool, yes: bool) -> None:
     """Delete an on-demand agent.
 
     Its state, timers, mailbox and dead letters are deleted, and a running turn is rolled back. Older epochs contain it
     until they are removed. The next message to this name creates a new agent. `cleancut agent erase` then removes its
     data from the logs.
     """
+    require_one_selection(name, pattern)
+    if name is None:
+        forget_matching(session, pattern or "", dry_run=dry_run, yes=yes)
+        return
+    if dry_run:
+        raise click.UsageError("--dry-run needs --match")
     # Never retried: a second request could delete a new agent with the same name.
     document = session.client.call(
         "POST",
@@ -175,7 +185,8 @@ def forget(session: Session, *, name: AgentId) -> None:
         timeout=session.given.timeout or DECISION_SECONDS,
     )
     if not field(document, "forgotten") and field(document, "durable"):
-        raise Failure(Exit.NOT_FOUND, f"there is no agent {name}", "see `cleancut agent list`", code="no-agent")
+        hint = "a pattern needs --match" if "*" in name else "see `cleancut agent list`"
+        raise Failure(Exit.NOT_FOUND, f"there is no agent {name}", hint, code="no-agent")
     _print_result(
         session, document, f"{name} is forgotten" if field(document, "forgotten") else f"there is no agent {name}"
     )

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import secrets
+import time
 from itertools import groupby
 from typing import TYPE_CHECKING, Any, Final
 
@@ -9,6 +11,7 @@ import click
 
 from coordinator.cli.arguments.parameter_types import AGENT
 from coordinator.cli.arguments.settings import pass_session
+from coordinator.cli.commands.agents.matching import confirm, match_option, require_one_selection, yes_option
 from coordinator.cli.display.output import format_time, listed, note, plural, print_json, print_table, say
 from coordinator.cli.display.store_versions import note_earlier_versions
 from coordinator.cli.exits import Exit, Failure
@@ -20,10 +23,13 @@ if TYPE_CHECKING:
     from protocol.ids import AgentId
 
 _WAIT_SECONDS: Final = 3_610.0
+_ELECTION_SECONDS: Final = 60.0
 
 
 @click.command()
-@click.argument("name", type=AGENT, metavar="AGENT")
+@click.argument("name", type=AGENT, metavar="[AGENT]", required=False)
+@match_option
+@yes_option
 @click.option("--dry-run", is_flag=True, help="Show what would be erased, and change nothing.")
 @click.option(
     "--delete-folders",
@@ -31,15 +37,27 @@ _WAIT_SECONDS: Final = 3_610.0
     help="Also delete its workspace folders, with any files that others have added. Shared and adopted folders stay.",
 )
 @pass_session
-def erase(session: Session, *, name: AgentId, dry_run: bool, delete_folders: bool) -> None:
+def erase(
+    session: Session, *, name: AgentId | None, pattern: str | None, yes: bool, dry_run: bool, delete_folders: bool
+) -> None:
     """Permanently erase the data of a forgotten agent.
 
     Removes its messages, step results, replies, history and saved files, and lists the epochs and workspace folders
     that still hold its data. The cluster must be running. If the command is interrupted, run it again.
     """
-    timeout = session.given.timeout or _WAIT_SECONDS
-    body = {"dry_run": dry_run, "delete_folders": delete_folders}
-    report = session.client.call("POST", "agents", *name.split("/", 1), "erase", body=body, timeout=timeout)
+    require_one_selection(name, pattern)
+    if name is not None:
+        report = _request(session, *name.split("/", 1), dry_run=dry_run, delete_folders=delete_folders)
+        if "*" in name:
+            note(f"{name} was taken as one agent's name; a pattern needs --match")
+    else:
+        if not dry_run and not yes:
+            confirm(session, "erase", _request(session, pattern=pattern, dry_run=True)["agents"])
+        report = _request(session, pattern=pattern, dry_run=dry_run, delete_folders=delete_folders)
+        if not session.as_json:
+            say(f"{plural(len(report['agents']), 'forgotten agent')}: {listed(report['agents'])}")
+        if report["skipped"]:
+            note(f"skipped, because they are not forgotten: {listed(report['skipped'])}")
     if session.as_json:
         print_json(report)
     else:
@@ -56,6 +74,28 @@ def erase(session: Session, *, name: AgentId, dry_run: bool, delete_folders: boo
     if report["problems"]:
         problem = f"the {'preview' if dry_run else 'erasure'} is incomplete: {'; '.join(report['problems'])}"
         raise Failure(Exit.FAILED, problem, "run the command again when that is resolved", shown=True)
+
+
+def _request(session: Session, *agent: str, **body: object) -> dict[str, Any]:
+    """Request an erasure. If the leader changes, have the next one continue it."""
+    client = session.client
+    client.get("policy")  # a cluster that is down from the start is an error at once
+    body["token"] = secrets.token_hex(16)
+    timeout = session.given.timeout or _WAIT_SECONDS
+    deadline = time.monotonic() + timeout
+    is_interrupted = False
+    while True:
+        try:
+            return dict(client.call("POST", "agents", *agent, "erase", body=body, timeout=timeout))
+        except Failure as failure:
+            if failure.exit == Exit.UNREACHABLE and failure.code != "not-erased":
+                is_interrupted = True
+            elif not (is_interrupted and failure.code in {"not-ready", "not-erased"}):
+                raise
+            deadline = min(deadline, time.monotonic() + _ELECTION_SECONDS)
+            if time.monotonic() >= deadline:
+                raise
+        time.sleep(1)
 
 
 def _print(report: dict[str, Any]) -> None:

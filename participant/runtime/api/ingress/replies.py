@@ -410,10 +410,10 @@ class Replies(Part):
         self._core.machine.inputs.forget(agent)
         self._key_upkeep.compact_if_due()
 
-    def evict(self, agent: str) -> None:
-        """Drop an erased agent's replies from the cache, which would serve them for another minute."""
+    def evict(self, agents: frozenset[str]) -> None:
+        """Drop erased agents' replies from the cache, which would serve them for another minute."""
         for request, cached in list(self._cached.items()):
-            if cached.agent == agent:
+            if cached.agent in agents:
                 self._cached_bytes -= cached.size
                 del self._cached[request]
 

@@ -11,6 +11,7 @@ from protocol.control.operator_requests import (
     AnswerQuestion,
     DecideLetters,
     ForgetAgent,
+    ForgetMatching,
     ReadReply,
     ReadStreams,
     ResumeAgent,
@@ -119,6 +120,8 @@ class Requests:
             self._send(await self._streams.serve(request, request.what), connection)
             return
         answer = await self._operator_answers.answer(request)
-        if isinstance(request.what, SettleEffect | AnswerQuestion | DecideLetters | ResumeAgent | ForgetAgent):
+        if isinstance(
+            request.what, SettleEffect | AnswerQuestion | DecideLetters | ResumeAgent | ForgetAgent | ForgetMatching
+        ):
             self._heartbeats.report_waiting()
         self._send(answer, connection)

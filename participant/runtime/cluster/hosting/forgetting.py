@@ -8,6 +8,8 @@ A *sleeper* is an agent that was evicted from memory. Waking it loads its state 
 from __future__ import annotations
 
 import logging
+from heapq import nsmallest
+from itertools import islice
 from typing import TYPE_CHECKING
 
 from participant.agents.calls.answers import FORGOTTEN
@@ -30,6 +32,10 @@ if TYPE_CHECKING:
     from participant.runtime.execution.turns.scheduler import TurnScheduler
     from participant.runtime.shared.core import Core
     from participant.runtime.shared.observer import Observer
+    from protocol.agent_selection import AgentPattern
+
+_PAGE_MAX = 100
+"""Agents that are forgotten without a pause. Each takes up to a millisecond of the event loop."""
 
 log = logging.getLogger("cleancut.participant")
 
@@ -69,6 +75,19 @@ class Forgetting(Part):
         self._scheduler.deliver(waiting, may_defer=False)
         if (new := self._core.roster.get(host.id)) is not None:
             pass_journals(host, new)
+
+    def matching(self, pattern: AgentPattern, after: str) -> tuple[list[str], str]:
+        """Return the matches among the next on-demand agents by id, and where to continue, or "" at the end."""
+        roster = self._core.roster
+        asleep = self._sleepers.asleep
+        prefix = pattern.prefix
+        known: set[str] = {host.id for host in roster.hosts if host.on_demand and not host.forgotten}
+        known.update(roster.backlog.by_agent, islice(asleep.after(max(after, prefix)), _PAGE_MAX))
+        if prefix in asleep:
+            known.add(prefix)
+        page = nsmallest(_PAGE_MAX, (agent for agent in known if agent > after and agent.startswith(prefix)))
+        matches = [agent for agent in page if agent in pattern]
+        return matches, page[-1] if len(page) == _PAGE_MAX else ""
 
     def forget_now(self, agent: str) -> bool:
         """Forget an agent with all its messages, whatever it is doing. Returns False if there is none."""

@@ -40,6 +40,7 @@ from protocol.control.operator_requests import (
     DecideLetters,
     EraseAgent,
     ForgetAgent,
+    ForgetMatching,
     ListAgents,
     ListEffects,
     ListLetters,
@@ -199,7 +200,7 @@ class OperatorAnswers:
             case ReadAgent():
                 host = next((candidate for candidate in self._hosts if candidate.id == request.agent), None)
                 return {**await agent_now(host, request, self._clock.now()), "participant": self._participant}
-            case ListLetters() | DecideLetters() | ResumeAgent() | ForgetAgent():
+            case ListLetters() | DecideLetters() | ResumeAgent() | ForgetAgent() | ForgetMatching():
                 return await answer_failures(self._failures, request)
             case _:
                 assert_never(request)

@@ -6,7 +6,15 @@ import heapq
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from protocol.control.operator_requests import Cursor, ForgetAgent, ListLetters, ResumeAgent, cursor_of, page_of
+from protocol.control.operator_requests import (
+    Cursor,
+    ForgetAgent,
+    ForgetMatching,
+    ListLetters,
+    ResumeAgent,
+    cursor_of,
+    page_of,
+)
 from protocol.limits import DECISION_SECONDS
 from protocol.offline.reader import shown_letter
 
@@ -18,7 +26,7 @@ if TYPE_CHECKING:
     from protocol.epochs.dead_letters import Letter
 
 
-async def answer_failures(failures: Failures, request: FailureRequest) -> dict[str, Any]:
+async def answer_failures(failures: Failures, request: FailureRequest | ForgetMatching) -> dict[str, Any]:
     """Carry out one request.
 
     Raises:
@@ -26,6 +34,9 @@ async def answer_failures(failures: Failures, request: FailureRequest) -> dict[s
     """
     if isinstance(request, ListLetters):
         return _page(failures, request)
+    if isinstance(request, ForgetMatching):
+        agents, after = await failures.forget_matching(request, seconds=DECISION_SECONDS)
+        return {"agents": agents, "after": after}
     if isinstance(request, ResumeAgent | ForgetAgent):
         decide = partial(failures.resume, by=request.by) if isinstance(request, ResumeAgent) else failures.forget
         decided = await decide(request.agent, seconds=DECISION_SECONDS)

@@ -21,6 +21,7 @@ from participant.events import AgentResumed, DeadLettersDropped, DeadLettersRetr
 from participant.logs.turns.records import DecidedRecord, ResumedRecord, UndeliveredRecord
 from participant.machine.events import EpochWanted, MessageIngested
 from participant.runtime.base.part import Part
+from protocol.agent_selection import AgentPattern
 from protocol.control.alerts import DEAD_LETTERS, STOPPED, Alert, one_line
 from protocol.epochs.course import PROGRAM
 from protocol.epochs.dead_letters import Letter
@@ -44,6 +45,7 @@ if TYPE_CHECKING:
     from participant.runtime.execution.turns.scheduler import TurnScheduler
     from participant.runtime.shared.core import Core
     from participant.runtime.shared.event_stream import EventStream
+    from protocol.control.operator_requests import ForgetMatching
 
 log = logging.getLogger("cleancut.participant")
 
@@ -360,6 +362,22 @@ class Failures(Part):
         self._require_not_moving(agent)
         # Also wait if there is none: it may have been forgotten a moment ago.
         return Decided(count=int(self._forgetting.forget_now(agent)), durable=await self._durable(seconds))
+
+    async def forget_matching(self, request: ForgetMatching, *, seconds: float) -> tuple[list[str], str]:
+        """Durably forget one page of `Forgetting.matching`, and return it."""
+        self._require_running()
+        self._require_not_leaving()
+        agents, after = self._forgetting.matching(AgentPattern(request.pattern), request.after)
+        if request.dry_run:
+            return agents, after
+        for agent in agents:
+            self._require_not_moving(agent)
+        for agent in agents:
+            self._forgetting.forget_now(agent)
+        # The last page waits even if it is empty, because an earlier request may have timed out.
+        if (agents or not after) and not await self._durable(seconds):
+            raise Refused("not-running", f"a crash of {self._core.id} could still bring the agents back; try again")
+        return agents, after
 
     def _resume(self, host: AgentHost, reason: str, by: str = "") -> None:
         if host.history is not None and host.mailbox:

@@ -408,16 +408,19 @@ class StepRunner(Part):
             oldest = await self.search(lambda view: view.first_closed(dead, oldest))
         return await self._ledger.ask(lambda: self.backend.prune(oldest, self._ledger.fence()))
 
-    async def erase(self, agent: str, tokens: list[str], erased: Callable[[Entry], Entry]) -> None:
-        """Replace these entries of a forgotten agent by their `erased` form, and delete all older copies."""
+    async def erase(self, agents: frozenset[str], tokens: list[str], erased: Callable[[Entry], Entry]) -> None:
+        """Replace these entries of forgotten agents by their `erased` form, and delete all older copies."""
         redact = self.extras.redact
         if redact is not None:
             await self._ledger.ask(lambda: redact(tokens, erased, self._ledger.fence()))
         elif tokens:
             raise Refused("refused", "the custom effect ledger cannot erase steps: give it the method `redact`")
-        if self.extras.purge is not None:
-            # Not through `ask`: a full disk must fail the erasure, and neither block it nor stop the participant.
-            await self.extras.purge(agent)
+        # Not through `ask`: a full disk must fail the erasure, and neither block it nor stop the participant.
+        if self.extras.purge_all is not None:
+            await self.extras.purge_all(agents)
+        elif self.extras.purge is not None:
+            for agent in sorted(agents):
+                await self.extras.purge(agent)
 
     def committed(self, epoch: int) -> None:
         if self.tokens.partial:

@@ -47,6 +47,7 @@ class OpenFolder:
         self._folder = folder
         self._port = port
         self.alone = folder.alone
+        self.path = folder.path
         self.http_address = ""
         self._exclusive = folder.alone or not named
         self._opened = AsyncExitStack()

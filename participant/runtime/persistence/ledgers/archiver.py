@@ -134,11 +134,11 @@ class Archiver:
         except StoreError as error:
             log.warning("cannot delete old step records from the disk yet: %s", error)
 
-    async def purge(self, agent: str) -> None:
-        """Leave only the current form of an agent's entries, and nothing of deleted ones. The caller holds the lock."""
+    async def purge(self, agents: frozenset[str]) -> None:
+        """Leave only the current form of agents' entries, and nothing of deleted ones. The caller holds the lock."""
         ledger = self._ledger
         if (archive := self.archive) is not None:
-            entries = (entry for entry in ledger.entries.values() if entry.agent == agent)
+            entries = (entry for entry in ledger.entries.values() if entry.agent in agents)
             rows = [(entry, ledger.retention_class(entry)) for entry in entries if archive.get(entry.token)]
             await self._log.wait_durable()  # the archive must never be ahead of the log
             if rows:

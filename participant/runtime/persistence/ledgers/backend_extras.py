@@ -46,6 +46,9 @@ class BackendExtras:
         self.statistics: Callable[[], dict[str, int]] = getattr(backend, "statistics", dict)
         self.expire: Callable[..., Coroutine[None, None, None]] | None = getattr(backend, "expire", None)
         self.redact: Callable[..., Coroutine[None, None, None]] | None = getattr(backend, "redact", None)
+        self.purge_all: Callable[[frozenset[str]], Coroutine[None, None, None]] | None = getattr(
+            backend, "purge_all_redacted", None
+        )
         self.purge: Callable[[str], Coroutine[None, None, None]] | None = getattr(backend, "purge_redacted", None)
         self.spare: Callable[[Iterable[str], FencingToken], Coroutine[None, None, None]] | None
         self.spare = getattr(backend, "spare", None)

@@ -332,8 +332,12 @@ class LocalEffects(BaseEffects):
 
     async def purge_redacted(self, agent: str) -> None:
         """Delete the older copies of an agent's entries from the archive, and drop them from the log."""
+        await self.purge_all_redacted(frozenset({agent}))
+
+    async def purge_all_redacted(self, agents: frozenset[str]) -> None:
+        """Like `purge_redacted` for each agent, but rewrite the archive only once."""
         async with self._lock:
-            await self._require_archiver().purge(agent)
+            await self._require_archiver().purge(agents)
 
     async def aclose(self) -> None:
         if self._archiver is not None:

@@ -89,10 +89,11 @@ class DepartedLog:
             for statement in (_DELETE_TURNS, EMPTY_TURNS):
                 self._run(_IF_DEPARTED + statement, before=base.position + 1)
 
-    def has_turns_of(self, agent: str) -> bool:
-        """Whether any remaining turn record may concern the agent."""
+    def has_turns_of(self, agents: tuple[str, ...]) -> bool:
+        """Whether any remaining turn record may concern one of the agents."""
         rows = self._run(f"SELECT data FROM cleancut_records WHERE {_TURNS}")
-        return any(agent.encode() in decompressed(data) for (data,) in rows)
+        records = (decompressed(data) for (data,) in rows)
+        return any(agent.encode() in record for record in records for agent in agents)
 
     def files(self, folder: str) -> list[str]:
         """List the files in one of the log's folders."""

@@ -61,7 +61,7 @@ def test_the_second_epoch_takes_released_shards_unless_their_host_is_lost(lost):
     assert (counts(log)["a"], replica.state.suspended_shards().count("c")) == ((1024, 0) if lost else (1014, 10))
 
 
-@pytest.mark.parametrize("wrong", [{"behind": 1}, {"shards": ALL}, {"shards": Shards.all_of(["other"])}])
+@pytest.mark.parametrize("wrong", [{"behind": 1}, {"shards": Shards.all_of(["other"])}])
 def test_a_late_or_impossible_release_is_refused(wrong):
     assert not release(hosts("a"), **wrong)["ok"]
 

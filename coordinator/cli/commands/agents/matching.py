@@ -1,0 +1,55 @@
+"""``--match`` of ``cleancut agent forget`` and ``erase``: previews the agents of a pattern, and asks to confirm."""
+
+from __future__ import annotations
+
+import sys
+from typing import TYPE_CHECKING, Final
+
+import click
+
+from coordinator.cli.display.output import listed, note, plural, print_json, say
+from coordinator.cli.exits import Exit, Failure
+
+if TYPE_CHECKING:
+    from coordinator.cli.arguments.settings import Session
+
+_FORGET_SECONDS: Final = 600.0
+
+match_option = click.option(
+    "--match", "pattern", metavar="PATTERN", help="All agents like 'customer/test-*'. * is any text, ? one character."
+)
+yes_option = click.option("--yes", is_flag=True, help="With --match: do not ask for confirmation.")
+
+
+def require_one_selection(name: str | None, pattern: str | None) -> None:
+    """Reject a command line with both or neither."""
+    if (name is None) == (pattern is None):
+        raise click.UsageError("give either one AGENT, or --match with a pattern in quotes")
+
+
+def confirm(session: Session, verb: str, agents: list[str]) -> None:
+    """Show the agents, and raise `Failure` unless a person agrees."""
+    note(f"this would {verb} {plural(len(agents), 'agent')}: {listed(agents)}")
+    interactive = not session.as_json and sys.stdin.isatty() and sys.stderr.isatty()
+    if not (interactive and click.confirm("Continue?", default=False, err=True)):
+        raise Failure(Exit.REFUSED, "nothing was changed", "confirm with --yes", code="not-confirmed")
+
+
+def forget_matching(session: Session, pattern: str, *, dry_run: bool, yes: bool) -> None:
+    """Run ``agent forget --match``."""
+
+    def request(*, preview: bool) -> list[str]:
+        body = {"pattern": pattern, "dry_run": preview}
+        timeout = session.given.timeout or _FORGET_SECONDS
+        document = session.client.call("POST", "agents", "forget", body=body, repeatable=preview, timeout=timeout)
+        if not document["agents"]:
+            raise Failure(Exit.NOT_FOUND, f"no agent matches {pattern}", "see `cleancut agent list`", code="no-agent")
+        return list(document["agents"])
+
+    if not dry_run and not yes:
+        confirm(session, "forget", request(preview=True))
+    agents = request(preview=dry_run)
+    if session.as_json:
+        print_json({"agents": agents, "dry_run": dry_run})
+    else:
+        say(f"{'would forget' if dry_run else 'forgot'} {plural(len(agents), 'agent')}: {listed(agents)}")
