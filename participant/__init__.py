@@ -89,7 +89,12 @@ if TYPE_CHECKING:
         BlockingClient as BlockingClient,
         BlockingStream as BlockingStream,
         BlockingTaskHandle as BlockingTaskHandle,
+        BlockingWorkflowHandle as BlockingWorkflowHandle,
     )
+    from participant.clients.workflow_handle import WorkflowHandle as WorkflowHandle
+    from participant.workflows.context import ChildWorkflow as ChildWorkflow, WorkflowContext as WorkflowContext
+    from participant.runtime.execution.transactions.decorator import transaction as transaction
+    from participant.workflows.decorator import workflow as workflow
     from participant.clients.client import Client as Client
     from participant.runtime.participant import Participant as Participant
     from participant.runtime.execution.steps.settlement import (
@@ -171,7 +176,16 @@ else:
             "participant.hooks": ("Hook", "StepInfo", "ThreadInfo", "TurnInfo", "WaitInfo"),
             "participant.rules.cut": ("EpochView",),
             "participant.rules.rule": ("Rule", "Verdict", "rule"),
-            "participant.clients.blocking_client": ("BlockingClient", "BlockingStream", "BlockingTaskHandle"),
+            "participant.clients.blocking_client": (
+                "BlockingClient",
+                "BlockingStream",
+                "BlockingTaskHandle",
+                "BlockingWorkflowHandle",
+            ),
+            "participant.clients.workflow_handle": ("WorkflowHandle",),
+            "participant.workflows.context": ("ChildWorkflow", "WorkflowContext"),
+            "participant.runtime.execution.transactions.decorator": ("transaction",),
+            "participant.workflows.decorator": ("workflow",),
             "participant.clients.client": ("Client",),
             "participant.runtime.api.calling.stream": ("Stream",),
             "participant.runtime.api.calling.task_handle": ("TaskHandle",),

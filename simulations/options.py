@@ -72,6 +72,7 @@ OPT_IN_WORKLOADS: Final = (
     "limits",
     "backlog",
     "waiters",
+    "workflows",
     "tasks",
     "keys",
     "erasure",
@@ -381,7 +382,7 @@ def check_run(run: Run) -> None:
 
         _known("mutant", options.mutant, tuple(MUTANTS))
     bounds = dict(BOUNDS)
-    if options.workload in {"tasks", "left-out", "waiters", "edits"}:
+    if options.workload in {"tasks", "left-out", "waiters", "workflows", "edits"}:
         # These workloads need no peer, and some of their seeds generate a single participant.
         bounds["nodes"] = (1, BOUNDS["nodes"][1])
     for name, (low, high) in bounds.items():

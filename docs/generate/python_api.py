@@ -34,6 +34,11 @@ SECTIONS: Final = {
     "Participants": ("participant",),
     "Clients": ("participant.clients.client", "participant.clients.blocking_client", "protocol.following"),
     "Tasks": ("participant.runtime.api.calling.task_handle", "protocol.control.tasks"),
+    "Workflows": (
+        "participant.workflows",
+        "participant.clients.workflow_handle",
+        "participant.runtime.execution.transactions",
+    ),
     "Events": ("participant.events",),
     "Errors": ("protocol.errors", "participant.agents.calls.errors"),
     "Stores and stored epochs": ("protocol.offline", "protocol.storage", "protocol.ports.ObjectStore"),
@@ -71,6 +76,7 @@ FOR_THE_PARTICIPANT: Final = {
 """Members that have no underscore only because other parts of Cleancut use them."""
 ONLY: Final[dict[str, set[str]]] = {
     "KeyedState": {"scan"},
+    "WorkflowContext": {"name", "receive", "set_status", "start", "call_workflow"},
     **{name: set() for name in ("ParticipantConfig", "FilesystemStore", "MemoryStore")},
     **{name: set() for name in ("FileSink", "HttpSink", "SqlSink")},
     "MemorySink": {"values"},
@@ -80,6 +86,10 @@ GIVEN_TO_USERS: Final = {
     "BlockingContext",
     "BlockingStream",
     "BlockingTaskHandle",
+    "WorkflowHandle",
+    "WorkflowContext",
+    "ChildWorkflow",
+    "BlockingWorkflowHandle",
     "Context",
     "Cut",
     "EpochReader",

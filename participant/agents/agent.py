@@ -152,6 +152,16 @@ def _never_awaits(code: types.CodeType) -> bool:
     )
 
 
+class _Name:
+    """`Agent.name`. It has no setter, so a field or an attribute that a class gives this name takes precedence."""
+
+    def __get__(self, agent: Agent | None, owner: type | None = None) -> str:
+        # A dataclass would take a class attribute for a default, and a class with `__getattr__` may supply its own.
+        if agent is None or hasattr(owner, "__getattr__"):
+            raise AttributeError("name")
+        return agent.id.partition("/")[2]
+
+
 class Agent:
     """One actor. Subclass it; see the module's documentation.
 
@@ -197,11 +207,16 @@ class Agent:
     __cleancut_priority__: ClassVar[int] = 0
     __cleancut_retry_points__: ClassVar[bool] = False
     __cleancut_undo__: ClassVar[int] = 0
+    __cleancut_context__: ClassVar[type[Context]] = Context
+    __cleancut_fallback__: ClassVar[Handler | None] = None
+    """For a workflow: gets the undecoded body of each message that has no handler."""
     __cleancut_kinds__: ClassVar[tuple[str, ...]] = ()
     """The class's own kind, and those that it had before."""
 
     id: AgentId
     """``kind/name``."""
+    name: Any = _Name()
+    """The second half of `id`, unless the class uses this attribute itself."""
     _cc_state: AgentState
     _cc_cells: dict[str, Any]
 
@@ -219,6 +234,9 @@ class Agent:
         **rest: Any,  # noqa: ANN401 - for other bases' class arguments
     ) -> None:
         super().__init_subclass__(**rest)
+        definers = [base for base in cls.__mro__ if "name" in vars(base)]
+        if definers[0] is Agent and len(definers) > 1:
+            cls.name = vars(definers[1])["name"]  # of a mixin that is listed after `Agent`
         cls.kind = check_name("agent kind", cls.__name__.lower() if kind is None else kind)
         if state_version is not None:
             cls.state_version = state_version

@@ -71,6 +71,7 @@ if TYPE_CHECKING:
     from participant.effects.entries import Entry
     from participant.runtime.execution.replay.history_store import HistoryLedger
     from participant.runtime.execution.replay.run import HandlerRun
+    from participant.runtime.execution.turns.exchanges import Exchanges
     from protocol.epochs.journal import Position
 
     ContextHost = AgentHost
@@ -157,6 +158,14 @@ class Caller(Protocol):
 
     def commit(self, context: Context) -> Coroutine[Any, Any, None]: ...
 
+    def exchanges(self) -> Exchanges:
+        """Sends and receives messages during a workflow's turn."""
+        ...
+
+    def key_lifetime(self) -> float:
+        """How many seconds an idempotency key is kept."""
+        ...
+
     def interrupt(self, context: Context) -> None:
         """Raise `asyncio.CancelledError` in the handler of a cancelled turn, and cancel its pending requests."""
         ...
@@ -188,6 +197,10 @@ class Steps(Protocol):
 
     async def entry(self, token: str) -> Entry | None:
         """Return the effect ledger's entry with this step id, if any."""
+        ...
+
+    def ledger_id(self) -> str:
+        """Identify the effect ledger among those of all clusters."""
         ...
 
     def now_of(self, context: Context) -> Now:
@@ -693,6 +706,10 @@ class Context:
         timers = self.timers = self.timers or []
         timers.append((delay, *delivery))
 
+    def open_work(self) -> tuple[ContextHost, None]:
+        """Internal: see `participant.agents.hosting.reading.ReadRequest`."""
+        return self.host, None
+
     def wall(self) -> int:
         """Internal: the unrecorded wall-clock time, in nanoseconds since 1970."""
         assert self.host.caller is not None, "turns have a scheduler"
@@ -897,10 +914,23 @@ class Context:
             LocalProtocolError: Inside a step that must not be repeated, after the turn, or without an effect ledger.
         """
         calls, steps = self._calls_begun()
+        self._warn_if_holding_back()
         call = ask_call(
             self.host.id, calls, question, answer=answer, key=key, timeout=timeout, intent=intent, diverged=diverged
         )
         return steps.step(self, calls, call)
+
+    def _warn_if_holding_back(self) -> None:
+        turn = self.host.turn
+        if turn is None:
+            return
+        context = turn.context
+        if context.sends or context.outputs or any(timer.type != CANCEL_TIMER_TYPE for _, timer, _ in context.timers):
+            warn_once(
+                f"{turn.handler_name} waits for a person while it has unsent messages, timers or outputs, which leave "
+                "only when the handler ends. To send them now, put them and `await ctx.commit()` under "
+                "`if not ctx.committed:`. For a reminder, give ctx.ask a timeout, or write the process as a @workflow"
+            )
 
     def now(self) -> datetime:
         """The time, in UTC. A turn that runs again gets the same time at the same place.

@@ -21,10 +21,12 @@ from participant.agents.hosting.cancelling import WhenBusy
 from participant.agents.messaging.typed import AsyncHandler, M, PlainHandler, T, Target, addressed
 from participant.clients.backend import InputOptions
 from participant.clients.client import Client
+from participant.clients.workflow_handle import WorkflowHandle
 from participant.runtime.api.calling.stream import Reply_co, Stream
 from participant.runtime.api.calling.task_handle import TaskHandle
 from participant.runtime.api.ingress.input_log import Taken
 from participant.runtime.execution.steps.settlement import AnswerResult, Question
+from participant.workflows.definition import Arguments, Workflow
 from protocol.control.tasks import TaskStatus
 from protocol.errors import Refused
 from protocol.following import TranscriptUpdate
@@ -183,6 +185,22 @@ class BlockingTaskHandle:
     def retry_failed(self, *, timeout: float | None = 60) -> int:
         """See `TaskHandle.retry_failed`."""
         return self._thread().run(self._handle.retry_failed(timeout=timeout))
+
+
+class BlockingWorkflowHandle(BlockingTaskHandle, Generic[T]):
+    """What `BlockingClient.start` returns: a `WorkflowHandle` without ``await``."""
+
+    def __init__(self, handle: WorkflowHandle[T], thread: Callable[[], _LoopThread]) -> None:
+        super().__init__(handle, thread)
+        self._workflow = handle
+        self.id = handle.id
+        """See `WorkflowHandle.id`."""
+        self.name = handle.name
+        """See `WorkflowHandle.name`."""
+
+    def result(self, timeout: float | None = None) -> T:
+        """See `WorkflowHandle.result`."""
+        return self._thread().run(self._workflow.result(timeout))
 
 
 class BlockingClient:
@@ -475,6 +493,47 @@ class BlockingClient:
         return self._thread().run(
             self._client.erase_agents(pattern, dry_run=dry_run, delete_folders=delete_folders, timeout=timeout)
         )
+
+    def start(
+        self,
+        workflow: type[Workflow[T, *Arguments]],
+        name: str,
+        /,
+        *arguments: *Arguments,
+        labels: Mapping[str, str] | None = None,
+        headers: Mapping[str, str] | None = None,
+        timeout: float | None = 30,
+    ) -> BlockingWorkflowHandle[T]:
+        """See `Client.start`."""
+        starting = self._client.start(workflow, name, *arguments, labels=labels, headers=headers, timeout=timeout)
+        return BlockingWorkflowHandle(self._thread().run(starting), self._thread)
+
+    def workflow(self, workflow: type[Workflow[T, *Arguments]], name: str, /) -> BlockingWorkflowHandle[T]:
+        """See `Client.workflow`."""
+        return BlockingWorkflowHandle(self._client.workflow(workflow, name), self._thread)
+
+    def workflows(
+        self,
+        workflow: type[Workflow[T, *Arguments]],
+        /,
+        *,
+        labels: Mapping[str, str] | None = None,
+        state: str = "",
+        status: str = "",
+        partial: bool = False,
+        timeout: float | None = 30,
+    ) -> Iterator[BlockingWorkflowHandle[T]]:
+        """See `Client.workflows`."""
+        thread = self._thread()
+        handles = self._client.workflows(
+            workflow, labels=labels, state=state, status=status, partial=partial, timeout=timeout
+        )
+
+        async def next_handle() -> WorkflowHandle[T] | None:
+            return await anext(handles, None)
+
+        while (handle := thread.run(next_handle())) is not None:
+            yield BlockingWorkflowHandle(handle, self._thread)
 
     def wait_quiet(self, *, timers: bool = False, timeout: float | None = 60) -> int:
         """See `Client.wait_quiet`."""

@@ -17,6 +17,7 @@ from participant.agents.hosting.cancelling import WhenBusy
 from participant.agents.messaging.typed import AsyncHandler, M, PlainHandler, T, Target, addressed
 from participant.agents.steps.rules import nanoseconds
 from participant.clients.backend import Backend, InputOptions
+from participant.clients.workflow_handle import WorkflowHandle
 from participant.logs.inputs import check_token
 from participant.runtime.api.calling.api_link import NOT_REACHED, ApiLink
 from participant.runtime.api.calling.stream import Stream
@@ -26,6 +27,7 @@ from participant.runtime.api.ingress.input_log import Taken
 from participant.runtime.api.ingress.reply_json import model_json
 from participant.runtime.execution.steps.settlement import AnswerResult, Question
 from participant.state.encoding.schema import type_name
+from participant.workflows.definition import Arguments, Workflow, definition_of
 from protocol.agent_selection import AgentPattern
 from protocol.errors import Refused, Unsavable, describe
 from protocol.following import TranscriptUpdate
@@ -374,15 +376,74 @@ class Client(UndoMethods):
             ConfigError: A filter is invalid.
             Refused: ``no-history``: the cluster keeps none. ``not-reached``: the list would be incomplete.
         """
+        filters = {"state": state, "kind": kind, "prefix": prefix}
+        async for row in self._task_rows(filters, labels, timeout, partial=partial):
+            yield self.task(row["token"])
+
+    async def start(
+        self,
+        workflow: type[Workflow[T, *Arguments]],
+        name: str,
+        /,
+        *arguments: *Arguments,
+        labels: Mapping[str, str] | None = None,
+        headers: Mapping[str, str] | None = None,
+        timeout: float | None = 30,
+    ) -> WorkflowHandle[T]:
+        """Start a workflow, unless it was started before under this name. It is durable when this returns.
+
+        Args:
+            workflow: A function with `workflow`.
+            name: The idempotency key. The workflow's address and its task's token are ``kind/name``.
+            arguments: The function's arguments after ``ctx``.
+            labels: As for `ingest`.
+            headers: As for `ingest`.
+            timeout: Seconds to wait for the start, not for the result.
+
+        Raises:
+            Refused: ``token-conflict``: the name was started with other arguments. Otherwise as for `ingest`.
+        """
+        definition = definition_of(workflow)
+        agent = definition.agent_id(name)
+        message = definition.input_message(arguments)
+        await self.ingest(agent, message, token=agent, call=True, labels=labels, headers=headers, timeout=timeout)
+        return WorkflowHandle(self, definition, agent, started_with=message)
+
+    def workflow(self, workflow: type[Workflow[T, *Arguments]], name: str, /) -> WorkflowHandle[T]:
+        """Return a handle for a workflow that any process has started."""
+        definition = definition_of(workflow)
+        return WorkflowHandle(self, definition, definition.agent_id(name))
+
+    async def workflows(
+        self,
+        workflow: type[Workflow[T, *Arguments]],
+        /,
+        *,
+        labels: Mapping[str, str] | None = None,
+        state: str = "",
+        status: str = "",
+        partial: bool = False,
+        timeout: float | None = 30,
+    ) -> AsyncIterator[WorkflowHandle[T]]:
+        """Iterate over the runs that have a task of their own, as `tasks` does. `status` is that of ``set_status``."""
+        definition = definition_of(workflow)
+        filters = {"state": state, "status": status, "kind": definition.kind}
+        async for row in self._task_rows(filters, labels, timeout, partial=partial):
+            if row["agent"].startswith(f"{definition.kind}/") and definition.is_input(row["type"]):
+                yield WorkflowHandle(self, definition, row["agent"], token=row["token"])
+
+    async def _task_rows(
+        self, filters: dict[str, str], labels: Mapping[str, str] | None, timeout: float | None, *, partial: bool
+    ) -> AsyncIterator[dict[str, Any]]:
         from protocol.offline.tasks import parse_task_query
 
-        query = {"state": state, "kind": kind, "prefix": prefix, "limit": str(_TASKS_PER_PAGE)}
+        query = filters | {"limit": str(_TASKS_PER_PAGE)}
         query |= {f"label.{name}": value for name, value in (labels or {}).items()}
         parse_task_query(query)
         while True:
             page = await self._page_of_tasks(query, timeout, partial=partial)
             for row in page["tasks"]:
-                yield self.task(row["token"])
+                yield row
             if not page["before"]:
                 return
             query["before"] = page["before"]

@@ -44,6 +44,8 @@ def is_quiet(host: AgentHost) -> bool:
 
 
 def _stays_suspended(host: AgentHost) -> bool:
+    if host.has_news_for_suspended_turn:
+        return False
     return host.suspended_turn is not None and len(host.mailbox) <= (
         SLEEPING_MESSAGES_MAX if host.stored_snapshot is None else 0
     )

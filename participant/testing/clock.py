@@ -48,6 +48,9 @@ class ManualClock:
         self._stopwatch += _STOPWATCH_TICK_NS
         return self._stopwatch
 
+    skips_idle_scans = True
+    """Looking for idle agents twice a minute would make each simulated day take real seconds."""
+
     probe_pause_ns_max = 86_400 * NS_PER_SECOND
     """Cap on the backoff between deadlock probes. With a low cap, each simulated hour would take real seconds."""
 

@@ -22,7 +22,10 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import shutil
+import tempfile
 import warnings
+import weakref
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime, timedelta
@@ -180,6 +183,10 @@ class Cluster(UndoMethods):
         """The first error since the last one was raised. Later ones are often its consequences, and are only logged."""
         self._has_started = False
         self._local = local
+        if local is None and any(cls.__cleancut_fallback__ for cls in self._hosted):
+            # A workflow's name is an idempotency key, and those need an input log.
+            self._local = tempfile.mkdtemp(prefix="cleancut-test-")
+            weakref.finalize(self, shutil.rmtree, self._local, ignore_errors=True)
         self._idle_after = idle_after
         self._max_steps = max_steps
         self._durability = durability
@@ -468,6 +475,9 @@ class Cluster(UndoMethods):
         everybody = self.participants.values()
         if self.hub.carrying or any(member.outgoing_bytes or _writes_turns(member) for member in everybody):
             return False
+        for member in everybody:
+            if (suspended := _driver(member).sleeping.of(agent)) is not None:
+                return suspended.until is not None
         host = next(filter(None, (_driver(member).roster.get(agent) for member in everybody)), None)
         if host is None or (host.questions and all(question.deadline is None for question in host.questions.values())):
             return False
@@ -590,6 +600,8 @@ class Cluster(UndoMethods):
         )
         while True:
             await self._idle()
+            for participant in self.participants.values():
+                _driver(participant).sleepers.watch_if_changed()
             at = self.clock.next_at
             if at is None or at > end:
                 break

@@ -143,6 +143,8 @@ class TaskStatus(msgspec.Struct, kw_only=True):
     ``undone`` and ``done``. A failed or cancelled task may still have work: see ``finished``."""
     finished: bool = False
     """No message of the task is left in any mailbox, timer, turn or channel, and no crash can change that."""
+    status: str = ""
+    """From a `WorkflowHandle`: the workflow's latest ``ctx.set_status``."""
     agent: str = ""
     """The agent that received its first message; empty if that is not known."""
     labels: dict[str, str] = {}

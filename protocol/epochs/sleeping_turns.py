@@ -49,6 +49,12 @@ class SleepingTurn(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     throttled: bool = False
     """It waits for a permit, and runs when this process recalls it. `until` is then the time of its suspension. The
     flag is never stored, so any other process finds the turn due."""
+    receives: tuple[str, ...] = ()
+    """The message types for which a workflow waits. Any new message resumes it, since its code may have changed."""
+    last_seen: bytes = b""
+    """With `receives`: the id of the last message in the mailbox when the turn was suspended."""
+    status: str = ""
+    """A workflow's status."""
 
     def shifted(self, ns: int) -> "SleepingTurn":
         """Return a copy with all times moved `ns` later."""

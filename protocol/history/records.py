@@ -97,6 +97,8 @@ class Turn(msgspec.Struct, array_like=True, tag=TAG, gc=False):
     """The agent's original name, if a restore renamed it."""
     parked: bool = False
     """It is open, and waits for a decision."""
+    status: str = ""
+    """In a note: the status that a workflow has just set."""
 
     @property
     def began(self) -> int:
@@ -187,6 +189,7 @@ def mapped(turn: Turn, value: Callable[[bytes], bytes], text: Callable[[str], st
         turn,
         message=message(turn.message),
         reason=turn.reason and text(turn.reason),
+        status=turn.status and text(turn.status),
         steps=list(map(step, turn.steps)),
         sends=list(map(message, turn.sends)),
         timers=[(delay, message(timer)) for delay, timer in turn.timers],

@@ -27,6 +27,8 @@ STATES: Final = (FAILED, WAITING, RUNNING, CANCELLED, UNDONE, DONE)
 """In priority order: a task in several states is shown with the first."""
 INPUT: Final = ""
 """The facet of the tasks whose input has a record in the block."""
+STATUS_FACET: Final = "status: "
+"""The facet of the tasks whose first workflow sets a status in the block. Another facet appends that status."""
 ANY_STATE: Final = -1
 """`Summary.states` of a block from a release that did not store them."""
 
@@ -111,6 +113,9 @@ def summary_of(turns: Iterable[Turn]) -> Summary:
         facets[message.target.partition("/")[0]].add(task)
         if starts_task(message):
             facets[INPUT].add(task)
+            if turn.status:
+                facets[STATUS_FACET].add(task)
+                facets[STATUS_FACET + turn.status].add(task)
         for name, value in message.headers:
             if name.startswith(LABEL):
                 facets[f"{name.removeprefix(LABEL)}={value}"].add(task)

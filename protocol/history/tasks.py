@@ -33,6 +33,7 @@ from protocol.history.summaries import (
     FAILED,
     INPUT,
     STATES,
+    STATUS_FACET,
     Mark,
     Summary,
     decode_done,
@@ -62,6 +63,8 @@ class TaskQuery(msgspec.Struct, frozen=True, kw_only=True):
 
     state: str = ""
     kind: str = ""
+    status: str = ""
+    """Matches the tasks that have ever had this status. `TaskMatch.status` is the current one."""
     prefix: str = ""
     labels: dict[str, str] = {}
     since: int = 0
@@ -84,6 +87,7 @@ class TaskMatch(NamedTuple):
     """The oldest record of its input, or else its oldest one."""
     cause: Turn | None
     """The record that gives it its state."""
+    status: str = ""
 
 
 class _Block:
@@ -157,7 +161,7 @@ class TaskReader(HistoryReader):
 
     def _recent(self, wanted: TaskQuery, unstored: _Block, present: _Block) -> list[TaskMatch]:
         """Return the first matches, as far as a window has them."""
-        filtered = wanted.state or wanted.kind or wanted.labels
+        filtered = wanted.state or wanted.kind or wanted.labels or wanted.status
         count = wanted.limit * (_OVERSAMPLING if filtered else 1) + 1
         for size in _WINDOWS:
             window, floor = self._window(size)
@@ -307,7 +311,9 @@ class TaskReader(HistoryReader):
             here = sort_keys.keys() & decode_tasks(block.summary.tasks).keys()
             begins |= dict.fromkeys(here, block)
             inputs |= dict.fromkeys(here.intersection(block.having(INPUT)), block)
-            if any(block.first <= shown[task].number <= block.last for task in here & shown.keys()):
+            if here.intersection(block.having(STATUS_FACET)) or any(
+                block.first <= shown[task].number <= block.last for task in here & shown.keys()
+            ):
                 causes.append(block)
         records: dict[str, list[Turn]] = {task: [] for task in sort_keys}
         needed = dict.fromkeys((*(begins | inputs).values(), *causes))
@@ -321,13 +327,23 @@ class TaskReader(HistoryReader):
             if turns:  # else its block is damaged, and the answer says so
                 first = min(turns, key=lambda record: (not starts_task(record.message), record.number))
                 cause = next((record for record in turns if mark and record.number == mark.number), None)
-                rows.append(TaskMatch(task, sort_keys[task], STATES[mark.state] if mark else DONE, first, cause))
+                statuses = (
+                    (record.order, record.status) for record in turns if record.status and starts_task(record.message)
+                )
+                _, status = max(statuses, default=((), ""))
+                rows.append(
+                    TaskMatch(task, sort_keys[task], STATES[mark.state] if mark else DONE, first, cause, status)
+                )
         return rows
 
 
 def _facets(wanted: TaskQuery) -> list[str]:
-    labels = [f"{name}={value}" for name, value in wanted.labels.items()]
-    return [*labels, wanted.kind] if wanted.kind else labels
+    facets = [f"{name}={value}" for name, value in wanted.labels.items()]
+    if wanted.kind:
+        facets.append(wanted.kind)
+    if wanted.status:
+        facets.append(STATUS_FACET + wanted.status)
+    return facets
 
 
 def _earliest_record(first: Turn) -> int:

@@ -20,7 +20,7 @@ import msgspec
 
 from protocol.calls import ANSWER_TYPE, CALL
 from protocol.envelope import OUTSIDE, starts_task
-from protocol.epochs.journal import INCLUDES, USED, note_in
+from protocol.epochs.journal import INCLUDES, SEND, USED, note_in
 from protocol.headers import labels_in
 from protocol.history.records import COMMITTED, FILES, NOTES, REDONE, UNDONE, Lineage, Turn, as_note
 from protocol.history.summaries import DONE, FAILED, STATES, state_of
@@ -148,7 +148,7 @@ def tally_of(turns: Iterable[Turn]) -> Tally:
 def spreads(turn: Turn) -> bool:
     """Whether a turn may have sent a message, made a call or set a timer."""
     sends = any(sent.type != ANSWER_TYPE for sent in turn.sends)
-    return sends or bool(turn.timers or turn.left_out) or any(step.kind == CALL for step in turn.steps)
+    return sends or bool(turn.timers or turn.left_out) or any(step.kind in {CALL, SEND} for step in turn.steps)
 
 
 def _add_usage(tally: Tally, turn: Turn) -> None:

@@ -17,7 +17,7 @@ from protocol.limits import CONSULT_ROWS_MAX
 from protocol.offline.history import Lookup, Unanswered, shown_turn
 
 _LABEL: Final = "label."
-_NAMES: Final = ("state", "kind", "prefix", "since_ms", "until_ms", "before", "limit")
+_NAMES: Final = ("state", "status", "kind", "prefix", "since_ms", "until_ms", "before", "limit")
 _LISTED_STATES: Final = (*STATES, "paused")
 _REASON_CHARS_MAX: Final = 500
 
@@ -43,6 +43,8 @@ class ListedTask(msgspec.Struct, kw_only=True):
     """The agent whose turn gives it its state; empty: it is done."""
     reason: str
     """The question or the error, cut after 500 characters."""
+    status: str = ""
+    """If the input has started a workflow: its latest ``ctx.set_status``."""
     cursor: str
     """Its position in the list."""
 
@@ -92,6 +94,7 @@ def parse_task_query(query: Mapping[str, str]) -> TaskQuery:
         raise ConfigError("since", "must not be later than until")
     return TaskQuery(
         state=state,
+        status=query.get("status", ""),
         kind=kind,
         prefix=query.get("prefix", ""),
         labels=labels_in(tuple(labels.items())),
@@ -110,6 +113,7 @@ def list_tasks(lookup: Lookup, wanted: TaskQuery) -> TaskList:
     tasks, more = reader.page(wanted, present)
     rows = [_row(task._replace(state=wanted.overrides.get(task.token, task.state)), reader) for task in tasks]
     before = rows[-1].cursor if more and rows else None
+    rows = [row for row in rows if wanted.status in {"", row.status}]
     return TaskList(tasks=rows, more=before is not None, before=before, unanswered=lookup.missing(reader))
 
 
@@ -134,5 +138,6 @@ def _row(task: TaskMatch, reader: TaskReader) -> ListedTask:
         changed_ms=task.place[0] / 1000,
         at="" if task.cause is None else task.cause.message.target,
         reason=reason[:_REASON_CHARS_MAX],
+        status=task.status,
         cursor="{}-{}".format(*task.place),
     )

@@ -63,6 +63,7 @@ def simulate() -> None:
             "limits",
             "backlog",
             "waiters",
+            "workflows",
             "tasks",
             "keys",
             "erasure",

@@ -85,6 +85,7 @@ class SeedRange(click.ParamType[range]):
             "limits",
             "backlog",
             "waiters",
+            "workflows",
             "tasks",
             "keys",
             "erasure",

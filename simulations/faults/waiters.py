@@ -34,3 +34,10 @@ def generate_waiters(seed: int) -> Run:
         fault.at_ns += SECOND // 2
     options.faults_ns += SECOND // 2
     return run
+
+
+def generate_workflows(seed: int) -> Run:
+    """Generate the same faults for `--workload workflows`, whose turns sleep too."""
+    run = generate_waiters(seed)
+    run.options.workload = "workflows"
+    return run

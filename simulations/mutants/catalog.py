@@ -38,6 +38,7 @@ from simulations.mutants.execution import tasks as at_tasks
 from simulations.mutants.execution import turns as at_turns
 from simulations.mutants.execution import undo as at_undo
 from simulations.mutants.execution import waiting as at_waiting
+from simulations.mutants.execution import workflows as at_workflows
 from simulations.mutants.hosting import busy as at_busy
 from simulations.mutants.hosting import drain as at_drain
 from simulations.mutants.hosting import handovers as at_handovers
@@ -1321,6 +1322,10 @@ MUTANTS: Final[dict[str, Mutant]] = {
     "sleeps-unsaved": Mutant(
         what="an agent falls asleep with unsaved changes", patch=at_sleep.sleeps_unsaved, **_SLEEP
     ),
+    **{
+        name: Mutant(what=what, patch=patch, blind=False, workload="workflows")
+        for name, (what, patch) in at_workflows.BUGS.items()
+    },
     "put-away-in-tool": Mutant(
         what="a turn is suspended inside a step that must not be interrupted",
         patch=at_waiting.suspended_inside_a_tool,

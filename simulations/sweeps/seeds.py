@@ -35,7 +35,7 @@ from simulations.faults.skew import generate_skew
 from simulations.faults.swarm import generate_faults, generate_rota, generate_swarm_run
 from simulations.faults.tasks import generate_tasks
 from simulations.faults.undo import generate_undo
-from simulations.faults.waiters import generate_waiters
+from simulations.faults.waiters import generate_waiters, generate_workflows
 from simulations.mutants.catalog import MUTANTS, Mutant
 from simulations.options import OPT_IN_WORKLOADS
 from simulations.run import CRASH, LIVENESS, Outcome, run
@@ -66,6 +66,7 @@ _DRAWS: Final[dict[str, Callable[[int], Run]]] = {
     "erasure": generate_erasure,
     "skew": generate_skew,
     "waiters": generate_waiters,
+    "workflows": generate_workflows,
     "tasks": generate_tasks,
     "undo": generate_undo,
     "left-out": generate_left_out,

@@ -37,6 +37,7 @@ from simulations.workloads.tasks import Tasks
 from simulations.workloads.token_retries import TokenRetries
 from simulations.workloads.undo import Undoing
 from simulations.workloads.waiters import Waiters
+from simulations.workloads.workflows import Workflows
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -90,6 +91,7 @@ _KINDS: Final[dict[str, type[Workload]]] = {
     "erasure": Erasing,
     "skew": Skew,
     "waiters": Waiters,
+    "workflows": Workflows,
     "tasks": Tasks,
     "undo": Undoing,
     "left-out": LeavingOut,

@@ -148,6 +148,17 @@ def record_call(host: AgentHost, entry: FinishedStep) -> None:
     host.journals.setdefault(entry.message_id, {})[entry.position] = entry
 
 
+def remove_message(host: AgentHost, message_id: bytes) -> bytes | None:
+    """Remove a message that the running turn has consumed, and return its encoding. None: it is not in the mailbox."""
+    for index, (message, data) in enumerate(host.mailbox):
+        if message.id == message_id:
+            del host.mailbox[index]
+            host.forget_journal(message.turn_id)
+            host.calls_end_at_turn = None
+            return data
+    return None
+
+
 def pop_signals(host: AgentHost, count: int) -> list[tuple[Envelope, bytes]]:
     """Remove the newest `count` signals (such as answers and probes) from a mailbox, and return them oldest first."""
     signals: list[tuple[Envelope, bytes]] = []

@@ -18,7 +18,7 @@ import msgspec
 from participant.agents.steps.rules import QuestionExpired, StepFailed
 from participant.effects.entries import DONE_BUT, State, took_effect
 from protocol.calls import CALL
-from protocol.epochs.journal import REPLAY_HISTORY, ROUND
+from protocol.epochs.journal import EXCHANGES, REPLAY_HISTORY, ROUND
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -49,7 +49,7 @@ def reset_failed_steps(journal: dict[Position, FinishedStep], error: BaseExcepti
     if not _comes_from_step(error, _DEPTH_MAX):
         return
     for step in reversed(
-        [step for step in journal.values() if not step.kind.startswith((ROUND, CALL, REPLAY_HISTORY))]
+        [step for step in journal.values() if not step.kind.startswith((ROUND, CALL, REPLAY_HISTORY, *EXCHANGES))]
     ):
         if took_effect(step):
             return

@@ -15,7 +15,7 @@ from blake3 import blake3
 from participant.agents.failures.retry_after import retry_after_ns
 from protocol.envelope import Envelope
 from protocol.epochs.journal import FinishedStep
-from protocol.errors import NoHost, OutboxFull, describe
+from protocol.errors import NoHost, OutboxFull, SnapshotError, describe
 from protocol.plain import Plain
 
 NS_PER_SECOND: Final = 1_000_000_000
@@ -181,6 +181,10 @@ def _outbox_full_in(error: BaseException | None) -> OutboxFull | None:
     return None
 
 
+class Unhandled(SnapshotError):
+    """A handler cannot take its message now. It becomes a dead letter at once, whatever the failure policy."""
+
+
 def decide(
     policy: FailurePolicy, *, agent: str, message: Envelope, data: bytes, error: BaseException, attempt: int, now: int
 ) -> FailureOutcome:
@@ -199,6 +203,8 @@ def decide(
         # This is backpressure, and not the message's fault. The count does not grow, so the attempts never run out.
         pause = _OUTBOX_BACKOFF.wait_ns(1, message.id)
         return RetryAfter(at=now + pause, attempt=max(1, attempt - 1), reason=describe(full))
+    if isinstance(error, Unhandled):
+        return DeadLettered(agent=agent, message=message, data=data, reason=str(error), attempts=attempt, at=now)
     reason = _reason(error)
     if isinstance(error, NoHost) and attempt < DEFAULT_RETRY.attempts:
         # Participants start in any order. That must not dead-letter a message, whatever the policy says.

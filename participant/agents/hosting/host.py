@@ -151,6 +151,7 @@ class AgentHost:
     """
 
     __slots__ = (
+        "_context_class",
         "_dispatch",
         "_timer_ordinal",
         "_wants_restored",
@@ -181,6 +182,7 @@ class AgentHost:
         "mailbox",
         "may_carry",
         "may_step",
+        "on_arrival",
         "on_demand",
         "outputs",
         "parked",
@@ -243,6 +245,9 @@ class AgentHost:
         """Sorted: the next to fire comes first."""
         self.timer_keys: timing.Keys | None = None
         self.turn: Turn | None = None
+        self._context_class = agent.__cleancut_context__
+        self.on_arrival: Callable[[], None] | None = None
+        """Called for new messages while the running turn waits for one."""
         self.admitted = False
         """It has waited for admission, and may start one turn (`participant.agents.admission.turn_queue`)."""
         self.wake_flow: Flow | None = None
@@ -346,7 +351,9 @@ class AgentHost:
             if (undo_entry := handler_of(name)) is not None:
                 self._dispatch[name, 1] = undo_entry
         if (name, version) not in self._dispatch and not self._handles_base_of(name, version):
-            return None
+            if self.agent.__cleancut_fallback__ is None:
+                return None
+            self._dispatch[name, version] = _undecoded, self.agent.__cleancut_fallback__
         if envelope.is_call:
             decode, entry = self._dispatch[name, version]
             self._dispatch[name, envelope.version] = decode, answering(entry, self.agent)
@@ -512,6 +519,12 @@ class AgentHost:
             self.wait_until = 0
         self.retries.end_backoff(reason)
 
+    @property
+    def has_news_for_suspended_turn(self) -> bool:
+        """Whether a suspended turn waits for a message, and one has come that it has not looked at."""
+        turn = self.suspended_turn
+        return bool(turn is not None and turn.receives and self.mailbox and self.mailbox[-1][0].id != turn.last_seen)
+
     def resume_if_due(self, now: int) -> None:
         """Let a turn that was suspended, or parked because its resolver raised, run again once it is due."""
         if (
@@ -551,7 +564,7 @@ class AgentHost:
         decode, handler = entry
         try:
             body = envelope.body
-            if body.startswith(JSON_PREFIX):
+            if body.startswith(JSON_PREFIX) and decode is not _undecoded:
                 body = self.registry.converted(envelope.type, abs(envelope.version), body)
             if envelope.type in self.registry.fields_elsewhere and handler is not _TICK:
                 message = decode(body, self.registry.fields_elsewhere[envelope.type])
@@ -565,7 +578,9 @@ class AgentHost:
         self.wait_until = 0
         self.failed_transcript = None
         self.state.begin()
-        context = Context(self, envelope.id, envelope.source, envelope.attempts + 1, envelope.taken_in, envelope)
+        context = self._context_class(
+            self, envelope.id, envelope.source, envelope.attempts + 1, envelope.taken_in, envelope
+        )
         if envelope.commits:
             context.turn_id = envelope.turn_id
             context.commit_count = envelope.commits
@@ -836,6 +851,10 @@ def files_of(context: Context) -> AgentFiles:
 
 def _no_message(_body: bytes) -> None:
     return None
+
+
+def _undecoded(body: bytes, *_: object) -> bytes:
+    return body
 
 
 def _thread_handler(host: AgentHost, entry: Handler) -> Handler:

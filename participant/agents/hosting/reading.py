@@ -24,7 +24,9 @@ from protocol.errors import LocalProtocolError, Unsavable
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
 
+    from participant.agents.hosting.host import AgentHost
     from participant.state.cells import WholeCell
+    from protocol.epochs.sleeping_turns import SleepingTurn
 
 
 class ReadRequest(Protocol):
@@ -43,6 +45,10 @@ class ReadRequest(Protocol):
         """The time."""
         ...
 
+    def open_work(self) -> tuple[AgentHost | None, SleepingTurn | None]:
+        """Internal: the agent's host if it is in memory, and otherwise its suspended turn, if any."""
+        ...
+
 
 class ReadContext:
     """What a read-only handler gets as ``ctx``."""
@@ -59,6 +65,7 @@ class ReadContext:
         self.message_id = PrintedId(asked.message_id)
         self.origin = asked.origin
         self.headers = asked.headers
+        self.open_work = asked.open_work
 
     def __getattr__(self, name: str) -> NoReturn:
         if name.startswith("_") or not hasattr(Context, name):

@@ -228,7 +228,8 @@ class Turn(msgspec.Struct, eq=False):
         elif context.commit_count:
             host.journals.pop(context.turn_id, None)  # what it has inherited from its commits
         # `on_restored` runs again after each crash, so it must not change the history digest.
-        if used_state and not self.envelope.type.startswith(RESERVED_PREFIX):
+        # Nor must the turns around a workflow: its function cannot see their state.
+        if used_state and not self.envelope.type.startswith(RESERVED_PREFIX) and not host.agent.__cleancut_fallback__:
             host.history_digest = next_history_digest(host.history_digest, self.envelope)
         if not so_far:
             host.turn = None

@@ -66,6 +66,10 @@ class TurnRecorder(Protocol):
         """A turn is parked or asks a question. `since` is the wall-clock time if it first asked before a restart."""
         ...
 
+    def status_changed(self, host: AgentHost) -> None:
+        """A running workflow has a new status."""
+        ...
+
     def sleeps(self, host: AgentHost) -> None:
         """An agent's turn is suspended, so the agent and its messages may be evicted from memory."""
         ...

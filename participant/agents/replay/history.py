@@ -111,6 +111,10 @@ class RecordedRequest(msgspec.Struct, array_like=True, frozen=True, gc=False):
     history_digest: int = 0
     input_digest: int = 0
     """As in `Traits`."""
+    errors_seen: int = 0
+    """For a workflow's send: how many steps, questions and calls had raised in its run."""
+    waits_seen: int = 0
+    """For a workflow's send: how many receives, sleeps and questions had ended before it."""
 
 
 class ReplayEvent(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_defaults=True):
@@ -424,7 +428,7 @@ class ReplayHistory:
     def _page(self, written: _Written) -> bytes:
         first = written.events
         new = self.events[first:], self.calls[written.calls :], self._timed[written.times :]
-        reads = list(self.reads.items())[written.reads :]
+        reads = list(islice(self.reads.items(), written.reads, None))
         written.events, written.calls, written.times, written.reads = self._lengths()
         failed_calls = list(written.failed_calls.items())
         written.failed_calls = {}

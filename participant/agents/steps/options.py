@@ -199,6 +199,7 @@ def step_call(
             f"or 'again' for a repeatable step, got {diverged!r}"
         )
     idempotent = idempotent or repeats
+    resolve = resolve or signature.look_up
     if repeats and diverged is REFUSE and intent is EVERYTHING:
         diverged = "replay"  # keep a model's recorded answer, because later steps depend on it
     if not isinstance(codec, Codec):
@@ -249,6 +250,7 @@ def step_call(
         needs_thread=not signature.is_async or spec.needs_thread,
         demand=demand,
         idempotent=idempotent,
+        is_atomic=signature.look_up is not None,
         timeout_ns=limit,
         default_seconds=default_seconds,
         intent=intent_digest(declared),
@@ -352,6 +354,8 @@ class _Signature(NamedTuple):
     takes: dict[str, AcceptedKeyword]
     """Options of a step that it could take itself."""
     limited: Limited | None
+    look_up: Callable[[str], Any] | None
+    """The resolver of a ``@transaction``."""
 
 
 def _function_behind(spec: StepSpec, signature: _Signature) -> str:
@@ -422,4 +426,7 @@ def _signature_cached(function: Callable[..., Any]) -> _Signature:
         result = str(error)
     takes = accepted_options(parameters, bound)
     limited = getattr(inner, "__cleancut_limit__", None)
-    return _Signature(_name_of(function), wants_token, is_async(function), result, owner_of(function), takes, limited)
+    look_up = getattr(inner, "__cleancut_look_up__", None)
+    return _Signature(
+        _name_of(function), wants_token, is_async(function), result, owner_of(function), takes, limited, look_up
+    )

@@ -454,6 +454,8 @@ class StepCall(Call, kw_only=True):
     keywords: dict[str, Any]
     wants_token: bool
     is_async: bool
+    is_atomic: bool = False
+    """The function is a ``@transaction``: if it raises, nothing has happened."""
     needs_thread: bool = False
     """The function is plain, or is an adapter's wrapper around a plain one."""
     demand: Demand | None = None

@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 
-from participant.agents.messaging.message_types import RESERVED_PREFIX, nearest
+from participant.agents.messaging.message_types import NAME_LENGTH_MAX, RESERVED_PREFIX, nearest
 from participant.agents.messaging.messages import json_body, json_in
 from participant.agents.versions.catalog import decode_catalog, encode_catalog, shape_of
 from participant.agents.versions.shapes import fields_read, is_default, unknown_protobuf_fields
@@ -227,6 +227,14 @@ class MessageVersions:
                 mismatch = self.mismatch(agent, name, candidate, body)
                 if mismatch is not None and mismatch.in_rollout:
                     return name, candidate, body
+        is_workflow = any(cls.__cleancut_fallback__ and kind in cls.__cleancut_kinds__ for cls in self._classes)
+        is_users = 0 < len(name) <= NAME_LENGTH_MAX and not name.startswith((RESERVED_PREFIX, UNDO_PREFIX))
+        if (
+            is_workflow
+            and is_users
+            and self._registry.find(name, version or self._registry.newest_version(name)) is None
+        ):
+            return name, version or 1, json_body(text)  # only the ``receive`` that takes it knows its class
         return None
 
     def can_compare(self, agent: str, name: str, version: int, body: bytes) -> bool:

@@ -222,11 +222,13 @@ class ArrivedRecord(msgspec.Struct, array_like=True, tag=15):
 
 
 class CallRecord(msgspec.Struct, array_like=True, tag=16, gc=False):
-    """A running turn made a call or recorded its error, or an agent sent a signal outside a turn."""
+    """A running turn added to its journal, as for a call, or an agent sent a signal outside a turn."""
 
     agent: str
     entry: FinishedStep | None
+    """The entry of a received message also removes that from the mailbox."""
     sends: list[Send]
+    outputs: list[EmittedOutput] = []
 
 
 class SignalsRecord(msgspec.Struct, array_like=True, tag=17, gc=False):

@@ -65,6 +65,7 @@ from participant.snapshots.keys.table import KeyTable
 from participant.snapshots.sleepers import waking
 from protocol.calls import READ_TYPE
 from protocol.channels.items import KIND_MESSAGE, item_kind, message_payload
+from protocol.epochs.journal import RECEIVE
 from protocol.epochs.key_runs import NO_DIGEST
 from protocol.errors import RecoveryError
 from protocol.limits import STEPS_MAX
@@ -583,6 +584,10 @@ class Replay:
             call_journal.record_call(agent.host, record.entry)
             if record.entry.position != MARK:  # a marked move still waits behind the running turn
                 self._put_first(agent, record.entry.message_id)
+            if record.entry.kind == RECEIVE:
+                call_journal.remove_message(agent.host, record.entry.key)
+        for output in record.outputs:
+            self._outputs[output[0]] = (record.agent, output)
         for send in record.sends:
             if send[0]:
                 self._in_flight.setdefault(send[0], []).append(send)

@@ -34,6 +34,7 @@ from participant.logs.turns.records import (
     TurnRecord,
     encode_record,
 )
+from protocol.epochs.journal import RECEIVE
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
@@ -207,10 +208,18 @@ class TurnLogWriter:
     def add_encoded(self, record: bytes) -> None:
         self._waiting.append(record)
 
-    def called(self, agent: str, entry: FinishedStep | None, sends: Iterable[tuple[str, int, bytes]]) -> None:
+    def called(
+        self,
+        agent: str,
+        entry: FinishedStep | None,
+        sends: Iterable[tuple[str, int, bytes]],
+        outputs: Iterable[tuple[bytes, str, bytes]] = (),
+    ) -> None:
         """Record a call or signal that is sent before any turn commits. `sends` is as for `turn`."""
         routed = [(target, sequence, msgspec.Raw(data)) for target, sequence, data in sends]
-        self._waiting.append(encode_record(CallRecord(agent, entry, routed)))
+        if entry is not None and entry.kind == RECEIVE:
+            self._origins.pop(entry.key, None)
+        self._waiting.append(encode_record(CallRecord(agent, entry, routed, list(outputs))))
 
     def signals(self, agent: str, identities: Sequence[bytes]) -> None:
         """Record that an agent consumed call answers or probes. Their arrival records keep the content."""

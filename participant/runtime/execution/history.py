@@ -26,6 +26,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.structs import replace
 
+from participant.agents.exchanges.status import status_of
 from participant.agents.persistence.history import RECORD_BYTES_MAX, make_readable, redactor_of, shortened
 from participant.agents.replay.history import failed_calls_in
 from participant.runtime.base.backoff import Backoff
@@ -311,6 +312,14 @@ class Recorder(Part):
             note.reason = "" if host.parked is None else host.parked.why or host.parked.reason
             note.took = 0 if since or host.turn is None else self._now() - host.turn.began
             self._add(host, note)
+
+    def status_changed(self, host: AgentHost) -> None:
+        message = host.mailbox[0][0]
+        note = self._note(
+            message, WAITING if _needs_a_person(host, message) else RUNNING, self._next_number(self._now())
+        )
+        note.status = status_of(host, message.turn_id)
+        self._add(host, note)
 
     def sleeps(self, host: AgentHost) -> None:
         for message in _running_at(host):

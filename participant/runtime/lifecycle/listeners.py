@@ -130,6 +130,9 @@ class DriverCallEnvironment(_Listener, CallEnvironment):
     def wall(self) -> int:
         return read_clocks().wall
 
+    def key_lifetime(self) -> float:
+        return self._parts.config.keep_tokens or super().key_lifetime()
+
     def is_reachable(self, agent: str) -> bool:
         return self._core.machine.router.reaches(agent)
 
@@ -143,9 +146,15 @@ class DriverCallEnvironment(_Listener, CallEnvironment):
             return ""
         return f"a call needs channels from {me} to {host} and back; name each in the other's targets="
 
-    def log_call(self, agent: str, entry: FinishedStep | None, sends: list[Delivery]) -> None:
+    def log_call(
+        self,
+        agent: str,
+        entry: FinishedStep | None,
+        sends: list[Delivery],
+        outputs: Sequence[tuple[bytes, str, bytes]] = (),
+    ) -> None:
         if self._turn_log is not None:
-            self._turn_log.called(agent, entry, self._turn_log.route(sends, self._core.machine))
+            self._turn_log.called(agent, entry, self._turn_log.route(sends, self._core.machine), outputs)
 
     def log_signals(self, agent: str, signals: list[Delivery]) -> None:
         if self._turn_log is not None:

@@ -247,6 +247,7 @@ class Wiring(ABC):
             self._original,
             OutsideChanges(),
             UnusedSchedules(self.core, program, self.sleepers),
+            self._workflow_schedules(program),
             peer_watch,
             self.sources,
             program.hooks,
@@ -258,6 +259,13 @@ class Wiring(ABC):
         if any(hasattr(cls, "__cleancut_files__") for cls in program.classes):
             self._add_workspace_service(resources)
         self.roster.subscribe(self._parts)
+
+    def _workflow_schedules(self, program: Program) -> Part | None:
+        if program.stands_in or not any(cls.__cleancut_fallback__ for cls in program.classes):
+            return None
+        from participant.runtime.cluster.hosting.workflow_schedules import WorkflowSchedules
+
+        return WorkflowSchedules(self.core, program, self.input)
 
     def _awake(self, agent: str) -> None:
         self.roster.woken(agent)

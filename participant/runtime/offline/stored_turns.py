@@ -32,7 +32,7 @@ from protocol.calls import ANSWER_TYPE, CALL, CANCELLED, decode_answer
 from protocol.envelope import Envelope
 from protocol.epochs import contents, layers
 from protocol.epochs.course import IN_DOUBT, Course
-from protocol.epochs.journal import CANCEL, REPLAY_HISTORY, with_call_note
+from protocol.epochs.journal import CANCEL, RECEIVE, REPLAY_HISTORY, with_call_note
 from protocol.epochs.packs import ChunkReader
 from protocol.epochs.sleeper_files import record_in
 from protocol.epochs.stored import StoredEpoch, read_objects, read_outline, with_members
@@ -220,6 +220,8 @@ class _OpenTurns:
                     self._messages[message.id] = replace(message, commits=message.commits + 1), record.at
             case logged.CallRecord() if record.entry is not None:
                 self._journals[record.entry.message_id][record.entry.position] = record.entry
+                if record.entry.kind == RECEIVE:
+                    self._open[record.entry.key] = False
             case logged.FailedRecord():
                 self._open[record.message] = True
                 self._failed[record.message] = (record.attempts, record.reason)

@@ -31,7 +31,7 @@ def not_restored(patcher: Patcher) -> None:
 
 def unlogged(patcher: Patcher) -> None:
     """The turn log records a request but not the open call."""
-    patcher.method(TurnLog, "called", lambda called: lambda self, agent, entry, ways: called(self, agent, None, ways))
+    patcher.method(TurnLog, "called", lambda called: lambda self, agent, entry, *sent: called(self, agent, None, *sent))
 
 
 def answer_in_flight_ignored(patcher: Patcher) -> None:

@@ -30,9 +30,12 @@ from simulations.world.storage.store_view import StoreView
 from simulations.world.violations import LivenessViolation, Violation
 
 if TYPE_CHECKING:
+    from participant.agents.hosting.host import AgentHost
     from participant.agents.hosting.turn import Turn
     from participant.runtime.lifecycle.driver import Driver
     from participant.runtime.persistence.disk.turn_base import Recovered
+    from protocol.envelope import Envelope
+    from protocol.epochs.journal import FinishedStep
     from protocol.ports import ObjectStore
     from simulations.cluster.cluster import SimulatedCluster
     from simulations.cluster.participant import ParticipantProcess
@@ -117,6 +120,16 @@ class TurnHistory:
             committed(runner, turn, *more, **how)
 
         vars(driver.scheduler.executor)["_committed"] = watched
+        exchanges = driver.scheduler.calls.exchanges()
+        consume = exchanges.consume
+
+        def consumed(host: AgentHost, entry: FinishedStep, message: Envelope) -> None:
+            """A message that a workflow takes from its mailbox counts as handled."""
+            if any(queued.id == message.id for queued, _ in host.mailbox):
+                self.note(process, host.id, message.turn_id)
+            consume(host, entry, message)
+
+        vars(exchanges)["consume"] = consumed
         attempt, puts = driver.history._attempt, self._puts.setdefault(process, _Uploads())  # noqa: SLF001 - no store sees a put that hangs
 
         async def attempted(through: tuple[int, int], seconds: float) -> None:

@@ -49,6 +49,7 @@ def task() -> None:
     help="Only tasks in this state. `waiting` means that it needs an answer or a decision.",
 )
 @click.option("--kind", metavar="KIND", help="Only tasks that have reached an agent of this kind.")
+@click.option("--status", metavar="TEXT", help="Only workflows whose latest `ctx.set_status` is this text.")
 @click.option("--prefix", metavar="TEXT", help="Only tasks whose token starts with this text.")
 @click.option("--label", "labels", multiple=True, metavar="NAME=VALUE", help="Only tasks with this label. Repeatable.")
 @click.option(
@@ -118,7 +119,7 @@ def _time_ms(name: str, text: str) -> int:
 
 def _row(task: Any) -> tuple[str, ...]:  # noqa: ANN401 - JSON
     elsewhere = "" if task["at"] in {"", task["agent"]} else f"at {task['at']}"
-    why = ": ".join(filter(None, (elsewhere, task["reason"])))
+    why = ": ".join(filter(None, (task.get("status"), elsewhere, task["reason"])))
     changed = format_time(int(task["changed_ms"]))
     return task["token"], task["state"], changed, task["agent"], task["type"], format_labels(task["labels"]), why
 

@@ -79,6 +79,7 @@ if TYPE_CHECKING:
     from participant.runtime.shared.program import Program
     from protocol.control.messages import Ingest
     from protocol.epochs.manifest import AgentSnapshot
+    from protocol.epochs.sleeping_turns import SleepingTurn
     from protocol.headers import Headers
     from protocol.ports import ObjectStore
 
@@ -92,7 +93,13 @@ _HEAD_BYTES_MAX: Final = 4096
 
 
 class _ReadContext:
-    def __init__(self, request: Envelope, wall: Callable[[], int]) -> None:
+    def __init__(
+        self,
+        request: Envelope,
+        wall: Callable[[], int],
+        open_work: Callable[[], tuple[AgentHost | None, SleepingTurn | None]],
+    ) -> None:
+        self.open_work = open_work
         self.message_id = request.id
         self.source = request.source
         self._wall = wall
@@ -292,7 +299,7 @@ class Reads(Part):
             raise LocalProtocolError(f"{type(agent).__name__} has no read-only handler for {name!r} at {self._core.id}")
         known = registry.find(name, version) or registry.generic_among(agent.__cleancut_handlers__, name, version)
         assert known is not None, "it has a handler"
-        asked = _ReadContext(request, self._scheduler.calls.time_of_day)
+        asked = _ReadContext(request, self._scheduler.calls.time_of_day, partial(self._open_work, agent.id))
         body = registry.converted(name, version, request.body)
         value = entry.function(agent, asked, known.schema.read(body, registry.fields_elsewhere.get(name, ())))
         if inspect.iscoroutine(value):
@@ -308,6 +315,10 @@ class Reads(Part):
             finally:
                 THREAD_HOOKS.reset(before)
         return _encoded(value, returned_by(entry.function), agent.id)
+
+    def _open_work(self, agent: str) -> tuple[AgentHost | None, SleepingTurn | None]:
+        record = self._record(agent)
+        return (self._core.roster.get(agent), None) if record is None else (None, record.waits)
 
     async def _agent(self, agent: str) -> Agent | None:
         """Return an instance with the last committed state, or None (retry) if it needs a migration or other code."""

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 from msgspec.structs import replace
 
 from participant.runtime.base.threads import in_thread
+from participant.runtime.execution.turns.suspension import awaited_messages
 from protocol.control.operator_requests import page_of
 from protocol.control.timer_list import first_filed, overdue, timers_in, timers_page
 from protocol.errors import Refused
@@ -133,7 +134,10 @@ def sleeping_turn_row(turn: SleepingTurn | None) -> dict[str, Any]:
         return {}
     questions = [question.token for question in turn.questions]
     calls = [call[2:] for call in turn.calls]
-    return {"turn": _turn(turn.messages[0]), "waits_for": _waits(questions, calls, 0, sleeps=turn.sleeps)}
+    return {
+        "turn": _turn(turn.messages[0]),
+        "waits_for": _waits(questions, calls, turn.receives, 0, sleeps=turn.sleeps),
+    }
 
 
 def _current(host: AgentHost) -> Envelope | None:
@@ -159,15 +163,17 @@ def _waits_for(host: AgentHost, calls: CallRunner) -> list[dict[str, Any]]:
     steps = None if host.turn is None else host.turn.context.calls
     running = 0 if steps is None else steps.running - len(host.questions)
     called = [(wait.target, wait.name) for wait in calls.waits_of(host.id)]
-    return _waits(list(host.questions), called, running, sleeps=calls.sleeps(host.id))
+    return _waits(list(host.questions), called, awaited_messages(host), running, sleeps=calls.sleeps(host.id))
 
 
-def _waits(questions: list[str], calls: list[tuple[str, str]], running: int, *, sleeps: bool) -> list[dict[str, Any]]:
-    found = {"question": questions, "call": [f"{target} ({name})" for target, name in calls]}
+def _waits(
+    questions: list[str], calls: list[tuple[str, str]], messages: tuple[str, ...], running: int, *, sleeps: bool
+) -> list[dict[str, Any]]:
+    found = {"question": questions, "call": [f"{target} ({name})" for target, name in calls], "message": list(messages)}
     rows = [
         {"what": what, "count": len(all_), "which": all_[:WAITS_LISTED_MAX]} for what, all_ in found.items() if all_
     ]
-    counts = {"step": running, "sleep": int(sleeps)}
+    counts = {"step": running, "sleep": int(sleeps and not messages)}
     return rows + [{"what": what, "count": count, "which": []} for what, count in counts.items() if count > 0]
 
 

@@ -64,6 +64,8 @@ if TYPE_CHECKING:
     from participant.agents.steps.rules import Call
     from participant.effects.entries import Entry
     from participant.runtime.execution.replay.operation import Operation
+    from participant.runtime.execution.turns.receiving import Receiver
+    from participant.runtime.execution.turns.sending import Sender
     from protocol.epochs.journal import FinishedStep, Position
     from protocol.history.records import Step
 
@@ -110,6 +112,9 @@ class HandlerRun:
         self.has_threads = False
         self.last_call = b""
         """The id of the latest request to another agent, including requests sent inside steps."""
+        self.sender: Sender | None = None
+        self.receiver: Receiver | None = None
+        """Both are set in a workflow's run."""
         self._attempt = Attempt()
         self._abandoned_tasks: set[asyncio.Task[Any]] = set()
         """Tasks of abandoned steps and questions that have not finished yet."""
@@ -168,6 +173,11 @@ class HandlerRun:
         """Whether the handler has received a cancellation."""
         return self.cancelling.event is not None and self.cancelling.event.seen
 
+    @property
+    def errors_seen(self) -> int:
+        """How many calls have raised in the handler."""
+        return len(self._attempt.raised)
+
     def waits_for(self, call: Call) -> bool:
         """Whether a step is awaited. Thread-safe."""
         waits = cast("list[Operation]", [*self.sequencer.calls.values()])
@@ -200,6 +210,8 @@ class HandlerRun:
                 if self.matching.disputes is not None:
                     work = await self.matching.disputes.place(operation, work)
             sequencer.open(operation)
+            if self.sender is not None and self.sender.is_busy:
+                work = partial(_after_sends, self.sender, work)
             if self.step is not None and not isinstance(operation.call, StepCall):
                 release_threads(self.context)
                 if operation.call is not None or operation.request is not None:  # not a sleep
@@ -476,6 +488,12 @@ class HandlerRun:
                 self.sequencer.forget_ended_tasks()
 
 
+async def _after_sends(sender: Sender, work: Callable[[], Coroutine[Any, Any, Any]]) -> object:
+    """Keep a workflow's calls and steps from overtaking its sends."""
+    await sender.flush()
+    return await work()
+
+
 def run_of(context: Context) -> HandlerRun:
     """Return the context's run, creating it on first use."""
     if context.run is None:
@@ -485,7 +503,8 @@ def run_of(context: Context) -> HandlerRun:
 
 def is_busy(context: Context) -> bool:
     """Whether a turn will make progress without an external event, although all its calls are waiting."""
-    return context.run is not None and context.run.sequencer.busy
+    run = context.run
+    return run is not None and (run.sequencer.busy or (run.sender is not None and run.sender.is_busy))
 
 
 def _is_replayable(error: Exception) -> bool:

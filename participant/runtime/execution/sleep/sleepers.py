@@ -405,11 +405,28 @@ class Sleepers(Part):
         if hosts:
             self._scan_timer = self._core.clock.call_at(now, self._guarded(lambda: self._scan_batch(hosts, before)))
         # If all agents are waiting, for example for answers, scanning stops until the next epoch or new agent.
-        if self._seen or self._turns != self._scheduler.executor.turns or self._busy():
+        if self._turns != self._scheduler.executor.turns or self._busy() or (self._seen and not self._is_settled(now)):
             self._turns = self._scheduler.executor.turns
             self.watch()
         if idle:
             self._put_to_sleep(idle, now)
+
+    def _is_settled(self, now: int) -> bool:
+        """Whether a test clock may skip scans. Its days may pass before the epoch that idle agents wait for."""
+        if not getattr(self._core.clock, "skips_idle_scans", False):
+            return False
+        return all(now - since > 2 * self._idle_ns for _, since in self._seen.values())
+
+    def watch_if_changed(self) -> None:
+        """Resume the scans that a test clock has skipped, if an agent has made progress since the last one."""
+        if self._scan_timer is None and self._seen:
+            hosts = (
+                host
+                for host in self._core.roster.hosts
+                if host.on_demand and (is_quiet(host) or may_be_suspended(host))
+            )
+            if any(host not in self._seen or self._seen[host][0] != progress_of(host) for host in hosts):
+                self.watch()
 
     def _put_to_sleep(self, idle: list[AgentHost], now: int) -> None:
         if waiting := [host for host in idle if host.turn is not None]:

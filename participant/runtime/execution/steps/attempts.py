@@ -420,6 +420,8 @@ class StepCaller:
                 doubtful = False
                 failure = error
             except Exception as error:  # noqa: BLE001 - the user's code, or what it calls
+                # A transaction that has raised was rolled back. One that has timed out may still commit.
+                doubtful = not call.is_atomic or isinstance(error, TimeoutError)
                 failure = error
             else:
                 notes = ""

@@ -41,6 +41,7 @@ from participant.runtime.execution.steps.questions import Questions
 from participant.runtime.execution.steps.running import RunningSteps
 from participant.runtime.execution.steps.step_slots import StepSlots
 from participant.runtime.execution.steps.token_lookup import TokenLookup
+from participant.runtime.execution.transactions.registry import TABLES, erase_records, expire_records
 from protocol.epochs.course import SETTLED, Course
 from protocol.errors import ConfigError, FencedError, Refused, StoreError
 from protocol.limits import ROLLBACK_NOTIFY_SECONDS, STEPS_MAX
@@ -189,6 +190,8 @@ class StepRunner(Part):
         self._rollbacks_reported = asyncio.Event()
         self.logged: frozenset[tuple[int, bytes]] | None = None
         """Session and message id of the replayed log's turns that may have run steps. None without a log replay."""
+        self._expiring_records: asyncio.Task[None] | None = None
+        """A task of its own, so that an outage of the application's database does not stop the ledger's expiry."""
         self._expiring: asyncio.Task[None] | None = None
         self._lost_from: int | None = None
         """The epoch of the last rollback or replay, until `wake_answered_turns` has used it."""
@@ -421,6 +424,13 @@ class StepRunner(Part):
         elif self.extras.purge is not None:
             for agent in sorted(agents):
                 await self.extras.purge(agent)
+        await erase_records(self.ledger_id(), agents, set(tokens), self._has_entry)
+
+    def ledger_id(self) -> str:
+        return f"{self._cluster()} {self.extras.ledger_name}"
+
+    async def _has_entry(self, token: str) -> bool:
+        return await self.entry(token) is not None
 
     def committed(self, epoch: int) -> None:
         if self.tokens.partial:
@@ -438,6 +448,13 @@ class StepRunner(Part):
                 await expire(oldest, self._ledger.fence(), **({"keys": True} if keys else {}))
 
         self._expiring = self._start_task(self._guarded(self._ledger.ask(unless_rolled_back)))
+        if TABLES and (self._expiring_records is None or self._expiring_records.done()):
+            self._expiring_records = self._start_task(self._expire_records())
+
+    async def _expire_records(self) -> None:
+        if self._expiring is not None:
+            await asyncio.wait([self._expiring])
+        await expire_records(self.ledger_id(), self._has_entry)
 
     def fell_asleep(self, host: AgentHost, turn: SleepingTurn) -> None:
         """Close the entries of a suspended turn that is in a committed epoch, and whose agent has left memory."""

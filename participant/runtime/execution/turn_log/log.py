@@ -583,9 +583,15 @@ class TurnLog(Part):
             )
             start = end
 
-    def called(self, agent: str, entry: FinishedStep | None, routes: list[tuple[str, int, bytes]]) -> None:
+    def called(
+        self,
+        agent: str,
+        entry: FinishedStep | None,
+        routes: list[tuple[str, int, bytes]],
+        outputs: Sequence[tuple[bytes, str, bytes]] = (),
+    ) -> None:
         """Log a call's journal entry and messages. Call this just before the machine gets the messages."""
-        self._logger.writer.called(agent, entry, routes)
+        self._logger.writer.called(agent, entry, routes, outputs)
 
     def signals(self, agent: str, signals: Sequence[Delivery]) -> None:
         """Log that an agent has consumed these replies and deadlock probes."""

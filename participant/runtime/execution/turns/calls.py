@@ -79,6 +79,7 @@ from protocol.limits import (
     CALL_SECONDS,
     CALLS_PER_TURN_MAX,
     DEADLOCK_ALERT_NS,
+    KEYS_KEPT_SECONDS,
     MESSAGE_BYTES_MAX,
     PROBE_FIRST_NS,
     PROBE_PAUSE_NS_MAX,
@@ -86,17 +87,19 @@ from protocol.limits import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Container, Coroutine, Iterator
+    from collections.abc import Awaitable, Callable, Collection, Container, Coroutine, Iterator, Sequence
 
     from participant.agents.context import CallSettings
     from participant.agents.failures.policies import DeadLettered
     from participant.agents.hosting.task_controls import TaskControls
     from participant.agents.replay.lanes import Lane
     from participant.agents.streaming import Streamer
+    from participant.logs.turns.records import EmittedOutput
     from participant.machine.events import Delivery
     from participant.runtime.base.clock import Clock
     from participant.runtime.execution.replay.operation import Operation
     from participant.runtime.execution.turns.cancelling import Canceller
+    from participant.runtime.execution.turns.exchanges import Exchanges
     from protocol.control.tasks import TaskStatus
     from protocol.epochs.sleeping_turns import SleepingTurn
 
@@ -120,6 +123,10 @@ class CallEnvironment:
         """Return the wall-clock time in nanoseconds."""
         return self._clock.now()
 
+    def key_lifetime(self) -> float:
+        """Return how many seconds an idempotency key is kept."""
+        return KEYS_KEPT_SECONDS
+
     def is_reachable(self, agent: str) -> bool:
         """Whether a message to this agent can be routed now."""
         del agent
@@ -130,8 +137,10 @@ class CallEnvironment:
         del agent
         return ""
 
-    def log_call(self, agent: str, entry: FinishedStep | None, sends: list[Delivery]) -> None:
-        """Log a journal entry and the messages that are about to be sent with it."""
+    def log_call(
+        self, agent: str, entry: FinishedStep | None, sends: list[Delivery], outputs: Sequence[EmittedOutput] = ()
+    ) -> None:
+        """Log a journal entry, and the messages and outputs that are about to be sent with it."""
 
     def log_signals(self, agent: str, signals: list[Delivery]) -> None:
         """Log that signals were consumed from a mailbox."""
@@ -220,6 +229,7 @@ class CallRunner:
         commit: Implements `Context.commit`.
         in_handler: Whether the running code is the handler itself rather than one of its child tasks.
         cancelling: Executes cancellation requests.
+        exchanges: Returns the sends and receives of workflows, which most programs never load.
     """
 
     def __init__(
@@ -233,7 +243,10 @@ class CallRunner:
         commit: Callable[[Context], Coroutine[Any, Any, None]],
         in_handler: Callable[[], bool],
         cancelling: Canceller,
+        exchanges: Callable[[], Exchanges],
     ) -> None:
+        self.exchanges = exchanges
+        self.key_lifetime = environment.key_lifetime
         self._cancelling = cancelling
         self.environment = environment
         self.threads = ThreadBridge()
@@ -247,8 +260,8 @@ class CallRunner:
         self._send = send
         self._in_handler = in_handler
         self._callers: dict[str, _Caller] = {}
-        self._sleeps: dict[Context, dict[asyncio.Future[None], int]] = {}
-        """The pending sleeps of each context, with their deadlines."""
+        self._sleeps: dict[Context, dict[asyncio.Future[None], int | None]] = {}
+        """The pending sleeps and receives of each context, with their deadlines."""
         self._deadlocks: dict[str, tuple[int, str]] = {}
         """Agent whose call completed a deadlock cycle -> detection time and a description of the cycle."""
         self._probe_pause_max: int = getattr(clock, "probe_pause_ns_max", PROBE_PAUSE_NS_MAX)
@@ -347,16 +360,23 @@ class CallRunner:
             await run.store.persist(durable=True)
             future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
             remaining_ns = min(ns, max(0, deadline - self.time_of_day()))
-            timer = self._later(remaining_ns, lambda: None if future.done() else future.set_result(None))
-            sleeps = self._sleeps.setdefault(context, {})
-            sleeps[future] = self._clock.now() + remaining_ns
-            try:
-                await future
-            finally:
-                del sleeps[future]
-                timer.cancel()
+            await self.wait_until(context, future, self._clock.now() + remaining_ns)
 
         return run.execute(operation, until_deadline)
+
+    async def wait_until(self, context: Context, future: asyncio.Future[None], deadline: int | None) -> None:
+        """Await a future, and resolve it at the deadline. The turn counts as waiting meanwhile."""
+        timer = None
+        if deadline is not None:
+            timer = self._clock.call_at(deadline, lambda: None if future.done() else future.set_result(None))
+        sleeps = self._sleeps.setdefault(context, {})
+        sleeps[future] = deadline
+        try:
+            await future
+        finally:
+            del sleeps[future]
+            if timer is not None:
+                timer.cancel()
 
     def interrupt(self, context: Context) -> None:
         """Deliver a cancellation to the handler, and forward it to the agents that it is calling."""
@@ -610,7 +630,7 @@ class CallRunner:
     def agents_waiting(self) -> set[str]:
         """Return the agents whose turn waits only for replies or sleeps."""
         waiting = [caller.context for caller in self._callers.values() if caller.waits]
-        waiting += (context for context, sleeps in self._sleeps.items() if sleeps and not context.within)
+        waiting += (context for context, sleeps in self._sleeps.items() if _all_pending(sleeps) and not context.within)
         waiting += (context for context in self.task_waits.values() if not context.within)
         return {turn.self_id for turn in waiting if turn.calls and not turn.calls.running and not is_busy(turn)}
 
@@ -623,15 +643,16 @@ class CallRunner:
         return [wait.target for wait in self.waits_of(agent)]
 
     def sleeps(self, agent: str) -> bool:
-        """Whether an agent's turn is in ``ctx.sleep``."""
-        return any(pending and context.self_id == agent for context, pending in self._sleeps.items())
+        """Whether an agent's turn is in ``ctx.sleep``, or in a ``receive`` with a timeout."""
+        waits = (pending for context, pending in self._sleeps.items() if context.self_id == agent)
+        return any(deadline is not None for pending in waits for deadline in pending.values())
 
     def will_time_out(self, agent: str) -> bool:
         """Whether an agent's turn sleeps, or waits for a call with a timeout."""
         return self.sleeps(agent) or (agent in self._callers and bool(self._callers[agent].deadlines))
 
-    def sleep_deadlines(self, context: Context) -> list[int]:
-        """Return the deadlines of a context's pending ``ctx.sleep`` calls."""
+    def sleep_deadlines(self, context: Context) -> list[int | None]:
+        """Return the deadlines of a context's pending sleeps and receives."""
         return [end for future, end in self._sleeps.get(context, {}).items() if not future.done()]
 
     def call_deadlines(self, agent: str) -> list[int] | None:
@@ -799,6 +820,10 @@ class CallRunner:
 
 def _may_be_sent_again(answer: Answer) -> bool:
     return bool(answer.error) and vars(decode_error(answer.error)).get(REPAIRABLE) == UNTOUCHED
+
+
+def _all_pending(waits: Collection[asyncio.Future[None]]) -> bool:
+    return bool(waits) and not any(wait.done() for wait in waits)
 
 
 def _read_key(request: Envelope) -> bytes:

@@ -24,6 +24,7 @@ from __future__ import annotations
 
 import contextlib
 import contextvars
+from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.structs import replace
@@ -72,6 +73,7 @@ if TYPE_CHECKING:
     from participant.runtime.base.tasks import TaskSet
     from participant.runtime.execution.steps.runner import StepRunner
     from participant.runtime.execution.turns.calls import CallEnvironment
+    from participant.runtime.execution.turns.exchanges import Exchanges
     from participant.runtime.execution.turns.interfaces import AgentLoader, TurnListener, TurnLogger
     from participant.runtime.shared.user_code.hooks import Hooks
     from protocol.control.alerts import Alert
@@ -129,6 +131,7 @@ class TurnScheduler(Part):
             commit=self._commits.commit,
             in_handler=self._handlers.in_handler,
             cancelling=self._cancelling,
+            exchanges=lambda: self._exchanges,
         )
         self._admitter = Admitter(
             clock=clock,
@@ -186,6 +189,20 @@ class TurnScheduler(Part):
         self.load = LoadMeter()
         self.turns_suspended = 0
         self.slice_ns_max = 0
+
+    @cached_property
+    def _exchanges(self) -> Exchanges:
+        from participant.runtime.execution.turns.exchanges import Exchanges
+
+        return Exchanges(
+            calls=self.calls,
+            queue=self.queue,
+            batch=self._batch,
+            failures=self._failures,
+            listener=self._listener,
+            tasks=self._tasks,
+            variables=self._context,
+        )
 
     @property
     def running(self) -> bool:
@@ -313,6 +330,8 @@ class TurnScheduler(Part):
             if not scheduled.queued and host.turn is None:
                 scheduled.queued = True
                 ready.append(scheduled)
+            elif host.on_arrival is not None:
+                host.on_arrival()
         if signals and self._running:
             size -= sum(map(self.calls.take, signals, signals.values()))
         self.queue.mailbox_bytes += size
@@ -331,6 +350,8 @@ class TurnScheduler(Part):
         if not scheduled.queued and scheduled.host.turn is None:
             scheduled.queued = True
             self.queue.ready.append(scheduled)
+        elif scheduled.host.on_arrival is not None:
+            scheduled.host.on_arrival()
         self._listener.wake()
 
     def _take_signals(self, host: AgentHost) -> None:
@@ -700,6 +721,8 @@ class TurnScheduler(Part):
         """Run consecutive turns of one agent. `began` and the slice's `end` are stopwatch readings."""
         host = scheduled.host
         host.state.clock.touched[host.id] = None  # `host.touch()`, without the cost of a call
+        if host.suspended_turn is not None and host.has_news_for_suspended_turn:
+            host.suspended_turn = None
         if host.suspended_turn is not None:
             self._wake_ups.schedule(scheduled)
             if (

@@ -2,7 +2,7 @@
 
 That is safe if replay loses nothing and repeats nothing that must happen only once. All of these must hold:
 
-    * It awaits only questions, agent calls, ``ctx.sleep``, or steps that themselves await only these.
+    * It awaits only questions, agent calls, messages, ``ctx.sleep``, or steps that themselves await only these.
     * Such a step is harmless to repeat, even under a new step id. Any other would be in doubt afterwards.
     * None of its other steps is running, and no task or thread is doing its own work.
     * No asyncio timer or step timeout is pending, since replay would restart it.
@@ -18,8 +18,9 @@ from typing import TYPE_CHECKING, cast
 
 import msgspec
 
+from participant.agents.exchanges.status import status_of
 from participant.agents.hosting.cancelling import MARK
-from participant.runtime.execution.replay.run import run_of
+from participant.runtime.execution.replay.run import is_busy, run_of
 from participant.snapshots.sleepers import without_bodies
 from participant.state.encoding.json_schema import json_schema
 from protocol.calls import CALL
@@ -94,8 +95,9 @@ def waits_of(
         return None
     if steps is not None and steps.questions.has_updates(host, tokens):
         return None
-    sleeps = [end for context in contexts for end in calls.sleep_deadlines(context)]
-    if throttled and (waits or sleeps or host.questions):
+    sleeps = [end for context in contexts for end in calls.sleep_deadlines(context) if end is not None]
+    receives = awaited_messages(host)
+    if throttled and (waits or sleeps or receives or host.questions):
         return None
     deadlines = [question.deadline for question in host.questions.values() if question.deadline is not None]
     questions = tuple(
@@ -116,7 +118,16 @@ def waits_of(
         calls=tuple((wait.since, wait.request, wait.target, wait.name) for wait in waits),
         sleeps=bool(sleeps),
         steps=tuple(running),
+        receives=receives,
+        last_seen=host.mailbox[-1][0].id if receives else b"",
+        status=status_of(host, host.turn.context.turn_id),
     )
+
+
+def awaited_messages(host: AgentHost) -> tuple[str, ...]:
+    """Return the names of the message types for which a running workflow waits."""
+    run = None if host.turn is None else host.turn.context.run
+    return () if run is None or run.receiver is None else tuple(run.receiver.waits.values())
 
 
 def may_be_interrupted(step: StepCall) -> bool:
@@ -144,7 +155,7 @@ def _is_idle(context: Context, calls: CallRunner, *, throttled: bool) -> bool:
     ):
         return False
     if (
-        sequencer.busy
+        is_busy(context)
         or sequencer.timers
         or sequencer.stalled
         or sequencer.unmatched

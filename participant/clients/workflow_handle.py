@@ -1,0 +1,79 @@
+"""The handle with which a program follows one workflow."""
+
+from __future__ import annotations
+
+from itertools import count
+from typing import TYPE_CHECKING, Generic, TypeVar
+
+from msgspec.structs import replace
+
+from participant.runtime.api.calling.task_handle import TaskHandle
+from participant.workflows.definition import Definition
+from participant.workflows.messages import FAILED, NOT_STARTED, RUNNING, AwaitEnd, Describe, Outcome
+from protocol.control.tasks import TaskStatus
+
+if TYPE_CHECKING:
+    from participant.clients.client import Client
+else:
+    Client = object  # it imports this module, but `typing.get_type_hints` must work on the handle
+
+R = TypeVar("R")
+
+
+class WorkflowHandle(TaskHandle, Generic[R]):
+    """A workflow and its task. Get one from `Client.start`, `Client.workflow` or `Client.workflows`."""
+
+    def __init__(
+        self, client: Client, definition: Definition, agent: str, *, token: str = "", started_with: object = None
+    ) -> None:
+        task = client.task(token or agent)
+        super().__init__(task.token, task._send, task._wait)  # noqa: SLF001 - its own base class
+        self._client = client
+        self._definition = definition
+        self._started_with = started_with
+        self.id = agent
+        """``kind/name``: the address for messages to the workflow."""
+        self.name = agent.partition("/")[2]
+        """The name under which it was started."""
+
+    def __repr__(self) -> str:
+        return f"WorkflowHandle({self.id!r})"
+
+    async def status(self, *, timeout: float | None = 60) -> TaskStatus:
+        """Return the status of its task. Its ``status`` field has the workflow's latest ``ctx.set_status``."""
+        outcome = await self._describe(timeout)
+        status = await self._client.task(outcome.task or self.token).status(timeout=timeout)
+        if status.finished and outcome.state in {NOT_STARTED, RUNNING}:
+            outcome = await self._describe(timeout)
+        return replace(status, status=outcome.status)
+
+    async def result(self, timeout: float | None = None) -> R:
+        """Wait for the function's return value. A timeout does not affect the workflow.
+
+        Raises:
+            Rejected: The function has raised it.
+            CallFailed: The workflow is a dead letter, or is unknown. Ask again after `retry_failed`.
+            CallCancelled: It was cancelled.
+            CallTimeout: It has not ended in time.
+        """
+        result: R
+        if self._started_with is not None:
+            result = await self._client.call(self.id, self._started_with, token=self.token, timeout=timeout)
+        else:
+            result = self._definition.result_of(await self._await_end(timeout), self.id)
+        return result
+
+    async def _describe(self, seconds: float | None) -> Outcome:
+        return await self._client.call(self.id, Describe(), answer=Outcome, timeout=seconds)
+
+    async def _await_end(self, seconds: float | None) -> Outcome:
+        outcome = await self._describe(seconds)
+        # All waiters share one request, so that polling does not fill the mailbox. Its reply is kept, so a workflow
+        # that has failed and was retried needs the next one.
+        numbers = count(1)
+        while outcome.state == RUNNING:
+            token = f"{self.id} result {next(numbers)}"
+            outcome = await self._client.call(self.id, AwaitEnd(), answer=Outcome, token=token, timeout=seconds)
+            if outcome.state in {FAILED, NOT_STARTED}:
+                outcome = await self._describe(seconds)
+        return outcome

@@ -1,0 +1,116 @@
+"""`transaction`: turns a function that writes to a database into a step's function."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable
+from functools import cached_property, wraps
+from typing import Any, Concatenate, ParamSpec, TypeVar, cast
+
+from participant.agents.calls.answer_types import returned_by
+from participant.agents.context import Context
+from participant.agents.steps.results import encode_unannotated, read_result, schema_of_result
+from participant.agents.steps.rules import IN_STEP, DidNotHappen
+from participant.runtime.execution.transactions.databases import database_for, resolved, run_blocking
+from participant.runtime.execution.transactions.records import StepRecords
+from participant.runtime.execution.transactions.registry import TABLES
+from participant.state.encoding.lenient import encode_equal
+from participant.state.encoding.schema import Schema
+from participant.state.fields import TURN_CONTEXT
+from protocol.errors import LocalProtocolError
+
+P = ParamSpec("P")
+R = TypeVar("R")
+
+
+class _Runner:
+    """Calls one function in transactions."""
+
+    def __init__(self, function: Callable[..., Any], table: StepRecords, *, wants_token: bool) -> None:
+        self._function = function
+        self._table = table
+        self._wants_token = wants_token
+
+    def __cleancut_parts__(self) -> tuple[()]:
+        """The database is ignored when steps are compared on replay: its address may change with a deploy."""
+        return ()
+
+    async def run(self, token: str, arguments: tuple[Any, ...], keywords: dict[str, Any]) -> object:
+        function = self._function
+        if self._wants_token:
+            keywords = {**keywords, "token": token}
+        if not (token and IN_STEP.get()):
+            return await self._run_alone(arguments, keywords)
+        context = cast("Context", TURN_CONTEXT.get())
+        assert context.host.steps is not None, "a step is running"
+        schema = self._schema
+        label = f"result of {function.__name__}"
+
+        async def work(handle: object) -> bytes:
+            # It is encoded before the commit, so a result that cannot be saved rolls the transaction back.
+            result = await resolved(function(handle, *arguments, **keywords))
+            if schema.declared is Any:
+                return encode_unannotated(result, context.self_id, label)
+            return encode_equal(schema, result, context.self_id, label)
+
+        row = {"id": token, "ledger": context.host.steps.ledger_id(), "agent": context.self_id}
+        return read_result(schema, await self._table.run_once(row, work))
+
+    async def look_up(self, token: str) -> object:
+        """Resolve a step that a crash has interrupted."""
+        recorded = await self._table.look_up(token)
+        return DidNotHappen() if recorded is None else read_result(self._schema, recorded)
+
+    @cached_property
+    def _schema(self) -> Schema:
+        return schema_of_result(returned_by(self._function))
+
+    async def _run_alone(self, arguments: tuple[Any, ...], keywords: dict[str, Any]) -> object:
+        name = self._function.__name__
+        if not getattr(TURN_CONTEXT.get(None), "closed", True):
+            raise LocalProtocolError(f"{name} would write again on each replay: call `await ctx.step({name}, ...)`")
+        async with self._table.database.begin() as opened:
+            return await resolved(self._function(opened.handle, *arguments, **keywords))
+
+
+def transaction(database: object) -> Callable[[Callable[Concatenate[Any, P], R]], Callable[P, R]]:
+    """Make ``ctx.step(function, ...)`` run a function in one transaction of your database, exactly once.
+
+    The function gets a connection or session as its first argument, and must not commit. The step's id and result
+    commit with its rows, in the table ``cleancut_steps``, so it is never in doubt. If it raises, nothing is written.
+    Outside a turn, a direct call runs an ordinary transaction.
+
+    Args:
+        database: An SQLAlchemy engine or sessionmaker for PostgreSQL or SQLite, a psycopg pool, or a PostgreSQL URL
+            for psycopg. An ``async def`` needs an async one, or the URL.
+
+    Raises:
+        ConfigError: `database` is something else, or does not suit the function.
+    """
+    if inspect.isfunction(database):
+        raise TypeError("@transaction needs the database: write @transaction(engine)")
+
+    def decorate(function: Callable[..., Any]) -> Any:  # noqa: ANN401 - plain or async, as the function is
+        signature = inspect.signature(function)
+        parameters = list(signature.parameters.values())
+        if not parameters or parameters[0].name in {"self", "cls", "ctx"}:
+            raise TypeError(f"{function.__name__} must be a function whose first parameter is the connection")
+        is_async = inspect.iscoroutinefunction(function)
+        table = StepRecords(database_for(database, is_async=is_async))
+        wants_token = "token" in signature.parameters
+        runner = _Runner(function, TABLES.setdefault((database, is_async), table), wants_token=wants_token)
+
+        def plain(*arguments: object, token: str = "", **keywords: object) -> object:
+            return run_blocking(runner.run(token, arguments, keywords))
+
+        async def awaited(*arguments: object, token: str = "", **keywords: object) -> object:
+            return await runner.run(token, arguments, keywords)
+
+        if not wants_token:
+            parameters.append(inspect.Parameter("token", inspect.Parameter.KEYWORD_ONLY, default=""))
+        step: Any = wraps(function)(awaited if is_async else plain)
+        step.__signature__ = signature.replace(parameters=sorted(parameters[1:], key=lambda parameter: parameter.kind))
+        step.__cleancut_look_up__ = runner.look_up
+        return step
+
+    return decorate

@@ -1,0 +1,199 @@
+"""Gives a running turn the messages that wait behind it. `participant.agents.exchanges.receipts` has the rules.
+
+For the sequencer, a ``receive`` is a durable sleep that a message can end. The message is only *reserved* then, and is
+consumed when the sequencer delivers that outcome. So a ``receive`` that loses a race, or is cancelled by a timeout,
+leaves its message in the mailbox.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from functools import lru_cache, partial
+from itertools import chain, islice
+from typing import TYPE_CHECKING, Any, Final
+
+from participant.agents.exchanges.receipts import Receipt, Receipts
+from participant.agents.hosting.cancelling import mark_of, why_left_out
+from participant.agents.messaging.messages import MessageRegistry
+from participant.runtime.execution.replay.pending import PendingResult
+from protocol.errors import LimitExceeded, describe
+from protocol.limits import CALL_SECONDS, CALLS_PER_TURN_MAX
+
+if TYPE_CHECKING:
+    from collections.abc import Coroutine, Iterator, Sequence
+
+    from participant.agents.messaging.message_types import MessageType
+    from participant.runtime.execution.replay.operation import Operation
+    from participant.runtime.execution.replay.run import HandlerRun
+    from participant.runtime.execution.turns.exchanges import Exchanges
+    from protocol.envelope import Envelope
+
+_OWED_NS: Final = CALL_SECONDS * 1_000_000_000
+"""How long a replay waits for a message that a rollback has taken back, as it does for the reply to a call."""
+
+
+class _Types:
+    """The message types of one ``receive``, with their subclasses and former names."""
+
+    def __init__(self, classes: tuple[type, ...]) -> None:
+        self._classes = classes
+        self._registry = MessageRegistry(classes)
+        self.name = " | ".join(sorted(self._registry.type_of(cls).name for cls in classes))
+
+    def _find(self, message: Envelope) -> MessageType | None:
+        version = abs(message.version)
+        exact = self._registry.find(message.type, version)
+        return exact or self._registry.generic_among(self._classes, message.type, version)
+
+    def accepts(self, message: Envelope) -> bool:
+        return self._find(message) is not None
+
+    def decode(self, message: Envelope) -> object:
+        registered = self._find(message) or self._registry.type_of(self._classes[0])
+        return registered.schema.read(self._registry.converted(registered.name, registered.version, message.body))
+
+
+_types_of: Final = lru_cache(1024)(_Types)
+
+
+class Receiver:
+    """The ``receive`` calls of one run. `early` has the messages that came before the turn, oldest first."""
+
+    def __init__(self, run: HandlerRun, exchanges: Exchanges, early: Sequence[Envelope]) -> None:
+        self._run = run
+        self._exchanges = exchanges
+        self._context = context = run.context
+        self._host = context.host
+        journal = context.host.journals.get(context.turn_id, {})
+        self._receipts = Receipts(journal.values(), run.history, run.records.code_version)
+        self._early = {message.id: message for message in early if message.id not in self._receipts.consumed}
+        self._reserved: dict[str, bytes] = {}
+        self._unreadable: set[bytes] = set()
+        self._count = 0
+        self._last_timeout = "", 0
+        """The slot that timed out last, and the number of calls that the run had started by then."""
+        self.waits: dict[asyncio.Future[None], str] = {}
+        """Each pending wait, with the name of its types."""
+
+    def receive(self, classes: tuple[type, ...], timeout_ns: int | None) -> Coroutine[Any, Any, Any]:
+        """Start a ``receive``. The result is the decoded message, or None after the timeout."""
+        types = _types_of(classes)
+        self._count += 1
+        if self._count > CALLS_PER_TURN_MAX:
+            raise LimitExceeded(
+                f"workflow {self._host.id}: more than {CALLS_PER_TURN_MAX} calls of receive. Each wake-up replays "
+                "them all, so continue in a new workflow, or use an agent"
+            )
+        lane = self._context.current_lane()
+        number = lane.count(f"receive {types.name}")
+        operation = self._run.matching.begin_other(("sleep", lane.name, number, f"receive {types.name}".encode()))
+        slot = f"{lane.name} {types.name} {number}"
+        return PendingResult(self._context, self._receive(operation, slot, types, timeout_ns), "ctx.receive(...)")
+
+    async def _receive(self, operation: Operation, slot: str, types: _Types, timeout_ns: int | None) -> object:
+        try:
+            message = await self._run.execute(operation, partial(self._wait, operation, slot, types, timeout_ns))
+        finally:
+            if self._reserved.pop(slot, None) is not None:
+                self.notify()  # if this wait was cancelled, another may take its message
+        if message is None:
+            self._receipts.record(Receipt(slot, timed_out=True))
+            self._last_timeout = slot, self._run.sequencer.calls_started
+        elif message.id not in self._receipts.consumed:
+            entry = self._receipts.consume(slot, message, self._context.turn_id, self._exchanges.wall())
+            self._early.pop(message.id, None)
+            self._exchanges.consume(self._host, entry, message)
+        if self._run.history.due:
+            self._run.store.persist_soon(durable=not self._host.state.logged)
+        self._run.records.record_reply(b"timeout" if message is None else message.body)
+        return None if message is None else types.decode(message)
+
+    async def _wait(self, operation: Operation, slot: str, types: _Types, timeout_ns: int | None) -> Envelope | None:
+        run = self._run
+        exchanges = self._exchanges
+        # The start is recorded, not the deadline, so that a deploy can change the timeout.
+        began = run.history.time(operation.position, exchanges.wall())
+        if self._receipts.has_timed_out(slot):
+            return None
+        if (replayed := self._receipts.replayed(slot, types.accepts)) is not None:
+            return replayed
+        deadline = None
+        if timeout_ns is not None:
+            deadline = exchanges.now() + timeout_ns - max(0, exchanges.wall() - began)
+        if self._receipts.is_owed(slot):
+            if (owed := await self._reserve(slot, types, exchanges.now() + _OWED_NS)) is not None:
+                return owed
+            self._receipts.record(Receipt(slot))
+        return await self._reserve(slot, types, deadline)
+
+    async def _reserve(self, slot: str, types: _Types, deadline: int | None) -> Envelope | None:
+        """Wait for a slot's message until an instant. None means that it has not come, or never will."""
+        run = self._run
+        while True:
+            run.cancel_if_over()
+            is_owed = self._receipts.is_owed(slot)
+            # Once the replay is over, a receipt that no slot has reached must not block its message forever.
+            message = self._receipts.choose(
+                slot,
+                self._candidates(types, with_cancelled=is_owed),
+                respects_owners=is_owed or bool(run.history.ahead),
+            )
+            if message is not None and why_left_out(message):
+                return None
+            if message is not None:
+                if self._is_readable(message, types):
+                    self._reserved[slot] = message.id
+                    return message
+            elif deadline is not None and self._exchanges.now() >= deadline:
+                return None
+            elif run.history.due and run.store.ledger is not None:
+                await run.store.persist(durable=not self._host.state.logged)
+            else:
+                await self._wait_for_arrival(types, deadline)
+
+    def _candidates(self, types: _Types, *, with_cancelled: bool) -> Iterator[Envelope]:
+        excluded = self._unreadable.union(self._reserved.values())
+        queued = (message for message, _ in islice(self._host.mailbox, 1, None))
+        for message in chain(self._early.values(), queued):
+            if message.id in excluded or not types.accepts(message):
+                continue
+            if with_cancelled or not (why_left_out(message) or mark_of(self._host, message)):
+                yield message
+
+    def _is_readable(self, message: Envelope, types: _Types) -> bool:
+        """Try to decode a message. One that is malformed must not fail the turn, so it becomes a dead letter."""
+        try:
+            types.decode(message)
+        except Exception as error:  # noqa: BLE001 - a message class's own validation may raise anything
+            reason = f"message {message.type!r} cannot be decoded: {describe(error)}"
+            if not self._exchanges.refuse(self._host, message, reason):
+                self._unreadable.add(message.id)
+            return False
+        return True
+
+    async def _wait_for_arrival(self, types: _Types, deadline: int | None) -> None:
+        future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self.waits[future] = types.name
+        self._host.on_arrival = self.notify
+        try:
+            await self._exchanges.calls.wait_until(self._context, future, deadline)
+        finally:
+            del self.waits[future]
+            if not self.waits and self._host.on_arrival == self.notify:
+                self._host.on_arrival = None
+
+    def notify(self) -> None:
+        """Have all pending waits look at the mailbox again."""
+        for future in self.waits:
+            if not future.done():
+                future.set_result(None)
+
+    def attempt_failed(self) -> None:
+        """If a timeout has ended the attempt, let the next one take a message that has come since."""
+        slot, calls_started = self._last_timeout
+        if slot and calls_started == self._run.sequencer.calls_started and not self._run.history.ahead:
+            self._receipts.record(Receipt(slot))
+
+    def left_over(self) -> list[Envelope]:
+        """The messages that have left the mailbox, and that this run has not received."""
+        return [*self._receipts.unreached.values(), *self._early.values()]

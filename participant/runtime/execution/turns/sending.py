@@ -1,0 +1,187 @@
+"""Sends messages and outputs while their turn is still running. `participant.agents.exchanges.sends` has the rules.
+
+``ctx.send`` cannot await, but what led to a message must be in the effect ledger before the receiver acts on it.
+Otherwise a replay could take another branch, as after a timeout that it does not remember. So sends are queued, and a
+task writes the replay history and then releases them in order. The turn counts as busy meanwhile. If it is abandoned
+first, nothing has left, and its replay makes the same sends.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+from msgspec.structs import replace
+
+from participant.agents.exchanges.sends import ENDED_ATTEMPT, Send, SendMatcher
+from participant.agents.exchanges.status import STATUS_POSITION, count_of, status_entry
+from participant.agents.hosting.cancelling import CLEANUP_SUFFIX
+from participant.agents.replay.history import RecordedRequest
+from participant.agents.steps.identify import identify_arguments
+from participant.agents.steps.identity import Identity, encode_identity
+from participant.agents.steps.rules import Parking
+from participant.runtime.execution.replay.identities import TurnSurroundings
+from protocol.calls import CALL, encode
+from protocol.envelope import Envelope
+from protocol.epochs.journal import OUTPUT, SEND, FinishedStep
+from protocol.errors import SnapshotError
+
+if TYPE_CHECKING:
+    from participant.runtime.execution.replay.run import HandlerRun
+    from participant.runtime.execution.turns.exchanges import Exchanges
+
+_decode_request: Final = msgspec.msgpack.Decoder(RecordedRequest).decode
+
+
+class Sender:
+    """The sends, outputs and status of one run. Its replay history must be loaded."""
+
+    def __init__(self, run: HandlerRun, exchanges: Exchanges) -> None:
+        self._run = run
+        self._exchanges = exchanges
+        self._context = context = run.context
+        self._host = host = context.host
+        journal = host.journals.get(context.turn_id, {})
+        self._entries = {entry.key: entry for entry in journal.values() if entry.kind in {SEND, OUTPUT}}
+        """The sends that have left, by id."""
+        requests = run.history.requests.items()
+        records = {key: record for key, record in requests if record.name.startswith((f"{SEND} ", f"{OUTPUT} "))}
+        records.update((key, _decode_request(entry.identity)) for key, entry in self._entries.items())
+        self._matcher = SendMatcher(context.turn_id + host.id_bytes, records, run.records.has_same_input)
+        self._contents: dict[Send, Envelope | bytes] = {}
+        """The message or payload of each send that this run has not released."""
+        self._queue: dict[Send, None] = {}
+        self._task: asyncio.Task[None] | None = None
+        self._trailing: list[Send] = []
+        """The sends since the run last started a call."""
+        self._calls_started = 0
+        self._status_count = 0
+        self._events_counted = 0
+        self._waits_seen = 0
+
+    @property
+    def is_busy(self) -> bool:
+        return self._task is not None
+
+    def send(self, message: Envelope, value: object) -> bytes:
+        """Queue a message unless it has left before, and return its id. `value` is what its body encodes."""
+        return self._add(f"{SEND} {message.type}", message.target, value, message.body, message)
+
+    def emit(self, sink: str, payload: bytes, value: object) -> None:
+        """Queue an output unless it has left before."""
+        self._add(f"{OUTPUT} {sink}", sink, value, payload, payload)
+
+    def _add(self, name: str, target: str, value: object, encoded: bytes, content: Envelope | bytes) -> bytes:
+        run = self._run
+        records = run.records
+        identity = Identity(identify_arguments(value, encoded, TurnSurroundings(self._context))[0])
+        request = RecordedRequest(
+            target,
+            name,
+            encode_identity(identity),
+            self._context.current_lane().name + (CLEANUP_SUFFIX if self._context.cancelled else ""),
+            records.code_version,
+            records.history_digest,
+            records.input_digest,
+            run.errors_seen,
+            self._count_waits(),
+        )
+        send = Send(request, identity)
+        self._contents[send] = content
+        for assigned in self._matcher.assign(send):
+            records.waits_reached.add((CALL, "", 0, assigned.id))
+            if assigned.id not in self._entries:
+                self._queue[assigned] = None
+        if self._calls_started != run.sequencer.calls_started:
+            self._calls_started = run.sequencer.calls_started
+            self._trailing.clear()
+        self._trailing.append(send)
+        if self._queue and self._task is None:
+            self._task = self._exchanges.spawn(self._release_all())
+        return send.id
+
+    def _count_waits(self) -> int:
+        history = self._run.history
+        new_events = history.events[self._events_counted : history.at]
+        self._events_counted = history.at
+        self._waits_seen += sum(event.of[0] in {"sleep", "question"} for event in new_events)
+        return self._waits_seen
+
+    async def _release_all(self) -> None:
+        run = self._run
+        try:
+            # A parked turn sends when it runs again. A failure of the ledger stops the participant.
+            with contextlib.suppress(SnapshotError, Parking):
+                while self._queue:
+                    batch = list(self._queue)
+                    for send in batch:
+                        run.history.requests.setdefault(send.id, send.request)
+                    run.history.due = True
+                    # With logged turns, a message leaves only after a sync of the same log.
+                    await run.store.persist(durable=not self._host.state.logged)
+                    for send in batch:
+                        self._release(send)
+        finally:
+            self._task = None
+
+    def _release(self, send: Send) -> None:
+        del self._queue[send]
+        content = self._contents.pop(send, None)
+        if content is None:
+            return  # it left under a borrowed id
+        kind, _, name = send.request.name.partition(" ")
+        now = self._exchanges.wall()
+        entry = self._entries[send.id] = FinishedStep(
+            self._context.turn_id,
+            kind,
+            name,
+            0,
+            "done",
+            b"",
+            "",
+            b"",
+            f"to {send.request.target}",
+            send.id,
+            now,
+            now,
+            identity=encode(send.request),
+        )
+        if not isinstance(content, Envelope):
+            self._exchanges.write(self._host, entry, outputs=[(send.id, name, content)])
+            return
+        message = replace(content, id=send.id)
+        if content.token == content.id.hex():  # an unnamed task has the id of its first message as its token
+            message = replace(message, token=send.id.hex(), begun_by=send.id.hex())
+        self._exchanges.write(self._host, entry, sends=[(message, encode(message))])
+
+    async def flush(self) -> None:
+        """Wait until the queued sends have left. Raises if the turn ends or is parked first."""
+        if self._task is not None:
+            await asyncio.wait([self._task])
+        self._run.cancel_if_over()
+        if self._queue:
+            raise asyncio.CancelledError  # the participant is stopping, and the turn must not commit without them
+
+    def attempt_failed(self) -> None:
+        """Keep the next attempt from mistaking a send of its own for one that reported this failure."""
+        if self._calls_started != self._run.sequencer.calls_started or self._run.history.ahead:
+            return
+        for send in self._trailing:
+            entry = self._entries[send.id]
+            record = replace(_decode_request(entry.identity), errors_seen=ENDED_ATTEMPT)
+            self._exchanges.write(self._host, replace(entry, identity=encode(record)))
+
+    def set_status(self, text: str) -> None:
+        """Publish a status, unless the replay is only passing one that a later status has replaced."""
+        self._status_count += 1
+        turn_id = self._context.turn_id
+        current = self._host.journals.get(turn_id, {}).get(STATUS_POSITION)
+        if current is not None:
+            is_outdated = self._status_count < count_of(current) and not self._run.history.failures
+            if is_outdated or current.shown == text:
+                return
+        self._exchanges.write(self._host, status_entry(turn_id, text, self._status_count, self._exchanges.wall()))
+        if self._host.history is not None:
+            self._host.history.status_changed(self._host)

@@ -1,0 +1,110 @@
+"""`workflow`: builds an on-demand agent class around a function."""
+
+from __future__ import annotations
+
+import inspect
+import operator
+import sys
+from collections.abc import Callable, Coroutine
+from datetime import timedelta, tzinfo
+from functools import reduce
+from typing import Any, Protocol, TypeVar, TypeVarTuple, overload
+
+from msgspec.structs import replace
+
+from participant.agents.agent import handler
+from participant.agents.context import Context
+from participant.agents.failures.policies import DEFAULT_RETRY, FailurePolicy, Retry
+from participant.agents.scheduling.schedules import read_schedule
+from participant.workflows.agent import WorkflowAgent
+from participant.workflows.context import WorkflowContext
+from participant.workflows.definition import Definition, Workflow
+from participant.workflows.messages import SetSchedule
+
+R = TypeVar("R")
+Arguments = TypeVarTuple("Arguments")
+
+
+class _Decorator(Protocol):
+    def __call__(
+        self, function: Callable[[WorkflowContext, *Arguments], Coroutine[Any, Any, R]], /
+    ) -> type[Workflow[R, *Arguments]]: ...
+
+
+@overload
+def workflow(
+    function: Callable[[WorkflowContext, *Arguments], Coroutine[Any, Any, R]], /
+) -> type[Workflow[R, *Arguments]]: ...
+@overload
+def workflow(
+    *,
+    kind: str | None = None,
+    schedule: float | str | timedelta | None = None,
+    zone: str | tzinfo = "UTC",
+    failure: FailurePolicy = DEFAULT_RETRY,
+    priority: int = 0,
+    history: bool | Callable[[str], str] = True,
+) -> _Decorator: ...
+def workflow(
+    function: Callable[..., Coroutine[Any, Any, Any]] | None = None,
+    /,
+    *,
+    kind: str | None = None,
+    schedule: float | str | timedelta | None = None,
+    zone: str | tzinfo = "UTC",
+    failure: FailurePolicy = DEFAULT_RETRY,
+    priority: int = 0,
+    history: bool | Callable[[str], str] = True,
+) -> object:
+    """Make ``async def name(ctx: WorkflowContext, ...)`` a workflow. List it in ``hosts=``, and start it by name.
+
+    Args:
+        function: It is replayed after each crash and each long wait, so its side effects belong in steps.
+        kind: The first half of each run's id; default: the function's name. Set it when you rename the function.
+        schedule: Starts a run at each time of a cron expression, or after each period. The function then takes no
+            argument, or the planned `datetime`.
+        zone: The time zone of a cron expression.
+        failure: What happens when the function raises, as for an `Agent`.
+        priority: As for an `Agent`.
+        history: As for an `Agent`.
+
+    Raises:
+        TypeError: The function is not an ``async def``, or its parameters cannot be saved.
+        ValueError: The schedule is invalid.
+    """
+    names = sys._getframe(1).f_locals  # noqa: SLF001 - to resolve annotations, as `Agent` does
+    declared = None
+    if schedule is not None:
+        rule, zone_name = read_schedule(schedule, zone)
+        declared = SetSchedule(rule / 1e9 if isinstance(rule, int) else rule, zone_name or "UTC")
+    if isinstance(failure, Retry):
+        # Other messages must wait during a backoff. A second start would otherwise run beside the first.
+        failure = replace(failure, order="agent")
+
+    def decorate(function: Callable[..., Coroutine[Any, Any, Any]]) -> type:
+        if not inspect.iscoroutinefunction(function):
+            raise TypeError(f"@workflow needs an async def, and its options are keywords. Got {function!r:.80}")
+        definition = Definition(function, kind or function.__name__, declared, names)
+        members = {
+            "__module__": function.__module__,
+            "__qualname__": function.__qualname__,
+            "__doc__": function.__doc__,
+            "definition": definition,
+            "function": staticmethod(function),  # the class's code version covers its members
+            "failure": failure,
+            "run": _start_handler(definition),
+        }
+        return type(
+            function.__name__, (WorkflowAgent,), members, kind=definition.kind, priority=priority, history=history
+        )
+
+    return decorate if function is None else decorate(function)
+
+
+def _start_handler(definition: Definition) -> Callable[..., Any]:
+    async def run(self: WorkflowAgent, ctx: Context, message: object) -> object:
+        return await WorkflowAgent.run(self, ctx, message)
+
+    run.__annotations__ = {"message": reduce(operator.or_, definition.input_types), "return": definition.returns}
+    run.__module__ = definition.function.__module__  # callers look for the result's class there
+    return handler(run)

@@ -1,0 +1,89 @@
+"""The messages that every workflow's agent handles besides the user's own."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+import msgspec
+
+from participant.agents.calls.answer_types import schema_of
+from participant.agents.calls.errors import CallCancelled, CallFailed
+from participant.agents.messaging.message_types import message
+from participant.agents.steps.errors import decode_error
+
+NOT_STARTED: Final = "not started"
+RUNNING: Final = "running"
+FAILED: Final = "failed"
+DONE: Final = "done"
+REJECTED: Final = "rejected"
+CANCELLED: Final = "cancelled"
+
+SCHEDULE_NAME: Final = "schedule"
+"""The name of the agent that starts the scheduled runs of its kind."""
+
+
+class Outcome(msgspec.Struct, frozen=True):
+    """How far a workflow has come. It is saved once the workflow has ended."""
+
+    state: str = NOT_STARTED
+    status: str = ""
+    task: str = ""
+    """The token of the task that it belongs to."""
+    result_type: str = ""
+    result: bytes = b""
+    """The encoded return value or rejection."""
+    reason: str = ""
+    """Why it has failed."""
+
+    def value(self, agent: str, result_type: object) -> Any:  # noqa: ANN401 - the workflow's own type
+        """Return the result, or raise the error with which the workflow has ended."""
+        if self.state == DONE:
+            return schema_of(result_type).read(self.result)
+        if self.state == REJECTED:
+            raise decode_error(self.result)
+        if self.state == CANCELLED:
+            raise CallCancelled(f"workflow {agent} was cancelled")
+        raise CallFailed(self.problem(agent))
+
+    def problem(self, agent: str) -> str:
+        """Explain why there is no result yet."""
+        if self.state == FAILED:
+            return f"workflow {agent} has failed: {self.reason}. Fix the cause, then `cleancut task retry {self.task}`"
+        if self.state == RUNNING:
+            return f"workflow {agent} was being retried. Retry this message, too"
+        return f"workflow {agent} has not been started, or has ended and was forgotten"
+
+
+@message("workflow.Describe")
+class Describe(msgspec.Struct):
+    """Reads the `Outcome`."""
+
+
+@message("workflow.AwaitEnd")
+class AwaitEnd(msgspec.Struct):
+    """Queues behind the workflow's turn, and is answered with the `Outcome`."""
+
+
+@message("workflow.Expire")
+class Expire(msgspec.Struct):
+    """The timer that forgets a workflow."""
+
+
+@message("workflow.Unreceived")
+class Unreceived(msgspec.Struct):
+    """A message that was kept for a workflow and never received. It becomes a dead letter."""
+
+    envelope: bytes
+
+
+@message("workflow.SetSchedule")
+class SetSchedule(msgspec.Struct):
+    """The schedule of a worker that has just started."""
+
+    rule: str | float
+    zone: str
+
+
+@message("workflow.Tick")
+class Tick(msgspec.Struct):
+    """Starts a scheduled run."""
