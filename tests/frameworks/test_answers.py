@@ -118,7 +118,7 @@ def test_failures_after_status_200_are_detected(kind, body, whole):
     ],
 )
 def test_each_token_counts_once(events):
-    assert read(*sent(events))[1:] == (111, 22)
+    assert read(*sent(events))[1:3] == (111, 22)
 
 
 @pytest.mark.parametrize(
