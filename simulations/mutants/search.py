@@ -336,6 +336,8 @@ EXPECTED_INVARIANTS: Final = {
     "shard-unlogged": "I17 I31",
     "shard-never-released": "I50",
     "uneven-shares": "I50",
+    "cordon-ignored": "I50",
+    "reservation-ignored": "I50",
     "older-copy-unnoticed": "I29",
     "begins-without-doubt": "I29",
     "begins-without-undone": "I29",

@@ -264,7 +264,9 @@ async def test_the_command_is_killed_and_run_again(site, monkeypatch):
     ],
     indirect=["site"],
 )
-async def test_the_host_is_killed_during_an_erasure(site, durability, point, tmp_path):
+async def test_the_host_is_killed_during_an_erasure(site, durability, point, tmp_path, monkeypatch):
+    if site.url:  # the only worker is killed, so no leader follows
+        monkeypatch.setattr("coordinator.cli.commands.agents.erase._ELECTION_SECONDS", 0)
     site.durability = durability
     home = {"database": site.url} if site.url else {"folder": str(site.folder)}
     line = [sys.executable, "-m", "tests.erasure_program", point, json.dumps({**home, "durability": durability})]

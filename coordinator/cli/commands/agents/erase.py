@@ -88,7 +88,11 @@ def _request(session: Session, *agent: str, **body: object) -> dict[str, Any]:
         try:
             return dict(client.call("POST", "agents", *agent, "erase", body=body, timeout=timeout))
         except Failure as failure:
+            if session.one_folder is not None:
+                raise  # nobody can take over
             if failure.exit == Exit.UNREACHABLE and failure.code != "not-erased":
+                if not is_interrupted:
+                    note("the leader does not answer; waiting up to a minute for the next one to continue")
                 is_interrupted = True
             elif not (is_interrupted and failure.code in {"not-ready", "not-erased"}):
                 raise
