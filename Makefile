@@ -76,11 +76,11 @@ test: $(STAMP) ## quick tests: about 6.5 minutes including the first install (a 
 	$(PY) -m pytest -q -n 3 -o testpaths="$(QUICK)" $(PYTEST_ARGS)
 
 .PHONY: test-all
-test-all: $(STAMP) debian seaweedfs frontends ## all tests, with clusters and real servers; as root it installs the servers
+test-all: $(STAMP) debian seaweedfs kafka-broker frontends ## all tests, with clusters and real servers; as root it installs the servers
 	$(PY) -m pytest -q -n 4 $(PYTEST_ARGS)
 
 .PHONY: test-long
-test-long: $(STAMP) debian seaweedfs frontends ## all tests except the quick ones
+test-long: $(STAMP) debian seaweedfs kafka-broker frontends ## all tests except the quick ones
 	$(PY) -m pytest -q -n 4 $(addprefix --ignore=,$(QUICK)) $(PYTEST_ARGS)
 
 # Uses a separate environment with every dependency at its lower bound, and only the test tools it needs.
@@ -188,6 +188,15 @@ debian: # Installs the external programs that tests start, if run as root.
 .PHONY: test-stores
 test-stores: $(STAMP) seaweedfs ## demo and chaos on a failing S3 server; as root, a kill and a power cut at each system call (minutes)
 	$(PY) -m pytest -q tests/stores/slow_*.py $(PYTEST_ARGS)
+
+.PHONY: kafka-broker
+kafka-broker: $(STAMP) # A Kafka-compatible broker for the tests, unless TEST_KAFKA_SERVERS names a real one. Debian has none.
+	@if [ -n "$$TEST_KAFKA_SERVERS" ] || [ -x $(VENV)/kafka-broker/bin/noida-db ]; then exit 0; fi; \
+	echo "installing noida-db"; $(PY) -m venv $(VENV)/kafka-broker && $(VENV)/kafka-broker/bin/pip install -q --no-deps noida-db==0.2.3
+
+.PHONY: test-streams
+test-streams: $(STAMP) debian kafka-broker ## sources and sinks on real servers; TEST_KAFKA_SERVERS=host:port uses your Kafka
+	$(PY) -m pytest -q tests/integration/streams $(PYTEST_ARGS)
 
 .PHONY: seaweedfs
 seaweedfs: $(STAMP) # The S3 server of the tests. Debian has none.

@@ -3,8 +3,11 @@
 import json
 from dataclasses import dataclass
 
-from cleancut import Agent, Context, handler, value
+from cleancut import Agent, Context, Participant, handler, value
+from cleancut.sinks import MemorySink
 from cleancut.streams import Batch
+from cleancut.streams.readers import Skip
+from tests.waiting import until
 
 
 @dataclass
@@ -49,3 +52,35 @@ def route(record):
 
 def splits_of(*participants):
     return [split for participant in participants for split in participant._running().sources.status()]
+
+
+def worker(folder, source, sink=None, **settings):
+    return Participant(
+        hosts=[Account],
+        folder=folder,
+        sources=[source],
+        sinks=[sink or MemorySink("receipts")],
+        strict=True,
+        **settings,
+    )
+
+
+async def until_booked(participant, numbers, agent="account/ann"):
+    """Wait for as many deposits as expected, and check them."""
+
+    async def booked():
+        found = await participant.call(agent, Booked())
+        return found if len(found) >= len(numbers) else None
+
+    assert await until(booked) == list(numbers)
+
+
+async def until_state(participant, state):
+    return await until(lambda: next((split for split in splits_of(participant) if split.state == state), None), state)
+
+
+async def skip_deleted(participant):
+    """Wait until a split stops, let it continue, and return why it stopped."""
+    split = await until_state(participant, "stopped")
+    await participant.ingest(split.agent, Skip(split.position))
+    return split.detail

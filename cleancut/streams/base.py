@@ -63,6 +63,13 @@ class Queue(Protocol):
         ...
 
 
+def checked_route(route: Route) -> Route:
+    """Return a usable route, or raise `ConfigError`."""
+    if not callable(route) or inspect.iscoroutinefunction(route):
+        raise ConfigError("route", "must be a plain function that takes a record, and returns (agent, message)")
+    return route
+
+
 class BaseSource:
     """The settings that logs and queues share."""
 
@@ -70,9 +77,7 @@ class BaseSource:
 
     def __init__(self, name: str, route: Route, in_fork: str, secrets: Iterable[str]) -> None:
         self.name = check_name("source", name)
-        if not callable(route) or inspect.iscoroutinefunction(route):
-            raise ConfigError("route", "must be a plain function that takes a record, and returns (agent, message)")
-        self.route = route
+        self.route = checked_route(route)
         self.in_fork = in_fork
         self.redactor = Redactor(secrets)
 

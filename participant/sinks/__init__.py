@@ -21,6 +21,7 @@ if TYPE_CHECKING:
         SinkError as SinkError,
         SinkOutput as SinkOutput,
     )
+    from participant.sinks.expiry import Expiry as Expiry
     from participant.sinks.file import FileSink as FileSink
     from participant.sinks.http import HttpSink as HttpSink
     from participant.sinks.memory import MemorySink as MemorySink
@@ -38,6 +39,7 @@ else:
                 "SinkError",
                 "SinkOutput",
             ),
+            "participant.sinks.expiry": ("Expiry",),
             "participant.sinks.file": ("FileSink",),
             "participant.sinks.http": ("HttpSink",),
             "participant.sinks.memory": ("MemorySink",),

@@ -8,16 +8,15 @@ the output may be emitted again.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from protocol.outputs.sql_fence import ON_MYSQL
+from protocol.restore.ancestry import Ancestry
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
-
     from participant.sinks.tables import Tables
     from protocol.outputs.sql_fence import Cursor
-    from protocol.restore.ancestry import Ancestry
 
 _TOKENS_PER_ROW: Final = 500
 _ROWS_AT_ONCE: Final = 20
@@ -25,7 +24,11 @@ _ROWS_AT_ONCE: Final = 20
 
 
 class Expiry(NamedTuple):
-    """A periodic request to expire a sink's tokens."""
+    """The argument of a sink's optional ``async def expire_tokens(expiry) -> bool``, which is called after epochs.
+
+    Save `tokens` with `epoch` and ``ancestry.incarnation``. Drop such a note once its epoch is at most `horizon`, and
+    delete its tokens too if `has_expired`. Return True to be called again at once.
+    """
 
     cluster: str
     epoch: int
@@ -34,6 +37,11 @@ class Expiry(NamedTuple):
     horizon: int
     """The epoch from which all retained epochs descend."""
     ancestry: Ancestry
+
+    def has_expired(self, epoch: int, incarnation: int) -> bool:
+        """Whether to delete the tokens that this epoch has settled, because all retained epochs descend from it."""
+        counts_through = {**dict(self.ancestry.through), self.ancestry.incarnation: self.horizon}
+        return epoch <= min(self.horizon, counts_through.get(incarnation, 0))
 
 
 def expire(cursor: Cursor, tables: Tables, sink: str, expiry: Expiry) -> bool:
@@ -62,10 +70,9 @@ def expire(cursor: Cursor, tables: Tables, sink: str, expiry: Expiry) -> bool:
         (expiry.cluster, sink, expiry.horizon),
     )
     rows = cursor.fetchall()
-    counts_through = {**dict(ancestry.through), ancestry.incarnation: expiry.horizon}
     for epoch, incarnation, text in rows:
         old = tuple(text.split())
-        if epoch <= counts_through.get(incarnation, 0):
+        if expiry.has_expired(epoch, incarnation):
             cursor.execute(f"DELETE FROM {tables.outputs} WHERE token IN ({', '.join([mark] * len(old))})", old)  # noqa: S608 - checked prefix
         cursor.execute(delete_note, (expiry.cluster, sink, epoch, old[0]))
     return len(rows) == _ROWS_AT_ONCE

@@ -1,0 +1,220 @@
+"""One worker's connection to a Kafka topic: a single consumer, whose records are sorted into a buffer per partition.
+
+The consumer is used only in its own thread, and the buffers only on the event loop. A partition whose buffer stays
+full is unassigned until that is empty, so it neither fills the memory nor holds up the others.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+from confluent_kafka import Consumer, KafkaException, TopicCollection, TopicPartition
+from confluent_kafka.admin import AdminClient, OffsetSpec  # type: ignore[attr-defined]  # documented as public
+
+from cleancut.streams.kafka_settings import TIMEOUT_SECONDS, KafkaSettings
+from cleancut.streams.records import READ_BYTES_MAX, Chunk, Cursor, Record, RecordsGone, Split
+from participant.sinks.threads import OwnThread
+
+if TYPE_CHECKING:
+    from concurrent.futures import Future
+
+T = TypeVar("T")
+
+_MESSAGES_AT_ONCE: Final = 5_000
+_BUFFERED_RECORDS_MAX: Final = 10_000
+_POLL_SECONDS: Final = 0.25
+"""The longest delay of a change of the assignment."""
+
+
+def _before(offset: int) -> Cursor:
+    return Cursor(offset - 1, offset - 1)
+
+
+class _Buffer:
+    """The records of one partition from offset `start` up to `end`."""
+
+    def __init__(self, split: str, start: int) -> None:
+        self.split = split
+        self.start = self.end = start
+        self.records: list[Record] = []
+        self.size = 0
+        self.error: Any = None
+        self.is_assigned = True
+        self.filled = asyncio.Event()
+
+    @property
+    def is_full(self) -> bool:
+        return self.size > 2 * READ_BYTES_MAX or len(self.records) > _BUFFERED_RECORDS_MAX
+
+    def take(self, limit: int) -> Chunk:
+        count = min(limit, len(self.records))
+        if self.size > READ_BYTES_MAX:
+            count = min(count, 1 + len(self.records) * READ_BYTES_MAX // self.size)
+        records = self.records[:count]
+        del self.records[:count]
+        if self.records:
+            self.size -= sum([len(record.value) for record in records if record.value])
+            self.start = records[-1].offset + 1
+        else:
+            self.size = 0
+            self.start = self.end
+        return Chunk(records, _before(self.start))
+
+
+class KafkaLog:
+    """Implements `cleancut.streams.Log`."""
+
+    def __init__(self, settings: KafkaSettings, source: str, topic: str) -> None:
+        self._settings = settings
+        self._topic = topic
+        self._has_topic_id = False
+        self._admin = AdminClient(settings.common())
+        self._consumer = Consumer(settings.for_consumer(source, reset="error"))
+        self._thread = OwnThread(f"source {source}")
+        self._buffers: dict[int, _Buffer] = {}
+        self._assigned: dict[int, _Buffer] = {}
+        self._waiting = 0
+        self._drained = asyncio.Event()
+        self._fetching: asyncio.Task[None] | None = None
+
+    async def splits(self) -> dict[str, Split]:
+        topics = self._admin.describe_topics(TopicCollection([self._topic]), request_timeout=TIMEOUT_SECONDS)
+        (topic,) = await self._results(list(topics.values()))
+        self._has_topic_id = bool(topic.topic_id.get_least_significant_bits())
+        identity = f"topic {self._topic}"
+        if self._has_topic_id:
+            identity += f" with id {topic.topic_id}"
+        ends = await self._offsets([partition.id for partition in topic.partitions], OffsetSpec.latest())
+        return {str(partition): Split(_before(end), identity) for partition, end in ends.items()}
+
+    async def _offsets(self, partitions: list[int], which: OffsetSpec) -> dict[int, int]:
+        request = {TopicPartition(self._topic, partition): which for partition in partitions}
+        futures = self._admin.list_offsets(request, request_timeout=TIMEOUT_SECONDS)
+        results = await self._results(list(futures.values()))
+        return {key.partition: result.offset for key, result in zip(futures, results, strict=True)}
+
+    async def _results(self, futures: list[Future[T]]) -> list[T]:
+        await asyncio.gather(*map(asyncio.wrap_future, futures), return_exceptions=True)
+        self._admin.poll(0)  # runs the callbacks for errors and OAuth tokens
+        try:
+            return [future.result() for future in futures]
+        except KafkaException as error:
+            raise ConnectionError(f"topic {self._topic}: {self._settings.explain(error)}") from None
+
+    async def _offset(self, partition: int, which: OffsetSpec) -> int:
+        return (await self._offsets([partition], which))[partition]
+
+    async def read(self, split: str, after: Cursor | None, limit: int) -> Chunk:
+        partition = int(split)
+        if after is None:
+            return Chunk([], _before(await self._offset(partition, OffsetSpec.earliest())))
+        start = after.offset + 1
+        buffer = self._buffers.get(partition)
+        if buffer is None or buffer.start != start or not (buffer.is_assigned or buffer.records):
+            await self._require_offset(partition, start)
+            buffer = self._buffers[partition] = _Buffer(split, start)
+        try:
+            await self._fill(buffer)
+        except BaseException:
+            del self._buffers[partition]
+            raise
+        self._drained.set()
+        return buffer.take(limit)
+
+    async def _require_offset(self, partition: int, offset: int) -> None:
+        where = f"partition {partition} of {self._topic}"
+        first = await self._offset(partition, OffsetSpec.earliest())
+        if offset < first:
+            raise RecordsGone(f"offsets {offset} to {first - 1} in {where} were deleted before they were read")
+        end = await self._offset(partition, OffsetSpec.latest())
+        if offset > end:
+            reason = f"{where} ends before offset {end}, but {offset - 1} was read: it was truncated or created again"
+            # With an id, a new topic is a new identity. So this is the old one, whose records were all read.
+            raise RecordsGone(reason, resume=_before(end) if self._has_topic_id else None, reuses_positions=True)
+
+    async def _fill(self, buffer: _Buffer) -> None:
+        self._waiting += 1
+        try:
+            while buffer.start == buffer.end:
+                if buffer.error is not None:
+                    await self._require_offset(int(buffer.split), buffer.start)
+                    raise ConnectionError(str(buffer.error))
+                if self._fetching is None or self._fetching.done():
+                    self._fetching = asyncio.create_task(self._fetch(), name=f"fetch {self._topic}")
+                buffer.filled.clear()
+                await buffer.filled.wait()
+        finally:
+            self._waiting -= 1
+
+    async def _fetch(self) -> None:
+        while self._waiting:
+            await self._unassign_full()
+            wanted = {number: buffer for number, buffer in self._buffers.items() if buffer.is_assigned}
+            try:
+                self._sort(await self._thread.run(partial(self._consume, wanted)), wanted)
+            except Exception as error:  # noqa: BLE001 - the waiting reads raise it
+                for buffer in wanted.values():
+                    buffer.error = error
+            for buffer in wanted.values():
+                if buffer.start != buffer.end or buffer.error is not None:
+                    buffer.filled.set()
+            await asyncio.sleep(0)  # lets the satisfied reads return
+
+    async def _unassign_full(self) -> None:
+        def full() -> list[_Buffer]:
+            return [buffer for buffer in self._buffers.values() if buffer.is_assigned and buffer.is_full]
+
+        # Unassigning discards what the client has prefetched, so a reader that keeps up gets a moment first.
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_POLL_SECONDS):
+                while full():
+                    self._drained.clear()
+                    await self._drained.wait()
+        for buffer in full():
+            buffer.is_assigned = False
+
+    def _consume(self, wanted: dict[int, _Buffer]) -> list[Any]:
+        consumer = self._consumer
+        for number, buffer in list(self._assigned.items()):
+            if wanted.get(number) is not buffer:
+                consumer.incremental_unassign([TopicPartition(self._topic, number)])
+                del self._assigned[number]
+        for number in wanted.keys() - self._assigned.keys():
+            consumer.incremental_assign([TopicPartition(self._topic, number, wanted[number].end)])
+            self._assigned[number] = wanted[number]
+        # `consume` waits until it has as many messages as it was asked for.
+        first = consumer.poll(_POLL_SECONDS)
+        return [] if first is None else [first, *consumer.consume(_MESSAGES_AT_ONCE, 0)]
+
+    def _sort(self, messages: list[Any], buffers: dict[int, _Buffer]) -> None:
+        for message in messages:
+            error = message.error()
+            buffer = buffers.get(message.partition())
+            if buffer is None and error is not None:
+                raise KafkaException(error)
+            # The client may skip what it cannot decode, so nothing after an error counts.
+            if buffer is None or buffer.error is not None:
+                continue
+            offset = message.offset()
+            if error is not None:
+                if error.name() == "_PARTITION_EOF" and offset >= buffer.end:
+                    buffer.end = offset  # passes transaction markers and aborted records
+                else:
+                    buffer.error = error
+            elif offset >= buffer.end:
+                headers = message.headers()
+                record = Record(
+                    message.key(), message.value(), buffer.split, offset, offset, dict(headers) if headers else {}
+                )
+                buffer.records.append(record)
+                buffer.size += len(message)
+                buffer.end = offset + 1
+
+    async def close(self) -> None:
+        if self._fetching is not None:
+            self._fetching.cancel()
+        await self._thread.run(self._consumer.close)
+        self._thread.close()

@@ -1,0 +1,75 @@
+"""Builds librdkafka's settings from the user's, for `KafkaSource` and `KafkaSink`."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from typing import Any, Final
+
+from cleancut.streams.credentials import Redactor
+from cleancut.streams.libraries import require_library
+from protocol.errors import ConfigError
+
+TIMEOUT_SECONDS: Final = 10.0
+_SECRET_SETTING: Final = re.compile(r"password|secret|passphrase|key\.pem|oauthbearer\.config|jaas")
+_FIXED: Final = {"enable.auto.commit": False, "enable.partition.eof": True, "isolation.level": "read_committed"}
+_DEFAULTS: Final = {"log_level": 0, "enable.metrics.push": False, "reconnect.backoff.max.ms": 2_000}
+_CONSUMER_DEFAULTS: Final = {
+    "queued.max.messages.kbytes": 4_096,
+    # By default, fetching pauses for a second whenever that queue is full.
+    "fetch.queue.backoff.ms": 10,
+    "fetch.wait.max.ms": 100,
+}
+
+
+def checked_topic(topic: object, setting: str = "topic") -> str:
+    """Return a legal topic name, or raise `ConfigError`."""
+    if not isinstance(topic, str) or not re.fullmatch(r"[\w.-]{1,249}", topic, re.ASCII):
+        raise ConfigError(setting, f"must be one topic's name, of letters, digits, '.', '_' and '-'; got {topic!r}")
+    return topic
+
+
+class KafkaSettings:
+    def __init__(self, user: str, servers: str | Sequence[str], config: Mapping[str, Any] | None) -> None:
+        require_library("confluent_kafka", "kafka", user)
+        addresses = ",".join(servers) if isinstance(servers, list | tuple) else servers
+        if not isinstance(addresses, str) or not addresses.strip() or "@" in addresses:
+            raise ConfigError("servers", "must be 'host:port' or a list of those; put all other settings in config=")
+        self._servers = addresses.strip().replace("kafka://", "")
+        self._config = dict(config or {})
+        self.secrets = [str(value) for name, value in self._config.items() if _SECRET_SETTING.search(name)]
+        self._last_error = ""
+        if self._config:
+            self._check()
+
+    def _check(self) -> None:
+        from confluent_kafka import Consumer, KafkaException
+
+        settings = self.for_consumer("check", reset="error")
+        # Without servers, the client checks its settings and certificates, and connects to nothing.
+        for name in ("bootstrap.servers", "metadata.broker.list", "oauth_cb"):
+            settings.pop(name, None)
+        try:
+            Consumer(settings).close()
+        except (KafkaException, TypeError, ValueError) as error:
+            reason = Redactor(self.secrets).describe(error)
+            raise ConfigError("config", f"takes librdkafka's settings, such as 'sasl.username': {reason}") from None
+
+    def common(self) -> dict[str, Any]:
+        return {**_DEFAULTS, "error_cb": self._note_error, **self._config, "bootstrap.servers": self._servers}
+
+    def for_consumer(self, name: str, *, reset: str) -> dict[str, Any]:
+        """The client requires a group id. It never joins that group, and commits nothing to it."""
+        defaults = {**_CONSUMER_DEFAULTS, "group.id": f"cleancut.{name}"}
+        return {**defaults, **self.common(), **_FIXED, "auto.offset.reset": reset}
+
+    def _note_error(self, error: Any) -> None:  # noqa: ANN401 - the library's KafkaError
+        if error.name() != "_ALL_BROKERS_DOWN":
+            self._last_error = error.str()
+
+    def explain(self, error: Exception) -> str:
+        """Describe a `KafkaException`. Refused connections and logins look like timeouts, so their cause is shown."""
+        cause = error.args[0]
+        if cause.name() in {"_TIMED_OUT", "_TRANSPORT"} and self._last_error:
+            return self._last_error
+        return str(cause.str())

@@ -1,0 +1,118 @@
+"""A sink that writes each output to a Kafka topic once. `cleancut.streams.kafka_writer` has the protocol."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from cleancut.streams.credentials import Redactor
+from cleancut.streams.kafka_settings import KafkaSettings, checked_topic
+from cleancut.streams.records import to_bytes
+from participant.sinks.base import FencingToken, OlderIncarnation, Receipt, SinkError, SinkOutput, sink_name
+from participant.sinks.expiry import Expiry
+from participant.sinks.threads import OwnThread
+from protocol.errors import ConfigError, FencedError
+from protocol.outputs.output import check_fence
+
+if TYPE_CHECKING:
+    from cleancut.streams.kafka_writer import KafkaWriter
+
+T = TypeVar("T")
+
+
+class KafkaSink:
+    """Writes each output once, as consumers with ``isolation.level=read_committed`` see it.
+
+    Args:
+        name: The sink's name, unique in the cluster.
+        servers: ``host:port`` of one or more brokers.
+        topic: Where the outputs go.
+        config: Settings of librdkafka, such as those for TLS and SASL.
+        key: Returns a payload's key. The default is the id of the emitting agent, which keeps its outputs in order.
+        encode: Returns a payload's value, or None for a tombstone. By default, bytes and text are written as they are,
+            and anything else as JSON.
+        journal: A compacted topic for the sink's tokens, created if it is missing. Default: ``TOPIC.cleancut``.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        servers: str | Sequence[str],
+        *,
+        topic: str,
+        config: Mapping[str, Any] | None = None,
+        key: Callable[[Any], object] | None = None,
+        encode: Callable[[Any], bytes | str | None] | None = None,
+        journal: str = "",
+    ) -> None:
+        self.name = sink_name(name)
+        self.topic = checked_topic(topic)
+        self._journal = checked_topic(journal or f"{topic}.cleancut", "journal")
+        self._settings = KafkaSettings("KafkaSink", servers, config)
+        for setting, function in (("key", key), ("encode", encode)):
+            if not callable(function or to_bytes):
+                raise ConfigError(setting, "must be a function that takes an output's payload")
+        self._key = key
+        self._encode = encode or to_bytes
+        self._thread = OwnThread(f"sink {name}")
+        self._connection: KafkaWriter | None = None
+        self._writer: FencingToken | None = None
+        self._fence = 0
+
+    async def open(self, writer: FencingToken) -> None:
+        await self._run(writer, lambda connection: connection.open(writer))
+        self._writer = writer
+
+    async def deliver(self, writer: FencingToken, outputs: Sequence[SinkOutput]) -> list[Receipt]:
+        return await self._run(writer, lambda connection: connection.deliver(writer, outputs, self._record_of))
+
+    async def raise_fence(self, incarnation: int) -> None:
+        """Before `open`, the cluster is not known, and only this object refuses older writers."""
+        self._fence = max(self._fence, incarnation)
+        if self._writer is not None:
+            fence = FencingToken("", incarnation, 0).of(self._writer.cluster)
+            with suppress(OlderIncarnation):
+                await self._run(fence, lambda connection: connection.open(fence))
+
+    async def expire_tokens(self, expiry: Expiry) -> bool:
+        """Delete tokens that no retained epoch needs. Returns whether more may remain."""
+        writer = self._writer
+        if writer is None:
+            raise SinkError(self.name, "it is not open yet")
+        try:
+            return await self._run(writer, lambda connection: connection.expire(writer, expiry))
+        except FencedError as error:
+            raise SinkError(self.name, str(error)) from None
+
+    async def close(self) -> None:
+        await self._thread.run(self._disconnect)
+        self._thread.close()
+
+    def _record_of(self, output: SinkOutput) -> tuple[bytes | None, bytes | None]:
+        payload = output.value
+        key = output.agent if self._key is None else self._key(payload)
+        value = self._encode(payload)
+        return None if key is None else to_bytes(key), None if value is None else to_bytes(value)
+
+    async def _run(self, writer: FencingToken, work: Callable[[KafkaWriter], T]) -> T:
+        check_fence(writer, incarnation=self._fence, session=0, where=f"sink {self.name}")
+        try:
+            return await self._thread.run(lambda: work(self._connection_for(writer.cluster)))
+        except FencedError:
+            raise
+        except Exception as error:  # noqa: BLE001 - every failure is retried, and none may show a password
+            raise SinkError(self.name, Redactor(self._settings.secrets).describe(error)) from None
+
+    def _connection_for(self, cluster: str) -> KafkaWriter:
+        from cleancut.streams.kafka_writer import KafkaWriter
+
+        if self._connection is None or self._connection.cluster != cluster:
+            self._disconnect()
+            self._connection = KafkaWriter(self._settings, self.name, self.topic, self._journal, cluster)
+        return self._connection
+
+    def _disconnect(self) -> None:
+        if self._connection is not None:
+            self._connection.close()
+            self._connection = None
