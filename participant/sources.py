@@ -6,8 +6,8 @@ from collections.abc import Callable, Collection, Coroutine, Iterable
 from typing import Any, Protocol, runtime_checkable
 
 from participant.agents.agent import Agent
-from protocol.control.sources import SplitStatus
 from protocol.errors import ConfigError
+from protocol.sources import SplitStatus
 
 
 class SourceHost(Protocol):
@@ -59,7 +59,9 @@ class SourceHost(Protocol):
 class SourceDriver(Protocol):
     """One participant's share of a source."""
 
-    def make_reader(self, name: str) -> Agent: ...
+    def make_reader(self, name: str) -> Agent:
+        """Create the reader agent with this name."""
+        ...
 
     def start(self, host: SourceHost) -> Coroutine[Any, Any, None]:
         """Called before any turn runs. The result reads until it is cancelled."""
@@ -78,8 +80,15 @@ class Source(Protocol):
 
     name: str
     reader_class: type[Agent]
+    is_in_memory: bool
+    """It does no I/O, so a simulation can read it."""
 
     def driver(self) -> SourceDriver: ...
+
+
+def idle_readers(sources: object) -> dict[type[Agent], Callable[[str], Agent]]:
+    """Return ``hosts=`` for the sources' readers, to load a recorded epoch without connecting to any broker."""
+    return {source.reader_class: source.driver().make_reader for source in listed_sources(sources)}
 
 
 def listed_sources(sources: object) -> tuple[Source, ...]:

@@ -7,6 +7,7 @@ import socket
 import subprocess
 import sys
 from contextlib import closing, contextmanager
+from pathlib import Path
 
 import pytest
 from confluent_kafka import OFFSET_BEGINNING, Consumer, Producer, TopicPartition
@@ -64,6 +65,8 @@ def kafka_broker(folder):
     command = shutil.which("noida-db", path=f"{sys.prefix}/kafka-broker/bin:{os.environ['PATH']}")
     if command is None:
         pytest.skip("no Kafka broker: run `make kafka-broker`, or set TEST_KAFKA_SERVERS")
+    # That script starts the server as its child, which would outlive it.
+    command = next(Path(command).parents[1].glob("lib/*/site-packages/noida_db/noida-db"), command)
     (port,) = free_ports(1)
     options = ["--only", "kafka", "--host", "127.0.0.1", "--kafka-port", str(port), "--data-dir", str(folder)]
     with Server([command, "start", *options], port) as server:

@@ -65,7 +65,7 @@ class Queue(Protocol):
 
 def checked_route(route: Route) -> Route:
     """Return a usable route, or raise `ConfigError`."""
-    if not callable(route) or inspect.iscoroutinefunction(route):
+    if inspect.iscoroutinefunction(route) or not callable(route):
         raise ConfigError("route", "must be a plain function that takes a record, and returns (agent, message)")
     return route
 
@@ -74,6 +74,7 @@ class BaseSource:
     """The settings that logs and queues share."""
 
     batch = False
+    is_in_memory = False
 
     def __init__(self, name: str, route: Route, in_fork: str, secrets: Iterable[str]) -> None:
         self.name = check_name("source", name)

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 from cleancut.streams.readers import WHOLE_SOURCE
 from participant import Agent
 from participant.sources import SourceHost
-from protocol.control.sources import SplitState, SplitStatus
+from protocol.sources import SplitState, SplitStatus
 
 if TYPE_CHECKING:
     from cleancut.streams.base import Log, LogSource, Queue, QueueSource

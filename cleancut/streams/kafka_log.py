@@ -23,6 +23,8 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
+_EARLIEST: Final = OffsetSpec.earliest()  # type: ignore[no-untyped-call]
+_LATEST: Final = OffsetSpec.latest()  # type: ignore[no-untyped-call]
 _MESSAGES_AT_ONCE: Final = 5_000
 _BUFFERED_RECORDS_MAX: Final = 10_000
 _POLL_SECONDS: Final = 0.25
@@ -87,7 +89,7 @@ class KafkaLog:
         identity = f"topic {self._topic}"
         if self._has_topic_id:
             identity += f" with id {topic.topic_id}"
-        ends = await self._offsets([partition.id for partition in topic.partitions], OffsetSpec.latest())
+        ends = await self._offsets([partition.id for partition in topic.partitions], _LATEST)
         return {str(partition): Split(_before(end), identity) for partition, end in ends.items()}
 
     async def _offsets(self, partitions: list[int], which: OffsetSpec) -> dict[int, int]:
@@ -110,7 +112,7 @@ class KafkaLog:
     async def read(self, split: str, after: Cursor | None, limit: int) -> Chunk:
         partition = int(split)
         if after is None:
-            return Chunk([], _before(await self._offset(partition, OffsetSpec.earliest())))
+            return Chunk([], _before(await self._offset(partition, _EARLIEST)))
         start = after.offset + 1
         buffer = self._buffers.get(partition)
         if buffer is None or buffer.start != start or not (buffer.is_assigned or buffer.records):
@@ -126,10 +128,10 @@ class KafkaLog:
 
     async def _require_offset(self, partition: int, offset: int) -> None:
         where = f"partition {partition} of {self._topic}"
-        first = await self._offset(partition, OffsetSpec.earliest())
+        first = await self._offset(partition, _EARLIEST)
         if offset < first:
             raise RecordsGone(f"offsets {offset} to {first - 1} in {where} were deleted before they were read")
-        end = await self._offset(partition, OffsetSpec.latest())
+        end = await self._offset(partition, _LATEST)
         if offset > end:
             reason = f"{where} ends before offset {end}, but {offset - 1} was read: it was truncated or created again"
             # With an id, a new topic is a new identity. So this is the old one, whose records were all read.

@@ -56,6 +56,7 @@ class KafkaSettings:
             raise ConfigError("config", f"takes librdkafka's settings, such as 'sasl.username': {reason}") from None
 
     def common(self) -> dict[str, Any]:
+        """Return the settings of any client. The user's override the defaults."""
         return {**_DEFAULTS, "error_cb": self._note_error, **self._config, "bootstrap.servers": self._servers}
 
     def for_consumer(self, name: str, *, reset: str) -> dict[str, Any]:

@@ -15,8 +15,8 @@ from cleancut.streams.records import Chunk, Cursor, RecordsGone, Split
 from cleancut.streams.routing import safe_name
 from participant.sources import SourceHost
 from protocol.control.alerts import one_line
-from protocol.control.sources import SplitStatus
 from protocol.errors import Overloaded, Refused
+from protocol.sources import SplitStatus
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -234,6 +234,7 @@ class Follower:
             agent=self._agent,
             state=condition.state,
             position="" if cursor is None else str(cursor.position),
+            offset=None if cursor is None else cursor.offset,
             records=0 if self._progress is None else self._progress.records,
             lag=lag,
             detail=condition.detail,

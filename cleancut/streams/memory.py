@@ -20,6 +20,7 @@ class MemorySource(LogSource):
         interval: Read one record at a time, this many virtual seconds apart, so that faults fall between records.
     """
 
+    is_in_memory = True
     refresh_seconds: float | None = None
 
     def __init__(

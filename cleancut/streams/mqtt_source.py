@@ -92,7 +92,7 @@ def _is_filter(text: object) -> bool:
 
 def _record(message: MQTTMessage) -> Record:
     headers = {name: text.encode() for name, text in getattr(message.properties, "UserProperty", ())}
-    return Record(message.topic.encode(), message.payload, message.topic, headers=headers)
+    return Record(message.topic.encode(), bytes(message.payload), message.topic, headers=headers)
 
 
 class _Subscription:

@@ -18,8 +18,8 @@ from cleancut.streams.readers import Poll, Received
 from cleancut.streams.routing import Unreadable, dead_letter_agent, safe_name
 from participant.sources import SourceHost
 from protocol.control.alerts import one_line
-from protocol.control.sources import SplitStatus
 from protocol.errors import LimitExceeded, Overloaded, Refused, SnapshotError
+from protocol.sources import SplitStatus
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -23,8 +23,8 @@ from blake3 import blake3
 from cleancut.streams.records import Chunk, Cursor, Record, RecordsGone
 from cleancut.streams.routing import Router, Unreadable
 from participant import Agent, Context, DeadLetter, handler, message, value
-from protocol.control.sources import READER_KIND_PREFIX, SKIP_TYPE
 from protocol.errors import NoHost
+from protocol.sources import READER_KIND_PREFIX, SKIP_TYPE
 
 if TYPE_CHECKING:
     from cleancut.streams.driver import Driver
@@ -171,18 +171,16 @@ class LogReader(_Reader, kind="source", history=False):
         follower = self._driver.followers.get(self.id)
         if follower is None or self.batch_span == _PLANNING:
             return
-        offer = follower.offer
-        if offer is not None and self._continues(offer):
+        if not self.split:
             self.split = follower.split
+        offer = follower.offer
+        if offer is not None and offer.after == self._cursor():
             if isinstance(offer.found, RecordsGone):
                 self._skip(offer.found, offer.identity)
             else:
                 self._take_chunk(ctx, offer, offer.found)
         if self.batch_span != _PLANNING:
             follower.report(Progress(self._cursor(), self.identity, self.records, self.batch_span, self.may_skip))
-
-    def _continues(self, offer: Offer) -> bool:
-        return offer.after == self._cursor()
 
     def _skip(self, gone: RecordsGone, identity: str) -> None:
         if not self.may_skip:

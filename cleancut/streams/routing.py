@@ -88,6 +88,7 @@ class Router:
         self._driver.kinds.add(agent.partition("/")[0])
 
     def send_or_set_aside(self, record: Record, token: str) -> None:
+        """Send one record, or make it a dead letter."""
         try:
             self.send(record, token)
         except Exception as error:  # noqa: BLE001 - the user's route may raise anything

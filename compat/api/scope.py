@@ -13,6 +13,7 @@ PUBLIC_MODULES = (
     "cleancut.opentelemetry",
     "cleancut.pydantic_ai",
     "cleancut.sinks",
+    "cleancut.streams",
     "cleancut.stores",
     "cleancut.testing",
 )

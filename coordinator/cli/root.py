@@ -66,6 +66,7 @@ COMMANDS: Final[dict[str, tuple[str, str]]] = {
         "coordinator.cli.commands.security.keys:keys",
         "Manage secrets, certificates and access tokens.",
     ),
+    "sources": ("coordinator.cli.commands.operations.sources:sources", "Show the position and lag of each source."),
     "limits": ("coordinator.cli.commands.operations.limits:limits", "Show, change or pause the limits on steps."),
     "log": ("coordinator.cli.commands.recovery.log:log", "Move participants' logs into PostgreSQL."),
     "move": ("coordinator.cli.commands.recovery.move:move", "Move a folder or a cluster into a database."),
@@ -102,7 +103,7 @@ ALIASES: Final = {"effects": "steps"}
 
 GROUPS: Final = {
     "Get started": ("quickstart", "new", "dev", "demo"),
-    "See what agents do": ("ui", "status", "doctor", "task", "agent", "files", "timers", "events"),
+    "See what agents do": ("ui", "status", "doctor", "task", "agent", "files", "timers", "sources", "events"),
     "Resolve blocked work": ("questions", "steps", "dead-letters", "limits"),
     "Test your code": ("check", "rules", "simulate", "bench"),
     "Back up and restore": ("epoch", "policy", "backup", "recover", "verify", "store", "move"),

@@ -49,7 +49,7 @@ SECTIONS: Final = {
 """Section title -> the modules that define its names. The longest matching prefix wins."""
 PUBLIC: Final[list[str]] = vars(cleancut)["__all__"]
 PACKAGES: Final = ("cleancut", "participant", "protocol", "simulations")
-MODULES: Final = (cleancut.sinks, cleancut.testing, cleancut.stores, cleancut.adapters)
+MODULES: Final = (cleancut.sinks, cleancut.streams, cleancut.testing, cleancut.stores, cleancut.adapters)
 OTHERS: Final = "Other names"
 """The section for everything else: ids, formats and driver interfaces. Each name gets one line."""
 FOR_THE_PARTICIPANT: Final = {

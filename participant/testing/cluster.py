@@ -58,7 +58,7 @@ from participant.runtime.shared.program import hosted_classes
 from participant.runtime.shared.user_code.hooks import listed_hooks
 from participant.sinks.base import Sink
 from participant.sinks.memory import MemorySink
-from participant.sources import Source, listed_sources
+from participant.sources import Source, idle_readers, listed_sources
 from participant.testing.backend import ClusterBackend
 from participant.testing.clock import ManualClock
 from participant.testing.coordinator import coordinator_in_memory
@@ -231,10 +231,10 @@ class Cluster(UndoMethods):
                 neither this nor a recorded result is named in a `ConfigError` of `idle`, or of the cluster's end.
             hosts: As for `Cluster`.
             sinks: Or their names. A `MemorySink` takes the place of each other kind: see the attribute `sinks`.
-            settings: Other arguments of `Cluster`, except `store`.
+            settings: Other arguments of `Cluster`, except `store`. The `sources` read no further records.
         """
         moment = moment if isinstance(moment, Moment) else Moment(moment)
-        groups, hosted = moment.placed(agents, hosts)
+        groups, hosted = moment.placed(agents, hosted_classes(hosts) | idle_readers(settings.pop("sources", ())))
         moment.require_compatible(groups, hosted)
         given = {sink if isinstance(sink, str) else sink.name: sink for sink in (*moment.sinks, *sinks)}
         harmless = [sink if isinstance(sink, MemorySink) else MemorySink(name) for name, sink in given.items()]

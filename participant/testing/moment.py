@@ -32,6 +32,7 @@ from protocol.offline.verify import committed_epochs
 from protocol.ports import ObjectStore
 from protocol.restore.forks import Fork, make_fork
 from protocol.restore.plan import restore_plan, saved_agents
+from protocol.sources import READER_KIND_PREFIX
 from protocol.storage import clusters_in, open_store
 from protocol.storage.memory import MemoryStore
 from protocol.system.folder import DESCRIPTION_NAME, LOCAL_NAME, local_root, read_description
@@ -193,6 +194,8 @@ class Moment:
         here = {str(agent.id): "" for agent in agents}
         restore_plan(self.reader().manifest, self._saved, codes, here=here, hosts=kinds).demand()
         if lacking := sorted(self._kinds - kinds):
+            if lacking[0].startswith(READER_KIND_PREFIX):
+                raise ConfigError("sources", f"epoch {self.epoch} has readers of kind {lacking[0]}: give their source")
             raise ConfigError("hosts", f"epoch {self.epoch} has on-demand agents of kind {lacking[0]}: give its class")
 
 

@@ -36,7 +36,6 @@ from protocol.control.operator_requests import ConsultRequest, ReadReply, ReadSt
 from protocol.control.permits import LimitBacklog, LimitDefinition, PermitState
 from protocol.control.rules import Clearance, VerdictState
 from protocol.control.same_version import PROTOCOL_VERSION
-from protocol.control.sources import SplitStatus
 from protocol.control.tasks import TaskControl, TaskRequest
 from protocol.control.triggers import Triggers
 from protocol.control.written import NOTHING_WRITTEN, Written
@@ -47,6 +46,7 @@ from protocol.members import Member
 from protocol.restore.ancestry import Ancestry, LeftOut
 from protocol.restore.plan import AgentCode, LaterInputs, Outside
 from protocol.shards import NO_SHARDS, Shards, Stay
+from protocol.sources import SplitStatus
 
 # --- participant to coordinator -------------------------------------------------------------------------------------
 

@@ -65,6 +65,7 @@ def simulate() -> None:
             "waiters",
             "workflows",
             "tasks",
+            "streams",
             "keys",
             "erasure",
             "skew",

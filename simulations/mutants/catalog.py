@@ -34,6 +34,7 @@ from simulations.mutants.execution import one_turn
 from simulations.mutants.execution import replay as at_replay
 from simulations.mutants.execution import schedules as at_schedules
 from simulations.mutants.execution import sleep as at_sleep
+from simulations.mutants.execution import streams as at_streams
 from simulations.mutants.execution import tasks as at_tasks
 from simulations.mutants.execution import turns as at_turns
 from simulations.mutants.execution import undo as at_undo
@@ -1152,6 +1153,10 @@ MUTANTS: Final[dict[str, Mutant]] = {
     **{
         name: Mutant(what=what, patch=patch, blind=False, workload="tasks")
         for name, (what, patch) in at_tasks.BUGS.items()
+    },
+    **{
+        name: Mutant(what=what, patch=patch, blind=False, workload="streams")
+        for name, (what, patch) in at_streams.BUGS.items()
     },
     **{
         name: Mutant(what=what, patch=patch, blind=False, workload="edits")

@@ -32,6 +32,7 @@ from simulations.faults.replay import generate_replay
 from simulations.faults.routine import generate_routine, generate_routine_with_raft
 from simulations.faults.ruled import generate_rules
 from simulations.faults.skew import generate_skew
+from simulations.faults.streams import generate_streams
 from simulations.faults.swarm import generate_faults, generate_rota, generate_swarm_run
 from simulations.faults.tasks import generate_tasks
 from simulations.faults.undo import generate_undo
@@ -68,6 +69,7 @@ _DRAWS: Final[dict[str, Callable[[int], Run]]] = {
     "waiters": generate_waiters,
     "workflows": generate_workflows,
     "tasks": generate_tasks,
+    "streams": generate_streams,
     "undo": generate_undo,
     "left-out": generate_left_out,
     "edits": generate_edits,

@@ -11,6 +11,7 @@ from participant import Agent, Context, value
 from participant.agents.messaging.messages import MessageRegistry
 from participant.config import read_idle_after
 from participant.runtime.shared.program import hosted_classes
+from participant.sources import idle_readers, listed_sources
 from protocol.errors import ConfigError
 from protocol.ids import agent_id
 from simulations.user_agents.workload import Cut, UserPlan, UserWorkload
@@ -62,16 +63,22 @@ class HostingPlan(UserPlan):
         *,
         hosts: object,
         idle_after: float | str | None,
+        sources: object = (),
         **others: Any,  # noqa: ANN401 - those of `UserPlan`
     ) -> None:
         self.hosted = hosted_classes(hosts)
+        self.sources = listed_sources(sources)
+        for source in self.sources:
+            if not source.is_in_memory:
+                raise ConfigError("sources", f"{source.name} needs a real broker: give a MemorySource with its route")
         self.makers = {cls.kind: make for cls, make in self.hosted.items()}
         self.draws_idle = idle_after == "any"
         self.idle_after = None if self.draws_idle else read_idle_after(idle_after)
         super().__init__(make_agents, **others)
         if self.topology != "mesh":
             raise ConfigError("topology", "hosts= requires a full mesh, since an agent may run anywhere; remove it")
-        self.registry = MessageRegistry.of_agents(list(self.hosted), self.registry.types())
+        classes = [*self.hosted, *(source.reader_class for source in self.sources)]
+        self.registry = MessageRegistry.of_agents(classes, self.registry.types())
 
     def check_start(self, agent: str, known: Sequence[str]) -> None:
         if agent.partition("/")[0] in self.makers:
@@ -101,7 +108,8 @@ class HostingWorkload(UserWorkload):
 
     def __init__(self, plan: HostingPlan, options: Options, targets: dict[str, tuple[str, ...]]) -> None:
         super().__init__(plan, options, targets)
-        self._makers = plan.makers
+        self._makers = plan.makers | {cls.kind: make for cls, make in idle_readers(plan.sources).items()}
+        self.settings["sources"] = plan.sources
         self.hosted = tuple(plan.hosted)  # type: ignore[misc]  # of this run
         random_idle = log_uniform(stream(options.seed, "idle after"), 100 * MS, 2 * SECOND) / SECOND
         self.idle_after = random_idle if plan.draws_idle else plan.idle_after

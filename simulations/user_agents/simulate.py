@@ -49,6 +49,8 @@ from participant import Question
 from participant.agents.agent import Agent
 from participant.agents.context import SinkName
 from participant.effects.parked import Parked
+from participant.runtime.shared.program import hosted_classes
+from participant.sources import Source, idle_readers
 from participant.testing.moment import Moment
 from protocol.errors import ConfigError
 from simulations.faults.chosen import CHOSEN_KINDS
@@ -130,6 +132,7 @@ def simulate(
     patience: float = PATIENCE,
     eventually: Callable[[Cut], Any] | Sequence[Callable[[Cut], Any]] = (),
     sinks: Iterable[SinkName | str] = (),
+    sources: Iterable[Source] = (),
     answer: Callable[[Question], object] | None = None,
     settle: Callable[[Parked], object] | None = None,
     reset: Callable[[], object] | None = None,
@@ -174,6 +177,8 @@ def simulate(
         patience: Virtual seconds, once the faults have ended, after which an unfinished handler counts as hung. A
             handler that sleeps for longer is exempt.
         eventually: Like `invariant`, but must hold only once, in a cut within `patience` after the faults have ended.
+        sources: Each run reads these `cleancut.streams.MemorySource` objects from their start. With `begin`, give the
+            sources of the recorded program, which read no further records.
         sinks: Names of the sinks to which agents emit. For a sink object, only its name is used. `Cut.delivered` and
             `Simulated.outputs` contain the payloads.
         answer: Called once for each question of `Context.ask`, up to a second after it was asked. Returns the answer,
@@ -192,8 +197,11 @@ def simulate(
         ConfigError: The arguments do not describe a valid cluster.
     """
     __tracebackhide__ = True  # pytest shows the user's own line
-    make_plan: Callable[..., UserPlan] = partial(HostingPlan, hosts=hosts, idle_after=idle_after) if hosts else UserPlan
+    make_plan: Callable[..., UserPlan] = UserPlan
+    if hosts or sources:
+        make_plan = partial(HostingPlan, hosts=hosts, sources=sources, idle_after=idle_after)
     if begin is not None:
+        hosts = hosted_classes(hosts) | idle_readers(sources)
         moment = begin if isinstance(begin, Moment) else Moment(begin)
         make_plan = partial(
             MomentPlan, moment=moment, stand_ins=stand_ins or {}, leaps=leaps, hosts=hosts, idle_after=idle_after

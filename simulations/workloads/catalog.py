@@ -32,6 +32,7 @@ from simulations.workloads.rota import Rota
 from simulations.workloads.routine.workload import Routine
 from simulations.workloads.ruled import Ruled
 from simulations.workloads.skew import Skew
+from simulations.workloads.streams import Streams
 from simulations.workloads.sub_agents import SubAgents
 from simulations.workloads.tasks import Tasks
 from simulations.workloads.token_retries import TokenRetries
@@ -93,6 +94,7 @@ _KINDS: Final[dict[str, type[Workload]]] = {
     "waiters": Waiters,
     "workflows": Workflows,
     "tasks": Tasks,
+    "streams": Streams,
     "undo": Undoing,
     "left-out": LeavingOut,
     "edits": Edits,

@@ -24,7 +24,7 @@ def test_no_other_page_claims_to_come_from_the_code() -> None:
 
 def test_the_python_api_has_an_entry_for_every_public_name() -> None:
     page = (FOLDER / "python.md").read_text(encoding="utf-8")
-    modules = (cleancut, cleancut.sinks, cleancut.testing, cleancut.stores, cleancut.adapters)
+    modules = (cleancut, cleancut.sinks, cleancut.streams, cleancut.testing, cleancut.stores, cleancut.adapters)
     names = {name for module in modules for name in module.__all__}
     others = page.partition("\n## Other names")[2]
     assert {name for name in names if f"\n### `{name}`\n" not in page and f"\n| `{name}` |" not in others} == set()

@@ -13,9 +13,12 @@ import json
 import time
 from typing import TYPE_CHECKING, Any, Final
 
+import msgspec
+
 from coordinator.leader.placement import rename_hint
 from coordinator.runtime.api.limits import limit_alerts
 from coordinator.runtime.api.rules import rule_alerts
+from coordinator.runtime.api.sources import current_sources
 from coordinator.runtime.api.takeover import takeover, undone_in_ended_sessions
 from coordinator.runtime.http.errors import ApiError
 from coordinator.runtime.participants.alerts import AlertEvents, alerts, counted, not_known
@@ -67,7 +70,7 @@ class ClusterAlerts:
         hub = service.driver.hub
         participants = service.ledger.participants
         if live is None:
-            return {"waiting": None, "alerts": None, "restarts": None, "takeover": None}
+            return {"waiting": None, "alerts": None, "restarts": None, "sources": None, "takeover": None}
         records = [record for record in participants.all() if record.live]
         known: dict[str, Alerts] = {}
         unknown = {member.id: "lost" for member in participants.lost_members()}
@@ -93,6 +96,7 @@ class ClusterAlerts:
                 known[worker] = known.get(worker, Alerts()).plus([not_joined])
         return {
             "takeover": takeover(service),
+            "sources": msgspec.to_builtins(current_sources(service)),
             "waiting": hub.waiting.document(records),
             "alerts": alerts(known, unknown),
             "restarts": restarts({record.id: hub.restart_of(record.session) for record in records}),

@@ -52,6 +52,7 @@ from coordinator.runtime.api.participant_metrics import participant_metrics
 from coordinator.runtime.api.restore_check import add_check_routes
 from coordinator.runtime.api.retention import StoreCollection, retention_status
 from coordinator.runtime.api.rules import add_rule_routes
+from coordinator.runtime.api.sources import add_source_metrics, add_source_routes
 from coordinator.runtime.api.stored_epochs import add_stored_routes
 from coordinator.runtime.api.tasks import add_task_routes
 from coordinator.runtime.api.through_leader import LeaderRouter
@@ -106,7 +107,7 @@ class Api:
             `coordinator.runtime.api.retention.retention_status`. ``elections``:
             `coordinator.runtime.api.health.elections`, null with one coordinator. ``quorum``: whether most coordinators
             are reached, and one leads. ``problems``: a list of `coordinator.runtime.api.health.check`, empty if all is
-            well.
+            well. ``sources``: `coordinator.runtime.api.sources.SourceList`, null if no leader answers.
         """
         answer = await self._reader.of_leader(request)
         if answer is None:
@@ -291,6 +292,7 @@ class Api:
         """
         out = self._exposition(self._status(await self._alerts.status_of_leader(request)))
         add_limit_metrics(out, self._service)
+        add_source_metrics(out, self._service)
         measure = getattr(self._service, "measure", None)  # only an embedded coordinator has one
         more = b"" if measure is None else participant_metrics(await measure())
         return web.Response(body=out.text().encode() + more, headers={"Content-Type": Exposition.CONTENT_TYPE})
@@ -469,5 +471,6 @@ def build_app(service: RunningCoordinator) -> web.Application:
     add_rule_routes(app, service, reader)
     add_limit_routes(app, service, reader)
     add_balancing_routes(app, service)
+    add_source_routes(app, service, reader)
     add_page(app)
     return app

@@ -182,6 +182,23 @@ class StoredEpochs:
         )
         return json_answer(work_document(work))
 
+    async def positions(self, request: web.Request) -> web.Response:
+        """Show how far a committed epoch has read each source.
+
+        Returns:
+            `protocol.offline.sources.SavedPositions`.
+        """
+        from coordinator.runtime.api.decoding import sealed_manifest
+        from protocol.offline.sources import positions_in
+
+        await self._reader.fresh(request)
+        record = self._committed(request)
+        store = self._service.store
+        positions = await self._service.driver.in_thread(
+            lambda: positions_in(store, sealed_manifest(store, record.epoch, record.manifest)), READ_SECONDS_MAX
+        )
+        return json_answer(msgspec.to_builtins(positions))
+
     def _epoch_reader(self, record: EpochRecord) -> EpochReader:
         """A reader of the epoch that the ledger sealed. Blocks."""
         from coordinator.runtime.api.decoding import sealed_manifest
@@ -359,6 +376,7 @@ def add_stored_routes(app: web.Application, service: RunningCoordinator, reader:
     app.router.add_post("/v1/epochs/{epoch}/verify", stored.verify)
     app.router.add_get("/v1/epochs/{epoch}/agents", stored.agents)
     app.router.add_get("/v1/epochs/{epoch}/work", stored.work)
+    app.router.add_get("/v1/epochs/{epoch}/sources", stored.positions)
     app.router.add_get("/v1/epochs/{epoch}/state", stored.state)
     app.router.add_get("/v1/epochs/{epoch}/changes/{since}", stored.changes)
     app.router.add_get("/v1/epochs/{epoch}/channels", stored.channels)

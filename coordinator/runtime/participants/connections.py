@@ -48,6 +48,7 @@ from protocol.errors import MalformedFrame
 from protocol.keys import is_named
 from protocol.lazy import LazyModule
 from protocol.limits import CONTROL_BYTES_MAX, MIB, PARTICIPANTS_MAX
+from protocol.sources import SPLITS_LISTED_MAX, SplitStatus
 from protocol.system.failpoints import armed, fp
 from protocol.system.slow_links import Arrivals, seconds_for
 
@@ -115,6 +116,7 @@ class Connection:
         "restart",
         "session",
         "silence",
+        "sources",
         "unanswered",
         "waiting_bytes",
         "workspaces",
@@ -132,6 +134,7 @@ class Connection:
         self.alerts: Alerts | str = "no heartbeat yet"
         """The alerts from its latest heartbeat, or why they are unknown."""
         self.restart: Restart | None = None
+        self.sources: tuple[SplitStatus, ...] | None = None
         self.ending = False
         """Whether its latest heartbeat announced a shutdown."""
         self.workspaces = True
@@ -371,6 +374,11 @@ class ParticipantHub:
         """The connected participants that may have workspaces, by session."""
         return {session: link.participant for session, link in self._by_session.items() if link.workspaces}
 
+    def sources_of(self, session: int) -> tuple[SplitStatus, ...] | None:
+        """Return the splits that a session reads, or None if it has not reported."""
+        connection = self._by_session.get(session)
+        return None if connection is None else connection.sources
+
     def restart_of(self, session: int) -> Restart | None:
         """Return the restart estimate that a session has reported."""
         connection = self._by_session.get(session)
@@ -597,6 +605,7 @@ class ParticipantHub:
             self.waiting.on_heartbeat(connection.participant, message)
             self._take_alerts(connection, message.alerts)
             connection.restart = message.restart or None
+            connection.sources = (message.sources or ())[:SPLITS_LISTED_MAX]
             connection.ending = message.ending
             connection.workspaces = message.workspaces
         self._listener.message_arrived(connection.id, message)

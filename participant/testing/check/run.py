@@ -16,6 +16,7 @@ from participant.runtime.participant import Participant
 from participant.runtime.persistence.disk.folder import read_redirect
 from participant.runtime.shared.program import Program
 from participant.sinks.memory import MemorySink
+from participant.sources import Source, idle_readers
 from participant.state.encoding.serializers import allow_own_pickle
 from participant.testing.check.epoch import EpochTrial
 from participant.testing.check.rehearsal import NoSteps
@@ -201,6 +202,8 @@ def _flat(given: object) -> Iterator[tuple[Any, Any]]:
     """Each agent, and each class with what makes its agents."""
     if isinstance(given, Agent) or _is_class(given):
         yield given, given
+    elif isinstance(given, Source):
+        yield from idle_readers([given]).items()
     elif isinstance(given, Mapping):
         for key, item in given.items():
             yield from [(key, item)] if _is_class(key) else _flat(item)

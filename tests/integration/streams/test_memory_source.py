@@ -2,14 +2,14 @@
 
 import pytest
 
-from cleancut import Agent, ConfigError, Context, DeadLetter, Participant, handler
+from cleancut import Agent, ConfigError, Context, DeadLetter, Participant, WorkflowContext, handler, workflow
 from cleancut.sinks import MemorySink
 from cleancut.streams import MemorySource
 from cleancut.streams.readers import Skip
 from cleancut.testing import Cluster
 from participant.machine.outbox import Outbox
 from participant.runtime.api.ingress import sources
-from tests.stream_shop import PAID, Account, Deposit, route, splits_of
+from tests.stream_shop import PAID, Account, Booked, Deposit, pay, route, splits_of
 
 both_modes = pytest.mark.parametrize("batch", [False, True])
 
@@ -173,6 +173,23 @@ async def test_sink_outage_pauses_the_reader_and_causes_no_dead_letters(monkeypa
         await cluster.advance(2)
         await cluster.wait_quiet()
         assert (sink.values, cluster.dead_letters) == (list(range(16)), ())
+
+
+async def test_records_start_a_workflow_and_reach_it_while_it_waits():
+    @workflow
+    async def settle(ctx: WorkflowContext, deposit: Deposit) -> None:
+        await ctx.receive(Booked)
+        await ctx.step(pay, deposit.number)
+
+    messages = [Deposit(7), Booked()]
+    source = MemorySource("orders", [0], route=lambda record: ("settle/7", messages[record.position]))
+    async with Cluster(hosts=[settle], sources=[source]) as cluster:
+        source.append(1)
+        await cluster.wait_quiet()
+        assert PAID == [7]
+        await cluster.restore(None)
+        await cluster.wait_quiet()
+        assert (PAID, cluster.dead_letters) == ([7], ())
 
 
 def test_wrong_sources_are_refused_with_the_remedy(tmp_path):

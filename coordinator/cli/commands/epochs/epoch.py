@@ -36,6 +36,7 @@ from coordinator.cli.display.output import (
     say,
     size,
 )
+from coordinator.cli.display.sources import print_positions
 from coordinator.cli.exits import Exit, Failure
 from coordinator.cli.sources.stored_epoch import UNDONE, open_epoch, reads_a_store, warn_if_undone
 
@@ -134,6 +135,8 @@ def show(session: Session, *, number: int | str, svg: str | None, store: str | N
     if store or cluster:
         raise click.UsageError("--store and --cluster are for --svg")
     document = session.client.read("epochs", number)
+    if positions := _source_positions(session, document):
+        document["sources"] = positions
     if session.as_json:
         print_json(document)
         return
@@ -183,6 +186,20 @@ def show(session: Session, *, number: int | str, svg: str | None, store: str | N
             numbers=("SESSION", "REPORTED AFTER", "STATE SIZE", "NEW", "IN-FLIGHT"),
             without=session.hidden_fields,
         )
+    if positions:
+        say()
+        print_positions(positions)
+
+
+def _source_positions(session: Session, document: object) -> list[dict[str, Any]]:
+    """Read an epoch's positions from the store. The rest of `show` must work while that is down."""
+    if field(document, "state") != "committed" or field(document, "retired"):
+        return []
+    try:
+        return items(session.client.get("epochs", field(document, "epoch"), "sources"), "sources")
+    except Failure as failure:
+        note(f"cleancut: cannot read the positions of sources, if there are any: {failure.message}")
+        return []
 
 
 def _draw(session: Session, number: int | str, file: str, store: str | None, cluster: str | None) -> None:

@@ -21,6 +21,7 @@ from coordinator.cli.display.output import (
     print_table,
     say,
 )
+from coordinator.cli.display.sources import source_lines
 from coordinator.restart_estimate import describe_restart
 from protocol.ids import participant_id
 
@@ -98,6 +99,7 @@ def status(session: Session, *, fresh: bool, incarnations: bool) -> None:
             ("replaced", listed([field(row, "id") for row in items(document, "participants_replaced")]) or None),
             ("alerts", with_connection_flags(alerts)),
             ("waiting", _waiting_line(field(document, "waiting"))),
+            *source_lines(field(document, "sources", "splits") or []),
             ("newest epoch", epochs.get("newest") or "none yet"),
             ("epochs committed", epochs.get("committed")),
             ("epochs aborted", epochs.get("aborted")),

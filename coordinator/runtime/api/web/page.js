@@ -35,6 +35,7 @@ const VIEWS = await Promise.all(
     "epoch",
     "restore",
     "fork",
+    "sources",
     "limits",
     "rules",
     "processes",

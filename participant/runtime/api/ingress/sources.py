@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Final
 
 from participant.runtime.base.part import Part
 from protocol.control.alerts import RECORDS_GONE, SOURCE_UNAVAILABLE, Alert
-from protocol.control.sources import SPLITS_LISTED_MAX, SplitStatus
 from protocol.limits import MIB
+from protocol.sources import SPLITS_LISTED_MAX, SplitStatus
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator

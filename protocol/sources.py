@@ -26,6 +26,8 @@ class SplitStatus(msgspec.Struct, frozen=True, kw_only=True):
     state: SplitState
     position: str = ""
     """Everything up to here was read."""
+    offset: int | None = None
+    """In a log: the position as a number, counting records from 0."""
     records: int = 0
     """Records that were read."""
     lag: int | None = None

@@ -1,0 +1,71 @@
+"""Mutants of sources. The `streams` workload catches them."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+if TYPE_CHECKING:
+    from simulations.world.patcher import Patcher
+
+
+def _id_from_turn(patcher: Patcher) -> None:
+    from participant.agents.context import Context
+
+    patcher.method(Context, "send_input", lambda _: lambda self, agent, message, _token: self.send(agent, message))
+
+
+def _position_lags(patcher: Patcher) -> None:
+    from cleancut.streams.readers import LogReader
+    from cleancut.streams.records import Cursor
+
+    def lagging(take: Any) -> Any:  # noqa: ANN401 - the method
+        def take_chunk(self: LogReader, ctx: object, offer: object, chunk: Any) -> None:  # noqa: ANN401 - its chunk
+            if chunk.records:
+                chunk = chunk._replace(end=Cursor(chunk.records[0].position, chunk.records[0].offset))
+            take(self, ctx, offer, chunk)
+
+        return take_chunk
+
+    patcher.method(LogReader, "_take_chunk", lagging)
+
+
+def _ignores_rollback(patcher: Patcher) -> None:
+    from participant.runtime.api.ingress.sources import Sources
+
+    patcher.method(Sources, "halt", lambda _: lambda _self: None)
+
+
+def _unrecorded_batches(patcher: Patcher) -> None:
+    from cleancut.streams.log_driver import LogDriver
+
+    patcher.method(LogDriver, "plans_batches", lambda _: False)
+
+
+def _no_token(patcher: Patcher) -> None:
+    from cleancut.streams.queue_driver import QueueDriver
+
+    numbers = iter(range(1_000_000))
+    patcher.method(QueueDriver, "_token", lambda _: lambda _self, _key: str(next(numbers)))
+
+
+def _acknowledges_volatile(patcher: Patcher) -> None:
+    from participant.runtime.api.ingress.sources import Sources
+
+    seen: set[str] = set()
+
+    async def ingest(self: Sources, agent: str, message: object, token: str) -> None:
+        if token not in seen:
+            self.ingest_nowait(agent, message)
+            seen.add(token)
+
+    patcher.method(Sources, "ingest", lambda _: ingest)
+
+
+BUGS: Final = {
+    "record-id-from-turn": ("a record's message id depends on the turn that has read it", _id_from_turn),
+    "position-lags-records": ("a reader sends a whole chunk, but advances by one record", _position_lags),
+    "source-ignores-rollback": ("a source keeps waiting at its position from before a rollback", _ignores_rollback),
+    "batch-end-unrecorded": ("a batch that is read again may end elsewhere", _unrecorded_batches),
+    "redelivery-counts-again": ("a queue's record is ingested without its idempotency key", _no_token),
+    "acknowledged-before-durable": ("a queue's record is acknowledged while only in memory", _acknowledges_volatile),
+}

@@ -1,0 +1,45 @@
+"""The page's Sources view."""
+
+import sys
+from contextlib import ExitStack
+
+import pytest
+
+from tests.e2e.test_page import Ui, browser, open_tab, operator, process, tab  # noqa: F401 - fixtures
+
+# ruff: noqa: F811 - the tests take the imported fixtures
+
+PROGRAM = """
+import asyncio, sys
+from cleancut.streams import MemorySource
+from tests.stream_shop import route, until_booked, worker
+
+async def main():
+    source = MemorySource("orders", route=route)
+    source.append(0, split="<b>eu</b>")
+    async with worker(sys.argv[1], source) as shop:
+        await until_booked(shop, [0])
+        for number in range(1234):
+            source.append(number, split="<b>eu</b>")
+        source.trim(5, split="<b>eu</b>")
+        print("ready", flush=True)
+        await shop.run()
+
+asyncio.run(main())
+"""
+
+
+@pytest.fixture(scope="module")
+def shop(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("page") / "shop"
+    with ExitStack() as cleanup:
+        program = cleanup.enter_context(process(sys.executable, "-c", PROGRAM, str(folder)))
+        assert program.stdout.readline() == "ready\n"
+        yield Ui(cleanup, folder)
+
+
+@pytest.mark.timeout(300)
+def test_stopped_split_shows_its_lag_and_the_remedy(shop, tab):
+    tab.open("sources")
+    for text in ("<b>eu</b>", "stopped", "1,234", "cleancut sources continue orders"):
+        tab.shows(text, tab.card("orders"))

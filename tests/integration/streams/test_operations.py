@@ -1,0 +1,165 @@
+"""Sources as an operator sees them: commands, metrics, forks, fleets of real processes, and the example."""
+
+import asyncio
+import json
+import signal
+import subprocess
+import sys
+from contextlib import closing
+
+import aiohttp
+import pytest
+from redis import Redis
+
+from cleancut import Client, Participant
+from cleancut.sinks import MemorySink
+from cleancut.streams import MemorySource, PostgresInbox, QueueSource
+from protocol.keys import ClusterKeys, read_secret
+from tests.cli_cluster import ROOT, CliCluster
+from tests.databases import postgresql_server
+from tests.integration.streams.test_mqtt_streams import broker, publish  # noqa: F401 - a fixture
+from tests.stream_program import STREAMS
+from tests.stream_shop import PAID, Account, Deposit, route, splits_of, until_booked, until_state, worker
+from tests.waiting import until
+
+# ruff: noqa: F811 - a test takes the imported fixture
+
+APP = [Account, MemorySource("orders", route=route)]
+
+
+async def cleancut(*arguments):
+    command = [sys.executable, "-m", "cleancut", *map(str, arguments)]
+    ended = await asyncio.to_thread(subprocess.run, command, cwd=ROOT, capture_output=True, text=True, check=False)
+    return " ".join((ended.stdout + ended.stderr).split())
+
+
+async def test_commands_show_position_and_lag_and_continue_a_stopped_split(tmp_path):
+    source = MemorySource("orders", route=route)
+    source.append(0, split="eu/1")
+    where = ("--dir", tmp_path / "shop")
+    async with worker(tmp_path / "shop", source, http="127.0.0.1:0") as shop:
+        await until_booked(shop, [0])
+        source.append(1, split="eu/1")
+        source.append(2, split="eu/1")
+        source.trim(2, split="eu/1")
+
+        async def is_listed():
+            return "orders eu/1 0 1 2 stopped" in await cleancut("sources", *where)
+
+        await until(is_listed)
+        status = await cleancut("status", *where)
+        assert "lag 2; 0 at -1; eu/1 at 0" in status
+        assert "cleancut sources continue source.orders/eu%2F1" in status
+        token = ClusterKeys.from_secret(read_secret(shop.config.secret_file)).token("viewer")
+        headers = {"Authorization": f"Bearer {token}"}
+        async with aiohttp.request("GET", f"http://{shop.http_address}/metrics", headers=headers) as metrics:
+            assert 'cleancut_source_lag{split="orders/eu/1"} 2' in await metrics.text()
+        assert "continues" in await cleancut("sources", "continue", "source.orders/eu%2F1", *where)
+        await until_booked(shop, [0, 2])
+    assert "orders eu/1 2 2" in await cleancut("epoch", "show", "latest", *where)
+
+
+@pytest.mark.thorough
+async def test_check_loads_the_readers_of_a_source(tmp_path):
+    async with worker(tmp_path / "shop", MemorySource("orders", [0], route=route)) as shop:
+        await until_booked(shop, [0])
+    app = "tests.integration.streams.test_operations:APP"
+    report = json.loads(await cleancut("check", "--app", app, "--dir", tmp_path / "shop", "--json"))
+    assert report["findings"] == []
+
+
+class CountedQueue(QueueSource):
+    connections = 0
+
+    async def connect(self, host):
+        self.connections += 1
+        raise ConnectionError
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("live", [False, True])
+async def test_fork_never_connects_to_a_queue_and_reads_a_log_only_in_a_dry_run(tmp_path, live):
+    log = MemorySource("orders", [0], route=route, batch=True)
+    queue = CountedQueue("queue", route=route)
+    settings = {"hosts": [Account], "sources": [log, queue], "sinks": [MemorySink("receipts")]}
+    async with Participant(folder=tmp_path / "shop", **settings) as shop:
+        await until_booked(shop, [0])
+    if live:
+        print(await cleancut("epoch", "export", "latest", "-o", tmp_path / "saved", "--dir", tmp_path / "shop"))
+        print(await cleancut("epoch", "import", tmp_path / "saved", "--live", "--trust", "--into", tmp_path / "trial"))
+    else:
+        print(await cleancut("epoch", "fork", "latest", "--into", tmp_path / "trial", "--dir", tmp_path / "shop"))
+    log.append(1)
+    queue.connections = 0
+    async with Participant(folder=tmp_path / "trial", **settings) as fork:
+        expected = [("fork", 0) if live else ("reading", 2), ("fork", 0)]
+        await until(lambda: [(split.state, split.records) for split in splits_of(fork)] == expected)
+        queue.in_fork = fork.config.cluster
+    assert (queue.connections, PAID) == (0, [0])
+    async with Participant(folder=tmp_path / "trial", **settings) as fork:
+        await until_state(fork, "unavailable" if live else "fork")
+
+
+@pytest.mark.thorough
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("mode", ["database", "raft"])
+async def test_fleet_reads_all_sources_once_through_a_kill_and_a_scale_down(
+    mode, tmp_path, redis_server, broker, kafka
+):
+    with (
+        postgresql_server() as server,
+        Redis.from_url(redis_server.url) as redis,
+        closing(CliCluster(tmp_path / "cluster", 1)) as cluster,
+    ):
+        url = f"postgresql://postgres@127.0.0.1:{server.port}/postgres"
+        topic = kafka.topic()
+        servers = {"redis": redis_server.url, "inbox": url, "mqtt": broker.url, "kafka": kafka.servers, "topic": topic}
+        place = {"database": url} if mode == "database" else {"folder": str(cluster.folder)}
+        flags = ("--database", url) if mode == "database" else ("--dir", cluster.folder)
+
+        def start(name):
+            own = {} if mode == "database" else {"id": name, "effects": redis_server.url}
+            command = [sys.executable, "-m", "tests.stream_program", json.dumps(servers | place | own)]
+            cluster.run(name, command, until="ready")
+
+        async def produce(numbers):
+            kafka.produce(topic, numbers, key="kafka")
+            await publish(broker, numbers)
+            with server.connect() as connection:
+                inbox = PostgresInbox("inbox", url)
+                for number in numbers:
+                    inbox.enqueue(connection, "account/inbox", Deposit(number))
+                    for stream in STREAMS:
+                        redis.xadd(stream, {"key": stream, "value": number})
+
+        async def is_spread():
+            splits = json.loads(await cleancut("sources", "--json", *flags))["splits"]
+            reading = [split["participant"] for split in splits if split["state"] == "reading"]
+            return len(reading) == 9 and len(set(reading)) == 2
+
+        if mode == "raft":
+            cluster.start("c1")
+        start("a")
+        start("b")
+        await until(is_spread)
+        await produce(range(20))
+        cluster.end("a", signal.SIGKILL)
+        await produce(range(20, 40))
+        start("a")
+        await until(is_spread)
+        await produce(range(40, 60))
+        assert cluster.end("b") == 0
+        await produce(range(60, 70))
+        async with Client(**place) as client:
+            for name in ("kafka", "mqtt", "inbox", *STREAMS):
+                await until_booked(client, range(70), f"account/{name}")
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("fixture", ["kafka", "redis_server"])
+def test_example_reads_again_from_a_savepoint_without_a_second_charge(request, fixture):
+    server = request.getfixturevalue(fixture)
+    command = [sys.executable, "examples/payments.py", server.servers if fixture == "kafka" else server.url]
+    output = subprocess.check_output(command, cwd=ROOT, text=True, timeout=100)
+    assert "with the bug: 501 points, charges [100, 200, 300], new receipts: 2" in output
+    assert "read again: 6 points, charges [100, 200, 300], new receipts: 0" in output
