@@ -1,6 +1,7 @@
 """A shop for greeting cards. An order goes from the desk to writer, reviewer, cashier and mailer, and back."""
 
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 from urllib.parse import quote
 
@@ -8,6 +9,7 @@ import services
 import settings
 
 from cleancut import Agent, Context, handler, keyed, value
+from cleancut.sinks import FileSink
 
 
 @dataclass(frozen=True)
@@ -92,3 +94,10 @@ class Mailer(Agent, kind="mailer"):
 
 
 TEAM = {agent.kind: agent for agent in (Desk, Writer, Reviewer, Cashier, Mailer)}
+
+
+def app() -> list[object]:
+    """What `cleancut dev agents:app` runs. The bank's file and the cards are kept beside its state."""
+    settings.FOLDER = Path(".cleancut")
+    settings.FOLDER.mkdir(exist_ok=True)
+    return [*TEAM.values(), FileSink("cards", settings.FOLDER / "cards.jsonl")]

@@ -14,7 +14,7 @@ import sys
 from contextlib import suppress
 from importlib.util import cache_from_source
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import click
 
@@ -24,6 +24,13 @@ from coordinator.cli.display.output import note
 from coordinator.cli.exits import Exit, Failure
 from protocol.system.folder import DESCRIPTION_NAME, read_description
 
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from watchfiles import Change
+
+_SOURCE_SUFFIXES: Final = (".py", ".pyx", ".pyd", ".j2", ".jinja", ".jinja2", ".avsc")
+_OUTPUT_SUFFIXES: Final = (".log", ".jsonl", ".db", ".sqlite", ".cleancut")
 DEFAULT_FOLDER: Final = Path(".cleancut/dev")
 _FOLDER_POLL_SECONDS: Final = 0.1
 
@@ -39,8 +46,8 @@ _FOLDER_POLL_SECONDS: Final = 0.1
 @click.option(
     "--watch",
     multiple=True,
-    type=click.Path(exists=True, file_okay=False, path_type=Path),
-    help="Folder whose Python files are watched; can be repeated [the current one].",
+    type=click.Path(exists=True, path_type=Path),
+    help="A file or folder to watch; can be repeated [the code and prompts in the current folder].",
 )
 @click.option("--http", default="", metavar="HOST:PORT", help="Also serve the HTTP API at this loopback address.")
 @click.option("--port", type=click.IntRange(0, 65_535), help=f"Port of the web UI [{PORT}, or a free one].")
@@ -56,7 +63,7 @@ def dev(
     port: int | None,
     opens: bool,
 ) -> None:
-    """Run agents with the web UI, and reload them when a Python file changes, until Ctrl-C.
+    """Run agents with the web UI, and reload them when their code or prompts change, until Ctrl-C.
 
     AGENTS is a list of agent classes, agents, sinks and rules, or a function that returns one. A handler's error goes
     straight to its caller, and failed messages are retried at each start and after each edit. breakpoint() works.
@@ -69,8 +76,33 @@ def dev(
     # -P keeps the user's modules from shadowing Cleancut's packages.
     reloader = _Reloader([sys.executable, "-P", "-u", "-m", "cleancut.dev_worker", app, str(folder), http])
     ports = (PORT, 0) if port is None else (port,)
-    watched = tuple(path.resolve() for path in watch or [Path()])
+    watched = tuple(path.resolve() for path in watch)
+    if not any(path.is_dir() and any(path.rglob("*.py")) for path in watched):
+        watched += (Path.cwd(),)  # `--watch prompts` must not stop the reloading of code
     asyncio.run(_develop(reloader, folder.resolve(), watched, ports, opens=opens))
+
+
+def edit_filter(paths: tuple[Path, ...], folder: Path) -> Callable[[Change, str], bool]:
+    """Return the test for a change that needs a reload.
+
+    Agents often write their output into the current folder. So there, only code, prompts and templates count.
+    """
+    from watchfiles import DefaultFilter
+
+    is_relevant = DefaultFilter(ignore_paths=[f"{folder}{os.sep}"])
+    project = Path.cwd()
+
+    def is_edit(change: Change, name: str) -> bool:
+        file = Path(name)
+        roots = [path for path in paths if file.is_relative_to(path)]
+        if file in roots:
+            return file.is_file()
+        if not roots or not is_relevant(change, name) or file.suffix.startswith(_OUTPUT_SUFFIXES) or file.is_dir():
+            return False
+        is_prompt = "prompt" in str(file.relative_to(roots[0])).lower()
+        return file.suffix in _SOURCE_SUFFIXES or is_prompt or not all(map(project.is_relative_to, roots))
+
+    return is_edit
 
 
 class _Reloader:
@@ -86,10 +118,13 @@ class _Reloader:
 
     async def watch(self, paths: tuple[Path, ...], folder: Path) -> None:
         """Collect edits until `stop`. Files that agents write into their own `folder` are not edits."""
-        from watchfiles import PythonFilter, awatch
+        from watchfiles import awatch
 
-        is_source = PythonFilter(ignore_paths=[f"{folder}{os.sep}"])
-        edits = awatch(*paths, watch_filter=is_source, stop_event=self.stopping, ignore_permission_denied=True)
+        # Editors save by renaming, which would end the watch on a single file.
+        roots = {path if path.is_dir() else path.parent for path in paths}
+        edits = awatch(
+            *roots, watch_filter=edit_filter(paths, folder), stop_event=self.stopping, ignore_permission_denied=True
+        )
         async for changes in edits:
             edited = sorted({path for _, path in changes})
             note(f"{Path(edited[0]).name} changed: reloading")

@@ -30,6 +30,7 @@ FILES: Final = (
     "settings.py",
     "test_simulation.py",
     "test_team.py",
+    "web.py",
     "worker.py",
 )
 RAFT_FILES: Final = ("Dockerfile", "compose.yaml", "kubernetes.yaml", "kustomization.yaml", "worker.py")
@@ -46,9 +47,10 @@ RAFT_FILES: Final = ("Dockerfile", "compose.yaml", "kubernetes.yaml", "kustomiza
 )
 @click.option("--json", "as_json", is_flag=True, help="Print a single JSON document.")
 def new(folder: Path, *, fleet: str, as_json: bool) -> None:
-    """Write a project with five agents, their tests, and files for Docker and Kubernetes into FOLDER.
+    """Write a project with agents, a web server and tests into FOLDER.
 
-    The folder must be new or empty; a .git or .venv may be in it. `make demo` and `make test` work there.
+    The folder must be new or empty; a .git or .venv may be in it. Run `cleancut dev agents:app` there. It also has
+    files for Docker and Kubernetes.
     """
     files = _project(fleet)
     try:
@@ -67,7 +69,8 @@ def new(folder: Path, *, fleet: str, as_json: bool) -> None:
         return
     for path in written:
         say(path)
-    note(f"try it: cd {shlex.quote(str(folder))} && make demo")
+    note(f"try it: cd {shlex.quote(str(folder))} && cleancut dev agents:app")
+    note("then read agents.py, web.py and test_team.py. The other files are for a cluster, and can wait")
 
 
 def _project(fleet: str) -> dict[str, str]:
