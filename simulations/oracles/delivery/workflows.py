@@ -64,6 +64,8 @@ class WorkflowOracle(ShardOracle):
                     f"{host.id} has a message left: {host.parked or host.dead_letters.all() or host.unhandled()[0][0]}"
                 )
         agents: dict[str, Any] = {name: host.agent for name, host in hosts.items()}
+        if self._voters[0] not in agents:
+            return f"{self._voters[0]} is not hosted"
         emitted = [tuple(msgspec.msgpack.decode(payload).values()) for payload in outputs.values()]
         for poll in self._polls:
             if poll not in agents or agents[poll].outcome is None:
