@@ -1,7 +1,7 @@
 """Encodes protobuf messages, meaning instances of any class with ``SerializeToString`` and ``FromString``.
 
 A message is stored as ``{"protobuf": name, "data": bytes}`` and decoded by its declared type. The name is only for
-display, so a class may be renamed or gain fields, as protobuf allows.
+display, so a class may be renamed or gain fields, as protobuf allows. `cleancut.avro` uses this form too.
 """
 
 from __future__ import annotations
@@ -44,6 +44,8 @@ def protobuf_in(cls: Any, plain: Any) -> Any:  # noqa: ANN401 - a message's clas
 
 def protobuf_to_json(message: Any) -> Any:  # noqa: ANN401 - a protobuf message, plain data
     """Convert a message to a dict for sinks and display. Classes without a descriptor stay serialized."""
+    if hasattr(message, "__cleancut_to_json__"):
+        return message.__cleancut_to_json__()
     if not hasattr(message, "DESCRIPTOR"):
         return protobuf_out(message)
     return import_module("google.protobuf.json_format").MessageToDict(message, preserving_proto_field_name=True)
@@ -55,6 +57,8 @@ def protobuf_from_json(cls: Any, plain: Any) -> Any:  # noqa: ANN401 - a message
     Raises:
         ValueError: The data does not match the class, or the class has no descriptor.
     """
+    if hasattr(cls, "__cleancut_from_json__"):
+        return cls.__cleancut_from_json__(plain)
     if not hasattr(cls, "DESCRIPTOR"):
         raise ValueError(f"{cls.__name__} has no JSON form")
     json_format = import_module("google.protobuf.json_format")
