@@ -73,7 +73,7 @@ class KafkaLog:
         self._settings = settings
         self._topic = topic
         self._has_topic_id = False
-        self._admin = AdminClient(settings.common())
+        self._admin = AdminClient({**settings.common(), "allow.auto.create.topics": False})
         self._consumer = Consumer(settings.for_consumer(source, reset="error"))
         self._thread = OwnThread(f"source {source}")
         self._buffers: dict[int, _Buffer] = {}

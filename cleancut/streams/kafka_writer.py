@@ -47,6 +47,7 @@ class KafkaWriter:
         self._journal = journal
         self._prefix = f"{cluster}/{sink}/".encode()
         self._index = JournalIndex()
+        self._applied_offset = -1
         self._producer: Any = None
         self._consumer: Any = None
 
@@ -113,7 +114,8 @@ class KafkaWriter:
             while self._apply(self._consumer.poll(0)):
                 pass
             self._producer.begin_transaction()
-            self._read_journal(self._append_now(key, first))
+            offset = self._append_now(key, first)
+            self._read_journal(offset)
             try:
                 self._index.check(writer, self._sink)
             except FencedError:
@@ -121,6 +123,9 @@ class KafkaWriter:
                 raise
             yield
             self._producer.commit_transaction(TIMEOUT_SECONDS)
+            # Everything before it was read, so this writer need not depend on the broker for its own entry.
+            self._index.apply(key, first)
+            self._applied_offset = offset
         except Exception as error:
             # The next producer ends this transaction, and the journal then shows its outcome.
             self._disconnect()
@@ -176,6 +181,7 @@ class KafkaWriter:
             raise KafkaException(error)
         if message.offset() < self._index.next_offset:
             self._index.next_offset = 0
+            self._applied_offset = -1
             raise ConnectionError(f"{self._journal} was truncated or created again, and is read from its start")
         return int(message.offset())
 
@@ -199,7 +205,7 @@ class KafkaWriter:
             self._index.next_offset = message.offset()
             return True
         key = message.key() or b""
-        if key.startswith(self._prefix):
+        if key.startswith(self._prefix) and message.offset() != self._applied_offset:
             value = message.value()
             self._index.apply(key.removeprefix(self._prefix).decode(), decode_entry(value) if value else None)
         self._index.next_offset = message.offset() + 1

@@ -37,6 +37,9 @@ Route: TypeAlias = Callable[[Record], tuple[str, object] | None]
 class Batch(Generic[T]):
     """With ``batch=True``: an agent's messages of one read, in order. Annotate its handler with ``Batch[Deposit]``."""
 
+    # `Batch[Deposit](...)` sets `__orig_class__`. In a `__dict__`, that would put each batch on the slow encoding path.
+    __slots__ = ("__orig_class__", "items")
+
     items: list[T]
 
     def __iter__(self) -> Iterator[T]:

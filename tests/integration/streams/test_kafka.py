@@ -11,6 +11,7 @@ from confluent_kafka.admin import NewPartitions
 from cleancut import ConfigError, FencedError
 from cleancut.sinks import Expiry, FencingToken, OlderIncarnation, SinkError, SinkOutput
 from cleancut.streams import Cursor, KafkaSink, KafkaSource, kafka_log
+from cleancut.streams.kafka_writer import KafkaWriter
 from protocol.restore.ancestry import Ancestry
 from tests.brokers import Kafka
 from tests.stream_shop import PAID, route, skip_deleted, splits_of, until_booked, until_state, worker
@@ -158,6 +159,29 @@ async def test_broker_outage_needs_no_operator(kafka, tmp_path):
         kafka.produce(orders, [1])
         await until(lambda: shop.statistics()["outputs_delivered"] == 2)
     assert kafka.values(receipts) == [b"0", b"1"]
+
+
+@pytest.mark.thorough
+async def test_successor_aborts_an_open_transaction_and_writes_its_outputs_once(kafka, new_sink, monkeypatch):
+    produce = KafkaWriter._produce
+
+    def produce_and_die(self, *record):
+        produce(self, *record)
+        self._producer.flush(30)
+        raise ConnectionError
+
+    first, second = FencingToken("a", 1, 1), FencingToken("a", 1, 2)
+    sink = await new_sink(first)
+    await sink.deliver(first, outputs(1))
+    with monkeypatch.context() as patch:
+        patch.setattr(KafkaWriter, "_produce", produce_and_die)
+        with pytest.raises(SinkError):
+            await sink.deliver(first, outputs(2, 3))
+    successor = await new_sink(second)
+    assert await outcomes(successor, second, outputs(1, 2, 3)) == ["duplicate", "delivered", "delivered"]
+    assert await outcomes(successor, second, outputs(3)) == ["duplicate"]
+    assert await outcomes(await new_sink(second), second, outputs(2)) == ["duplicate"]
+    assert kafka.values(sink.topic) == [b"1", b"2", b"3"]
 
 
 @pytest.mark.thorough

@@ -1,10 +1,13 @@
 """Sources in `testing.Cluster`: positions in the cut, restores, dead letters and backpressure."""
 
+from dataclasses import dataclass
+from datetime import datetime, timedelta, timezone
+
 import pytest
 
 from cleancut import Agent, ConfigError, Context, DeadLetter, Participant, WorkflowContext, handler, workflow
 from cleancut.sinks import MemorySink
-from cleancut.streams import MemorySource
+from cleancut.streams import Batch, MemorySource
 from cleancut.streams.readers import Skip
 from cleancut.testing import Cluster
 from participant.machine.outbox import Outbox
@@ -45,6 +48,26 @@ async def test_restore_reads_again_in_other_chunks_without_a_second_payment_or_o
         await cluster.advance(3)
         await cluster.wait_quiet()
         assert cluster["account/ann"].numbers == PAID == cluster.sinks["receipts"].values == list(range(10))
+
+
+@dataclass
+class Visit:
+    at: datetime
+
+
+async def test_batches_keep_the_order_and_the_exact_values_of_mixed_messages():
+    batches = []
+
+    class Door(Agent, kind="door"):
+        @handler
+        def on_batch(self, ctx: Context, batch: Batch[Deposit] | Batch[Visit]) -> None:
+            batches.append(batch.items)
+
+    visit = Visit(datetime(2026, 1, 1, tzinfo=timezone(timedelta(hours=2))))
+    messages = [Deposit(1), Deposit(2), visit, visit, Deposit(3)]
+    source = MemorySource("doors", range(5), route=lambda record: ("door/a", messages[record.position]), batch=True)
+    async with Cluster(hosts=[Door], sources=[source], raise_errors=True):
+        assert repr(batches) == repr([messages[:2], messages[2:4], messages[4:]])
 
 
 async def test_new_splits_are_found_and_spread_over_the_workers():
@@ -125,13 +148,14 @@ async def test_outage_ends_by_itself_and_an_idle_source_runs_no_turns():
         assert (PAID, alerts(cluster)) == ([0, 1], [])
 
 
-async def test_reader_pauses_only_for_the_backlog_of_its_own_agents(monkeypatch):
-    class Slow(Agent, kind="slow"):
-        @handler
-        async def on_deposit(self, ctx: Context, deposit: Deposit) -> None:
-            if not deposit.number:
-                await ctx.sleep(10)
+class Slow(Agent, kind="slow"):
+    @handler
+    async def on_deposit(self, ctx: Context, deposit: Deposit) -> None:
+        if not deposit.number:
+            await ctx.sleep(10)
 
+
+async def test_reader_pauses_only_for_the_backlog_of_its_own_agents(monkeypatch):
     monkeypatch.setattr(sources, "BACKLOG_BYTES_MAX", 10_000)
     slow = MemorySource("slow", range(3000), route=lambda record: ("slow/a", Deposit(record.position)))
     other = MemorySource("orders", [0], route=route)
@@ -141,6 +165,22 @@ async def test_reader_pauses_only_for_the_backlog_of_its_own_agents(monkeypatch)
         assert [(split.state, split.lag) for split in splits(cluster)] == [("paused", 2000), ("reading", 0)]
         await cluster.advance(10)
         assert [split.lag for split in splits(cluster)] == [0, 0]
+
+
+async def test_reader_pauses_for_a_backlog_on_another_worker(monkeypatch):
+    for module in ("lifecycle.driver", "execution.turns.pacer"):
+        monkeypatch.setattr(f"participant.runtime.{module}.PACING_BYTES", 1_000)
+    source = MemorySource("orders", route=lambda record: (remote, Deposit(record.position)))
+    async with Cluster([], [], hosts=[Slow], sources=[source]) as cluster:
+        reader_host = cluster.participant_of("source.orders/0")
+        remote = next(f"slow/{name}" for name in range(99) if cluster.participant_of(f"slow/{name}") is not reader_host)
+        for _ in range(2):
+            for number in range(50):
+                source.append(number)
+            await cluster.advance(2)
+        assert [(split.state, split.lag) for split in splits(cluster)] == [("paused", 50)]
+        await cluster.advance(10)
+        assert [split.lag for split in splits(cluster)] == [0]
 
 
 @pytest.mark.parametrize("wraps", [False, True])
