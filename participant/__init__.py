@@ -51,6 +51,7 @@ if TYPE_CHECKING:
     from participant.agents.steps.usage import report_usage as report_usage
     from participant.runtime.api.calling.stream import Stream as Stream
     from participant.runtime.api.calling.task_handle import TaskHandle as TaskHandle
+    from protocol.control.tasks import BulkResult as BulkResult
     from protocol.control.tasks import TaskStatus as TaskStatus
     from protocol.following import TranscriptItem as TranscriptItem, TranscriptUpdate as TranscriptUpdate
     from participant.config import ParticipantConfig as ParticipantConfig
@@ -189,7 +190,7 @@ else:
             "participant.clients.client": ("Client",),
             "participant.runtime.api.calling.stream": ("Stream",),
             "participant.runtime.api.calling.task_handle": ("TaskHandle",),
-            "protocol.control.tasks": ("TaskStatus",),
+            "protocol.control.tasks": ("BulkResult", "TaskStatus"),
             "protocol.following": ("TranscriptItem", "TranscriptUpdate"),
             "participant.runtime.participant": ("Participant",),
             "participant.runtime.execution.steps.settlement": ("AnswerResult", "Happened", "Question", "TakeRecorded"),

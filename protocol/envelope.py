@@ -7,7 +7,7 @@ from typing import Final, TypeAlias
 import msgspec
 from blake3 import blake3
 
-from protocol.headers import Headers
+from protocol.headers import PRIORITY, Headers
 from protocol.ids import MESSAGE_ID_BYTES, AgentId
 
 OUTSIDE: Final = AgentId("outside/ingest")
@@ -116,6 +116,14 @@ def task_of(message: Envelope) -> str:
     if not message.version or (message.timer is not None and message.timer.schedule is not None):
         return ""
     return message.origin
+
+
+def priority_of(message: Envelope, of_kind: int) -> int:
+    """Return the priority of a message's turn. A call has its caller's, unless its kind declares a higher one."""
+    if message.version >= 0 or message.source == OUTSIDE:
+        return of_kind
+    of_caller = int(dict(message.headers).get(PRIORITY, 0))
+    return max(of_kind, of_caller) if of_kind else of_caller
 
 
 def starts_task(message: Envelope) -> bool:

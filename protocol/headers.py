@@ -32,6 +32,8 @@ LEFT_OUT: Final = "left out"
 Its value begins with the same words, and is the reason that the caller and the history get."""
 CLEANUP: Final = ("after cancellation", "")
 """The header of messages that a cancelled handler sends to clean up. Cancelling their task does not affect them."""
+PRIORITY: Final = "caller priority"
+"""The header of a call whose turn has a priority other than 0. It means nothing on other messages."""
 
 _NAME: Final = re.compile(r"[A-Za-z0-9._-]{1,64}")
 _LABEL_NAME: Final = re.compile(r"[A-Za-z0-9._-]{1,40}")
@@ -94,6 +96,25 @@ def label_headers(labels: object) -> dict[str, str]:
 def labels_in(headers: Headers) -> dict[str, str]:
     """The labels among a message's headers."""
     return {name.removeprefix(LABEL): value for name, value in headers if name.startswith(LABEL)}
+
+
+def visible_headers(headers: Headers) -> dict[str, str]:
+    """The headers that a handler sees, and may pass on."""
+    return {name: value for name, value in headers if name not in {CLEANUP[0], PRIORITY}}
+
+
+def with_added(inherited: Headers, added: Headers) -> Headers:
+    """Add headers, or replace their values. Raises `LimitExceeded` if there are too many together."""
+    headers = tuple(dict((*inherited, *added)).items())
+    checked_headers(visible_headers(headers), labels_in(headers))
+    return headers
+
+
+def with_priority(headers: Headers, priority: int) -> Headers:
+    """The headers for a call by a turn with this priority."""
+    if headers:
+        headers = tuple(header for header in headers if header[0] != PRIORITY)
+    return (*headers, (PRIORITY, str(priority))) if priority else headers
 
 
 def without_trace(headers: Headers) -> Headers:

@@ -429,6 +429,9 @@ TASK_REQUESTS_MAX: Final = 20_000
 TASKS_PER_PROBE_MAX: Final = 1_000
 """Tasks about which a participant is asked at once, so that its response fits into one message."""
 
+BULK_TASKS_SECONDS: Final = 600.0
+"""How long a request to cancel or retry many tasks may take. Each 4,096 cancellations need an epoch."""
+
 TASK_ITEMS_SHOWN_MAX: Final = 100
 """Questions and failures in the status of a task. Their own lists have all of them, in pages."""
 

@@ -75,6 +75,7 @@ OPT_IN_WORKLOADS: Final = (
     "streams",
     "workflows",
     "tasks",
+    "batches",
     "keys",
     "erasure",
     "skew",
@@ -383,7 +384,7 @@ def check_run(run: Run) -> None:
 
         _known("mutant", options.mutant, tuple(MUTANTS))
     bounds = dict(BOUNDS)
-    if options.workload in {"tasks", "streams", "left-out", "waiters", "workflows", "edits"}:
+    if options.workload in {"tasks", "batches", "streams", "left-out", "waiters", "workflows", "edits"}:
         # These workloads need no peer, and some of their seeds generate a single participant.
         bounds["nodes"] = (1, BOUNDS["nodes"][1])
     for name, (low, high) in bounds.items():

@@ -123,7 +123,7 @@ class Conversation(Agent, sleeps_while_waiting=True):
                 await ctx.commit()
             raise
         except Rejected as rejection:
-            if is_repairable(rejection) and not ctx.is_call:
+            if is_repairable(rejection) and ctx.keeps_repairable:
                 await self._protect_uncommitted_calls(ctx, transcript, remember, is_final=True)
             elif transcript.led_to_something or ctx.committed:
                 await self._close(ctx, transcript, remember)

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from coordinator.ledger.commands import (
         ChangeLimitCommand,
         CloseGapCommand,
-        ControlTaskCommand,
+        ControlTasksCommand,
         CordonCommand,
         ForgetRuleCommand,
         GrantCommand,
@@ -42,7 +42,7 @@ if TYPE_CHECKING:
         ReserveCommand,
         RetireKindCommand,
         RevokeCommand,
-        TaskEndedCommand,
+        TasksEndedCommand,
     )
     from coordinator.policy import PolicySettings
     from coordinator.retention import Retention
@@ -353,8 +353,8 @@ class CommandRequested(Plain, frozen=True, kw_only=True):
         | CordonCommand
         | ReserveCommand
         | CloseGapCommand
-        | ControlTaskCommand
-        | TaskEndedCommand
+        | ControlTasksCommand
+        | TasksEndedCommand
         | RetireKindCommand
     )
 

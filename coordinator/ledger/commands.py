@@ -683,7 +683,7 @@ TaskToken: TypeAlias = Annotated[str, msgspec.Meta(min_length=1, max_length=TOKE
 
 
 class ControlTaskCommand(CommandBase, frozen=True, kw_only=True, tag="control-task"):
-    """Pause, resume or cancel a task."""
+    """Pause, resume or cancel a task. Only releases before 0.5.0 write it."""
 
     kind: ClassVar[str] = "control-task"
     command_version: ClassVar[int] = LATER_KINDS
@@ -694,12 +694,36 @@ class ControlTaskCommand(CommandBase, frozen=True, kw_only=True, tag="control-ta
 
 
 class TaskEndedCommand(CommandBase, frozen=True, kw_only=True, tag="task-ended"):
-    """An epoch of this incarnation has no work of a cancelled task."""
+    """An epoch of this incarnation has no work of a cancelled task. Only releases before 0.5.0 write it."""
 
     kind: ClassVar[str] = "task-ended"
     command_version: ClassVar[int] = LATER_KINDS
     v: int = LATER_KINDS
     task: TaskToken
+    epoch: Positive
+    incarnation: Positive
+
+
+class ControlTasksCommand(CommandBase, frozen=True, kw_only=True, tag="control-tasks"):
+    """Pause, resume or cancel tasks: all of them, or none."""
+
+    kind: ClassVar[str] = "control-tasks"
+    command_version: ClassVar[int] = LATER_KINDS
+    v: int = LATER_KINDS
+    tasks: tuple[TaskToken, ...]
+    mode: TaskMode
+    by: Sentence = ""
+    agent: str = ""
+    """See `TaskControl.agent`."""
+
+
+class TasksEndedCommand(CommandBase, frozen=True, kw_only=True, tag="tasks-ended"):
+    """An epoch of this incarnation has no work of these cancelled tasks."""
+
+    kind: ClassVar[str] = "tasks-ended"
+    command_version: ClassVar[int] = LATER_KINDS
+    v: int = LATER_KINDS
+    tasks: tuple[TaskToken, ...]
     epoch: Positive
     incarnation: Positive
 
@@ -791,6 +815,8 @@ Command: TypeAlias = (
     | ForgetRuleCommand
     | ControlTaskCommand
     | TaskEndedCommand
+    | ControlTasksCommand
+    | TasksEndedCommand
     | DefineLimitCommand
     | ChangeLimitCommand
     | RecordUsageCommand

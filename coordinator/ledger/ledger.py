@@ -87,6 +87,7 @@ from coordinator.ledger.commands import (
     CommitCommand,
     ConfigureCommand,
     ControlTaskCommand,
+    ControlTasksCommand,
     CordonCommand,
     DefineLimitCommand,
     DismissCommand,
@@ -121,6 +122,7 @@ from coordinator.ledger.commands import (
     StartCommand,
     SuspendCommand,
     TaskEndedCommand,
+    TasksEndedCommand,
     TopologyCommand,
     UnpinCommand,
     VerdictCommand,
@@ -431,9 +433,9 @@ class Ledger:
                 return change_limit(self.state, command)
             case ForgetRuleCommand():
                 return self.rules.forget(command)
-            case ControlTaskCommand():
+            case ControlTaskCommand() | ControlTasksCommand():
                 return control_task(self.state, command)
-            case TaskEndedCommand():
+            case TaskEndedCommand() | TasksEndedCommand():
                 return end_task(self.state, command)
             case CloseGapCommand():
                 self.state.gaps = self.state.gaps.with_closed(command.gap)

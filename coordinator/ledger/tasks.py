@@ -12,40 +12,68 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
+from coordinator.ledger.commands import ControlTaskCommand, ControlTasksCommand, TaskEndedCommand, TasksEndedCommand
 from coordinator.ledger.results import Result, no, yes
 from protocol.control.tasks import CANCELLED, RESUMED, TaskControl
 from protocol.limits import TASK_CONTROL_KEPT_NS, TASK_CONTROLS_MAX
 
 if TYPE_CHECKING:
-    from coordinator.ledger.commands import ControlTaskCommand, TaskEndedCommand
     from coordinator.ledger.records import LedgerState
 
 
-def control_task(state: LedgerState, command: ControlTaskCommand) -> Result:
-    """Pause, resume or cancel a task."""
-    current = state.tasks.get(command.task)
-    mode = RESUMED if current is None else current.mode
-    if mode == command.mode:
+def control_task(state: LedgerState, command: ControlTaskCommand | ControlTasksCommand) -> Result:
+    """Pause, resume or cancel tasks."""
+    if isinstance(command, ControlTaskCommand):
+        command = ControlTasksCommand(tasks=(command.task,), mode=command.mode, by=command.by, at=command.at)
+    changes = {}
+    for token in command.tasks:
+        current = state.tasks.get(token, TaskControl(RESUMED))
+        if command.mode != CANCELLED and current.mode == CANCELLED and (command.agent or current.cancels_all):
+            return no("task-cancelled", f"task {token!a} is cancelled; start it again with a new token")
+        control = _next_control(current, command)
+        if control.modes != current.modes:
+            changes[token] = control
+    if not changes:
         return yes(changed=False)
-    if mode == CANCELLED:
-        return no("task-cancelled", f"task {command.task!a} is cancelled; start it again with a new token")
-    tasks = {**state.tasks, command.task: TaskControl(command.mode, command.by, command.at)}
-    if len(tasks) > TASK_CONTROLS_MAX:
-        inactive = [(control.at, token) for token, control in tasks.items() if _is_inactive(control)]
-        if not inactive:
+    tasks = state.tasks | changes
+    excess = len(tasks) - TASK_CONTROLS_MAX
+    if excess > 0:
+        inactive = sorted((control.at, token) for token, control in tasks.items() if _is_inactive(control))
+        if len(inactive) < excess:
             return no("full", f"{TASK_CONTROLS_MAX} tasks are paused or being cancelled; resume or cancel paused ones")
-        del tasks[min(inactive)[1]]
+        for _, token in inactive[:excess]:
+            del tasks[token]
     state.tasks = tasks
     return yes(changed=True)
 
 
-def end_task(state: LedgerState, command: TaskEndedCommand) -> Result:
-    """Record that an epoch has no work of a cancelled task."""
+def _next_control(current: TaskControl, command: ControlTasksCommand) -> TaskControl:
+    own, others = current.modes
+    if own != CANCELLED:
+        own = command.mode
+    # A requester that is bound to one agent must not stop the others. A resume stops nothing.
+    if not command.agent or command.mode == RESUMED:
+        others = command.mode
+    if own == others:
+        return TaskControl(own, command.by, command.at)
+    return TaskControl(own, command.by, command.at, agent=command.agent or current.agent, others=others)
+
+
+def free_controls(state: LedgerState) -> int:
+    """Return how many more tasks can be paused or cancelled now."""
+    return TASK_CONTROLS_MAX - sum(not _is_inactive(control) for control in state.tasks.values())
+
+
+def end_task(state: LedgerState, command: TaskEndedCommand | TasksEndedCommand) -> Result:
+    """Record that an epoch has no work of some cancelled tasks."""
     if command.incarnation != state.incarnation:
         return no("incarnation-changed", "a rollback may have brought the task back")
-    control = state.tasks.get(command.task)
-    if control is not None and control.mode == CANCELLED:
-        state.tasks = {**state.tasks, command.task: replace(control, at=command.at, ended_in=command.epoch)}
+    tokens = (command.task,) if isinstance(command, TaskEndedCommand) else command.tasks
+    state.tasks = state.tasks | {
+        token: replace(state.tasks[token], at=command.at, ended_in=command.epoch)
+        for token in tokens
+        if token in state.tasks and state.tasks[token].mode == CANCELLED
+    }
     return yes()
 
 

@@ -43,6 +43,7 @@ from coordinator.ledger.commands import (
     ChangeLimitCommand,
     CloseGapCommand,
     ControlTaskCommand,
+    ControlTasksCommand,
     CordonCommand,
     DefineLimitCommand,
     ForgetRuleCommand,
@@ -60,6 +61,7 @@ from coordinator.ledger.commands import (
     RevokeCommand,
     SuspendCommand,
     TaskEndedCommand,
+    TasksEndedCommand,
     VerdictCommand,
 )
 from protocol.control.messages import CALLER_WAITS
@@ -236,7 +238,11 @@ class LedgerEvents:
             case ControlTaskCommand():
                 if result["changed"]:
                     yield f"task-{command.mode}", {"task": command.task, "by": command.by}
-            case TaskEndedCommand() | RecordUsageCommand() | RetireKindCommand():
+            case ControlTasksCommand():
+                if result["changed"]:
+                    for token in command.tasks:
+                        yield f"task-{command.mode}", {"task": token, "by": command.by}
+            case TaskEndedCommand() | TasksEndedCommand() | RecordUsageCommand() | RetireKindCommand():
                 pass
             case CloseGapCommand():
                 yield "gap-closed", {"gap": command.gap}

@@ -98,6 +98,7 @@ GIVEN_TO_USERS: Final = {
     "Stream",
     "TaskHandle",
     "TaskStatus",
+    "BulkResult",
     "UndoReport",
 }
 """Classes that users receive but never construct, so the constructor is not shown."""

@@ -22,7 +22,7 @@ P = ParamSpec("P")
 class SendOptions(TypedDict, total=False):
     """The keywords of `Context.send`."""
 
-    task: bool | str
+    task: bool | str | None
     labels: Mapping[str, str] | None
     headers: Mapping[str, str] | None
 
@@ -54,6 +54,8 @@ class AsyncContext(Protocol):
     @property
     def headers(self) -> Mapping[str, str]: ...
     @property
+    def labels(self) -> Mapping[str, str]: ...
+    @property
     def planned(self) -> datetime | None: ...
     @property
     def is_call(self) -> bool: ...
@@ -70,8 +72,24 @@ class AsyncContext(Protocol):
     def call(self, target: str, message: object) -> Awaitable[Any]: ...
     def ask(self, question: object) -> Awaitable[Any]: ...
     def send(self, target: str, message: object, **options: Unpack[SendOptions]) -> object: ...
-    def after(self, seconds: float | str | timedelta, message: object, *, key: str | None = None) -> None: ...
-    def at(self, when: datetime, message: object, *, key: str | None = None) -> None: ...
+    def after(
+        self,
+        seconds: float | str | timedelta,
+        message: object,
+        *,
+        key: str | None = None,
+        task: bool | str = False,
+        labels: Mapping[str, str] | None = None,
+    ) -> Any: ...  # noqa: ANN401 - as `send`
+    def at(
+        self,
+        when: datetime,
+        message: object,
+        *,
+        key: str | None = None,
+        task: bool | str = False,
+        labels: Mapping[str, str] | None = None,
+    ) -> Any: ...  # noqa: ANN401 - as `send`
     def every(
         self, schedule: float | str | timedelta, message: object, *, zone: str | tzinfo = "UTC", key: str | None = None
     ) -> str: ...
@@ -116,6 +134,7 @@ class BlockingContext:
         self.input_token = context.input_token
         self.origin = context.origin
         self.headers = context.headers
+        self.labels = context.labels
         self.planned = context.planned
         self.is_call = context.is_call
         # These only append to the turn's lists, which are not read until the turn ends.

@@ -53,9 +53,9 @@ from participant.agents.steps.signatures import with_checked_arguments
 from participant.state.encoding.message_id import PrintedId
 from participant.state.warn_once import warn_once
 from protocol.control.tasks import TaskStatus
-from protocol.envelope import BY_HANDLER, BY_START, START_TYPE, Envelope, Timer
+from protocol.envelope import BY_HANDLER, BY_START, OUTSIDE, START_TYPE, Envelope, Timer, priority_of
 from protocol.errors import ConfigError, LimitExceeded, LocalProtocolError, OutboxFull
-from protocol.headers import CLEANUP, TRACE, Headers, checked_headers
+from protocol.headers import CLEANUP, TRACE, Headers, checked_headers, labels_in, visible_headers, with_added
 from protocol.ids import MESSAGE_ID_BYTES, AgentId, agent_id
 from protocol.limits import CALL_SECONDS, MESSAGE_BYTES_MAX, TOKEN_CHARS_MAX
 from protocol.outputs.output import output_id
@@ -225,10 +225,20 @@ class SinkName(Protocol):
         ...
 
 
-def new_task(task: object, labels: object, headers: object) -> tuple[str, Headers]:
-    """Check the arguments with which `Context.send` starts a task. Returns its token, or "", and its headers."""
-    token = "" if isinstance(task, bool) else _check_task_token(task)
-    return token, checked_headers({} if headers is None else headers, labels)
+class Placement(NamedTuple):
+    """How a message differs from the turn that sends it."""
+
+    task: str | None
+    """The token of the task that it starts, or "" for its id. None: it stays in the turn's task."""
+    headers: Headers
+
+
+def placement_of(task: object, labels: object, headers: object) -> Placement:
+    """Check the options of `Context.send`, of which at least one is set."""
+    checked = checked_headers({} if headers is None else headers, labels)
+    if task is False:
+        return Placement(None, checked)
+    return Placement("" if task is None or task is True else _check_task_token(task), checked)
 
 
 def _check_task_token(token: object) -> str:
@@ -352,7 +362,17 @@ class Context:
     @property
     def headers(self) -> Mapping[str, str]:
         """The message's headers, with lower-case names. They propagate to this turn's sends, calls and timers."""
-        return MappingProxyType(dict(header for header in self._message.headers if header != CLEANUP))
+        return MappingProxyType(visible_headers(self._message.headers))
+
+    @property
+    def labels(self) -> Mapping[str, str]:
+        """The message's labels: those of its task, and any that a `send` has added. They propagate as headers do."""
+        return MappingProxyType(labels_in(self._message.headers))
+
+    @property
+    def priority(self) -> int:
+        """Internal: the priority of this turn's steps and calls."""
+        return priority_of(self._message, self.host.agent.__cleancut_priority__)
 
     @property
     def origin(self) -> str:
@@ -389,6 +409,14 @@ class Context:
         return steps is not None and steps.strict
 
     @property
+    def keeps_repairable(self) -> bool:
+        """Internal: whether a wrong setting makes the message a dead letter, instead of rejecting it.
+
+        Only a dead letter keeps the finished steps of a called agent, so that its task can be retried.
+        """
+        return not self.is_call or (self.strict and self.source != OUTSIDE)
+
+    @property
     def self_id(self) -> AgentId:
         """This agent."""
         return self.host.id
@@ -413,7 +441,7 @@ class Context:
         target: Target,
         message: object,
         *typed: object,
-        task: bool | str = False,
+        task: bool | str | None = None,
         labels: Mapping[str, str] | None = None,
         headers: Mapping[str, str] | None = None,
     ) -> Any:
@@ -427,9 +455,10 @@ class Context:
             message: A dataclass, a msgspec Struct or a pydantic model.
             typed: The message, if a handler and the agent's name come first.
             task: True starts a new task with this message, and a string also gives it that token.
-                By default the message belongs to this turn's task, and has its labels and headers.
-            labels: Start a new task with these labels.
-            headers: Start a new task with these headers. It inherits only the trace context.
+                It inherits only the trace context. False keeps it in this turn's task, with that task's labels and
+                headers. The default is False, unless `labels` or `headers` is given.
+            labels: The labels of the new task. With ``task=False`` they are added to the inherited ones.
+            headers: Likewise.
 
         Returns:
             The token of the new task, or None if the message starts none.
@@ -450,10 +479,10 @@ class Context:
             raise TypeError('the agent comes first, and then the message: ctx.send("kind/name", message)') from None
         if known is None:
             known = self._check_target(target, message)
-        if task is False and labels is None and headers is None:
+        if (task is None or task is False) and labels is None and headers is None:
             self.sends.append(self._envelope(known, host.registry.encode(message, host.id)))
             return None
-        return self.start_task(known, host.registry.encode(message, host.id), *new_task(task, labels, headers))
+        return self.send_placed(known, host.registry.encode(message, host.id), placement_of(task, labels, headers))
 
     def _check_target(self, target: str, message: object) -> AgentId:
         host = self.host
@@ -484,19 +513,24 @@ class Context:
             raise too_long(name, len(data))
         self.sends.append((envelope, data))
 
-    def start_task(self, target: AgentId, content: tuple[str, int, bytes], token: str, headers: Headers) -> str:
-        """Internal: send the first message of a new task, and return its token. By default that is the message id."""
-        envelope, _ = self._envelope(target, content)
-        trace = {name: value for name, value in self.carried if name in TRACE}
-        token = token or envelope.id.hex()
-        envelope = msgspec.structs.replace(
-            envelope, token=token, begun_by=token, headers=tuple((trace | dict(headers)).items())
-        )
+    def send_placed(self, target: AgentId, content: tuple[str, int, bytes], placement: Placement) -> str | None:
+        """Internal: send a message with its own task or headers. Returns the token of the task that it starts."""
+        envelope, data = self._placed(self._envelope(target, content)[0], placement)
+        self.sends.append((envelope, data))
+        return envelope.token or None
+
+    def _placed(self, envelope: Envelope, placement: Placement) -> tuple[Envelope, bytes]:
+        if placement.task is None:
+            envelope = msgspec.structs.replace(envelope, headers=with_added(envelope.headers, placement.headers))
+        else:
+            trace = {name: value for name, value in self.carried if name in TRACE}
+            token = placement.task or envelope.id.hex()
+            headers = tuple((trace | dict(placement.headers)).items())
+            envelope = msgspec.structs.replace(envelope, token=token, begun_by=token, headers=headers)
         data = encode_envelope(envelope)
         if len(data) > MESSAGE_BYTES_MAX:
             raise too_long(envelope.type, len(data))
-        self.sends.append((envelope, data))
-        return token
+        return envelope, data
 
     @_from_anywhere
     def wait_task(
@@ -529,7 +563,8 @@ class Context:
 
     def is_unsent(self, token: str) -> bool:
         """Internal: whether a message of this task waits for the turn's commit."""
-        return any(message.begun_by == token for message, _ in self.sends)
+        is_timer = any(message.begun_by == token for _, message, _ in self.timers)
+        return is_timer or any(message.begun_by == token for message, _ in self.sends)
 
     def outgoing_headers(self) -> Headers:
         """Internal: the headers for a message that is created now."""
@@ -628,13 +663,26 @@ class Context:
         self.calls = self.calls or TurnSteps()
         return host.caller.call(self, known, message, settings)
 
-    def after(self, seconds: float | str | timedelta, message: object, *, key: str | None = None) -> None:
+    def after(
+        self,
+        seconds: float | str | timedelta,
+        message: object,
+        *,
+        key: str | None = None,
+        task: bool | str = False,
+        labels: Mapping[str, str] | None = None,
+    ) -> Any:  # noqa: ANN401 - as `send`
         """Send a message to this agent itself, later. The timer is durable: each cut records the time that is left.
 
         Args:
             seconds: Counted from the end of the turn: a number, a `timedelta`, or a string such as ``"30m"``.
             message: As for `send`.
             key: The timer replaces this agent's timer with the same key, and `cancel_timer` can end it.
+            task: As for `send`. A timer that serves several tasks needs its own, or cancelling this one deletes it.
+            labels: The labels of the new task, or else labels to add to the inherited ones.
+
+        Returns:
+            The token of the new task, or None if the timer starts none.
 
         Raises:
             ValueError: The duration is not between 0 seconds and a century.
@@ -642,16 +690,31 @@ class Context:
         """
         delay = duration_ns("after", seconds)
         timer = None if key is None else Timer(self._own_key(key))
-        self.set_timer(delay, self.host.registry.encode(message, self.host.id), timer)
+        return self._set_once(delay, message, timer, task, labels)
 
-    def at(self, when: datetime, message: object, *, key: str | None = None) -> None:
+    def at(
+        self,
+        when: datetime,
+        message: object,
+        *,
+        key: str | None = None,
+        task: bool | str = False,
+        labels: Mapping[str, str] | None = None,
+    ) -> Any:  # noqa: ANN401 - as `send`
         """Like `after`, but at a point in time. If that time has passed, the message is delivered immediately.
 
         Raises:
             ValueError: `when` has no time zone, or is more than a century away.
         """
         timer = Timer("" if key is None else self._own_key(key), moment_ns(when, self.wall()))
-        self.set_timer(0, self.host.registry.encode(message, self.host.id), timer)
+        return self._set_once(0, message, timer, task, labels)
+
+    def _set_once(self, delay: int, message: object, timer: Timer | None, task: object, labels: object) -> str | None:
+        content = self.host.registry.encode(message, self.host.id)
+        if task is False and labels is None:
+            return self.set_timer(delay, content, timer)
+        # Its metadata shows the history of a new task that the first message was a timer.
+        return self.set_timer(delay, content, timer or Timer(), placement_of(task, labels, None))
 
     def every(
         self, schedule: float | str | timedelta, message: object, *, zone: str | tzinfo = "UTC", key: str | None = None
@@ -700,11 +763,16 @@ class Context:
             )
         return checked
 
-    def set_timer(self, delay: int, content: tuple[str, int, bytes], timer: Timer | None) -> None:
-        """Internal: add a timer to the turn. `content` is the message's type, version and body."""
+    def set_timer(
+        self, delay: int, content: tuple[str, int, bytes], timer: Timer | None, placement: Placement | None = None
+    ) -> str | None:
+        """Internal: add a timer, and return the token of its new task. `content` is a type, a version and a body."""
         delivery = self._envelope(self.host.id, content, timer)
+        if placement is not None:
+            delivery = self._placed(delivery[0], placement)
         timers = self.timers = self.timers or []
         timers.append((delay, *delivery))
+        return delivery[0].token or None
 
     def open_work(self) -> tuple[ContextHost, None]:
         """Internal: see `participant.agents.hosting.reading.ReadRequest`."""

@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from participant.runtime.api.calling.stream import Stream
     from participant.runtime.api.calling.task_handle import TaskHandle
     from participant.runtime.api.ingress.input_log import Taken
+    from protocol.control.tasks import BulkResult, TaskAction, TaskSelection
 
 
 class InputOptions(TypedDict, total=False):
@@ -52,6 +53,9 @@ class Backend(Protocol):
 
     async def list_tasks(self, query: Mapping[str, str], seconds: float | None) -> dict[str, Any]:
         """Return a page as ``GET /v1/tasks`` does."""
+
+    async def act_on_tasks(self, action: TaskAction, selection: TaskSelection) -> BulkResult:
+        """Cancel or retry many tasks. The caller limits the time."""
 
     async def forget_agents(self, pattern: str, seconds: float | None, *, dry_run: bool) -> list[str]: ...
 

@@ -27,7 +27,7 @@ from participant.runtime.api.calling.task_handle import TaskHandle
 from participant.runtime.api.ingress.input_log import Taken
 from participant.runtime.execution.steps.settlement import AnswerResult, Question
 from participant.workflows.definition import Arguments, Workflow
-from protocol.control.tasks import TaskStatus
+from protocol.control.tasks import BulkResult, TaskStatus
 from protocol.errors import Refused
 from protocol.following import TranscriptUpdate
 from protocol.undo.report import UndoReport
@@ -481,6 +481,42 @@ class BlockingClient:
 
         while (handle := thread.run(next_handle())) is not None:
             yield BlockingTaskHandle(handle, self._thread)
+
+    def cancel_tasks(
+        self,
+        *,
+        labels: Mapping[str, str] | None = None,
+        state: str = "",
+        kind: str = "",
+        prefix: str = "",
+        tokens: Sequence[str] | None = None,
+        dry_run: bool = False,
+        timeout: float | None = 600,
+    ) -> BulkResult:
+        """See `Client.cancel_tasks`."""
+        return self._thread().run(
+            self._client.cancel_tasks(
+                labels=labels, state=state, kind=kind, prefix=prefix, tokens=tokens, dry_run=dry_run, timeout=timeout
+            )
+        )
+
+    def retry_tasks(
+        self,
+        *,
+        labels: Mapping[str, str] | None = None,
+        state: str = "",
+        kind: str = "",
+        prefix: str = "",
+        tokens: Sequence[str] | None = None,
+        dry_run: bool = False,
+        timeout: float | None = 600,
+    ) -> BulkResult:
+        """See `Client.retry_tasks`."""
+        return self._thread().run(
+            self._client.retry_tasks(
+                labels=labels, state=state, kind=kind, prefix=prefix, tokens=tokens, dry_run=dry_run, timeout=timeout
+            )
+        )
 
     def forget_agents(self, pattern: str, *, dry_run: bool = False, timeout: float | None = 600) -> list[str]:
         """See `Client.forget_agents`."""

@@ -5,6 +5,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import logging
 import os
 import secrets
 import time
@@ -29,11 +31,14 @@ from participant.runtime.execution.steps.settlement import AnswerResult, Questio
 from participant.state.encoding.schema import type_name
 from participant.workflows.definition import Arguments, Workflow, definition_of
 from protocol.agent_selection import AgentPattern
+from protocol.control.tasks import BulkResult, TaskAction
 from protocol.errors import Refused, Unsavable, describe
 from protocol.following import TranscriptUpdate
 from protocol.ids import agent_id
 from protocol.limits import CONSULT_ROWS_MAX
 from protocol.settings import read_bool
+
+log = logging.getLogger("cleancut.tasks")
 
 _TURN_SECONDS: Final = 5.0
 """How long to wait for a turn to reach a question that is already in the effect ledger, e.g. after a restart."""
@@ -379,6 +384,61 @@ class Client(UndoMethods):
         filters = {"state": state, "kind": kind, "prefix": prefix}
         async for row in self._task_rows(filters, labels, timeout, partial=partial):
             yield self.task(row["token"])
+
+    async def cancel_tasks(
+        self,
+        *,
+        labels: Mapping[str, str] | None = None,
+        state: str = "",
+        kind: str = "",
+        prefix: str = "",
+        tokens: Sequence[str] | None = None,
+        dry_run: bool = False,
+        timeout: float | None = 600,
+    ) -> BulkResult:
+        """Cancel the unfinished tasks that match all filters, as in `tasks`, or those with these `tokens`.
+
+        With `dry_run` it only reports them. It raises `ConfigError` if there is neither a filter nor `tokens`.
+        """
+        return await self._act_on_tasks(
+            "cancel",
+            timeout,
+            labels=labels or {},
+            state=state,
+            kind=kind,
+            prefix=prefix,
+            tokens=tokens,
+            dry_run=dry_run,
+        )
+
+    async def retry_tasks(
+        self,
+        *,
+        labels: Mapping[str, str] | None = None,
+        state: str = "",
+        kind: str = "",
+        prefix: str = "",
+        tokens: Sequence[str] | None = None,
+        dry_run: bool = False,
+        timeout: float | None = 600,
+    ) -> BulkResult:
+        """Do `TaskHandle.retry_failed` for many tasks, which are selected as in `cancel_tasks`."""
+        return await self._act_on_tasks(
+            "retry", timeout, labels=labels or {}, state=state, kind=kind, prefix=prefix, tokens=tokens, dry_run=dry_run
+        )
+
+    async def _act_on_tasks(self, action: TaskAction, timeout: float | None, **selection: object) -> BulkResult:
+        from protocol.offline.tasks import read_selection
+
+        try:
+            async with asyncio.timeout(timeout):
+                result = await self._backend.act_on_tasks(action, read_selection(selection))
+        except TimeoutError:
+            problem = f"{action}_tasks has not finished within {timeout} s, and may have reached some tasks"
+            raise TimeoutError(f"{problem}. It is safe to repeat; `cleancut doctor` checks the cluster") from None
+        if result.unanswered:
+            log.warning("%s_tasks may be incomplete, so repeat it: %s", action, "; ".join(result.unanswered))
+        return result
 
     async def start(
         self,

@@ -30,10 +30,11 @@ from participant.runtime.api.ingress.replies import Outcome
 from participant.runtime.base.trace import input_headers
 from participant.state.encoding.schema import type_name
 from protocol.calls import CANCELLED, PENDING
+from protocol.control.tasks import BulkResult, TaskAction, TaskSelection
 from protocol.errors import Refused
 from protocol.headers import Headers
 from protocol.ids import agent_id
-from protocol.limits import CONSULT_ROWS_MAX
+from protocol.limits import BULK_TASKS_SECONDS, CONSULT_ROWS_MAX
 from protocol.offline.work import Work
 
 if TYPE_CHECKING:
@@ -166,6 +167,16 @@ class HttpBackend:
     async def list_tasks(self, query: Mapping[str, str], seconds: float | None) -> dict[str, Any]:
         async with self._within(seconds, "tasks"):
             return await self.link.ask("GET", "tasks", query=query, seconds=seconds)
+
+    async def act_on_tasks(self, action: TaskAction, selection: TaskSelection) -> BulkResult:
+        response = await self.link.ask(
+            "POST",
+            f"tasks/{action}",
+            body=msgspec.to_builtins(selection),
+            seconds=None,
+            slow_seconds=BULK_TASKS_SECONDS,
+        )
+        return msgspec.convert(response, BulkResult)
 
     async def forget_agents(self, pattern: str, seconds: float | None, *, dry_run: bool) -> list[str]:
         body = {"pattern": pattern, "dry_run": dry_run}

@@ -44,6 +44,7 @@ if TYPE_CHECKING:
     from participant.runtime.lifecycle.folder_mode.open_folder import OpenFolder
     from participant.runtime.lifecycle.wiring import Wiring
     from protocol.control.operator_requests import ConsultRequest
+    from protocol.control.tasks import BulkResult, TaskAction, TaskSelection
 
 T = TypeVar("T")
 
@@ -64,6 +65,7 @@ class Host(Protocol):
     def task(self, token: str) -> TaskHandle: ...
     async def wait_quiet(self, *, timers: bool, timeout: float | None) -> int: ...
     async def _consult(self, request: Consult) -> Consulted: ...
+    async def _act_on_tasks(self, action: TaskAction, selection: TaskSelection) -> BulkResult: ...
     def _running(self) -> Wiring: ...
     @property
     def _open_folder(self) -> OpenFolder | None: ...
@@ -188,6 +190,12 @@ class InProcessBackend(ABC):
             return dict(msgspec.to_builtins(list_tasks(lookup, wanted)))
 
         return await in_thread(read)
+
+    async def act_on_tasks(self, action: TaskAction, selection: TaskSelection) -> BulkResult:
+        members = self._members()
+        if not members:
+            raise Refused("not-running", "all participants have crashed; call restore() or resume() first")
+        return await members[0]._act_on_tasks(action, selection)
 
     async def pause(self) -> None:
         await asyncio.sleep(_PAUSE_SECONDS)

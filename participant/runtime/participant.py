@@ -60,7 +60,7 @@ from participant.runtime.shared.program import Program
 from participant.sinks.base import Sink
 from participant.sources import Source
 from protocol.control.embedded import ApiPort
-from protocol.control.tasks import TaskAction, TaskStatus
+from protocol.control.tasks import BulkResult, TaskAction, TaskSelection, TaskStatus
 from protocol.errors import ConfigError, Overloaded, Refused
 from protocol.ids import agent_id
 from protocol.limits import (
@@ -466,6 +466,13 @@ class Participant(Lifecycle, UndoMethods):
         driver = self._running()
         await driver.lifetime.wait(driver.lifetime.member)
         return await driver.local_tasks().requests.send(token, action, seconds)
+
+    @on_own_loop
+    @retry_after_restart
+    async def _act_on_tasks(self, action: TaskAction, selection: TaskSelection) -> BulkResult:
+        driver = self._running()
+        await driver.lifetime.wait(driver.lifetime.member)
+        return await driver.local_tasks().requests.send_bulk(action, selection)
 
     @on_own_loop
     @retry_after_restart

@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from participant.runtime.api.calling.stream import Stream
     from participant.runtime.api.calling.task_handle import TaskHandle
     from participant.runtime.participant import Participant
+    from protocol.control.tasks import BulkResult, TaskAction, TaskSelection
 
 T = TypeVar("T")
 
@@ -33,6 +34,7 @@ class _Cluster(Protocol):
     def participant_of(self, agent: str) -> Participant: ...
     def task(self, token: str) -> TaskHandle: ...
     async def wait_quiet(self, *, timers: bool, timeout: float) -> int: ...
+    async def _while_time_passes(self, work: Awaitable[T]) -> T: ...
     async def _answered(self, agent: str, timeout: float | None, call: Awaitable[T]) -> T: ...
 
 
@@ -66,6 +68,9 @@ class ClusterBackend(InProcessBackend):
     ) -> Stream[Any]:
         stream = super().stream(agent, message, options | {"timeout": None}, answer=answer, item=item, after=after)
         return stream.around(lambda start: self._cluster._answered(agent, options["timeout"], start()))
+
+    async def act_on_tasks(self, action: TaskAction, selection: TaskSelection) -> BulkResult:
+        return await self._cluster._while_time_passes(super().act_on_tasks(action, selection))
 
     def task(self, token: str) -> TaskHandle:
         return self._cluster.task(token)

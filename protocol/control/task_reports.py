@@ -33,6 +33,8 @@ class TaskReport(msgspec.Struct, kw_only=True, omit_defaults=True):
     """`ProbeTasks.agent` is here, has no message of the tasks, and its turns are durable."""
     failed_requests: list[bytes] = []
     """The ids of dead letters that are calls from other agents."""
+    failed_tasks: list[str] = []
+    """The tasks that have something to retry."""
     retried: int = 0
     durable: bool = True
     """Whether the retries survive a crash."""

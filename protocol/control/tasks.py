@@ -4,11 +4,14 @@ A *task* is everything that one input causes: all messages with the same `Envelo
 """
 
 # No postponed annotations here: msgspec would compile each of them at every start.
+# ruff: noqa: RUF012 - msgspec copies empty defaults
 
 from collections.abc import Mapping
 from typing import Any, Final, Literal, TypeAlias
 
 import msgspec
+
+from protocol.json_struct import JsonStruct
 
 PAUSED: Final = "paused"
 RESUMED: Final = "resumed"
@@ -28,11 +31,61 @@ class TaskControl(msgspec.Struct, frozen=True, omit_defaults=True):
     """When it was requested, or when the cancellation was complete. Nanoseconds since 1970."""
     ended_in: int = 0
     """For a cancellation: an epoch that has no work of the task left, or 0 if none is known."""
+    agent: str = ""
+    """If set, `mode` applies only to this agent, to which the requester's access token is bound."""
+    others: TaskMode = RESUMED
+    """With `agent`: the mode of the rest of the task, which operators still control."""
+
+    def covers(self, agent: str) -> bool:
+        """Whether `mode` applies to this agent."""
+        return self.agent in {"", agent}
+
+    @property
+    def modes(self) -> tuple[TaskMode, TaskMode]:
+        """The mode at `agent`, and that at all others."""
+        return self.mode, self.others if self.agent else self.mode
+
+    @property
+    def cancels_all(self) -> bool:
+        """Whether the whole task is cancelled."""
+        return self.mode == CANCELLED and not self.agent
+
+    @property
+    def pauses_any(self) -> bool:
+        """Whether a part of the task is paused."""
+        return PAUSED in self.modes
 
 
 def controlled_states(controls: Mapping[str, TaskControl]) -> dict[str, str]:
     """Return the state of each task that is paused or cancelled."""
-    return {token: control.mode for token, control in controls.items() if control.mode != RESUMED}
+    cancelled = {token: CANCELLED for token, control in controls.items() if control.cancels_all}
+    return cancelled | {token: PAUSED for token, control in controls.items() if control.pauses_any}
+
+
+class TaskSelection(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The tasks of a bulk action: those that match all filters of the task list, or those with these `tokens`."""
+
+    labels: dict[str, str] = {}
+    state: str = ""
+    kind: str = ""
+    prefix: str = ""
+    tokens: list[str] | None = None
+    dry_run: bool = False
+
+
+class BulkResult(JsonStruct, kw_only=True):
+    """What cancelling or retrying many tasks has done, or would do."""
+
+    tasks: list[str] = []
+    """The tokens of the tasks that were cancelled or retried, sorted."""
+    matched: int = 0
+    """How many tasks were selected, including those that had nothing to cancel or retry."""
+    retried: int = 0
+    """How many messages were retried."""
+    dry_run: bool = False
+    """This is a preview, and nothing has changed."""
+    unanswered: list[str] = []
+    """Why tasks may have been missed. If it is not empty, repeat the request."""
 
 
 class TaskRequest(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -45,9 +98,11 @@ class TaskRequest(msgspec.Struct, frozen=True, omit_defaults=True):
     """How long a ``wait`` may last; None: until the task has finished."""
     exists: bool = False
     """The requester has started the task, so no other evidence of it is needed."""
+    selection: TaskSelection | None = None
+    """If set, it replaces `token`, and the response is a `BulkResult`."""
 
 
-class TaskCounts(msgspec.Struct, kw_only=True):
+class TaskCounts(JsonStruct, kw_only=True):
     """The messages of a task. The counts are exact once it has finished.
 
     Until then they omit messages in flight, and those that end while the counts are collected.
@@ -72,7 +127,7 @@ class TaskCounts(msgspec.Struct, kw_only=True):
         return self.running + self.queued + self.timers
 
 
-class TaskUsage(msgspec.Struct):
+class TaskUsage(JsonStruct):
     """What the steps of a task have reported with `report_usage`."""
 
     input_tokens: int = 0
@@ -83,7 +138,7 @@ class TaskUsage(msgspec.Struct):
     """In the program's own currency."""
 
 
-class TaskQuestion(msgspec.Struct):
+class TaskQuestion(JsonStruct):
     """An open question of a task."""
 
     token: str
@@ -94,8 +149,8 @@ class TaskQuestion(msgspec.Struct):
     """What it asks."""
 
 
-class TaskFailure(msgspec.Struct):
-    """A message that can be retried: a dead letter, or one that has stopped its agent."""
+class TaskFailure(JsonStruct):
+    """A message that has failed."""
 
     id: str
     """The message id."""
@@ -105,9 +160,35 @@ class TaskFailure(msgspec.Struct):
     """The message type."""
     reason: str
     """The error of its last attempt."""
+    retryable: bool = True
+    """True for a dead letter, and for a message that has stopped its agent. False if it was rejected or dropped."""
 
 
-class UnsettledStep(msgspec.Struct):
+class TaskEffect(JsonStruct):
+    """A step or output of a cancelled task. The cancellation has not undone it."""
+
+    agent: str
+    """The agent that made it."""
+    name: str
+    """The step's name, or ``emit`` and the name of a sink."""
+    arguments: str
+    """What the step was called with."""
+    state: str
+    """``done``, or ``started`` if it has no recorded result and may have happened."""
+
+
+class DeletedTimer(JsonStruct):
+    """A timer that the cancellation of its task deletes."""
+
+    agent: str
+    """The agent that had set it."""
+    type: str
+    """The type of its message."""
+    key: str
+    """Its key; empty if it has none."""
+
+
+class UnsettledStep(JsonStruct):
     """A step of a task that is in doubt or has diverged. Its turn waits until the step is settled."""
 
     token: str
@@ -120,7 +201,7 @@ class UnsettledStep(msgspec.Struct):
     """``in-doubt`` or ``diverged``."""
 
 
-class LimitWait(msgspec.Struct, kw_only=True):
+class LimitWait(JsonStruct, kw_only=True):
     """A limit for which a task waits."""
 
     limit: str
@@ -133,7 +214,7 @@ class LimitWait(msgspec.Struct, kw_only=True):
     """Why: ``concurrency``, ``rate``, ``tokens``, ``retry-after``, ``paused``, ``worker`` or ``recovery``."""
 
 
-class TaskStatus(msgspec.Struct, kw_only=True):
+class TaskStatus(JsonStruct, kw_only=True):
     """The state and progress of a task."""
 
     token: str
@@ -166,7 +247,13 @@ class TaskStatus(msgspec.Struct, kw_only=True):
     limits: list[LimitWait] = []
     """The limits for which it waits."""
     failures: list[TaskFailure] = []
-    """Up to 100 of the messages that can be retried."""
+    """Up to 100 of its failed messages with their reasons, first those that can be retried."""
+    effects: list[TaskEffect] = []
+    """After a cancellation: up to 100 of its steps and outputs, first those of interrupted turns."""
+    effect_counts: dict[str, int] = {}
+    """After a cancellation: how many of these there are in all, by name."""
+    deleted_timers: list[DeletedTimer] = []
+    """After a cancellation: up to 100 of the timers that it deletes."""
     retried: int = 0
     """In the response to a retry: how many messages it has retried."""
     by: str = ""

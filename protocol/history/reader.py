@@ -83,6 +83,15 @@ class HistoryReader:
         page = [turn for turn in turns if turn.number < turns[limit].number]
         return (page, True) if page else self.of_task(origin, after=after, limit=2 * limit)
 
+    def matching(self, origin: str, wanted: Callable[[Turn], bool], limit: int) -> list[Turn]:
+        """Return the newest of a task's records that satisfy a condition, oldest first."""
+
+        def matches(turn: Turn) -> bool:
+            return turn.message.origin == origin and wanted(turn)
+
+        turns = self._retried(lambda: self._find(origin, matches, range(1 << 63), limit, newest=True))
+        return sorted(turns, key=lambda turn: turn.order)
+
     def tallies(self, origin: str) -> list[Tally]:
         """Return tallies that cover all records of a task. Only blocks without a usable stored one are decoded."""
         return self._retried(lambda: self._tallies(origin))

@@ -116,12 +116,10 @@ class _Block:
         return [tasks[at] for at in decode_facets(self.summary.facets).get(facet, ())]
 
     def contradicting(self, labels: dict[str, str]) -> Iterator[str]:
-        """Yield the tasks that have another value for one of these labels."""
-        tasks = list(decode_tasks(self.summary.tasks))
-        for facet, indexes in decode_facets(self.summary.facets).items():
-            name, is_label, value = facet.partition("=")
-            if is_label and labels.get(name, value) != value:
-                yield from map(tasks.__getitem__, indexes)
+        """Yield the tasks that start in this block without one of these labels."""
+        started = set(self.having(INPUT))
+        for name, value in labels.items():
+            yield from started.difference(self.having(f"{name}={value}"))
 
 
 def _block_of(turns: list[Turn]) -> _Block:

@@ -81,6 +81,8 @@ class Totals(msgspec.Struct, kw_only=True):
     """The number of finished turns and of decisions about them."""
     outcomes: Counter[str]
     """How many messages have each outcome as their latest."""
+    latest: dict[int, Row]
+    """The latest record of each message, by its `message_key`."""
     state: str | None
     labels: dict[str, str]
     roots: list[str]
@@ -115,7 +117,8 @@ def stored_tally(tallies: bytes, task: str) -> Tally | None:
     return None if encoded is None else _decode_tally(encoded)
 
 
-def _message_key(turn: Turn) -> int:
+def message_key(turn: Turn) -> int:
+    """Hash the agent and the message id of a record."""
     key = int.from_bytes(turn.message.id[-7:]) ^ crc32((turn.first_name or turn.message.target).encode())
     return key ^ (turn.outcome in {UNDONE, REDONE})  # A separate key, so that a redo restores the earlier state.
 
@@ -131,8 +134,12 @@ def tally_of(turns: Iterable[Turn]) -> Tally:
         began = turn.began if turn.steps else turn.number * 1000 - turn.took
         if began < tally.began:
             tally.began = began
-            tally.labels |= labels_in(message.headers)
+            if not tally.roots:
+                tally.labels = labels_in(message.headers)
         if starts_task(message) and message.target not in tally.roots:
+            # Later messages may have more labels, which are not those of the task.
+            if not tally.roots:
+                tally.labels = labels_in(message.headers)
             tally.roots.append(message.target)
         if not tally.spreads:
             tally.spreads = message.source != OUTSIDE or spreads(turn)
@@ -140,7 +147,7 @@ def tally_of(turns: Iterable[Turn]) -> Tally:
             _add_usage(tally, turn)
         if outcome not in _NOT_COUNTED:
             state = DONE if outcome == COMMITTED else state_of(turn)
-            key = _message_key(turn)
+            key = message_key(turn)
             tally.rows.append(Row(turn.incarnation, turn.after, turn.number, key, message.commits, outcome, state))
     return tally
 
@@ -196,8 +203,9 @@ def totals_of(finished: Sequence[Tally], unfinished: Sequence[Turn], lineage: Li
     return Totals(
         turns=len(rows),
         outcomes=Counter(map(attrgetter("outcome"), latest.values())),
+        latest=latest,
         state=_state(latest, [turn for turn in unfinished if not lineage.undone(turn)]),
-        labels={name: value for tally in tallies for name, value in tally.labels.items()},
+        labels=max(tallies, key=lambda tally: bool(tally.roots), default=Tally()).labels,
         roots=roots,
         began_ms=tallies[0].began / 1_000_000 if tallies else 0,
         ended_ms=ended / 1000,
@@ -210,7 +218,7 @@ def totals_of(finished: Sequence[Tally], unfinished: Sequence[Turn], lineage: Li
 def _state(latest: dict[int, Row], unfinished: Sequence[Turn]) -> str | None:
     states = {key: row.state for key, row in latest.items()}
     for turn in unfinished:
-        key = _message_key(turn)
+        key = message_key(turn)
         row = latest.get(key)
         # A turn may have committed after its participant reported it. And the message that has stopped an agent is
         # still in its mailbox.

@@ -8,12 +8,13 @@ from typing import Final
 
 import msgspec
 
+from protocol.control.tasks import TaskSelection
 from protocol.errors import ConfigError, LimitExceeded
 from protocol.headers import label_headers, labels_in
 from protocol.history.records import DROPPED, WAITING, as_note
 from protocol.history.summaries import STATES
 from protocol.history.tasks import NO_END, TaskMatch, TaskQuery, TaskReader
-from protocol.limits import CONSULT_ROWS_MAX
+from protocol.limits import CONSULT_ROWS_MAX, TOKEN_CHARS_MAX
 from protocol.offline.history import Lookup, Unanswered, shown_turn
 
 _LABEL: Final = "label."
@@ -105,6 +106,29 @@ def parse_task_query(query: Mapping[str, str]) -> TaskQuery:
     )
 
 
+def read_selection(given: Mapping[str, object]) -> TaskSelection:
+    """Check the arguments of a bulk action. Raises `ConfigError`."""
+    try:
+        selection = msgspec.convert(given, TaskSelection)
+    except msgspec.ValidationError as error:
+        raise ConfigError("tasks", str(error)) from None
+    # An empty variable in a script must not cancel everything.
+    has_filter = bool(selection.labels or selection.state or selection.kind or selection.prefix)
+    if has_filter == (selection.tokens is not None):
+        raise ConfigError("tasks", "select them either by labels, state, kind and prefix, or by their tokens")
+    for token in selection.tokens or ():
+        if not (0 < len(token) <= TOKEN_CHARS_MAX and token.isprintable()):
+            raise ConfigError("tokens", f"{token[:60]!a} is not 1 to {TOKEN_CHARS_MAX} printable characters")
+    query_of(selection)
+    return selection
+
+
+def query_of(selection: TaskSelection) -> TaskQuery:
+    """Convert the filters of a bulk action. Raises `ConfigError`."""
+    labels = {_LABEL + name: value for name, value in selection.labels.items()}
+    return parse_task_query({"state": selection.state, "kind": selection.kind, "prefix": selection.prefix, **labels})
+
+
 def list_tasks(lookup: Lookup, wanted: TaskQuery) -> TaskList:
     """A page of tasks. It blocks, and raises `StoreError`."""
     wanted = msgspec.structs.replace(wanted, overrides=lookup.overrides)
@@ -114,6 +138,8 @@ def list_tasks(lookup: Lookup, wanted: TaskQuery) -> TaskList:
     rows = [_row(task._replace(state=wanted.overrides.get(task.token, task.state)), reader) for task in tasks]
     before = rows[-1].cursor if more and rows else None
     rows = [row for row in rows if wanted.status in {"", row.status}]
+    # The index also has the labels that a send has added within its task.
+    rows = [row for row in rows if wanted.labels.items() <= row.labels.items()]
     return TaskList(tasks=rows, more=before is not None, before=before, unanswered=lookup.missing(reader))
 
 

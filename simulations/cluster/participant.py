@@ -179,6 +179,7 @@ class ParticipantProcess(Process):
             secret=secret_of(cluster, name),
             targets=cluster.targets[name],
             messages=cluster.workload.messages,
+            strict=cluster.workload.strict,
             takes={kind.kind: self._agent_factory(kind.kind) for kind in self.takes},
             hosts={cls: self._agent_factory(cls.kind) for cls in cluster.workload.hosted_by(self)},
             idle_after=cluster.workload.idle_after,

@@ -65,6 +65,7 @@ def simulate() -> None:
             "waiters",
             "workflows",
             "tasks",
+            "batches",
             "streams",
             "keys",
             "erasure",

@@ -87,6 +87,7 @@ class SeedRange(click.ParamType[range]):
             "waiters",
             "workflows",
             "tasks",
+            "batches",
             "streams",
             "keys",
             "erasure",

@@ -24,6 +24,7 @@ from simulations.mutants.epochs import rules as at_rules
 from simulations.mutants.epochs import snapshots as at_snapshots
 from simulations.mutants.epochs import stores as at_store
 from simulations.mutants.execution import admission as at_admission
+from simulations.mutants.execution import batches as at_batches
 from simulations.mutants.execution import calls as at_calls
 from simulations.mutants.execution import cancels as at_cancels
 from simulations.mutants.execution import dead_letters as at_letters
@@ -1153,6 +1154,10 @@ MUTANTS: Final[dict[str, Mutant]] = {
     **{
         name: Mutant(what=what, patch=patch, blind=False, workload="tasks")
         for name, (what, patch) in at_tasks.BUGS.items()
+    },
+    **{
+        name: Mutant(what=what, patch=patch, blind=False, workload="batches")
+        for name, (what, patch) in at_batches.BUGS.items()
     },
     **{
         name: Mutant(what=what, patch=patch, blind=False, workload="streams")

@@ -73,6 +73,10 @@ def with_table(page: str, results: Mapping[str, Caught | None]) -> str:
 EXPECTED_INVARIANTS: Final = {
     "late-marker": "I1 I2 I3 I4",
     "late-marker-seen": "P1",
+    "low-limit-discards": "I150",
+    "parent-keeps-failure": "I150",
+    "call-loses-priority": "I151",
+    "label-replaces-labels": "I151",
     "always-idle": "I1 I60",
     "deferred-never-sent": "I1 I2",
     "idle-is-empty": "I1",

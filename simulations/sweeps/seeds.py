@@ -34,7 +34,7 @@ from simulations.faults.ruled import generate_rules
 from simulations.faults.skew import generate_skew
 from simulations.faults.streams import generate_streams
 from simulations.faults.swarm import generate_faults, generate_rota, generate_swarm_run
-from simulations.faults.tasks import generate_tasks
+from simulations.faults.tasks import generate_batches, generate_tasks
 from simulations.faults.undo import generate_undo
 from simulations.faults.waiters import generate_waiters, generate_workflows
 from simulations.mutants.catalog import MUTANTS, Mutant
@@ -68,6 +68,7 @@ _DRAWS: Final[dict[str, Callable[[int], Run]]] = {
     "skew": generate_skew,
     "waiters": generate_waiters,
     "workflows": generate_workflows,
+    "batches": generate_batches,
     "tasks": generate_tasks,
     "streams": generate_streams,
     "undo": generate_undo,

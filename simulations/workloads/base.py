@@ -66,6 +66,8 @@ class Workload(ABC):
     """Idle time in seconds after which on-demand agents go to sleep."""
     becomes_idle: ClassVar[bool] = True
     """Whether agents begin no new work once the switch is off."""
+    strict = False
+    """The participants' setting of this name."""
     brief = False
     """Whether to end the run after `check_liveness`, skipping the general liveness checks, which double its cost."""
     real_threads: ClassVar[bool] = False

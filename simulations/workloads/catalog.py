@@ -8,6 +8,7 @@ from simulations.workloads.any_order import AnyOrder
 from simulations.workloads.backlog import Bursts
 from simulations.workloads.bank import Bank
 from simulations.workloads.base import Workload
+from simulations.workloads.batches import Batches
 from simulations.workloads.calls import Calls
 from simulations.workloads.cancels import Cancels
 from simulations.workloads.cleanups import Cleanups
@@ -93,6 +94,7 @@ _KINDS: Final[dict[str, type[Workload]]] = {
     "skew": Skew,
     "waiters": Waiters,
     "workflows": Workflows,
+    "batches": Batches,
     "tasks": Tasks,
     "streams": Streams,
     "undo": Undoing,

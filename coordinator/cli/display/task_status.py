@@ -72,16 +72,21 @@ def print_status(status: Any) -> None:
         "started": status["began_ms"] and format_time(int(status["began_ms"])),
         "duration": status["began_ms"] and format_duration(max(0.1, status["duration_ms"])),
         "used": usage(status["usage"]),
+        "not undone": ", ".join(f"{name} ({count:,})" for name, count in status.get("effect_counts", {}).items()),
     }
     print_pairs((name, text) for name, text in pairs.items() if text)
     for wait in status["limits"]:
         say(format_limit_wait(wait))
     failures = [(row["agent"], row["type"], row["reason"]) for row in status["failures"]]
-    _print_first(("FAILED AT", "MESSAGE", "REASON"), failures, "dead-letters")
+    _print_first(("FAILED AT", "MESSAGE", "REASON"), failures, "dead-letters list")
     questions = [(row["agent"], row["token"], value(row["question"])) for row in status["questions"]]
-    _print_first(("ASKED BY", "TOKEN", "QUESTION"), questions, "questions")
+    _print_first(("ASKED BY", "TOKEN", "QUESTION"), questions, "questions list")
     steps = [(row["agent"], row["token"], f"{row['step']} ({row['cause']})") for row in status["unsettled"]]
-    _print_first(("UNSETTLED AT", "TOKEN", "STEP"), steps, "steps")
+    _print_first(("UNSETTLED AT", "TOKEN", "STEP"), steps, "steps list")
+    effects = [(row["agent"], f"{row['name']} ({row['state']})", row["arguments"]) for row in status.get("effects", ())]
+    _print_first(("NOT UNDONE AT", "EFFECT", "ARGUMENTS"), effects, "task show")
+    timers = [(row["agent"], row["type"], row["key"]) for row in status.get("deleted_timers", ())]
+    _print_first(("TIMER DELETED AT", "MESSAGE", "KEY"), timers, "task show")
     for source in status["unanswered"]:
         note(f"cleancut: this may be incomplete: {source}")
 
@@ -91,7 +96,7 @@ def _print_first(headings: tuple[str, ...], rows: list[tuple[str, str, str]], co
         say()
         print_table(headings, rows[:_ROWS_MAX])
     if len(rows) > _ROWS_MAX:
-        note(f"there are more: `cleancut {command} list`")
+        note(f"there are more: `cleancut {command}`")
 
 
 @contextmanager

@@ -1,10 +1,12 @@
 """Routes that wait for a task and control it. The leader serves them (`coordinator.runtime.tasks.service`).
 
-A scoped access token acts on a task if it may call every agent at which the task started.
+A scoped access token acts on a task if it may call every agent at which the task started. If it is bound to one
+agent, it pauses and cancels only that agent's part.
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
@@ -12,9 +14,10 @@ import msgspec
 
 from coordinator.runtime.api.replies import wait_wanted
 from coordinator.runtime.http.access import caller_of
-from coordinator.runtime.http.errors import ApiError, json_answer
-from coordinator.runtime.http.named_tokens import is_scoped, may_reach, require_agent
+from coordinator.runtime.http.errors import ApiError, json_answer, read_object
+from coordinator.runtime.http.named_tokens import GRANT_KEY, is_scoped, may_reach, require_agent
 from protocol.errors import Refused
+from protocol.limits import BULK_TASKS_SECONDS
 
 if TYPE_CHECKING:
     from aiohttp import web
@@ -25,6 +28,7 @@ if TYPE_CHECKING:
 
 _FORWARD_SECONDS: Final = 60.0
 _STATUS_OF: Final = {
+    "no-history": 409,
     "no-task": 404,
     "task-cancelled": 409,
     "full": 409,
@@ -35,7 +39,7 @@ _STATUS_OF: Final = {
 
 
 class TaskRoutes:
-    """Handlers for one task."""
+    """Handlers for one task, and for many at once."""
 
     def __init__(self, service: RunningCoordinator) -> None:
         self._service = service
@@ -89,6 +93,55 @@ class TaskRoutes:
         """
         return await self._handle(request, "retry")
 
+    async def cancel_many(self, request: web.Request) -> web.Response:
+        """Cancel the selected tasks that have not finished.
+
+        Returns:
+            `protocol.control.tasks.BulkResult`.
+        """
+        return await self._handle_many(request, "cancel")
+
+    async def retry_many(self, request: web.Request) -> web.Response:
+        """Retry what has failed in the selected tasks.
+
+        Returns:
+            `protocol.control.tasks.BulkResult`.
+        """
+        return await self._handle_many(request, "retry")
+
+    async def _handle_many(self, request: web.Request, action: TaskAction) -> web.Response:
+        """Carry out a bulk action at the leader.
+
+        Body:
+            labels: Only tasks with all of these labels.
+            state: Only tasks in this state, as in ``GET /v1/tasks``.
+            kind: Only tasks that have reached an agent of this kind.
+            prefix: Only tasks whose token starts with this.
+            tokens: A list of tasks, instead of these filters.
+            dry_run: true: only report what would happen.
+
+        Refusals:
+            wrong-agent: The access token is limited to some agents.
+            no-history: Filters need a history.
+            full: Too many tasks are paused. Some may have been cancelled.
+            not-found-yet: A participant does not respond, and nothing was retried.
+        """
+        from protocol.offline.tasks import read_selection
+
+        if is_scoped(request):
+            raise ApiError(403, "wrong-agent", "this token is limited to some agents", "act on one task at a time")
+        service = self._service
+        if not service.leads:
+            return await service.forward.pass_on(request, seconds_max=BULK_TASKS_SECONDS)
+        body = await read_object(
+            request, {"labels": dict, "state": str, "kind": str, "prefix": str, "tokens": list, "dry_run": bool}
+        )
+        try:
+            result = await service.driver.task_service().bulk.run(action, read_selection(body), caller_of(request))
+        except Refused as error:
+            raise ApiError(_STATUS_OF.get(error.code, 503), error.code, str(error)) from None
+        return json_answer(msgspec.to_builtins(result))
+
     async def _handle(
         self,
         request: web.Request,
@@ -120,12 +173,17 @@ class TaskRoutes:
                 progress=progress,
                 by=caller_of(request),
                 authorize=partial(_authorize, request) if is_scoped(request) else None,
+                agent=request[GRANT_KEY].agent if is_scoped(request) else "",
             )
         except Refused as error:
             raise ApiError(_STATUS_OF.get(error.code, 503), error.code, str(error)) from None
         status.questions = [question for question in status.questions if may_reach(request, question.agent)]
         status.unsettled = [step for step in status.unsettled if may_reach(request, step.agent)]
         status.failures = [failure for failure in status.failures if may_reach(request, failure.agent)]
+        if is_scoped(request):
+            status.deleted_timers = [timer for timer in status.deleted_timers if may_reach(request, timer.agent)]
+            status.effects = [effect for effect in status.effects if may_reach(request, effect.agent)]
+            status.effect_counts = dict(Counter(effect.name for effect in status.effects))
         return json_answer(msgspec.to_builtins(status))
 
 
@@ -148,3 +206,5 @@ def add_task_routes(app: web.Application, service: RunningCoordinator) -> None:
     app.router.add_post("/v1/tasks/{token:.+}/resume", routes.resume)
     app.router.add_post("/v1/tasks/{token:.+}/cancel", routes.cancel)
     app.router.add_post("/v1/tasks/{token:.+}/retry", routes.retry)
+    app.router.add_post("/v1/tasks/cancel", routes.cancel_many)
+    app.router.add_post("/v1/tasks/retry", routes.retry_many)

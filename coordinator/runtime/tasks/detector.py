@@ -37,8 +37,11 @@ _CENSUS_SECONDS: Final = 600.0
 _WOKEN_PER_PROBE: Final = 1_000
 _INTERRUPTED_MAX: Final = 4_096
 
-Until: TypeAlias = Literal["finished", "answer", "quiet"]
-"""What else ends a wait. ``answer``: any sign that the task has not finished. ``quiet``: a probe that finds no work."""
+Until: TypeAlias = Literal["finished", "answer", "work", "quiet"]
+"""What else ends a wait. ``answer``: any sign that the task has not finished. ``quiet``: a probe that finds no work.
+
+``work`` is like ``answer``, but a member that does not respond is no such sign.
+"""
 
 
 class Verdict(NamedTuple):
@@ -173,6 +176,8 @@ class Detector:
                 has_work = has_pending(answers, watch.token)
                 watch.probed(barrier, complete=complete, has_work=has_work)
                 self._report(watch, "quiet" if complete and not has_work else "answer", None)
+                if has_work:
+                    self._report(watch, "work", None)
         self._acknowledged = acknowledged
 
     async def _examine_epoch(self) -> None:
@@ -190,9 +195,11 @@ class Detector:
             if remaining.has_work:
                 watch.found_work(epoch, asyncio.get_running_loop().time())
             if self._is_cancelled(watch.token):
-                self._to_wake.update(dict.fromkeys(remaining.timers))
+                control = self._ledger.state.tasks[watch.token]
+                self._to_wake.update(dict.fromkeys(filter(control.covers, remaining.timers)))
             verdict = Verdict(epoch.incarnation, epoch.epoch, remaining, watch.seen_in == epoch.incarnation)
             self._report(watch, "answer" if remaining.has_work else "finished", verdict)
+            self._report(watch, "work", verdict)
 
     def _report(self, watch: TaskWatch, event: Until, verdict: Verdict | None) -> None:
         waiter = self._waiters.get(watch)

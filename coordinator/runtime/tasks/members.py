@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from protocol.ids import Instant
     from protocol.members import Member
 
+NO_MEMBERS: Final = "no participant is running"
 _ANSWER_SECONDS: Final = 10.0
 _AT_ONCE: Final = 32
 T = TypeVar("T")

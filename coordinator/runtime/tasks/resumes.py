@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from coordinator.runtime.tasks.members import probe
 from protocol.control.operator_requests import ProbeTasks
-from protocol.control.tasks import PAUSED, TASK_RESUMING_NS
+from protocol.control.tasks import TASK_RESUMING_NS
 from protocol.errors import Refused
 
 if TYPE_CHECKING:
@@ -69,7 +69,7 @@ class Resumes:
 
     def _needs_epoch(self, token: str) -> bool:
         state = self._ledger.state
-        is_paused = token in state.tasks and state.tasks[token].mode == PAUSED
+        is_paused = token in state.tasks and state.tasks[token].pauses_any
         return is_paused and self._ledger.policy.durability != "turn" and bool(state.topology.members)
 
     def _scope(self, token: str) -> object:

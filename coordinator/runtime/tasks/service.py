@@ -13,16 +13,16 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from coordinator.leader.events import CommandRequested
-from coordinator.ledger.commands import ControlTaskCommand, TaskEndedCommand, sentence
+from coordinator.runtime.tasks.bulk import BulkActions
+from coordinator.runtime.tasks.controls import Controls
 from coordinator.runtime.tasks.detector import Detector, Verdict
-from coordinator.runtime.tasks.members import has_pending, probe
+from coordinator.runtime.tasks.members import NO_MEMBERS, has_pending, probe
 from coordinator.runtime.tasks.recorded import read_recorded
 from coordinator.runtime.tasks.resumes import Resumes
 from coordinator.runtime.tasks.view import TaskView
 from protocol.control.messages import TaskAnswered
-from protocol.control.operator_requests import ProbeTasks, RetryPhase
-from protocol.control.tasks import CANCELLED, PAUSED, RESUMED, TaskStatus
+from protocol.control.operator_requests import ProbeTasks
+from protocol.control.tasks import CANCELLED, PAUSED, RESUMED, BulkResult, TaskStatus
 from protocol.epochs.course import PROGRAM
 from protocol.errors import Refused, describe
 from protocol.limits import TASK_REQUESTS_MAX, TOKEN_CHARS_MAX
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
     from coordinator.runtime.tasks.members import Coordinator
     from protocol.control.messages import AskTasks
-    from protocol.control.tasks import TaskAction, TaskControl, TaskMode, TaskRequest
+    from protocol.control.tasks import TaskAction, TaskMode, TaskRequest
     from protocol.ports import ObjectStore
 
 log = logging.getLogger("cleancut.tasks")
@@ -41,10 +41,7 @@ log = logging.getLogger("cleancut.tasks")
 _MODES: Final[dict[str, TaskMode]] = {"pause": PAUSED, "resume": RESUMED, "cancel": CANCELLED}
 _CONFIRM_SECONDS: Final = 5.0
 """How long a request other than ``wait`` waits for an epoch. Without one, the task counts as running."""
-_COMMAND_SECONDS: Final = 15.0
-_RETRY_SECONDS: Final = 0.5
 _VIEWS_AT_ONCE: Final = 8
-_NO_MEMBERS: Final = "no participant is running"
 
 
 class TaskService:
@@ -66,8 +63,8 @@ class TaskService:
         self._requests: dict[int, dict[int, asyncio.Task[None]]] = {}
         """Requests of participants, by connection and number."""
         self._open = 0
-        self._cancelling: set[str] = set()
-        self._controls: dict[str, TaskControl] | None = None
+        self._controls = Controls(coordinator, self._detector, spawn)
+        self.bulk = BulkActions(coordinator, store, self._detector, self._controls)
         self._committed = 0
 
     async def handle(
@@ -81,6 +78,7 @@ class TaskService:
         by: str = PROGRAM,
         exists: bool = False,
         authorize: Callable[[TaskView], None] | None = None,
+        agent: str = "",
     ) -> TaskStatus:
         """Carry out an action, and return the task's status after it.
 
@@ -93,6 +91,7 @@ class TaskService:
             by: The requester, for the record.
             exists: The requester has started the task.
             authorize: Raises unless the requester may act on the task.
+            agent: Limits a pause or cancellation to this agent.
 
         Raises:
             Refused: ``no-task``, ``task-cancelled``, ``full``, or a transient error.
@@ -105,7 +104,7 @@ class TaskService:
         try:
             # Counting a large task takes time, during which it would keep running. One message is evidence enough.
             if action in _MODES and authorize is None and await self._has_work(token):
-                await self._set_mode(token, _MODES[action], by)
+                await self._set_mode(token, _MODES[action], by, agent)
                 return self._status(await self._progress(token))
             if action == "wait" and authorize is None and self._detector.is_interrupted(token, wait_id):
                 return await self._continue_wait(token, seconds, wait_id, progress=progress)
@@ -127,7 +126,7 @@ class TaskService:
                 if not (exists or was_seen):
                     self._require_task(view)
             elif action in _MODES and (not view.finished or token in self._ledger.state.tasks):
-                await self._set_mode(token, _MODES[action], by)
+                await self._set_mode(token, _MODES[action], by, agent)
                 view = await self._progress(token, view.verdict)
             elif authorize is not None and has_pending(view.answers, token):
                 view = await self._progress(token)
@@ -163,7 +162,7 @@ class TaskService:
             # All have left, so the last epoch has everything, and no further one can be taken.
             await self._confirm_by_last_epoch(view)
             if not view.finished:
-                view.unanswered.append(_NO_MEMBERS)
+                view.unanswered.append(NO_MEMBERS)
         if self._detector.read_failure and not view.finished:
             view.unanswered.append(self._detector.read_failure)
         return view
@@ -262,42 +261,21 @@ class TaskService:
     async def _has_work(self, token: str) -> bool:
         return has_pending(await probe(self._coordinator, ProbeTasks(tokens=(token,))), token)
 
-    async def _set_mode(self, token: str, mode: TaskMode, by: str) -> None:
-        """Commit a control. Any later probe follows it on each connection, so a member that answers has applied it."""
+    async def _set_mode(self, token: str, mode: TaskMode, by: str, agent: str) -> None:
         if mode == RESUMED:
             await self._resumes.wait_until_safe(token)
-        await self._propose(ControlTaskCommand(task=token, mode=mode, by=sentence(by)))
-        if self._coordinator.flush_ledger_copy is not None:
-            await self._coordinator.flush_ledger_copy()
+        await self._controls.set_mode((token,), mode, by, agent)
 
     async def _retry(self, token: str, by: str) -> TaskStatus:
         control = self._ledger.state.tasks.get(token)
-        if control is not None and control.mode == CANCELLED:
+        if control is not None and control.cancels_all:
             raise Refused("task-cancelled", f"task {token!a} is cancelled; start it again with a new token")
-        answers = await probe(self._coordinator, ProbeTasks(tokens=(token,), retry=RetryPhase("list")))
-        if requests := tuple(request for report in answers.reports for request in report.failed_requests):
-            await probe(self._coordinator, ProbeTasks(tokens=(token,), retry=RetryPhase("reopen", requests)))
-        answers = await probe(self._coordinator, ProbeTasks(tokens=(token,), retry=RetryPhase("retry", by=by)))
-        retried = sum(report.retried for report in answers.reports)
-        if not answers.reports:
-            answers.unanswered.append(_NO_MEMBERS)
-        if answers.unanswered and not retried:
-            raise Refused("not-found-yet", f"nothing was retried: {answers.unanswered[0]}; try again")
+        result = BulkResult()
+        await self.bulk.retry((token,), by, result)
         status = self._status(await self._progress(token))
-        status.retried = retried
-        status.unanswered = list(dict.fromkeys((*status.unanswered, *answers.unanswered)))
-        if self._ledger.state.suspended:
-            status.unanswered.append("some agents have no host at the moment, and their messages were not retried")
-        if not all(report.durable for report in answers.reports):
-            status.unanswered.append("no epoch has the retry yet, so a crash would bring the dead letters back")
+        status.retried = result.retried
+        status.unanswered = list(dict.fromkeys((*status.unanswered, *result.unanswered)))
         return status
-
-    async def _propose(self, command: ControlTaskCommand | TaskEndedCommand) -> None:
-        result = await self._coordinator.ask(
-            lambda request: CommandRequested(request=request, command=command), _COMMAND_SECONDS
-        )
-        if not result["ok"]:
-            raise Refused(result["code"], result["sentence"])
 
     def ledger_changed(self) -> None:
         """React to an applied entry: examine a new epoch, and take up open cancellations."""
@@ -305,28 +283,7 @@ class TaskService:
         if state.committed != self._committed:
             self._committed = state.committed
             self._detector.wake()
-        if self._coordinator.leader.leading and state.tasks is not self._controls:
-            self._controls = state.tasks
-            for token in state.tasks:
-                if self._is_being_cancelled(token) and token not in self._cancelling:
-                    self._cancelling.add(token)
-                    self._spawn(self._finish_cancellation(token))
-
-    def _is_being_cancelled(self, token: str) -> bool:
-        control = self._ledger.state.tasks.get(token)
-        return control is not None and control.mode == CANCELLED and not control.ended_in
-
-    async def _finish_cancellation(self, token: str) -> None:
-        """Wait for a cancelled task. The detector's probes make the members remove its messages and timers."""
-        while self._coordinator.leader.leading and self._is_being_cancelled(token):
-            try:
-                verdict = await self._detector.wait(token)
-                assert verdict is not None, "only an epoch ends this wait"
-                await self._propose(TaskEndedCommand(task=token, epoch=verdict.epoch, incarnation=verdict.incarnation))
-            except Refused:
-                await asyncio.sleep(_RETRY_SECONDS)
-        self._cancelling.discard(token)
-        self._controls = None  # if leadership was lost, the next term must take it up again
+        self._controls.follow_cancellations()
 
     # --- requests on control connections ------------------------------------------------------------------------------
 
@@ -347,8 +304,14 @@ class TaskService:
 
     async def _serve(self, connection: int, session: int, request: TaskRequest) -> None:
         try:
-            status = await self.handle(request.token, request.action, seconds=request.seconds, exists=request.exists)
-            answer = TaskAnswered(session=session, request=request.number, status=msgspec.json.encode(status))
+            result: TaskStatus | BulkResult
+            if request.selection is not None:
+                result = await self.bulk.run(request.action, request.selection, PROGRAM)
+            else:
+                result = await self.handle(
+                    request.token, request.action, seconds=request.seconds, exists=request.exists
+                )
+            answer = TaskAnswered(session=session, request=request.number, status=msgspec.json.encode(result))
         except Refused as error:
             answer = TaskAnswered(session=session, request=request.number, code=error.code, sentence=str(error))
         except Exception as error:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from typing import TYPE_CHECKING
 
 from coordinator.runtime.tasks.members import has_pending, work_of
@@ -15,7 +16,7 @@ if TYPE_CHECKING:
     from coordinator.runtime.tasks.members import Answers
     from coordinator.runtime.tasks.recorded import Recorded
     from protocol.control.task_reports import TaskReport
-    from protocol.control.tasks import TaskControl
+    from protocol.control.tasks import DeletedTimer, TaskControl, TaskFailure
 
 
 class TaskView:
@@ -71,10 +72,10 @@ class TaskView:
         parts = self.parts
         return TaskStatus(
             token=self.token,
-            state=self._state(RESUMED if control is None else control.mode),
+            state=self._state(control),
             finished=self.finished,
             agent=next(iter(self.roots), ""),
-            labels=recorded.labels or next((part.labels for part in parts if part.labels), {}),
+            labels=self._labels(),
             counts=self._counts(),
             turns=recorded.turns,
             usage=recorded.usage,
@@ -82,11 +83,31 @@ class TaskView:
             duration_ms=recorded.ended_ms - recorded.began_ms,
             questions=[question for part in parts for question in part.questions][:TASK_ITEMS_SHOWN_MAX],
             unsettled=[step for part in parts for step in part.unsettled][:TASK_ITEMS_SHOWN_MAX],
-            failures=[failure for part in parts for failure in part.failures][:TASK_ITEMS_SHOWN_MAX],
+            failures=self._failures()[:TASK_ITEMS_SHOWN_MAX],
+            effects=recorded.effects[:TASK_ITEMS_SHOWN_MAX],
+            effect_counts=dict(Counter(effect.name for effect in recorded.effects)),
+            deleted_timers=self._deleted_timers(control)[:TASK_ITEMS_SHOWN_MAX],
             by="" if control is None or control.mode == RESUMED else control.by,
             epoch=self.verdict.epoch if self.verdict is not None and self.finished else 0,
             unanswered=self.unanswered,
         )
+
+    def _labels(self) -> dict[str, str]:
+        """Prefer the labels of the first message, since later ones may have more."""
+        if self.recorded.roots or not self.parts:
+            return self.recorded.labels
+        return max(self.parts, key=lambda part: (bool(part.roots), bool(part.labels))).labels
+
+    def _failures(self) -> list[TaskFailure]:
+        held = [failure for part in self.parts for failure in part.failures]
+        known = {failure.id for failure in held}
+        return held + [failure for failure in self.recorded.failures if failure.id not in known]
+
+    def _deleted_timers(self, control: TaskControl | None) -> list[DeletedTimer]:
+        recorded = self.recorded
+        if control is None or control.mode != CANCELLED or self.finished:
+            return recorded.deleted_timers
+        return recorded.deleted_timers + [timer for timer in recorded.pending_timers if control.covers(timer.agent)]
 
     def _counts(self) -> TaskCounts:
         counts = TaskCounts(
@@ -104,9 +125,13 @@ class TaskView:
             counts.failed = max(counts.failed, remaining.dead_letters)
         return counts
 
-    def _state(self, mode: str) -> str:
-        if mode == CANCELLED or (mode == PAUSED and not self.finished):
-            return mode
+    def _state(self, control: TaskControl | None) -> str:
+        if control is not None:
+            if control.pauses_any and not self.finished:
+                return PAUSED
+            # A cancellation at one agent must not hide a failure at another.
+            if control.cancels_all or (control.mode == CANCELLED and not self.retryable):
+                return CANCELLED
         in_epoch = self.verdict is not None and self.finished and self.verdict.remaining.dead_letters
         if self.retryable or in_epoch or self.recorded.state == FAILED:
             return FAILED

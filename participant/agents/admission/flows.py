@@ -19,6 +19,7 @@ from participant.agents.admission.breaker import Breaker
 from participant.agents.admission.fair_queue import Flow, Group
 from participant.agents.admission.throttle import Line, PermitWait, Throttle
 from participant.agents.messaging.message_types import RESERVED_PREFIX
+from protocol.envelope import priority_of
 from protocol.headers import labels_in
 from protocol.limits import QUEUEING_TENANTS_MAX, STEPS_MAX
 
@@ -62,7 +63,7 @@ class Flows:
     def of(self, message: Envelope) -> Flow:
         """Return a message's flow."""
         kind = message.target.partition("/")[0]
-        group = Group(kind, message.type, message.is_call, self.priorities.get(kind, 0))
+        group = Group(kind, message.type, message.is_call, priority_of(message, self.priorities.get(kind, 0)))
         if message.target in self.overloaded:
             return Flow(group, (message.target,))
         if kind not in self.labels:

@@ -11,6 +11,7 @@ import inspect
 from asyncio import to_thread  # noqa: TID251 - only a driver runs the coroutine that uses it
 from contextlib import contextmanager
 from functools import wraps
+from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, NoReturn, Protocol
 
 from participant.agents.context import Context
@@ -20,6 +21,7 @@ from participant.state.encoding.message_id import PrintedId
 from participant.state.fields import TURN_CONTEXT
 from participant.state.history import MISSING
 from protocol.errors import LocalProtocolError, Unsavable
+from protocol.headers import labels_in, visible_headers
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
@@ -64,7 +66,9 @@ class ReadContext:
         self.now = asked.now
         self.message_id = PrintedId(asked.message_id)
         self.origin = asked.origin
-        self.headers = asked.headers
+        headers = tuple(asked.headers.items())
+        self.headers = MappingProxyType(visible_headers(headers))
+        self.labels = MappingProxyType(labels_in(headers))
         self.open_work = asked.open_work
 
     def __getattr__(self, name: str) -> NoReturn:

@@ -10,6 +10,8 @@ Rules:
     * A request from another agent is only paused until all participants know of the cancellation. Otherwise its caller
       could receive `CallCancelled` first, and treat that as a failure.
     * What a handler sends while it cleans up after a cancellation is exempt, so that a refund is not cancelled too.
+    * A control for one agent spares the rest of the task, including the calls that others make to that agent. The
+      agent's cancelled turn forwards the cancellation to the calls that it awaits, as any turn does.
 """
 
 from __future__ import annotations
@@ -63,9 +65,10 @@ class TaskControls:
                 self.table[token] = control
                 if control != before:
                     self._resumed_at[token] = now
-            if before is None or control is None or before.mode != control.mode:
+            if before is None or control is None or before.modes != control.modes:
                 changed.append(token)
                 self.resuming.pop(token, None)
+                self._acknowledged.discard(token)
         return changed
 
     def acknowledge(self, tokens: Iterable[str]) -> bool:
@@ -80,7 +83,7 @@ class TaskControls:
 
     def is_task_paused(self, token: str) -> bool:
         """Whether a task is paused."""
-        return token in self.table and self.table[token].mode == PAUSED
+        return token in self.table and self.table[token].pauses_any
 
     def mode_of(self, message: Envelope) -> str:
         """Return `PAUSED` or `CANCELLED`, or "" if the message may run."""
@@ -91,7 +94,10 @@ class TaskControls:
             return ""
         if CLEANUP in message.headers:
             return ""
-        if message.is_call and message.source != OUTSIDE and not (control.ended_in or token in self._acknowledged):
+        is_request = message.is_call and message.source != OUTSIDE
+        if control.agent and (is_request or message.target != control.agent):
+            return PAUSED if control.others == PAUSED else ""
+        if is_request and not (control.ended_in or token in self._acknowledged):
             return PAUSED
         return control.mode
 
@@ -141,6 +147,6 @@ class TaskControls:
         if self.mode_of(message):
             return timeout_ns
         control = self.table.get(message.origin)
-        if control is None or control.mode != RESUMED:
+        if control is None or RESUMED not in control.modes:
             return 0
         return max(0, self._resumed_at[message.origin] + timeout_ns - now)

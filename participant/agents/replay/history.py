@@ -338,6 +338,14 @@ class ReplayHistory:
             self.reads[request] = answer
             self.due = True
 
+    def replace_read(self, request: bytes, answer: bytes) -> None:
+        """Like `record_read`, but override an earlier answer, on which nothing depends."""
+        if request in self.reads:
+            for written in (self._journal, self._ledger):
+                written.reads = 0
+        self.reads[request] = answer
+        self.due = True
+
     def record_patch(self, name: str, answer: PatchAnswer) -> None:
         """Record an answer of `Context.patched`."""
         if self.patches.get(name) != answer:

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, NoReturn, TypeAlias
 
 import msgspec
 
-from participant.agents.context import Context, new_task
+from participant.agents.context import Context, Placement, placement_of
 from participant.agents.messaging.typed import Target, addressed
 from protocol.envelope import Timer
 from protocol.errors import LocalProtocolError
@@ -153,7 +153,7 @@ class InnerContext(Context):
         target: Target,
         message: object,
         *typed: object,
-        task: bool | str = False,
+        task: bool | str | None = None,
         labels: Mapping[str, str] | None = None,
         headers: Mapping[str, str] | None = None,
     ) -> Any:  # noqa: ANN401 - the token of a new task, or None
@@ -165,22 +165,33 @@ class InnerContext(Context):
         if host.check_target is not None:
             host.check_target(host.id, known, message)
         content = list(host.registry.encode(message, host.id))
-        if task is False and labels is None and headers is None:
+        if (task is None or task is False) and labels is None and headers is None:
             held.append(["send", str(known), content])
             return None
-        token, own_headers = new_task(task, labels, headers)
-        # The message has no id until it is released.
-        token = token or self._seed(f"task {len(held)}", "").hex()
-        held.append(["task", str(known), content, token, dict(own_headers)])
+        return self._hold_placed(["task", str(known), content], placement_of(task, labels, headers))
+
+    def _hold_placed(self, entry: list[Any], placement: Placement) -> str | None:
+        held = self._holding()
+        token = placement.task
+        if token == "":
+            # The message has no id until it is released.
+            token = self._seed(f"task {len(held)}", "").hex()
+        held.append([*entry, token, dict(placement.headers)])
         return token
 
     def is_unsent(self, token: str) -> bool:
-        is_held = any(entry[0] == "task" and entry[3] == token for entry in self.held or ())
+        is_held = any(entry[0] in {"task", "placed timer"} and entry[-2] == token for entry in self.held or ())
         return is_held or self.outer.is_unsent(token)
 
-    def set_timer(self, delay: int, content: tuple[str, int, bytes], timer: Timer | None) -> None:
+    def set_timer(
+        self, delay: int, content: tuple[str, int, bytes], timer: Timer | None, placement: Placement | None = None
+    ) -> str | None:
         """Buffer a timer if `hold_sends` was called, and raise otherwise."""
-        self._holding().append(["timer", delay, list(content), msgspec.msgpack.encode(timer)])
+        fields = [delay, list(content), msgspec.msgpack.encode(timer)]
+        if placement is not None:
+            return self._hold_placed(["placed timer", *fields], placement)
+        self._holding().append(["timer", *fields])
+        return None
 
     def emit(self, sink: SinkName | str, payload: object) -> None:
         """Buffer an output if `hold_sends` was called, and raise otherwise."""
@@ -214,7 +225,10 @@ def release_sends(ctx: Context, held: Held) -> None:
         if action == "send":
             ctx.sends.append(ctx._envelope(argument, tuple(content)))  # noqa: SLF001 - it is encoded already
         elif action == "task":
-            ctx.start_task(argument, tuple(content), rest[0], tuple(rest[1].items()))
+            ctx.send_placed(argument, tuple(content), Placement(rest[0], tuple(rest[1].items())))
+        elif action == "placed timer":
+            timer = msgspec.msgpack.decode(rest[0], type=Timer)
+            ctx.set_timer(argument, tuple(content), timer, Placement(rest[1], tuple(rest[2].items())))
         elif action == "timer":
             ctx.set_timer(argument, tuple(content), msgspec.msgpack.decode(rest[0], type=Timer | None))
         else:

@@ -27,9 +27,9 @@ def require_one_selection(name: str | None, pattern: str | None) -> None:
         raise click.UsageError("give either one AGENT, or --match with a pattern in quotes")
 
 
-def confirm(session: Session, verb: str, agents: list[str]) -> None:
-    """Show the agents, and raise `Failure` unless a person agrees."""
-    note(f"this would {verb} {plural(len(agents), 'agent')}: {listed(agents)}")
+def confirm(session: Session, verb: str, names: list[str], noun: str = "agent") -> None:
+    """Show what would be affected, and raise `Failure` unless a person agrees."""
+    note(f"this would {verb} {plural(len(names), noun)}: {listed(names)}")
     interactive = not session.as_json and sys.stdin.isatty() and sys.stderr.isatty()
     if not (interactive and click.confirm("Continue?", default=False, err=True)):
         raise Failure(Exit.REFUSED, "nothing was changed", "confirm with --yes", code="not-confirmed")

@@ -12,6 +12,7 @@ from coordinator.cli.arguments.command_line import command_with
 from coordinator.cli.arguments.settings import pass_session
 from coordinator.cli.commands.agents.history import HISTORY_SECONDS
 from coordinator.cli.commands.agents.steps import print_next_page, warn_unanswered
+from coordinator.cli.commands.agents.task_bulk import STATES, read_labels
 from coordinator.cli.commands.agents.task_control import COMMANDS
 from coordinator.cli.display.output import (
     format_duration,
@@ -45,7 +46,7 @@ def task() -> None:
 @task.command(name="list")
 @click.option(
     "--state",
-    type=click.Choice(("running", "waiting", "paused", "failed", "cancelled", "undone", "done")),
+    type=STATES,
     help="Only tasks in this state. `waiting` means that it needs an answer or a decision.",
 )
 @click.option("--kind", metavar="KIND", help="Only tasks that have reached an agent of this kind.")
@@ -72,9 +73,7 @@ def list_command(
     query = {name: str(value) for name, value in filters.items() if value}
     times = {name: _time_ms(name, text) for name, text in (("since", since), ("until", until)) if text is not None}
     query |= {f"{name}_ms": str(value) for name, value in times.items()} | ({"before": before} if before else {})
-    for name, equals, value in (label.partition("=") for label in labels):
-        if not equals or query.setdefault(f"label.{name.lower()}", value) != value:
-            raise click.UsageError(f"--label {name}: specify one value for it, as in --label customer=ann")
+    query |= {f"label.{name}": value for name, value in read_labels(labels).items()}
     if (lookup := stopped_lookup(session, "", task=True)) is not None:
         import msgspec
 

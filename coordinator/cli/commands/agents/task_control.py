@@ -12,6 +12,7 @@ import click
 
 from coordinator.cli.arguments.settings import pass_session
 from coordinator.cli.commands.agents.history import HISTORY_SECONDS
+from coordinator.cli.commands.agents.task_bulk import act_on_many, bulk_options, selection_of
 from coordinator.cli.display.output import note, plural, print_json, say
 from coordinator.cli.display.task_status import print_status, progress_display, progress_text
 from coordinator.cli.exits import Exit, Failure
@@ -23,8 +24,8 @@ _POLL_SECONDS: Final = 2.0
 """How often `wait` updates its progress. The response comes at once when the task finishes."""
 
 
-def _not_empty(_context: click.Context, _parameter: click.Parameter, token: str) -> str:
-    if not token:
+def _not_empty(_context: click.Context, _parameter: click.Parameter, token: str | None) -> str | None:
+    if token == "":
         raise click.UsageError("TOKEN is empty")
     return token
 
@@ -56,7 +57,8 @@ def wait(session: Session, *, token: str) -> None:
         raise Failure(Exit.FAILED, message, "the task is not affected", code="task-unfinished", shown=True)
     state = document["state"]
     if state != "done":
-        verb, purpose = ("retry", "retries what has failed") if document["failures"] else ("show", "shows its turns")
+        can_retry = state == "failed" and any(failure.get("retryable", True) for failure in document["failures"])
+        verb, purpose = ("retry", "retries what has failed") if can_retry else ("show", "shows its turns")
         hint = f"`cleancut task {verb} {'-- ' * token.startswith('-')}{shlex.quote(token)}` {purpose}"
         raise Failure(Exit.FAILED, f"task {token} has finished as {state}", hint, code=f"task-{state}", shown=True)
 
@@ -103,20 +105,36 @@ def resume(session: Session, *, token: str) -> None:
 
 
 @click.command()
-@_token
+@click.argument("token", required=False, callback=_not_empty)
+@bulk_options
 @pass_session
-def cancel(session: Session, *, token: str) -> None:
-    """Cancel all turns, messages and timers of a task. What it has already done stays done."""
-    _print(session, _post(session, token, "cancel"))
+def cancel(session: Session, *, token: str | None, **options: object) -> None:
+    """Cancel all turns, messages and timers of a task. What it has already done stays done.
+
+    With filters instead of a TOKEN, cancel every unfinished task that matches all of them.
+    """
+    _act(session, "cancel", token, options)
 
 
 @click.command()
-@_token
+@click.argument("token", required=False, callback=_not_empty)
+@bulk_options
 @pass_session
-def retry(session: Session, *, token: str) -> None:
-    """Retry a task's dead letters, and resume the agents that it has stopped. Finished steps are not repeated."""
-    document = _post(session, token, "retry")
-    if not session.as_json:
+def retry(session: Session, *, token: str | None, **options: object) -> None:
+    """Retry a task's dead letters, and resume the agents that it has stopped. Finished steps are not repeated.
+
+    With filters instead of a TOKEN, retry every task that matches all of them.
+    """
+    _act(session, "retry", token, options)
+
+
+def _act(session: Session, action: str, token: str | None, options: dict[str, Any]) -> None:
+    if (selection := selection_of(token, options)) is not None:
+        act_on_many(session, action, selection, dry_run=options["dry_run"], yes=options["yes"])
+        return
+    assert token is not None, "there is no filter"
+    document = _post(session, token, action)
+    if action == "retry" and not session.as_json:
         say(f"retried {plural(document['retried'], 'message')}")
     _print(session, document)
 

@@ -130,11 +130,12 @@ class ApiLink:
         repeatable: bool = True,
         brief: bool = False,
         seconds: float | None = 0,
+        slow_seconds: float = 0,
     ) -> dict[str, Any]:
         """Send a request and return its JSON response, retrying for up to `seconds` (None: forever).
 
         Unless it is `repeatable`, it is sent again only if it cannot have arrived. A `first_query` is for the first
-        attempt only. For `agent` and `brief`, see `open`.
+        attempt only. For `agent`, `brief` and `slow_seconds`, see `open`.
 
         Raises:
             Refused: With the API's code, `NOT_REACHED` or `UNKNOWN_OUTCOME`.
@@ -147,7 +148,15 @@ class ApiLink:
         backoff = None
         while True:
             try:
-                opened = self.open(method, path, agent=agent, query=first_query or query, body=body, brief=brief)
+                opened = self.open(
+                    method,
+                    path,
+                    agent=agent,
+                    query=first_query or query,
+                    body=body,
+                    brief=brief,
+                    slow_seconds=slow_seconds,
+                )
                 async with opened as response:
                     if backoff is not None:
                         self.recovered()
@@ -193,10 +202,12 @@ class ApiLink:
         query: Mapping[str, str] | None,
         body: Mapping[str, object] | None = None,
         brief: bool = False,
+        slow_seconds: float = 0,
     ) -> AsyncIterator[aiohttp.ClientResponse]:
         """Make one attempt at the host of `agent`, falling back to a coordinator if that certainly had no effect.
 
         Raises the errors of `ask`, including while the response is read. `brief` shortens the timeout for the host.
+        `slow_seconds` replaces the timeout for a coordinator's response.
         """
         import aiohttp
 
@@ -236,7 +247,7 @@ class ApiLink:
         try:
             async with (
                 await self._watching(entrance, url) if may_give_up else nullcontext(),
-                await self._send(entrance, method, f"{url}/v1/{path}", query, data) as response,
+                await self._send(entrance, method, f"{url}/v1/{path}", query, data, None, slow_seconds) as response,
             ):
                 if response.status >= 300:
                     raise self._refusal(rotation, name, response.status, await response.read())

@@ -106,7 +106,7 @@ class LocalTasks:
             self._controls.resuming.update(dict.fromkeys(filter(self._controls.is_task_paused, query.tokens), until))
             self._core.clock.call_at(until, partial(self._resume_expired, until))
         if query.retry is not None:
-            report = await retry_failed(self._core, self._failures, query.tokens[0], query.retry)
+            report = await retry_failed(self._core, self._failures, frozenset(query.tokens), query.retry)
         else:
             report = TaskReport(sending=bool(self._core.machine.outgoing_bytes))
             report.tasks = dict((await self._scan(query)).found)
@@ -170,7 +170,12 @@ class LocalTasks:
 
     def _wake(self, with_timers: tuple[str, ...], cancelled: list[str]) -> None:
         """Wake the sleeping agents that have work of cancelled tasks, so that the next probe can sweep them."""
-        in_turns = (entry.agent for token in cancelled for entry in self._sleeping.find(name=token))
+        in_turns = (
+            entry.agent
+            for token in cancelled
+            for entry in self._sleeping.find(name=token)
+            if self._controls.table[token].covers(entry.agent)
+        )
         for agent in (*with_timers, *islice(in_turns, _WOKEN_MAX)):
             if agent in self._sleepers.asleep and not self._scheduler.paused and agent not in self._scheduler.held:
                 self._sleepers.wake(agent)

@@ -15,14 +15,14 @@ import msgspec
 
 from participant.runtime.base.part import Part
 from protocol.control.messages import AskTasks
-from protocol.control.tasks import TaskRequest, TaskStatus
+from protocol.control.tasks import BulkResult, TaskRequest, TaskStatus
 from protocol.errors import Refused
 
 if TYPE_CHECKING:
     from participant.runtime.network.connection.client import Control
     from participant.runtime.shared.core import Core
     from protocol.control.messages import TaskAnswered
-    from protocol.control.tasks import TaskAction
+    from protocol.control.tasks import TaskAction, TaskSelection
 
 _BATCH_SECONDS: Final = 0.01
 _RETRY_SECONDS: Final = 0.3
@@ -48,12 +48,19 @@ class TaskRequests(Part):
         Raises:
             SnapshotError: The leader has refused it, or the participant has ended.
         """
+        return msgspec.json.decode(await self._ask(TaskRequest(0, token, action, seconds, exists)), type=TaskStatus)
+
+    async def send_bulk(self, action: TaskAction, selection: TaskSelection) -> BulkResult:
+        """Like `send`, to cancel or retry many tasks."""
+        return msgspec.json.decode(await self._ask(TaskRequest(0, "", action, selection=selection)), type=BulkResult)
+
+    async def _ask(self, request: TaskRequest) -> bytes:
         while not self._stopped:
-            answer = await self._exchange(TaskRequest(next(self._numbers), token, action, seconds, exists))
+            answer = await self._exchange(msgspec.structs.replace(request, number=next(self._numbers)))
             if answer is None:
                 break
             if not answer.code:
-                return msgspec.json.decode(answer.status, type=TaskStatus)
+                return answer.status
             if answer.code not in _TRANSIENT:
                 raise Refused(answer.code, answer.sentence)
             await asyncio.sleep(_RETRY_SECONDS)

@@ -31,13 +31,17 @@ _REQUESTS_MAX: Final = 50_000
 """As many ids as fit into a response. The callers of further ones fail again, and need a second retry."""
 
 
-async def retry_failed(core: Core, failures: Failures, token: str, phase: RetryPhase) -> TaskReport:
+async def retry_failed(core: Core, failures: Failures, tokens: frozenset[str], phase: RetryPhase) -> TaskReport:
     """Carry out one phase of a retry."""
-    letters = [(host, letter) for host, letter in failures.find() if letter.message.origin == token]
+    letters = [(host, letter) for host, letter in failures.find() if letter.message.origin in tokens]
+    stopped = {host.id: held_up for host in core.roster.hosts if (held_up := _tasks_stopped_at(host) & tokens)}
+    failed = sorted({letter.message.origin for _, letter in letters}.union(*stopped.values()))
     if phase.name == "list":
         messages = (letter.message for _, letter in letters)
         requests = [message.id for message in messages if message.is_call and message.source != OUTSIDE]
-        return TaskReport(failed_requests=requests[:_REQUESTS_MAX])
+        return TaskReport(
+            failed_requests=requests[:_REQUESTS_MAX], failed_tasks=failed, retried=len(letters) + len(stopped)
+        )
     if phase.name == "reopen":
         reopened = frozenset(phase.requests)
         for host, letter in letters:
@@ -45,14 +49,15 @@ async def retry_failed(core: Core, failures: Failures, token: str, phase: RetryP
             if steps != letter.steps:
                 failures.amend(host, replace(letter, steps=steps))
         return TaskReport()
-    stopped = [host.id for host in core.roster.hosts if _is_stopped_in(host, token)]
     # Nothing may run between `find` and `decide`, or a concurrent retry could take the same dead letters.
     decisions = [await failures.decide(letters, retry=True, seconds=_DURABLE_SECONDS, by=phase.by)]
     decisions += await asyncio.gather(
         *(failures.resume(agent, seconds=_DURABLE_SECONDS, by=phase.by) for agent in stopped)
     )
     return TaskReport(
-        retried=sum(decision.count for decision in decisions), durable=all(decision.durable for decision in decisions)
+        failed_tasks=failed,
+        retried=sum(decision.count for decision in decisions),
+        durable=all(decision.durable for decision in decisions),
     )
 
 
@@ -67,11 +72,11 @@ def _without_failure(step: FinishedStep, requests: Container[bytes]) -> Finished
     return with_call_note(step, answer=None, since=0)
 
 
-def _is_stopped_in(host: AgentHost, token: str) -> bool:
+def _tasks_stopped_at(host: AgentHost) -> set[str]:
     culprit = stopped_by(host)
     if culprit is None:
-        return False
-    # A failed `on_start` holds up the task too, although that message belongs to no task.
-    return culprit.origin == token or (
-        host.in_lifecycle_turn and any(task_of(queued) == token for queued, _ in host.mailbox)
-    )
+        return set()
+    # A failed `on_start` holds up tasks too, although that message belongs to none.
+    if host.in_lifecycle_turn:
+        return {culprit.origin, *(task_of(queued) for queued, _ in host.mailbox)}
+    return {culprit.origin}

@@ -114,7 +114,7 @@ class Tally:
         if not self._details:
             del self.wanted[token]
             return work
-        if message.headers and not work.labels:
+        if not work.roots and (not work.labels or starts_task(message)):
             work.labels = labels_in(message.headers)
         if starts_task(message) and len(work.roots) < TASK_ITEMS_SHOWN_MAX and message.target not in work.roots:
             work.roots.append(message.target)

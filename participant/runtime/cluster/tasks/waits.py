@@ -3,6 +3,9 @@
 The outcome and the deadline are recorded in the turn's replay history, so a turn that runs again sees the same. It
 still waits again for a recorded status, because a rollback may have brought the task's work back.
 
+The exception is an attempt that fails without having acted on a failed task or a timeout. The next one waits again with
+a new deadline, so that it sees a task that has been repaired (`participant.runtime.execution.replay.attempt`).
+
 A *lane* is the handler or one of its asyncio tasks, with a name that stays the same on replay.
 """
 
@@ -65,23 +68,33 @@ class TaskWaits:
         self, context: Context, operation: Operation, token: str, timeout_ns: int | None
     ) -> TaskStatus:
         run = run_of(context)
+        run.attempt.task_waits[operation.position] = operation.number
         if (error := run.records.error_of(operation)) is not None:
             operation.error = error
             raise decode_error(error)
         key = msgspec.msgpack.encode((_KEY, operation.position))
         now = self._calls.time_of_day()
         began = run.time(operation.position, now)
+        if run.history.failures:
+            _, lane, ordinal, _ = operation.position
+            began = run.time(("now", lane, ordinal, f"wait after {run.history.failures} failures".encode()), now)
         await run.store.persist(durable=True)
-        recorded = key in run.history.reads
+        earlier = run.history.reads.get(key)
+        recorded = earlier is not None and (
+            operation.position in run.history.ahead or msgspec.json.decode(earlier, type=TaskStatus).state != "failed"
+        )
         left_ns = None if timeout_ns is None or recorded else max(0, timeout_ns - max(0, now - began))
         # Only the history shows that a finished task has existed. It is needed for names, which can be misspelled.
         has_history = context.host.history is not None
-        exists = recorded or not has_history or _GENERATED_TOKEN.fullmatch(token) is not None
+        exists = earlier is not None or not has_history or _GENERATED_TOKEN.fullmatch(token) is not None
         status = await self._until_finished(context, token, left_ns, exists=exists)
         run.cancel_if_over()
-        run.history.record_read(key, msgspec.json.encode(status))
+        if not recorded:
+            run.history.replace_read(key, msgspec.json.encode(status))
         run.records.record_reply(run.history.reads[key])
-        return msgspec.json.decode(run.history.reads[key], type=TaskStatus)
+        status = msgspec.json.decode(run.history.reads[key], type=TaskStatus)
+        run.attempt.saw_failed_task |= status.state == "failed"
+        return status
 
     async def _until_finished(self, context: Context, token: str, left_ns: int | None, *, exists: bool) -> TaskStatus:
         future: asyncio.Future[TaskStatus] = asyncio.get_running_loop().create_future()

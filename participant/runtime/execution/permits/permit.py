@@ -26,7 +26,6 @@ from participant.agents.steps.rules import is_async
 from participant.effects.entries import plain_name
 from participant.state.warn_once import warn_once
 from protocol.control.permits import PermitState
-from protocol.headers import labels_in
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -66,7 +65,7 @@ class Permit:
         self._loop = asyncio.get_running_loop()
         self.labels = tuple(label for definition in limits for label in (definition.per, definition.fair_by) if label)
         """The labels by which its limits tell tenants apart."""
-        labels = labels_in(tuple(context.headers.items()))
+        labels = context.labels
         enclosing = [inner.permit for inner in enclosing_steps(context) if inner.permit is not None]
         self._parent = next((permit for permit in enclosing if set(permit._names) & set(self._names)), None)
         is_covered = self._parent is not None and set(self._names) <= set(self._parent._names)
@@ -76,7 +75,7 @@ class Permit:
             limit=limit.name,
             key=labels.get(limit.per, ""),
             tenant=labels.get(limit.fair_by, ""),
-            priority=getattr(context.host.agent, "__cleancut_priority__", 0),
+            priority=context.priority,
             tokens=call.demand.tokens,
             holding=() if is_covered else tuple(name for permit in enclosing for name in permit._names),
             also=tuple((other.name, labels.get(other.per, ""), labels.get(other.fair_by, "")) for other in limits[1:]),

@@ -7,6 +7,8 @@ Rules:
       first is not tried again.
     * A step's error is kept if it is unknown whether the step is safe to retry. The retry would otherwise be parked
       there until an operator decides.
+    * If an awaited task has failed or timed out, the waits on which no later call depends are dropped. Another wait
+      for a task is no such call.
 """
 
 from __future__ import annotations
@@ -33,6 +35,9 @@ class Attempt:
     def __init__(self) -> None:
         self.raised: list[tuple[Exception, Position]] = []
         """The errors delivered to the handler, with the positions of their calls."""
+        self.task_waits: dict[Position, int] = {}
+        """The calls of ``ctx.wait_task``, with their numbers."""
+        self.saw_failed_task = False
         self._pinned = 0
         """The number of the latest call that depends on the events before it, and so pins them in the history."""
         self._may_retry: set[Position] = set()
@@ -73,11 +78,18 @@ class Attempt:
             fatal.update([event.of for event in history.events[: history.at] if event.of[0] == LIMIT][-1:])
         # A failed step also pins earlier events, except the one that ended this attempt: it would end the next too.
         pinned = max([self._pinned, *(number for position, number in self._failed.items() if position not in fatal)])
+        waits_again = self.saw_failed_task or any(
+            event.error for event in history.events if event.of in self.task_waits
+        )
+        waits = set(self.task_waits.values())
+        last_action = next((number for number in range(calls, 0, -1) if number not in waits), 0)
 
         def should_drop(event: ReplayEvent) -> bool:
             after_last_call = event.begun >= calls and not history.ahead
             is_fatal = event.of in fatal
             unpinned = after_last_call or (event.begun >= pinned and not (behind or history.ahead))
+            if waits_again and event.of in self.task_waits:
+                return is_fatal or unpinned or (event.begun >= last_action and not history.ahead)
             if event.of[0] == CALL:
                 # A handler that has compensated for a call's error, say with a refund, must not succeed later.
                 return bool(event.error) and after_last_call and (is_fatal or again)

@@ -115,7 +115,7 @@ class HandlerRun:
         self.sender: Sender | None = None
         self.receiver: Receiver | None = None
         """Both are set in a workflow's run."""
-        self._attempt = Attempt()
+        self.attempt = Attempt()
         self._abandoned_tasks: set[asyncio.Task[Any]] = set()
         """Tasks of abandoned steps and questions that have not finished yet."""
         self._parkings_caught = 0
@@ -176,7 +176,7 @@ class HandlerRun:
     @property
     def errors_seen(self) -> int:
         """How many calls have raised in the handler."""
-        return len(self._attempt.raised)
+        return len(self.attempt.raised)
 
     def waits_for(self, call: Call) -> bool:
         """Whether a step is awaited. Thread-safe."""
@@ -238,7 +238,7 @@ class HandlerRun:
                     )
                     operation.error = operation.error or encode_error(raised)
             if error is None and operation.call is not None:
-                self._attempt.pin(operation.number)
+                self.attempt.pin(operation.number)
             else:
                 self._note_effect(operation, error)
             operation.task = None
@@ -263,7 +263,7 @@ class HandlerRun:
                 sequencer.add_task(task)
         if error is None:
             return value
-        self._attempt.raised.append((error, operation.position))
+        self.attempt.raised.append((error, operation.position))
         if task is not None and task is not self._handler_task():
             task.remove_done_callback(self._child_ended)
             task.add_done_callback(self._child_ended)
@@ -273,9 +273,9 @@ class HandlerRun:
         """Record whether the next attempt may omit a call that produced no step or question result."""
         if isinstance(call := operation.call, StepCall):
             call.has_steps = call.has_steps or call.position_id in self.nested.parent_ids
-            self._attempt.record_no_result(call, operation.position, operation.number, error)
+            self.attempt.record_no_result(call, operation.position, operation.number, error)
         elif call is not None or operation.request is not None:  # not a sleep
-            self._attempt.pin(operation.number)
+            self.attempt.pin(operation.number)
 
     def _handler_task(self) -> asyncio.Task[Any] | None:
         turn = self._host.turn
@@ -464,7 +464,7 @@ class HandlerRun:
             self.records.matcher.may_reach(record, history.calls, self.records.is_current) for record in unmatched
         )
         history.failed(
-            self._attempt.drop_filter(error, history, self.sequencer.calls_started, again=again, behind=behind)
+            self.attempt.drop_filter(error, history, self.sequencer.calls_started, again=again, behind=behind)
         )
 
     def close(self) -> None:

@@ -74,6 +74,7 @@ from protocol.control.alerts import DEADLOCK, Alert, one_line
 from protocol.envelope import OUTSIDE, Envelope
 from protocol.epochs.journal import REPLAY_HISTORY, FinishedStep, with_call_note
 from protocol.errors import LimitExceeded, LocalProtocolError
+from protocol.headers import with_priority
 from protocol.ids import AgentId
 from protocol.limits import (
     CALL_SECONDS,
@@ -322,7 +323,7 @@ class CallRunner:
             context.input_token,
             None,
             context.origin,
-            context.outgoing_headers(),
+            with_priority(context.outgoing_headers(), context.priority),
         )
         operation = run.matching.begin_other((CALL, "", 0, request_id))
         operation.request = envelope

@@ -204,8 +204,8 @@ class Canceller:
         host = turn.context.host
         calls = turn.context.calls
         rejected = rejection_in(error)
-        if is_repairable(error) and not turn.envelope.is_call:
-            return False  # nobody would learn of it, and the input would be lost
+        if is_repairable(error) and turn.context.keeps_repairable:
+            return False  # a rejection would lose the input
         # `on_start` cannot be rejected, since the agent cannot run without it.
         if rejected is None or host.in_lifecycle_turn or (calls is not None and calls.parking is not None):
             return False
@@ -222,7 +222,14 @@ class Canceller:
             )
         elif is_repairable(rejected):
             journal = host.journals.get(turn.envelope.turn_id, {})
-            has_acted = turn.context.committed or any(step.kind != REPLAY_HISTORY for step in journal.values())
+            harmless = (
+                {call.position for call in run_of(turn.context).history.calls if call.traits.harmless}
+                if journal
+                else ()
+            )
+            has_acted = turn.context.committed or any(
+                step.kind != REPLAY_HISTORY and step.position not in harmless for step in journal.values()
+            )
             vars(rejected)[REPAIRABLE] = True if has_acted or "tool" in vars(rejected) else UNTOUCHED
         self._end_turn(host, turn, rejected)
         return True

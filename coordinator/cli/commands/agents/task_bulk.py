@@ -1,0 +1,88 @@
+"""``cleancut task cancel`` and ``retry`` for all tasks that match some filters."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+import click
+
+from coordinator.cli.commands.agents.matching import confirm
+from coordinator.cli.display.output import plural, print_json, say
+from coordinator.cli.exits import Exit, Failure
+from protocol.limits import BULK_TASKS_SECONDS
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
+
+    from coordinator.cli.arguments.settings import Session
+
+STATES: Final = click.Choice(("running", "waiting", "paused", "failed", "cancelled", "undone", "done"))
+_OPTIONS: Final = (
+    click.option("--label", "labels", multiple=True, metavar="NAME=VALUE", help="Tasks with this label. Repeatable."),
+    click.option("--state", type=STATES, help="Tasks in this state."),
+    click.option("--kind", metavar="KIND", help="Tasks that have reached an agent of this kind."),
+    click.option("--prefix", metavar="TEXT", help="Tasks whose token starts with this text."),
+    click.option("--dry-run", is_flag=True, help="Only list the tasks that would be affected."),
+    click.option("--yes", is_flag=True, help="Do not ask for confirmation."),
+)
+
+
+def bulk_options(command: Callable[..., None]) -> Callable[..., None]:
+    """Add the options that select tasks."""
+    for option in reversed(_OPTIONS):
+        command = option(command)
+    return command
+
+
+def read_labels(options: Iterable[str]) -> dict[str, str]:
+    """Parse the values of ``--label``."""
+    labels: dict[str, str] = {}
+    for name, equals, value in (option.partition("=") for option in options):
+        if not equals or labels.setdefault(name.lower(), value) != value:
+            raise click.UsageError(f"--label {name}: specify one value for it, as in --label customer=ann")
+    return labels
+
+
+def selection_of(token: str | None, options: dict[str, Any]) -> dict[str, object] | None:
+    """Return the body of a bulk request, or None if the command acts on one task."""
+    filters: dict[str, object] = {}
+    for name in ("state", "kind", "prefix"):
+        if options[name] == "":
+            raise click.UsageError(f"--{name} is empty")
+        if options[name] is not None:
+            filters[name] = options[name]
+    if options["labels"]:
+        filters["labels"] = read_labels(options["labels"])
+    if bool(filters) == (token is not None):
+        raise click.UsageError("give either a TOKEN, or some of --label, --state, --kind and --prefix")
+    if token is not None and options["dry_run"]:
+        return {"tokens": [token]}
+    return filters or None
+
+
+def act_on_many(session: Session, action: str, selection: dict[str, object], *, dry_run: bool, yes: bool) -> None:
+    """Preview, confirm and carry out a bulk action."""
+
+    def request(*, preview: bool) -> Any:  # noqa: ANN401 - JSON
+        body = selection | {"dry_run": preview}
+        timeout = session.given.timeout or BULK_TASKS_SECONDS
+        return session.client.call("POST", "tasks", action, body=body, repeatable=preview, timeout=timeout)
+
+    result = request(preview=dry_run or not yes)
+    if result["tasks"] and not (dry_run or yes):
+        confirm(session, action, result["tasks"], "task")
+        result = request(preview=False)
+    extent = f"{len(result['tasks']):,} of {plural(result['matched'], 'matching task')}"
+    if session.as_json:
+        print_json(result)
+    elif dry_run:
+        for token in result["tasks"]:
+            say(token)
+        say(f"would {action} {extent}")
+    elif action == "retry":
+        say(f"retried {plural(result['retried'], 'message')} in {extent}")
+    else:
+        say(f"cancelled {extent}")
+    if result["unanswered"]:
+        problem = f"tasks may have been missed: {'; '.join(result['unanswered'])}"
+        raise Failure(Exit.FAILED, problem, "repeat the command", code="not-reached", shown=True)
