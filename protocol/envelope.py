@@ -10,6 +10,8 @@ from blake3 import blake3
 from protocol.headers import PRIORITY, Headers
 from protocol.ids import MESSAGE_ID_BYTES, AgentId
 
+POSTED_JSON: Final = "cleancut.json"
+"""The only key of a body that holds posted JSON, because the message's class was not known."""
 OUTSIDE: Final = AgentId("outside/ingest")
 """Source of outside input."""
 START_TYPE: Final = "cleancut.start"

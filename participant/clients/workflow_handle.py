@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
+from functools import partial
 from itertools import count
 from typing import TYPE_CHECKING, Generic, TypeVar
 
@@ -10,7 +12,8 @@ from msgspec.structs import replace
 from participant.runtime.api.calling.task_handle import TaskHandle
 from participant.workflows.definition import Definition
 from participant.workflows.messages import FAILED, NOT_STARTED, RUNNING, AwaitEnd, Describe, Outcome
-from protocol.control.tasks import TaskStatus
+from protocol.control.tasks import TaskAction, TaskStatus
+from protocol.errors import Refused
 
 if TYPE_CHECKING:
     from participant.clients.client import Client
@@ -58,10 +61,34 @@ class WorkflowHandle(TaskHandle, Generic[R]):
         """
         result: R
         if self._started_with is not None:
-            result = await self._client.call(self.id, self._started_with, token=self.token, timeout=timeout)
+            result = await self._client.call(self.id, self._started_with, token=self.id, timeout=timeout)
         else:
             result = self._definition.result_of(await self._await_end(timeout), self.id)
         return result
+
+    async def wait(self, timeout: float | None = None) -> TaskStatus:
+        """Wait until the workflow's task has finished, and return its status."""
+        return await self._on_own_task(partial(super().wait, timeout), timeout)
+
+    async def _act(self, action: TaskAction, seconds: float | None) -> TaskStatus:
+        return await self._on_own_task(partial(super()._act, action, seconds), seconds)
+
+    async def _on_own_task(self, request: Callable[[], Awaitable[TaskStatus]], seconds: float | None) -> TaskStatus:
+        """Make a request of its task. After a start over HTTP or from a source, only the workflow knows that token."""
+        try:
+            return await request()
+        except Refused as error:
+            if error.code != "no-task":
+                raise
+            outcome = await self._describe(seconds)
+            if outcome.task in {"", self.token}:
+                raise
+        if not outcome.owns_task:
+            raise Refused(
+                "no-task", f"workflow {self.id} is a part of the task {outcome.task!r}: use that task's handle"
+            )
+        self.token = outcome.task
+        return await request()
 
     async def _describe(self, seconds: float | None) -> Outcome:
         return await self._client.call(self.id, Describe(), answer=Outcome, timeout=seconds)

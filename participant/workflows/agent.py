@@ -121,7 +121,7 @@ class WorkflowAgent(Workflow[Any, *tuple[Any, ...]], sleeps_while_waiting=True):
         return result
 
     def _end(self, ctx: Context, outcome: Outcome, digest: bytes, receiver: Receiver) -> None:
-        self.outcome = replace(outcome, status=status_of(ctx.host, ctx.turn_id), task=ctx.origin)
+        self.outcome = _in_task_of(ctx.host.mailbox[0][0], replace(outcome, status=status_of(ctx.host, ctx.turn_id)))
         self.input_digest = digest
         self.changed_at = ctx.wall() / 1e9
         self._give_up(ctx, receiver.left_over())
@@ -183,16 +183,16 @@ class WorkflowAgent(Workflow[Any, *tuple[Any, ...]], sleeps_while_waiting=True):
             return saved
         host, sleeping_turn = ctx.open_work()
         if sleeping_turn is not None:
-            return Outcome(RUNNING, sleeping_turn.status, sleeping_turn.messages[0].origin)
+            return _in_task_of(sleeping_turn.messages[0], Outcome(RUNNING, sleeping_turn.status))
         return Outcome() if host is None else self._progress(host)
 
     def _progress(self, host: AgentHost) -> Outcome:
         for message, _ in host.unhandled():
             if self.definition.is_input(message.type):
-                return Outcome(RUNNING, status_of(host, message.turn_id), message.origin)
+                return _in_task_of(message, Outcome(RUNNING, status_of(host, message.turn_id)))
         for letter in host.dead_letters.all():
             if self.definition.is_input(letter.message.type):
-                return Outcome(FAILED, status_in(letter.steps), letter.message.origin, reason=letter.reason)
+                return _in_task_of(letter.message, Outcome(FAILED, status_in(letter.steps), reason=letter.reason))
         return Outcome()
 
     @handler
@@ -239,6 +239,13 @@ class WorkflowAgent(Workflow[Any, *tuple[Any, ...]], sleeps_while_waiting=True):
         agent = definition.agent_id(planned.isoformat().replace("+00:00", "Z"))
         arguments = (planned,) if definition.takes_time else ()
         Context.send(ctx, agent, definition.input_message(arguments), task=agent)
+
+
+def _in_task_of(start: Envelope, outcome: Outcome) -> Outcome:
+    """Add the task of the message that has started the workflow."""
+    # Only the first message of a task has its token, apart from the calls that inherit it.
+    is_first = start.source == OUTSIDE or (bool(start.token) and not start.is_call)
+    return replace(outcome, task=start.origin, owns_task=is_first)
 
 
 def _lifetime(ctx: Context) -> float:

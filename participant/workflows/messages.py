@@ -34,6 +34,8 @@ class Outcome(msgspec.Struct, frozen=True):
     """The encoded return value or rejection."""
     reason: str = ""
     """Why it has failed."""
+    owns_task: bool = False
+    """Whether its start began that task. Otherwise the task has other work too, such as a parent's."""
 
     def value(self, agent: str, result_type: object) -> Any:  # noqa: ANN401 - the workflow's own type
         """Return the result, or raise the error with which the workflow has ended."""

@@ -19,7 +19,7 @@ from typing import Any, Final
 import msgspec
 
 from protocol.calls import CALL, UNDO_FIELD, Answer, decode_note
-from protocol.envelope import Envelope, Timer, format_schedule
+from protocol.envelope import POSTED_JSON, Envelope, Timer, format_schedule
 from protocol.epochs import key_runs
 from protocol.epochs.contents import (
     decode_channel,
@@ -530,6 +530,8 @@ def shown(value: Any, depth: int = 0) -> Any:  # noqa: ANN401 - any value to any
         data = bytes(value)
         return {"hex": data.hex()} if len(data) <= 32 else {"bytes": base64.b64encode(data).decode()}
     if isinstance(value, dict):
+        if len(value) == 1 and isinstance(posted := value.get(POSTED_JSON), bytes):
+            return {POSTED_JSON: posted.decode(errors="replace")}
         if all(isinstance(key, str) for key in value):
             return {key: shown(item, depth + 1) for key, item in value.items()}
         return {"pairs": [[shown(key, depth + 1), shown(item, depth + 1)] for key, item in value.items()]}

@@ -14,12 +14,13 @@ from participant.agents.hosting.host import AgentHost
 from participant.agents.scheduling.schedules import duration_ns
 from participant.testing.moment import create_agent
 from participant.testing.stand_ins import StandIns
+from participant.workflows.context import WorkflowContext
 from protocol.errors import ConfigError
 from protocol.keys import ClusterKeys
 from simulations.faults.operators.forking import FORK_NAME, FORK_SECRET, Forked
 from simulations.oracles.cuts.membership import StartedWith
 from simulations.user_agents.on_demand import HostingPlan, HostingWorkload
-from simulations.user_agents.time_skips import ANSWER, SLEEP, TimeSkips, awaited_in, of_kind
+from simulations.user_agents.time_skips import ANSWER, RECEIVE, SLEEP, TimeSkips, awaited_in, of_kind
 from simulations.user_agents.turn_recorder import TurnRecorder
 from simulations.world.patcher import Patcher
 from simulations.world.prng import stream
@@ -126,11 +127,21 @@ class MomentPlan(HostingPlan):
 
             return sleeps
 
+        def with_deadline(receive: Callable[..., object]) -> Callable[..., object]:
+            def receives(context: Context, message_type: object, *, timeout: float | str | None = None) -> object:
+                if timeout is not None:
+                    end = self.story.cluster.world.now + duration_ns("receive", timeout)
+                    self.leaps.sleeps[of_kind(RECEIVE, context.self_id)].append(end)
+                return receive(context, message_type, timeout=timeout)
+
+            return receives
+
         patcher = Patcher()
         self._watching.callback(patcher.undo)
         patcher.method(AgentHost, "finish_restore", in_drawn_order)
         patcher.method(Context, "emit", noted)
         patcher.method(Context, "sleep", timed)
+        patcher.method(WorkflowContext, "receive", with_deadline)
         self.story.watch(patcher)
 
     def require_complete(self) -> None:
@@ -140,7 +151,7 @@ class MomentPlan(HostingPlan):
         story = self.story
         sleeps = self.leaps.sleeps
         self.awaited |= {*story.set, *self.leaps.awaited, *sleeps}
-        self.occurred |= {label for label in self.leaps.made if label.startswith(SLEEP)}
+        self.occurred |= {label for label in self.leaps.made if label.startswith((SLEEP, RECEIVE))}
         self.occurred |= story.occurred | {
             label for label, ends in sleeps.items() if min(ends) <= story.cluster.world.now
         }

@@ -8,10 +8,12 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, ClassVar, Final
 
 from participant import Agent, Context, value
+from participant.agents.messaging.message_types import is_message_type
 from participant.agents.messaging.messages import MessageRegistry
 from participant.config import read_idle_after
 from participant.runtime.shared.program import hosted_classes
 from participant.sources import idle_readers, listed_sources
+from participant.workflows.definition import Workflow
 from protocol.errors import ConfigError
 from protocol.ids import agent_id
 from simulations.user_agents.workload import Cut, UserPlan, UserWorkload
@@ -63,6 +65,7 @@ class HostingPlan(UserPlan):
         *,
         hosts: object,
         idle_after: float | str | None,
+        start: Sequence[tuple[str, object]] = (),
         sources: object = (),
         **others: Any,  # noqa: ANN401 - those of `UserPlan`
     ) -> None:
@@ -74,11 +77,19 @@ class HostingPlan(UserPlan):
         self.makers = {cls.kind: make for cls, make in self.hosted.items()}
         self.draws_idle = idle_after == "any"
         self.idle_after = None if self.draws_idle else read_idle_after(idle_after)
-        super().__init__(make_agents, **others)
+        start = [(agent, self._as_message(agent, given)) for agent, given in start]
+        super().__init__(make_agents, start=start, **others)
         if self.topology != "mesh":
             raise ConfigError("topology", "hosts= requires a full mesh, since an agent may run anywhere; remove it")
         classes = [*self.hosted, *(source.reader_class for source in self.sources)]
         self.registry = MessageRegistry.of_agents(classes, self.registry.types())
+
+    def _as_message(self, agent: str, given: object) -> object:
+        """Convert a workflow's argument, or a tuple of them, to the message that starts it."""
+        for cls in self.hosted:
+            if issubclass(cls, Workflow) and agent.startswith(f"{cls.kind}/") and not is_message_type(type(given)):
+                return cls.definition.input_message(given if isinstance(given, tuple) else (given,))
+        return given
 
     def check_start(self, agent: str, known: Sequence[str]) -> None:
         if agent.partition("/")[0] in self.makers:

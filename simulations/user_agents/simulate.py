@@ -154,7 +154,8 @@ def simulate(
         replay: A replay file to run instead of `seeds`.
         hosts: As for `Participant`. All participants share these kinds.
         idle_after: As for `Participant`, or ``any``: each seed picks a time of up to 2 s.
-        start: (agent id, message) pairs, placed in the agent's mailbox when it starts.
+        start: (agent id, message) pairs, placed in the agent's mailbox when it starts. To start a workflow, give the
+            tuple of its arguments as the message.
         invariant: One or more functions, called with each cut that contains all agents. Returning False or raising is
             a violation; returning None is not.
         seeds: The seeds to run. Each generates a different configuration and fault schedule.

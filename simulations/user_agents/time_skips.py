@@ -40,6 +40,7 @@ def of_kind(event: str, agent: str) -> str:
 ANSWER: Final = "the answer to a question"
 TIMEOUT: Final = "the timeout of a question"
 SLEEP: Final = "the end of a ctx.sleep"
+RECEIVE: Final = "the timeout of a ctx.receive"
 
 
 def awaited_in(reader: EpochReader) -> dict[str, list[int]]:
@@ -49,8 +50,8 @@ def awaited_in(reader: EpochReader) -> dict[str, list[int]]:
         for remaining_ns, message in reader.timers(agent):
             awaited[timer_of(message)].append(remaining_ns)
         record = reader.agent_snapshot(agent)
-        if (turn := record.waits) is not None and turn.sleeps and turn.until is not None:
-            awaited[of_kind(SLEEP, agent)].append(turn.until - reader.timers_age(agent))
+        if (turn := record.waits) is not None and (turn.sleeps or turn.receives) and turn.until is not None:
+            awaited[of_kind(RECEIVE if turn.receives else SLEEP, agent)].append(turn.until - reader.timers_age(agent))
         for question in reader.questions(agent):
             awaited.setdefault(of_kind(ANSWER, agent), [])
             if question.left_ns >= 0:
@@ -63,7 +64,7 @@ class TimeSkips:
 
     Attributes:
         cut: The newest epoch, and the virtual time at which it was checked.
-        sleeps: Category -> the end time of each ``ctx.sleep``.
+        sleeps: Category -> the end time of each ``ctx.sleep``, and the deadline of each ``ctx.receive``.
         awaited: All categories that agents were seen to wait for.
         made: The categories already leapt to.
     """

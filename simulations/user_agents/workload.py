@@ -190,7 +190,10 @@ class UserPlan:
             raise ConfigError("start", f"unknown agent {agent!r}; choose from {', '.join(sorted(known))}")
 
     def _grouped(self) -> list[list[Agent]]:
-        groups = [[item] if isinstance(item, Agent) else list(item) for item in self.make_agents()]
+        made = list(self.make_agents())
+        if any(isinstance(item, type) for item in made):
+            raise ConfigError("make_agents", "it must return instances. Give classes and workflows as hosts=[...]")
+        groups = [[item] if isinstance(item, Agent) else list(item) for item in made]
         if self._participants is not None:
             if self._participants < 1:
                 raise ConfigError("participants", "a cluster needs at least one participant")

@@ -41,6 +41,7 @@ from participant.state.encoding.lenient import encode_plain
 from participant.state.encoding.schema import Schema, released_encoding, type_name
 from participant.state.warn_once import warn_once
 from protocol.calls import UNDO_PREFIX
+from protocol.envelope import POSTED_JSON
 from protocol.errors import ConfigError, LimitExceeded, UndecodableMessage, Unsavable
 from protocol.ids import MESSAGE_ID_BYTES, MessageId
 from protocol.limits import MESSAGE_BYTES_MAX
@@ -57,7 +58,7 @@ _ENCODERS_MAX: Final = 4_096
 
 encode_envelope = msgspec.msgpack.Encoder().encode
 
-JSON_PREFIX: Final = b"\x81" + msgspec.msgpack.encode("cleancut.json")
+JSON_PREFIX: Final = b"\x81" + msgspec.msgpack.encode(POSTED_JSON)
 """Begins a body that is a map with this one key. No message type is encoded like that."""
 
 

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import json
 import uuid
 from dataclasses import dataclass
 from datetime import UTC, datetime
@@ -14,14 +15,17 @@ from cleancut import (
     CallFailed,
     Context,
     DeadLetter,
+    Limit,
     Refused,
     Rejected,
     WorkflowContext,
     handler,
+    limited,
     value,
     workflow,
 )
 from cleancut.sinks import MemorySink
+from cleancut.streams import MemorySource
 from cleancut.testing import Cluster
 from participant.runtime.execution.replay import records
 
@@ -300,6 +304,39 @@ async def test_a_deploy_sends_only_what_it_has_added(office_with, after, expecte
         assert office.notices == [*expected, "last"]
 
 
+@both_modes
+@pytest.mark.parametrize(
+    ("edited", "expected"),
+    [
+        (["Approve!", 1, "Reminder!", 2, "thanks"], ["thanks"]),
+        (["added", "approve", 1, "reminder", 2], ["added"]),
+        (["approve", "added", 1, "Reminder!", 2], ["added"]),
+        ([1, "Reminder!", 2, "thanks"], ["thanks"]),
+        (["approve", 1, 2, "thanks"], ["thanks"]),
+    ],
+)
+async def test_a_deploy_does_not_repeat_a_reworded_step(office_with, durability, edited, expected):
+    def body_of(script):
+        async def body(ctx):
+            for item in script:
+                if isinstance(item, str):
+                    await ctx.step(pay, item, idempotent=True)
+                else:
+                    await ctx.receive(Approval, timeout=f"{item}h")
+
+        return body
+
+    old, new = body_of(["approve", 1, "reminder", 2]), body_of(edited)
+    async with office_with(old, durability) as office:
+        run = await office.start()
+        await office.cluster.advance("61m")
+        await office.deploy(new)
+        await office.deploy(new)
+        await office.send(Approval("ann"))
+        await run.result()
+        assert ["approve", "reminder", *expected] == PAID
+
+
 async def test_a_deploy_may_add_a_type_to_a_receive(office_with):
     def receiving(types):
         async def body(ctx):
@@ -418,6 +455,79 @@ async def test_workflows_are_listed_by_label_and_current_status(office_with):
         assert await names(status="waiting") == ["8", "9"]
         assert await names(status="waiting", labels={"tenant": "north"}) == ["8"]
         assert await names(state="done") == await names(status="paying") == ["7"]
+
+
+@pytest.mark.parametrize("token", ["event-1", ""])
+async def test_a_handle_controls_a_workflow_that_a_message_has_started(office_with, token):
+    async with office_with(approve_and_pay) as office:
+        await office.send(Invoice(5), **({"token": token} if token else {}))
+        await office.cluster.advance("1h")
+        await office.team.workflow(settle, "7").cancel()
+        assert (await office.team.workflow(settle, "7").wait()).state == "cancelled"
+
+
+async def test_the_handle_of_a_called_child_does_not_cancel_its_parent(office_with):
+    async with office_with(lambda ctx: ctx.call_workflow(add, "child", 1)) as office:
+        await office.start()
+        with pytest.raises(Refused, match="a part of the task 'settle/7'"):
+            await office.team.workflow(add, "child").cancel()
+
+
+async def test_a_source_starts_workflows_and_sends_to_them_once_through_a_restore(office_with):
+    def route(record):
+        event = json.loads(record.value)
+        return f"settle/{event['name']}", Approval(event["by"]) if "by" in event else Invoice(5)
+
+    events = MemorySource("events", route=route)
+    async with office_with(approve_and_pay, sources=[events]) as office:
+        before = await office.cluster.epoch()
+        for event in ({"name": "7"}, {"name": "8"}, {"name": "7", "by": "ann"}):
+            events.append(event)
+        await office.cluster.advance("1m")
+        assert PAID == [5]
+        await office.cluster.restore(before)
+        await office.cluster.advance("1m")
+        assert await office.team.workflow(settle, "7").result() == "paid 5 for ann"
+        assert (PAID, office.dead_letters) == ([5], [])
+        waiting = office.team.workflow(settle, "8")
+        await waiting.cancel()
+        assert (await waiting.wait()).state == "cancelled"
+
+
+async def test_a_tenant_over_its_budget_waits_alone_and_keeps_its_messages(office_with):
+    charge = limited(Limit("budget", tokens="150/day", burst="100%", per="tenant"), tokens=lambda _: 100)(pay)
+
+    async def body(ctx):
+        await ctx.step(charge, ctx.labels["tenant"], repeatable=True)
+        return (await ctx.receive(Approval)).by
+
+    async with office_with(body) as office:
+        for name, tenant in [("6", "north"), ("7", "north"), ("8", "south")]:
+            await office.team.start(settle, name, Invoice(5), labels={"tenant": tenant})
+            await office.cluster.advance("10m")
+        await office.team.ingest("settle/7", Approval("ann"))
+        assert PAID == ["north", "south"]
+        await office.cluster.advance("26h")
+        assert await office.team.workflow(settle, "7").result() == "ann"
+        assert PAID == ["north", "south", "north"]
+
+
+@pytest.mark.parametrize(("rule", "expected"), [("0 2 * * *", [2, 2, 2]), ("0 5 * * *", [2, 5, 5]), (None, [2])])
+async def test_a_deploy_keeps_changes_or_removes_a_schedule(tmp_path, rule, expected):
+    hours = []
+
+    async def report(ctx: WorkflowContext, planned: datetime) -> None:
+        hours.append(planned.hour)
+
+    deployed = workflow(schedule="0 2 * * *")(report)
+    settings = {"local": str(tmp_path), "durability": "turn", "now": datetime(2027, 3, 1, 12, tzinfo=UTC)}
+    async with Cluster(hosts=[deployed], **settings) as cluster:
+        await cluster.advance("1d")
+        await cluster.crash("p1")
+        deployed.definition.schedule = workflow(schedule=rule)(report).definition.schedule
+        await cluster.resume()
+        await cluster.advance("2d")
+    assert hours == expected
 
 
 async def test_a_schedule_starts_one_run_for_each_time():

@@ -10,7 +10,7 @@ from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 from sqlalchemy.orm import sessionmaker
 from sqlalchemy.pool import NullPool
 
-from cleancut import CallFailed, ConfigError, DeadLetter, WorkflowContext, transaction, workflow
+from cleancut import CallFailed, ConfigError, DeadLetter, Participant, WorkflowContext, transaction, workflow
 from cleancut.testing import Cluster
 from participant.runtime.execution.steps import attempts
 from participant.runtime.execution.transactions.registry import TABLES
@@ -142,6 +142,22 @@ async def test_a_record_is_deleted_with_its_step(books):
         assert await expire(0) == ["job/1"]
         await cluster.epoch()
         assert await expire((await cluster.epoch()).number) == []
+
+
+@one_setup
+async def test_erasing_a_workflow_deletes_only_its_records(books, tmp_path):
+    @workflow
+    async def job(ctx: WorkflowContext, number: int) -> None:
+        await ctx.step(books.book, number)
+
+    async with Participant(hosts=[job], folder=tmp_path / "data") as participant:
+        team = participant.client
+        for number in (1, 2):
+            await (await team.start(job, str(number), number)).result()
+        await team.forget_agents("job/1")
+        await team.erase_agents("job/1")
+    assert books.column("SELECT agent FROM cleancut_steps") == ["job/2"]
+    assert books.column() == [1, 2]
 
 
 @one_setup

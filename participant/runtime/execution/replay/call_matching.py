@@ -11,6 +11,7 @@ import asyncio
 import logging
 from collections import defaultdict
 from functools import partial
+from itertools import takewhile
 from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
@@ -225,10 +226,34 @@ class CallMatching:
             # No edit has added it. It may have drawn a new idempotency key, with which the service would act again.
             call.runs_if_different = False
             return False
+        if (reworded := self._reworded_step(call)) is not None:
+            call.runs_if_different = False
+            call.diverged = "replay"
+            matcher.match_by_position(call, among=[reworded])
+            matcher.lend(reworded)  # if its equal call follows, this one was added, and runs after a restart
+            return True
         # Nothing tells an edited step from an added one, and both are declared safe to run.
         with_effects = (record for record in matcher.candidates(call) if not records.is_harmless(record))
         matcher.match_by_position(call, among=with_effects)
         return True
+
+    def _reworded_step(self, call: StepCall) -> RecordedCall | None:
+        """In a workflow, find the step of this name that older code has done between the same two waits.
+
+        A workflow replays its whole past. If an edited step ran again, rewording a notice would send it to everyone
+        who has had it, even days after they have answered.
+        """
+        if self._run.receiver is None:
+            return None
+        records = self._records
+        history = self._run.history
+        ahead = (event.of for event in history.events[history.at :])
+        before_next_wait = set(takewhile(lambda position: position[0] not in {"sleep", "question"}, ahead))
+        for record in records.matcher.candidates(call):
+            is_done = record.position in before_next_wait and record.position not in records.earlier.failed
+            if is_done and records.is_harmless(record) and not records.is_current(record.traits):
+                return record
+        return None
 
     def _may_have_moved(self, record: RecordedCall) -> bool:
         """Whether other code or other data may have put a recorded call into another lane."""

@@ -278,3 +278,7 @@ def test_a_damaged_chunk_is_named_with_its_pack(made):
     with pytest.raises(ObjectCorrupt, match=f"chunk {ref.digest}: expected this digest") as caught:
         reader.state("bank/main")
     assert caught.value.key == pack_key(ref.pack)
+
+
+def test_posted_json_of_an_unknown_class_is_shown_as_text():
+    assert shown({"cleancut.json": b'{"cents": 5}'}) == {"cleancut.json": '{"cents": 5}'}

@@ -1,0 +1,53 @@
+"""Workflows and transactions. Each ``type: ignore`` is an assertion, as in ``buyer.py``."""
+
+from dataclasses import dataclass
+from datetime import datetime
+from typing import assert_type
+
+from cleancut import BlockingClient, Client, Participant, WorkflowContext, transaction, workflow
+
+
+@dataclass
+class Approval:
+    by: str
+
+
+@transaction("postgresql:///books")
+def book(db: object, cents: int) -> int:
+    return cents
+
+
+@transaction("postgresql:///books")
+async def describe(db: object, cents: int) -> str:
+    return str(cents)
+
+
+@workflow
+async def settle(ctx: WorkflowContext, cents: int) -> str:
+    assert_type(await ctx.receive(Approval), Approval)
+    assert_type(await ctx.receive(Approval, timeout="2d"), Approval | None)
+    assert_type(await ctx.step(book, cents), int)
+    assert_type(await ctx.step(describe, cents), str)
+    await ctx.step(describe, "five")  # type: ignore[misc]
+    return ctx.labels["tenant"]
+
+
+@workflow(schedule="0 2 * * *")
+async def nightly(ctx: WorkflowContext, planned: datetime) -> None:
+    child = await ctx.start(settle, "1", 5)
+    assert_type(await child.result(), str)
+    assert_type(await ctx.call_workflow(settle, "2", 5), str)
+    await ctx.start(settle, "3", planned)  # type: ignore[misc]
+
+
+async def follow(team: Client, blocking: BlockingClient) -> None:
+    run = await team.start(settle, "1", 5)
+    assert_type(await run.result(), str)
+    assert_type(await team.workflow(settle, "1").result(), str)
+    assert_type(blocking.start(settle, "1", 5).result(), str)
+    async for listed in team.workflows(settle):
+        assert_type(await listed.result(), str)
+    await team.start(settle, "1", "five")  # type: ignore[misc]
+
+
+Participant(hosts=[settle, nightly])
