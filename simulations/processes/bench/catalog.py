@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 NAMES: Final = (
     *("call-http", "call-folder", "call-postgres", "solo-start", "load", "syncs", "bucket", "sleepers", "workspace"),
     *("backlog", "one-url", "turn-path", "path-overhead", "latency-in-epoch"),
-    *("batch", "batch-chat"),
+    *("batch", "batch-chat", "workflow"),
     *("capture-stall", "capture-memory", "incremental", "idle-epoch", "epoch-bulk"),
     *("age", "counts"),
     *("kill-to-work", "recover-all", "recover-one", "width"),
@@ -27,6 +27,7 @@ PEERS_OF: Final = {
     "load": ("Bytewax",),
     "batch": ("DBOS",),
     "batch-chat": ("DBOS",),
+    "workflow": ("DBOS",),
 }
 GROUPS: Final = {"peers": tuple(PEERS_OF), "one-folder": ("call-folder", "solo-start")}
 RETIRED: Final = {
