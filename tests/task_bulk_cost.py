@@ -26,7 +26,7 @@ async def measure(folder: str, count: int) -> None:
         await asyncio.gather(
             *(team.ingest(f"waiter/{name}", Say("go"), token=name, labels={"batch": "7"}) for name in names)
         )
-        await until(lambda: len(STARTED) == len(names), 300)
+        await until(lambda: len(STARTED) == len(names), seconds=300)
         # Both figures include the epoch that shows the tasks to have finished.
         began = time.process_time()
         for name in names[:SINGLES]:

@@ -85,6 +85,8 @@ STATED: Final[dict[str, dict[str, Any]]] = {
     },
     "/v1/dead-letters": {"ids": list[str]},
     "/v1/effects": {"participant": str},
+    "/v1/tasks/cancel": {"labels": dict[str, str], "tokens": list[str]},
+    "/v1/tasks/retry": {"labels": dict[str, str], "tokens": list[str]},
     "/v1/timers": {"more": bool, "unanswered": list[Silent]},
     "/v1/epochs/{epoch}": {
         "epoch": int,

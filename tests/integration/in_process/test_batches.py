@@ -18,9 +18,11 @@ from cleancut import (
     Rejected,
     Say,
     TaskStatus,
+    WorkflowContext,
     current,
     handler,
     limited,
+    workflow,
 )
 from cleancut.testing import Cluster
 from participant.agents.steps.nested import hold_sends, release_sends
@@ -126,6 +128,28 @@ async def test_a_parent_recovers_with_its_children_unless_it_has_acted_on_their_
         await cluster.client.retry_tasks(state="failed")
         assert (await cluster.task("job").wait(20_000)).state == ("failed" if how == "refund" else "done")
         assert world.paid.count("refund") == (how == "refund")
+
+
+@workflow
+async def importer(ctx: WorkflowContext, place: str) -> None:
+    async def check() -> None:
+        if (await current().wait_task(child)).state != "done":
+            raise RuntimeError("the child has failed")
+
+    ctx.send("item/page", Say("fine"), task=False, labels={"site": "a"})
+    child = ctx.send("item/child", Say("fail"), task=True)
+    await (ctx.step(check, idempotent=True) if place == "step" else check())
+
+
+@pytest.mark.parametrize("place", ["function", "step"])
+async def test_a_workflow_adds_labels_and_recovers_with_its_child(place, tmp_path):
+    async with Cluster(hosts=[Item, importer], local=tmp_path) as cluster:
+        job = await cluster.client.start(importer, "1", place)
+        assert (await job.wait(200_000)).state == "failed"
+        world.broken = False
+        await cluster.client.retry_tasks(state="failed")
+        assert (await job.wait(200_000)).state == "done"
+        assert world.seen.count(("importer/1", {"site": "a"})) == 1
 
 
 async def test_a_cancellation_reports_side_effects_and_deleted_timers(folder, cleancut):
