@@ -30,12 +30,13 @@ from participant.runtime.api.ingress.replies import Outcome
 from participant.runtime.base.trace import input_headers
 from participant.state.encoding.schema import type_name
 from protocol.calls import CANCELLED, PENDING
-from protocol.control.tasks import BulkResult, TaskAction, TaskSelection
+from protocol.control.tasks import BulkResult, TaskAction
 from protocol.errors import Refused
 from protocol.headers import Headers
 from protocol.ids import agent_id
 from protocol.limits import BULK_TASKS_SECONDS, CONSULT_ROWS_MAX
 from protocol.offline.work import Work
+from protocol.task_selection import TaskSelection
 
 if TYPE_CHECKING:
     from participant.clients.backend import InputOptions

@@ -44,7 +44,8 @@ if TYPE_CHECKING:
     from participant.runtime.lifecycle.folder_mode.open_folder import OpenFolder
     from participant.runtime.lifecycle.wiring import Wiring
     from protocol.control.operator_requests import ConsultRequest
-    from protocol.control.tasks import BulkResult, TaskAction, TaskSelection
+    from protocol.control.tasks import BulkResult, TaskAction
+    from protocol.task_selection import TaskSelection
 
 T = TypeVar("T")
 

@@ -60,7 +60,7 @@ from participant.runtime.shared.program import Program
 from participant.sinks.base import Sink
 from participant.sources import Source
 from protocol.control.embedded import ApiPort
-from protocol.control.tasks import BulkResult, TaskAction, TaskSelection, TaskStatus
+from protocol.control.tasks import BulkResult, TaskAction, TaskStatus
 from protocol.errors import ConfigError, Overloaded, Refused
 from protocol.ids import agent_id
 from protocol.limits import (
@@ -76,6 +76,7 @@ from protocol.limits import (
 )
 from protocol.ports import ObjectStore, Transport
 from protocol.settings import bare
+from protocol.task_selection import TaskSelection
 
 if TYPE_CHECKING:
     from types import TracebackType

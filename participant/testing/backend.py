@@ -20,7 +20,8 @@ if TYPE_CHECKING:
     from participant.runtime.api.calling.stream import Stream
     from participant.runtime.api.calling.task_handle import TaskHandle
     from participant.runtime.participant import Participant
-    from protocol.control.tasks import BulkResult, TaskAction, TaskSelection
+    from protocol.control.tasks import BulkResult, TaskAction
+    from protocol.task_selection import TaskSelection
 
 T = TypeVar("T")
 

@@ -12,6 +12,7 @@ from typing import Any, Final, Literal, TypeAlias
 import msgspec
 
 from protocol.json_struct import JsonStruct
+from protocol.task_selection import TaskSelection
 
 PAUSED: Final = "paused"
 RESUMED: Final = "resumed"
@@ -60,17 +61,6 @@ def controlled_states(controls: Mapping[str, TaskControl]) -> dict[str, str]:
     """Return the state of each task that is paused or cancelled."""
     cancelled = {token: CANCELLED for token, control in controls.items() if control.cancels_all}
     return cancelled | {token: PAUSED for token, control in controls.items() if control.pauses_any}
-
-
-class TaskSelection(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The tasks of a bulk action: those that match all filters of the task list, or those with these `tokens`."""
-
-    labels: dict[str, str] = {}
-    state: str = ""
-    kind: str = ""
-    prefix: str = ""
-    tokens: list[str] | None = None
-    dry_run: bool = False
 
 
 class BulkResult(JsonStruct, kw_only=True):

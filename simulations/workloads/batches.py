@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, ClassVar, Final
 import msgspec
 
 from participant import Agent, Backoff, Context, DeadLetter, Limit, NotDone, Retry, handler, limited
-from protocol.control.tasks import TaskSelection
 from protocol.errors import SnapshotError
+from protocol.task_selection import TaskSelection
 from simulations.oracles.delivery.batches import BatchOracle
 from simulations.workloads.customers import Customers
 from simulations.world.event_queue import MS, SECOND
@@ -118,7 +118,7 @@ class Clerk(Agent, kind="clerk"):
 class UrgentClerk(Clerk, kind="urgent-clerk", priority=1):
     """The same with priority, and with a second attempt."""
 
-    failure = Retry(attempts=2, backoff=Backoff(first=0.01))
+    failure: ClassVar[Retry | DeadLetter] = Retry(attempts=2, backoff=Backoff(first=0.01))
 
 
 async def _ask_model(*, is_known: bool) -> None:

@@ -23,9 +23,10 @@ if TYPE_CHECKING:
     from coordinator.runtime.tasks.controls import Controls
     from coordinator.runtime.tasks.detector import Detector
     from coordinator.runtime.tasks.members import Coordinator
-    from protocol.control.tasks import TaskAction, TaskSelection
+    from protocol.control.tasks import TaskAction
     from protocol.offline.tasks import TaskList
     from protocol.ports import ObjectStore
+    from protocol.task_selection import TaskSelection
 
 _SELECTED_MAX: Final = 100_000
 """The leader holds a history record of each selected task in memory."""

@@ -7,11 +7,17 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 from msgspec.structs import replace
 
+from coordinator.runtime.tasks.aftermath import (
+    FAILURES,
+    deleted_timers,
+    effects_in,
+    failures_in,
+    matters_to_cancellation,
+)
 from coordinator.runtime.tasks.members import ask_members
 from protocol.control.operator_requests import ReadRecords
 from protocol.control.tasks import CANCELLED, DeletedTimer, TaskCounts, TaskEffect, TaskFailure, TaskUsage
 from protocol.errors import SnapshotError, describe
-from protocol.history.aftermath import FAILURES, deleted_timers, effects_in, failures_in, matters_to_cancellation
 from protocol.history.reader import HistoryReader
 from protocol.history.summaries import FAILED
 from protocol.history.totals import Totals, message_key

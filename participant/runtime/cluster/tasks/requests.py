@@ -22,7 +22,8 @@ if TYPE_CHECKING:
     from participant.runtime.network.connection.client import Control
     from participant.runtime.shared.core import Core
     from protocol.control.messages import TaskAnswered
-    from protocol.control.tasks import TaskAction, TaskSelection
+    from protocol.control.tasks import TaskAction
+    from protocol.task_selection import TaskSelection
 
 _BATCH_SECONDS: Final = 0.01
 _RETRY_SECONDS: Final = 0.3
