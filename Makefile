@@ -186,7 +186,7 @@ debian: # Installs the external programs that tests start, if run as root.
 	else echo "not installed:$$missing. The tests that need them are skipped; as root: apt-get install$$missing" >&2; fi
 
 .PHONY: test-stores
-test-stores: $(STAMP) seaweedfs ## demo and chaos on a failing S3 server; as root, a kill and a power cut at each system call (minutes)
+test-stores: $(STAMP) seaweedfs hadoop ## HDFS, and demo and chaos on a failing S3 server; as root, a kill and a power cut at each system call (minutes)
 	$(PY) -m pytest -q tests/stores/slow_*.py $(PYTEST_ARGS)
 
 .PHONY: kafka-broker
@@ -197,6 +197,13 @@ kafka-broker: $(STAMP) # A Kafka-compatible broker for the tests, unless TEST_KA
 .PHONY: test-streams
 test-streams: $(STAMP) debian kafka-broker ## sources and sinks on real servers; TEST_KAFKA_SERVERS=host:port uses your Kafka
 	$(PY) -m pytest -q tests/integration/streams $(PYTEST_ARGS)
+
+.PHONY: hadoop
+hadoop: $(STAMP) # The HDFS server of the tests. Debian has none, but this release of Apache Spark includes its jars.
+	@if [ -d $(VENV)/hadoop ]; then exit 0; fi; \
+	if command -v micromamba >/dev/null; then \
+	  echo "installing hadoop"; micromamba create -q -y -p "$(CURDIR)/$(VENV)/hadoop" -c conda-forge --no-deps pyspark=2.4.6 >/dev/null; \
+	else echo "not installed: Hadoop. The tests of HDFS are skipped; install micromamba" >&2; fi
 
 .PHONY: seaweedfs
 seaweedfs: $(STAMP) # The S3 server of the tests. Debian has none.

@@ -1,6 +1,5 @@
-"""Two stores in a package of their own: `pip install examples/stores`, then `cleancut store test fsspec-file:///tmp/try`."""
+"""A store in a package of its own: `pip install examples/stores`, then `cleancut store test fsspec-file:///tmp/try`."""
 
-import secrets
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
@@ -71,28 +70,6 @@ class FsspecStore:
     def _path(self, operation: str, key: str) -> Iterator[str]:
         with _errors(operation, key):
             yield self.root + check_key(operation, key)
-
-
-class HdfsStore(FsspecStore):
-    """HDFS has an atomic rename that does not overwrite. A writer that crashes leaves its file in ``.drafts``."""
-
-    def __init__(self, url: str, cluster: str, *, writable: bool) -> None:
-        from hdfs_native.fsspec import HdfsFileSystem
-
-        fsspec.register_implementation("hdfs", HdfsFileSystem, clobber=True)
-        super().__init__(url, cluster, writable=writable)
-
-    def write(self, path: str, data: bytes, *, overwrite: bool) -> None:
-        client, draft = self.files.client, f"{self.root}.drafts/{secrets.token_hex(8)}"
-        client.mkdirs(path.rpartition("/")[0], create_parent=True)
-        try:
-            with client.create(draft) as file:
-                if data:
-                    file.write(data)
-                    file.hsync()
-            client.rename(draft, path, overwrite=overwrite)
-        finally:
-            client.delete(draft)
 
 
 @contextmanager

@@ -24,7 +24,16 @@ from protocol.storage.keyring import VARIABLE, keyring_path
 from protocol.storage.listing import exists
 from protocol.storage.memory import MemoryStore, named_store
 from protocol.storage.probe import probe
-from protocol.storage.urls import BUCKET_EXTRAS, TABLE_SCHEME, check_shared, folder_of, has_plugin, plugin_of, scheme_of
+from protocol.storage.urls import (
+    BUCKET_EXTRAS,
+    HDFS_SCHEME,
+    TABLE_SCHEME,
+    check_shared,
+    folder_of,
+    has_plugin,
+    plugin_of,
+    scheme_of,
+)
 
 __all__ = ["FilesystemStore", "MemoryStore", "ensure_format", "open_store"]
 
@@ -217,6 +226,10 @@ def connect(url: str, cluster: ClusterName, *, writable: bool) -> ObjectStore:
         from protocol.storage.table import TableStore
 
         return TableStore(url, cluster, writable=writable)
+    if scheme == HDFS_SCHEME and not has_plugin(url):
+        from protocol.storage.hdfs import HdfsStore
+
+        return HdfsStore(url, cluster)
     plugin = plugin_of(url)
     try:
         opened = plugin.load()(url, cluster, writable=writable)

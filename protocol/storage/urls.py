@@ -1,4 +1,4 @@
-"""Parses the `store` setting: a folder, a bucket, a database, or a plugin store."""
+"""Parses the `store` setting: a folder, a bucket, a database, HDFS, or a plugin store."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ if TYPE_CHECKING:
 BUCKET_EXTRAS: Final = {"s3": "s3", "gs": "gcs", "az": "azure"}
 """Scheme -> the extra that installs its client."""
 TABLE_SCHEME: Final = "postgresql"
+HDFS_SCHEME: Final = "hdfs"
 ENTRY_POINTS: Final = "cleancut.stores"
 _SCHEME: Final = re.compile(r"([A-Za-z][A-Za-z0-9+.-]*):")
 _BUCKET: Final = re.compile(r"\w+://([A-Za-z0-9][\w.-]*)((?:/[\w=+-][\w.=+-]*)*)/?", re.ASCII)
@@ -81,7 +82,7 @@ def bucket_of(url: str) -> tuple[str, str]:
 
 
 def has_plugin(url: str) -> bool:
-    """Whether a plugin handles this database URL. It takes precedence, since it may hold the cluster's epochs."""
+    """Whether a plugin handles this database or HDFS URL. It takes precedence, since it may hold the epochs."""
     if set(url) & set("@?#"):
         return False  # no package is given such a URL
     from importlib.metadata import entry_points
@@ -100,7 +101,7 @@ def plugin_of(url: str) -> EntryPoint:
     scheme = url.partition(":")[0]
     installed = entry_points(group=ENTRY_POINTS)
     if scheme not in installed.names:
-        known = ", ".join(f"{name}://" for name in (*BUCKET_EXTRAS, *sorted(installed.names)))
+        known = ", ".join(f"{name}://" for name in (*BUCKET_EXTRAS, *sorted({HDFS_SCHEME, *installed.names})))
         raise ConfigError(
             "store", f"{url}: unknown scheme {scheme!r}; use a folder or {known}, or install a package that adds it"
         )
@@ -118,7 +119,7 @@ def check_shared(url: str) -> None:
         raise ConfigError("store", f"{url[:200]!a} is not a folder or a bucket; specify one that all processes reach")
     if scheme in BUCKET_EXTRAS:
         bucket_of(url)
-    elif scheme != TABLE_SCHEME and folder_of(url) is None:
+    elif scheme not in {TABLE_SCHEME, HDFS_SCHEME} and folder_of(url) is None:
         plugin_of(url)
 
 

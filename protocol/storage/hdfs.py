@@ -1,0 +1,130 @@
+"""An object store in a folder of HDFS, through ``hdfs-native``.
+
+A reader must never see half of an object. So each is written as a draft, synced and then renamed. A rename is atomic,
+and unless it is told to overwrite, it fails if the target exists. That decides between racing writers.
+"""
+
+from __future__ import annotations
+
+import secrets
+import time
+from contextlib import contextmanager, suppress
+from typing import TYPE_CHECKING, Any, Final
+from urllib.parse import urlsplit
+
+from protocol.errors import ConfigError, ObjectConflict, ObjectCorrupt, ObjectMissing, StoreError
+from protocol.ports import PutResult
+from protocol.storage.names import check_key, check_prefix
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+_DRAFTS: Final = ".drafts"
+_DRAFT_SECONDS_MAX: Final = 86_400
+"""An older draft belongs to a writer that has crashed."""
+
+
+class HdfsStore:
+    """Implements `protocol.ports.ObjectStore` for ``hdfs://namenode:port/path``."""
+
+    atomic_replace = False
+    """The blocks of a replaced file can vanish under a slow reader."""
+
+    def __init__(self, url: str, cluster: str) -> None:
+        try:
+            from hdfs_native import Client
+        except ImportError:
+            raise ConfigError("store", f"{url} needs the extra `hdfs`: pip install hdfs-native") from None
+        self.url = url
+        self.cluster = cluster
+        self._has_removed_drafts = False
+        try:
+            parts = urlsplit(url)
+            self._root = f"{parts.path.rstrip('/')}/{cluster}/"
+            self._client: Any = Client(f"hdfs://{parts.netloc}" if parts.netloc else None)
+        except (OSError, RuntimeError, ValueError) as error:
+            raise ConfigError("store", f"{url}: {error}. Write hdfs://namenode:8020/path") from None
+
+    def put(self, key: str, data: bytes) -> PutResult:
+        with self._path("put", key) as path:
+            try:
+                self._write(path, data, overwrite=False)
+            except FileExistsError:
+                with self._client.read(path) as file:
+                    if len(file) != len(data) or file.readall() != data:
+                        raise ObjectConflict("put", key, "it holds other bytes already") from None
+                return PutResult.ALREADY_THERE
+        return PutResult.CREATED
+
+    def replace(self, key: str, data: bytes) -> None:
+        with self._path("replace", key) as path:
+            self._write(path, data, overwrite=True)
+
+    def get(self, key: str, *, size_max: int) -> bytes:
+        with self._path("get", key) as path, self._client.read(path) as file:
+            if len(file) > size_max:
+                raise ObjectCorrupt("get", key, f"it has more than {size_max} bytes")
+            return bytes(file.readall())
+
+    def get_range(self, key: str, offset: int, length: int) -> bytes:
+        with self._path("get", key) as path, self._client.read(path) as file:
+            if offset + length > len(file):
+                raise ObjectCorrupt("get", key, f"it has fewer than {offset + length} bytes")
+            return bytes(file.read_range(offset, length)) if length else b""
+
+    def size(self, key: str) -> int:
+        with self._path("get", key) as path:
+            return int(self._client.get_file_info(path).length)
+
+    def list(self, prefix: str) -> Iterator[str]:
+        folder = self._root + check_prefix(prefix).rpartition("/")[0]
+        with _store_errors("list", prefix):
+            keys = [file.path.removeprefix(self._root) for file in self._files_in(folder.rstrip("/"))]
+        return iter(sorted(key for key in keys if key.startswith(prefix) and not key.startswith(".")))
+
+    def delete(self, key: str) -> None:
+        with self._path("delete", key) as path:
+            self._client.delete(path)
+
+    def _files_in(self, folder: str) -> Iterator[Any]:
+        with suppress(FileNotFoundError):  # folders are never deleted, so only this one can be missing
+            yield from (entry for entry in self._client.list_status(folder, recursive=True) if not entry.isdir)
+
+    def _write(self, path: str, data: bytes, *, overwrite: bool) -> None:
+        self._remove_old_drafts()
+        draft = f"{self._root}{_DRAFTS}/{secrets.token_hex(8)}"
+        self._client.mkdirs(path.rpartition("/")[0], permission=0o700, create_parent=True)
+        try:
+            with self._client.create(draft) as file:
+                if data:
+                    file.write(data)
+                    file.hsync()
+            self._client.rename(draft, path, overwrite=overwrite)
+        except (OSError, RuntimeError):
+            with suppress(OSError, RuntimeError):
+                self._client.delete(draft)
+            raise
+
+    def _remove_old_drafts(self) -> None:
+        if self._has_removed_drafts:
+            return
+        self._client.mkdirs(self._root + _DRAFTS, permission=0o700, create_parent=True)
+        for draft in self._files_in(self._root + _DRAFTS):
+            if draft.modification_time / 1000 < time.time() - _DRAFT_SECONDS_MAX:
+                self._client.delete(draft.path)
+        self._has_removed_drafts = True
+
+    @contextmanager
+    def _path(self, operation: str, key: str) -> Iterator[str]:
+        with _store_errors(operation, key):
+            yield self._root + check_key(operation, key)
+
+
+@contextmanager
+def _store_errors(operation: str, key: str) -> Iterator[None]:
+    try:
+        yield
+    except (OSError, RuntimeError) as error:
+        if operation == "get" and isinstance(error, FileNotFoundError):
+            raise ObjectMissing(operation, key, "no such file") from None
+        raise StoreError(operation, key, str(error), definite=operation in {"get", "list"}) from error
