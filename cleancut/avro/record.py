@@ -14,7 +14,7 @@ from collections.abc import Callable, Mapping
 from functools import lru_cache
 from io import BytesIO
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, ClassVar, Final, Self, TypeAlias
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Self, TypeAlias, cast
 
 import msgspec
 
@@ -42,8 +42,8 @@ class _Schema:
         self.named: dict[str, Any] = {}
         try:
             declared = json.loads(text)
-            self.parsed: Any = fastavro.parse_schema(declared, self.named)
-            self.fields = {field["name"]: field for field in self.parsed["fields"]}
+            self.parsed = cast("dict[str, Any]", fastavro.parse_schema(declared, self.named))
+            self.fields: dict[str, Any] = {field["name"]: field for field in self.parsed["fields"]}
         except Exception as error:  # noqa: BLE001 - fastavro's errors have no common base
             raise ValueError(f"this is not the Avro schema of a record: {describe(error)}") from None
         self.packed = zlib.compress(json.dumps(declared, separators=(",", ":"), sort_keys=True).encode())

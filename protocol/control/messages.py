@@ -38,6 +38,7 @@ from protocol.control.rules import Clearance, VerdictState
 from protocol.control.same_version import PROTOCOL_VERSION
 from protocol.control.tasks import TaskControl, TaskRequest
 from protocol.control.triggers import Triggers
+from protocol.control.work import Work
 from protocol.control.written import NOTHING_WRITTEN, Written
 from protocol.epochs.suspension import SuspendedPart
 from protocol.errors import MalformedFrame, printable
@@ -137,6 +138,8 @@ class Heartbeat(Control, frozen=True, kw_only=True, tag="heartbeat"):
     """Its agents have workspaces, so it is asked to save outside edits before a triggered epoch."""
     load: LoadReport | msgspec.UnsetType = msgspec.UNSET
     """Set once per `protocol.control.load.REPORT_NS`."""
+    work: Work | msgspec.UnsetType = msgspec.UNSET
+    """Unset if it has none. For display."""
 
 
 class RenewLease(Control, frozen=True, kw_only=True, tag="renew-lease"):

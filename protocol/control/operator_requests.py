@@ -124,6 +124,8 @@ class ProbeTasks(msgspec.Struct, frozen=True, kw_only=True, tag="probe-tasks"):
     tokens: tuple[str, ...]
     details: bool = False
     """Count all messages, and list questions and failures. Otherwise one pending message is enough."""
+    counts_only: bool = False
+    """With `details`: leave out the questions and failures, which would be too large for many tasks."""
     agent: str = ""
     """See `TaskReport.settled`."""
     acknowledged: tuple[str, ...] = ()

@@ -2,15 +2,21 @@
 
 from __future__ import annotations
 
-import msgspec
+from typing import TYPE_CHECKING
 
-from protocol.control.tasks import TaskCounts, TaskFailure, TaskQuestion, UnsettledStep
+import msgspec
+from msgspec.structs import replace
+
+from protocol.control.tasks import TaskCounts, TaskFailure, TaskQuestion, UnsettledStep, sum_counts
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
 
 
 class LocalWork(msgspec.Struct, kw_only=True, omit_defaults=True):
     """One task's pending work at one participant."""
 
-    counts: TaskCounts = msgspec.field(default_factory=TaskCounts)
+    kinds: dict[str, TaskCounts] = {}
     has_input: bool = False
     """An agent here has received an input whose idempotency key is the task's token."""
     roots: list[str] = []
@@ -22,11 +28,36 @@ class LocalWork(msgspec.Struct, kw_only=True, omit_defaults=True):
     unsettled: list[UnsettledStep] = []
     failures: list[TaskFailure] = []
 
+    @property
+    def counts(self) -> TaskCounts:
+        """The sum over all kinds."""
+        return sum_counts(self.kinds.values())
+
+    def counts_at(self, agent: str) -> TaskCounts:
+        """Return the counts of an agent's kind, which the caller may change."""
+        kind = agent.partition("/")[0]
+        if kind not in self.kinds:
+            self.kinds[kind] = TaskCounts()
+        return self.kinds[kind]
+
+
+def counts_by_kind(recorded: Mapping[str, TaskCounts], parts: Sequence[LocalWork]) -> dict[str, TaskCounts]:
+    """Combine a task's finished messages from the history with those that participants hold."""
+    kinds = {}
+    for kind in sorted({*recorded, *(kind for part in parts for kind in part.kinds)}):
+        held = sum_counts(part.kinds[kind] for part in parts if kind in part.kinds)
+        past = recorded.get(kind, TaskCounts())
+        # A dead letter is in both.
+        kinds[kind] = replace(held, done=past.done, cancelled=past.cancelled, failed=max(held.failed, past.failed))
+    return kinds
+
 
 class TaskReport(msgspec.Struct, kw_only=True, omit_defaults=True):
     """What one participant has of the requested tasks. Agents keep running while it is collected."""
 
     tasks: dict[str, LocalWork] = {}
+    undoable_kinds: list[str] = []
+    """The kinds that have ``undo=``."""
     sending: bool = False
     """Messages of any task may be in flight from this participant."""
     settled: bool = False

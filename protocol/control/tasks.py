@@ -6,7 +6,7 @@ A *task* is everything that one input causes: all messages with the same `Envelo
 # No postponed annotations here: msgspec would compile each of them at every start.
 # ruff: noqa: RUF012 - msgspec copies empty defaults
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any, Final, Literal, TypeAlias
 
 import msgspec
@@ -105,9 +105,9 @@ class TaskCounts(JsonStruct, kw_only=True):
     cancelled: int = 0
     """Dropped or interrupted by a cancellation."""
     running: int = 0
-    """In a turn, which may be waiting or paused."""
+    """In a turn, which may be paused, or wait for something other than a limit."""
     queued: int = 0
-    """Waiting for their turn, or for their next attempt."""
+    """Waiting for their turn, for a limit, or for their next attempt."""
     timers: int = 0
     """Timers that have not fired. Those of sleeping agents are counted from an epoch, once no other work is left."""
 
@@ -115,6 +115,12 @@ class TaskCounts(JsonStruct, kw_only=True):
     def pending(self) -> int:
         """How many messages are still to be handled."""
         return self.running + self.queued + self.timers
+
+
+def sum_counts(parts: Iterable[TaskCounts]) -> TaskCounts:
+    """Add up counts, field by field."""
+    totals = map(sum, zip(*map(msgspec.structs.astuple, parts), strict=True))
+    return TaskCounts(**dict(zip(TaskCounts.__struct_fields__, totals, strict=False)))
 
 
 class TaskUsage(JsonStruct):
@@ -222,6 +228,10 @@ class TaskStatus(JsonStruct, kw_only=True):
     """The task's labels."""
     counts: TaskCounts = msgspec.field(default_factory=TaskCounts)
     """Its messages, by state."""
+    kinds: dict[str, TaskCounts] = {}
+    """The same, by the kind of the receiving agent. Messages in flight are left out."""
+    undoable: bool = False
+    """It has a finished turn, and the kind at which it started has ``undo=``."""
     turns: int = 0
     """The number of its turns in the history."""
     usage: TaskUsage = msgspec.field(default_factory=TaskUsage)

@@ -20,6 +20,8 @@ from protocol.ports import ObjectStore, map_parallel
 
 TASK_TURNS_MAX: Final = 2_000
 """The largest page of a task's turns."""
+_TaskBlock = tuple[Segment, int, dict[str, Tally | None]]
+"""A block, and the stored tally of each task that has records in it."""
 _READ_BATCH: Final = 32
 """Number of segments or blocks read in parallel before checking whether there are enough results."""
 _ATTEMPTS: Final = 5
@@ -94,32 +96,51 @@ class HistoryReader:
 
     def tallies(self, origin: str) -> list[Tally]:
         """Return tallies that cover all records of a task. Only blocks without a usable stored one are decoded."""
-        return self._retried(lambda: self._tallies(origin))
+        return self.tallies_of([origin])[origin]
 
-    def _tallies(self, origin: str) -> list[Tally]:
+    def tallies_of(self, origins: Sequence[str]) -> dict[str, list[Tally]]:
+        """Like `tallies`, for several tasks. No block is decoded twice."""
+        by_task: dict[str, list[Tally]] = {origin: [] for origin in origins}
+        for origin, tally in self._retried(lambda: self._tallies(origins)):
+            by_task[origin].append(tally)
+        return by_task
+
+    def _tallies(self, origins: Sequence[str]) -> list[tuple[str, Tally]]:
         listed, tombstone_segments = self._list()
         tombstones = [*self._tombstones, *self._read_parallel(self._all_of, tombstone_segments)]
         segments = self._read_parallel(lambda entry: [self._open(entry)], listed)
         self.line = Lineage(self._links)
         hidden = hidden_by(tombstones, self.line)
 
-        def tally(turns: Iterable[Turn]) -> Tally:
-            return tally_of(turn for turn in turns if turn.message.origin == origin and not is_hidden(turn, hidden))
+        def tally(turns: Iterable[Turn], wanted: Iterable[str]) -> list[tuple[str, Tally]]:
+            by_task: dict[str, list[Turn]] = {origin: [] for origin in wanted}
+            for turn in turns:
+                if turn.message.origin in by_task and not is_hidden(turn, hidden):
+                    by_task[turn.message.origin].append(turn)
+            return [(origin, tally_of(records)) for origin, records in by_task.items()]
 
-        def stored(segment: Segment) -> list[tuple[Tally | None, Segment, int]]:
-            blocks = sorted(segment.blocks_with((hash_of(origin),)))
+        def locate(segment: Segment) -> list[_TaskBlock]:
+            by_block: dict[int, list[str]] = {}
+            for origin in origins:
+                for block in segment.blocks_with((hash_of(origin),)):
+                    by_block.setdefault(block, []).append(origin)
             # A stored tally may include the turns of an agent that has been forgotten since.
-            stale = segment.blocks_with(map(hash_of, hidden)) if blocks else set()
-            results = []
-            for block in blocks:
+            stale = segment.blocks_with(map(hash_of, hidden)) if by_block else set()
+            located = []
+            for block, tasks in sorted(by_block.items()):
                 summary = None if block in stale else segment.summary(block)
-                results.append((None if summary is None else stored_tally(summary.tallies, origin), segment, block))
-            return results
+                stored = b"" if summary is None else summary.tallies
+                located.append((segment, block, {origin: stored_tally(stored, origin) for origin in tasks}))
+            return located
 
-        found = self._read_parallel(stored, segments)
-        missing = [partial(segment.turns, block) for known, segment, block in found if known is None]
-        decoded = self._read_parallel(lambda read: [tally(read())], missing)
-        return [*(known for known, _, _ in found if known is not None), *decoded, tally(self._unstored)]
+        def decode(located: _TaskBlock) -> list[tuple[str, Tally]]:
+            segment, block, tallies = located
+            return tally(segment.turns(block), [origin for origin, stored in tallies.items() if stored is None])
+
+        blocks = self._read_parallel(locate, segments)
+        known = [(origin, stored) for _, _, tallies in blocks for origin, stored in tallies.items() if stored]
+        decoded = self._read_parallel(decode, [located for located in blocks if None in located[2].values()])
+        return [*known, *decoded, *tally(self._unstored, origins)]
 
     def edges(self) -> Edges:
         """Count messages by sender kind and receiver kind, over all segments."""

@@ -18,13 +18,16 @@ from zlib import crc32
 
 import msgspec
 
-from protocol.calls import ANSWER_TYPE, CALL
+from protocol.calls import ANSWER_TYPE, CALL, REJECTED
+from protocol.control.tasks import CANCELLED, TaskCounts
 from protocol.envelope import OUTSIDE, starts_task
 from protocol.epochs.journal import INCLUDES, SEND, USED, note_in
 from protocol.headers import labels_in
-from protocol.history.records import COMMITTED, FILES, NOTES, REDONE, UNDONE, Lineage, Turn, as_note
+from protocol.history.records import COMMITTED, DROPPED, FILES, NOTES, REDONE, UNDONE, Lineage, Turn, as_note
 from protocol.history.summaries import DONE, FAILED, STATES, state_of
 
+FAILURES: Final = ("dead-letter", DROPPED, REJECTED, "stopped")
+"""The outcomes of failed messages."""
 _TALLIES_MAX: Final = 32
 """A task gets a stored tally if it has several records in a block, and at least one in this many."""
 _NEVER: Final = 1 << 63
@@ -55,6 +58,8 @@ class Row(msgspec.Struct, array_like=True, frozen=True, order=True, gc=False):
     commits: int
     outcome: str
     state: str
+    kind: str = ""
+    """The agent's kind. Data formats before 6 lack it."""
 
 
 class Tally(msgspec.Struct, array_like=True, gc=False):
@@ -95,6 +100,18 @@ class Totals(msgspec.Struct, kw_only=True):
     local: bool
     """It is one input, all of whose turns so far are known, and have caused no other message."""
 
+    def counts_by_kind(self) -> dict[str, TaskCounts]:
+        """Count its finished messages."""
+        outcomes = Counter(map(attrgetter("kind", "outcome"), self.latest.values()))
+        return {
+            kind: TaskCounts(
+                done=outcomes[kind, COMMITTED],
+                cancelled=outcomes[kind, CANCELLED],
+                failed=sum(outcomes[kind, outcome] for outcome in FAILURES),
+            )
+            for kind, _ in outcomes
+        }
+
 
 _encode: Final = msgspec.msgpack.Encoder().encode
 _decode_tallies: Final = msgspec.msgpack.Decoder(dict[str, msgspec.Raw]).decode
@@ -112,9 +129,12 @@ def encode_tallies(turns: Sequence[Turn]) -> bytes:
 
 
 def stored_tally(tallies: bytes, task: str) -> Tally | None:
-    """Find one task in the result of `encode_tallies`."""
+    """Find one task in the result of `encode_tallies`. An old tally without kinds counts as missing."""
     encoded = _decode_tallies(tallies).get(task) if tallies else None
-    return None if encoded is None else _decode_tally(encoded)
+    if encoded is None:
+        return None
+    tally = _decode_tally(encoded)
+    return None if tally.rows and not tally.rows[0].kind else tally
 
 
 def message_key(turn: Turn) -> int:
@@ -148,7 +168,10 @@ def tally_of(turns: Iterable[Turn]) -> Tally:
         if outcome not in _NOT_COUNTED:
             state = DONE if outcome == COMMITTED else state_of(turn)
             key = message_key(turn)
-            tally.rows.append(Row(turn.incarnation, turn.after, turn.number, key, message.commits, outcome, state))
+            kind = message.target.partition("/")[0]
+            tally.rows.append(
+                Row(turn.incarnation, turn.after, turn.number, key, message.commits, outcome, state, kind)
+            )
     return tally
 
 

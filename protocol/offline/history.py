@@ -11,6 +11,7 @@ import msgspec
 from msgspec import UNSET, UnsetType
 
 from protocol.calls import ANSWER_TYPE, CALL, UNDO_FIELD, decode_answer
+from protocol.control.tasks import TaskCounts
 from protocol.envelope import Envelope
 from protocol.epochs.contents import decode_value
 from protocol.epochs.course import IN_DOUBT, RECORDED, RESOLVED, SETTLED, Course
@@ -236,6 +237,8 @@ class Task(msgspec.Struct, kw_only=True):
     """The number of finished turns, without those that were rolled back."""
     outcomes: dict[str, int] = {}
     """How many of its messages have each ``outcome`` as their latest. An undo or redo counts separately."""
+    kinds: dict[str, TaskCounts] = {}
+    """Its finished messages, by the kind of the receiving agent."""
     turns: list[Turn]
     """One page. Each turn is followed by those of the page that it has caused. Open turns are on the last page."""
     more: bool
@@ -338,6 +341,7 @@ class Lookup:
             usage=totals.usage,
             turn_count=totals.turns,
             outcomes=dict(totals.outcomes),
+            kinds=totals.counts_by_kind(),
             turns=_tree(turns, reader.line),
             more=more or self.truncated,
             after=turns[-1].number if more else None,
@@ -349,6 +353,12 @@ class Lookup:
         reader = self._reader(self.unstored)
         tallies = reader.tallies(token)
         return totals_of(tallies, (), reader.line), self.missing(reader)
+
+    def counts_by_kind(self, tokens: Sequence[str]) -> dict[str, dict[str, TaskCounts]]:
+        """Count the finished messages of several tasks."""
+        reader = self._reader(self.unstored)
+        by_task = reader.tallies_of(tokens)
+        return {token: totals_of(tallies, (), reader.line).counts_by_kind() for token, tallies in by_task.items()}
 
     def graph(self) -> Graph:
         """Return the message flow between agent kinds."""

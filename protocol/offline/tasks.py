@@ -8,6 +8,7 @@ from typing import Final
 
 import msgspec
 
+from protocol.control.tasks import TaskCounts
 from protocol.errors import ConfigError, LimitExceeded
 from protocol.headers import label_headers, labels_in
 from protocol.history.records import DROPPED, WAITING, as_note
@@ -18,7 +19,7 @@ from protocol.offline.history import Lookup, Unanswered, shown_turn
 from protocol.task_selection import TaskSelection
 
 _LABEL: Final = "label."
-_NAMES: Final = ("state", "status", "kind", "prefix", "since_ms", "until_ms", "before", "limit")
+_NAMES: Final = ("state", "status", "kind", "prefix", "since_ms", "until_ms", "before", "limit", "progress")
 _LISTED_STATES: Final = (*STATES, "paused")
 _REASON_CHARS_MAX: Final = 500
 
@@ -46,6 +47,10 @@ class ListedTask(msgspec.Struct, kw_only=True):
     """The question or the error, cut after 500 characters."""
     status: str = ""
     """If the input has started a workflow: its latest ``ctx.set_status``."""
+    kinds: dict[str, TaskCounts] = {}
+    """With ``progress``: its messages, by the kind of the receiving agent."""
+    retryable: int = 0
+    """With ``progress``: how many of them have failed and can be retried."""
     cursor: str
     """Its position in the list."""
 
@@ -129,7 +134,7 @@ def query_of(selection: TaskSelection) -> TaskQuery:
     return parse_task_query({"state": selection.state, "kind": selection.kind, "prefix": selection.prefix, **labels})
 
 
-def list_tasks(lookup: Lookup, wanted: TaskQuery) -> TaskList:
+def list_tasks(lookup: Lookup, wanted: TaskQuery, *, progress: bool = False) -> TaskList:
     """A page of tasks. It blocks, and raises `StoreError`."""
     wanted = msgspec.structs.replace(wanted, overrides=lookup.overrides)
     present = [as_note(turn) for turn in lookup.unstored if turn.outcome == "open"]
@@ -140,6 +145,10 @@ def list_tasks(lookup: Lookup, wanted: TaskQuery) -> TaskList:
     rows = [row for row in rows if wanted.status in {"", row.status}]
     # The index also has the labels that a send has added within its task.
     rows = [row for row in rows if wanted.labels.items() <= row.labels.items()]
+    if progress and rows:
+        counts = lookup.counts_by_kind([row.token for row in rows])
+        for row in rows:
+            row.kinds = counts[row.token]
     return TaskList(tasks=rows, more=before is not None, before=before, unanswered=lookup.missing(reader))
 
 

@@ -107,16 +107,16 @@ def test_batches_are_paused_cancelled_retried_and_approved_within_the_quota(open
         assert (len(model.documents), published()) == (CONCURRENCY, [])
 
         tab.press("Resume")
-        tab.shows(f"{DOCUMENTS - 1} of {DOCUMENTS + 1} messages done")
+        tab.shows(f"document: {DOCUMENTS - 2} of {DOCUMENTS} done")
         tab.shows("the model is overloaded", tab.card("Progress"))
         model.has_outage = False
         tab.press("Retry failed")
         tab.confirm("Retry failed")
-        tab.shows(f"{DOCUMENTS} of {DOCUMENTS + 1} messages done")
+        tab.shows(f"document: {DOCUMENTS - 1} of {DOCUMENTS} done")
         assert not any("confidential" in summary for summary in published())
         tab.press("Yes")
         tab.confirm("Send the answer")
-        tab.shows(f"{DOCUMENTS + 1} of {DOCUMENTS + 1} messages done")
+        tab.shows(f"document: {DOCUMENTS} of {DOCUMENTS} done")
 
     tokens = sum(len(prompt) // 4 + 20 for prompt in set(model.documents))
     assert f"done: {DOCUMENTS + 1} messages handled, 0 failed, {tokens} tokens" in north.read()

@@ -42,11 +42,14 @@ def _total(counts: dict[str, int]) -> int:
     return counts["done"] + sum(counts[name] for name in _COUNTS)
 
 
+def _format_counts(counts: dict[str, int]) -> str:
+    others = (f"{counts[name]:,} {text}" for name, text in _COUNTS.items() if counts[name])
+    return ", ".join((f"{counts['done']:,} of {_total(counts):,} messages done", *others))
+
+
 def progress_text(status: Any) -> str:
     """``1,200 of 2,001 messages done, 3 failed, 798 queued``. The total grows as turns send more."""
-    counts = status["counts"]
-    others = (f"{counts[name]:,} {text}" for name, text in _COUNTS.items() if counts[name])
-    progress = ", ".join((f"{counts['done']:,} of {_total(counts):,} messages done", *others))
+    progress = _format_counts(status["counts"])
     # Only an operator can end these waits, so whoever watches the progress must learn of them.
     blockers = [f"limit {wait['limit']} is paused" for wait in status["limits"] if wait["blocked_by"] == "paused"]
     if status["unsettled"]:
@@ -66,8 +69,10 @@ def print_status(status: Any) -> None:
     if status["state"] in {"failed", "cancelled"} and not status["finished"]:
         state += ", not finished yet"
     say(f"task {status['token']}: {state}")
+    kinds = status.get("kinds", {})
     pairs = {
         "progress": progress_text(status),
+        **{f"at {kind}": _format_counts(counts) for kind, counts in kinds.items() if len(kinds) > 1},
         "labels": format_labels(status["labels"]),
         "started": status["began_ms"] and format_time(int(status["began_ms"])),
         "duration": status["began_ms"] and format_duration(max(0.1, status["duration_ms"])),

@@ -58,6 +58,7 @@ from coordinator.runtime.api.tasks import add_task_routes
 from coordinator.runtime.api.through_leader import LeaderRouter
 from coordinator.runtime.api.undo import add_undo_routes
 from coordinator.runtime.api.watchdogs import add_watchdog_route
+from coordinator.runtime.api.work import add_work_route
 from coordinator.runtime.http.access import ROLE_KEY, AccessCounts, access_middleware, name_of
 from coordinator.runtime.http.audit import Audit
 from coordinator.runtime.http.command_log import CommandLog
@@ -472,5 +473,6 @@ def build_app(service: RunningCoordinator) -> web.Application:
     add_limit_routes(app, service, reader)
     add_balancing_routes(app, service)
     add_source_routes(app, service, reader)
+    add_work_route(app, service, reader)
     add_page(app)
     return app

@@ -16,7 +16,7 @@ from coordinator.runtime.api.operator_requests import QueryResult, document_of
 from coordinator.runtime.api.routing import checked_agent
 from coordinator.runtime.http.errors import ApiError, json_answer, query_number
 from coordinator.runtime.http.named_tokens import may_reach
-from protocol.control.operator_requests import ReadHistory, ReadRecords
+from protocol.control.operator_requests import ProbeTasks, ReadHistory, ReadRecords
 from protocol.control.tasks import controlled_states
 from protocol.limits import CONSULT_ROWS_MAX
 from protocol.system.folder import COORDINATOR_NAME, LOCAL_NAME, local_root
@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from coordinator.runtime.api.operator_requests import OperatorRequests
     from coordinator.runtime.api.running import RunningCoordinator
     from protocol.offline.history import Lookup
+    from protocol.offline.tasks import TaskList
 
 READ_SECONDS_MAX: Final = 20.0
 _TURN_ON: Final = "`cleancut policy set --keep-history 30d` turns it on"
@@ -123,6 +124,7 @@ class HistoryRoutes:
             until_ms: Likewise, at or before this time.
             limit: Page size, up to 1,000. Default: 50.
             before: The cursor from the page before.
+            progress: ``1``: also count each task's messages.
 
         Returns:
             `protocol.offline.tasks.TaskList`.
@@ -137,12 +139,29 @@ class HistoryRoutes:
             return passed
         if not self._service.ledger.policy.keep_history_ns:
             raise ApiError(409, "no-history", "this cluster keeps no history", _TURN_ON)
-        tasks = await self._read(ReadRecords(tasks=True), lambda lookup: list_tasks(lookup, wanted))
+        progress = request.query.get("progress") in {"1", "true"}
+        tasks = await self._read(ReadRecords(tasks=True), lambda lookup: list_tasks(lookup, wanted, progress=progress))
         tasks.tasks = [task for task in tasks.tasks if may_reach(request, task.agent)]
         for task in tasks.tasks:
             if task.at and not may_reach(request, task.at):
                 task.at = task.reason = ""
+        if progress and self._service.leads:
+            await self._add_pending(tasks)
         return json_answer(msgspec.to_builtins(tasks))
+
+    async def _add_pending(self, page: TaskList) -> None:
+        """Add the messages that participants hold to the counts from the history."""
+        from coordinator.runtime.tasks.members import probe, work_of
+        from protocol.control.task_reports import counts_by_kind
+        from protocol.offline.history import Unanswered
+
+        tokens = tuple(task.token for task in page.tasks)
+        answers = await probe(self._service.driver, ProbeTasks(tokens=tokens, details=True, counts_only=True))
+        page.unanswered += [Unanswered("progress", why) for why in answers.unanswered]
+        for task in page.tasks:
+            parts = work_of(answers, task.token)
+            task.kinds = counts_by_kind(task.kinds, parts)
+            task.retryable = sum(part.counts.failed for part in parts)
 
     async def graph(self, request: web.Request) -> web.Response:
         """Show which kinds of agents send messages to which. Empty if the cluster keeps no history.

@@ -25,6 +25,7 @@ from coordinator.runtime.participants.command_encoder import CommandEncoder
 from coordinator.runtime.participants.inputs import Inputs
 from coordinator.runtime.participants.requests import ParticipantRequests
 from coordinator.runtime.participants.waiting_agents import WaitingAgents
+from coordinator.runtime.participants.work_history import WorkHistory
 from protocol.control.alerts import BLOCKED_LOOP, Alert, Alerts
 from protocol.control.answered import AnsweredCalls
 from protocol.control.messages import (
@@ -44,6 +45,7 @@ from protocol.control.messages import (
     decode_from_participant,
     encode_control,
 )
+from protocol.control.work import Work
 from protocol.errors import MalformedFrame
 from protocol.keys import is_named
 from protocol.lazy import LazyModule
@@ -246,6 +248,7 @@ class ParticipantHub:
         """Outside input on its way to participants."""
         self.waiting = WaitingAgents()
         """Agents that wait for somebody's decision."""
+        self.work = WorkHistory()
         self.answered = AnsweredCalls()
         """Calls that have been answered, here or directly by a host, but are not in an epoch yet."""
         self.answered_now: Callable[[], AnsweredCalls] = lambda: self.answered
@@ -373,6 +376,10 @@ class ParticipantHub:
     def with_workspaces(self) -> dict[int, str]:
         """The connected participants that may have workspaces, by session."""
         return {session: link.participant for session, link in self._by_session.items() if link.workspaces}
+
+    def work_peaks(self) -> list[tuple[int, Work]]:
+        """See `WorkHistory.peaks`."""
+        return self.work.peaks(self._clock())
 
     def sources_of(self, session: int) -> tuple[SplitStatus, ...] | None:
         """Return the splits that a session reads, or None if it has not reported."""
@@ -514,6 +521,7 @@ class ParticipantHub:
         self._encoder.forget(connection.id)
         if self._by_session.get(connection.session) is connection:
             del self._by_session[connection.session]
+            self.work.remove(connection.session)
             self.asks.session_lost(connection.session)
         self._listener.connection_lost(connection.id, (connection.closing or (0, ""))[1] or "closed by the peer")
 
@@ -606,6 +614,8 @@ class ParticipantHub:
             self._take_alerts(connection, message.alerts)
             connection.restart = message.restart or None
             connection.sources = (message.sources or ())[:SPLITS_LISTED_MAX]
+            if self._by_session.get(connection.session) is connection:
+                self.work.report(connection.session, message.work or Work(), self._clock())
             connection.ending = message.ending
             connection.workspaces = message.workspaces
         self._listener.message_arrived(connection.id, message)

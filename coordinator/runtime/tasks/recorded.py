@@ -8,7 +8,6 @@ import msgspec
 from msgspec.structs import replace
 
 from coordinator.runtime.tasks.aftermath import (
-    FAILURES,
     deleted_timers,
     effects_in,
     failures_in,
@@ -20,7 +19,7 @@ from protocol.control.tasks import CANCELLED, DeletedTimer, TaskCounts, TaskEffe
 from protocol.errors import SnapshotError, describe
 from protocol.history.reader import HistoryReader
 from protocol.history.summaries import FAILED
-from protocol.history.totals import Totals, message_key
+from protocol.history.totals import FAILURES, Totals, message_key
 from protocol.limits import TASK_ITEMS_SHOWN_MAX
 from protocol.offline.history import Lookup
 from protocol.storage.listing import list_sizes
@@ -42,7 +41,7 @@ class Recorded(msgspec.Struct, kw_only=True):
     roots: list[str] = []
     """The targets of its messages for which `starts_task` holds."""
     labels: dict[str, str] = {}
-    counts: TaskCounts = msgspec.field(default_factory=TaskCounts)
+    kinds: dict[str, TaskCounts] = {}
     usage: TaskUsage = msgspec.field(default_factory=TaskUsage)
     began_ms: float = 0.0
     ended_ms: float = 0.0
@@ -115,17 +114,12 @@ def _add_cancellation(recorded: Recorded, lookup: Lookup, token: str) -> None:
 def _summarize(lookup: Lookup, totals: Totals, unanswered: list[str]) -> Recorded:
     if not totals.turns:
         return Recorded(unanswered=unanswered)
-    outcomes = totals.outcomes
     return Recorded(
         turns=totals.turns,
         state=totals.state or "",
         roots=totals.roots,
         labels=totals.labels,
-        counts=TaskCounts(
-            done=outcomes["committed"],
-            cancelled=outcomes["cancelled"],
-            failed=sum(outcomes[outcome] for outcome in FAILURES),
-        ),
+        kinds=totals.counts_by_kind(),
         usage=TaskUsage(totals.usage.input_tokens, totals.usage.output_tokens, totals.usage.cost),
         began_ms=totals.began_ms,
         ended_ms=totals.ended_ms,

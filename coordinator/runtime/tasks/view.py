@@ -6,7 +6,8 @@ from collections import Counter
 from typing import TYPE_CHECKING
 
 from coordinator.runtime.tasks.members import has_pending, work_of
-from protocol.control.tasks import CANCELLED, PAUSED, RESUMED, TaskCounts, TaskStatus
+from protocol.control.task_reports import counts_by_kind
+from protocol.control.tasks import CANCELLED, PAUSED, RESUMED, TaskCounts, TaskStatus, sum_counts
 from protocol.history.records import RUNNING, UNDONE, WAITING
 from protocol.history.summaries import DONE, FAILED
 from protocol.limits import TASK_ITEMS_SHOWN_MAX
@@ -70,13 +71,16 @@ class TaskView:
         """Build the status. `control` is the task's entry in the ledger."""
         recorded = self.recorded
         parts = self.parts
+        counts, kinds = self._counts()
         return TaskStatus(
             token=self.token,
             state=self._state(control),
             finished=self.finished,
             agent=next(iter(self.roots), ""),
             labels=self._labels(),
-            counts=self._counts(),
+            counts=counts,
+            kinds=kinds,
+            undoable=self._is_undoable(),
             turns=recorded.turns,
             usage=recorded.usage,
             began_ms=recorded.began_ms,
@@ -109,21 +113,22 @@ class TaskView:
             return recorded.deleted_timers
         return recorded.deleted_timers + [timer for timer in recorded.pending_timers if control.covers(timer.agent)]
 
-    def _counts(self) -> TaskCounts:
-        counts = TaskCounts(
-            done=self.recorded.counts.done,
-            cancelled=self.recorded.counts.cancelled,
-            failed=max(self.recorded.counts.failed, self.retryable),
-            running=sum(part.counts.running for part in self.parts),
-            queued=sum(part.counts.queued for part in self.parts),
-            timers=sum(part.counts.timers for part in self.parts),
-        )
+    def _counts(self) -> tuple[TaskCounts, dict[str, TaskCounts]]:
+        """Return the counts in all, and by kind."""
+        kinds = counts_by_kind(self.recorded.kinds, self.parts)
+        counts = sum_counts(kinds.values())
         if self.verdict is not None and not counts.pending:
             remaining = self.verdict.remaining
             counts.queued = remaining.messages
             counts.timers = sum(remaining.timers.values())
             counts.failed = max(counts.failed, remaining.dead_letters)
-        return counts
+            for agent, timers in remaining.timers.items():
+                kinds.setdefault(agent.partition("/")[0], TaskCounts()).timers += timers
+        return counts, kinds
+
+    def _is_undoable(self) -> bool:
+        kinds = {kind for report in self.answers.reports for kind in report.undoable_kinds}
+        return any(root.partition("/")[0] in kinds for root in self.recorded.roots)
 
     def _state(self, control: TaskControl | None) -> str:
         if control is not None:

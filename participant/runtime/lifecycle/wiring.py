@@ -295,6 +295,7 @@ class Wiring(ABC):
             self._local_tasks = LocalTasks(
                 self.core,
                 requests=requests,
+                undoable_kinds=[cls.kind for cls in self.program.classes if cls.__cleancut_undo__],
                 waits=TaskWaits(self.core, requests, self.scheduler.calls),
                 scheduler=self.scheduler,
                 sleepers=self.sleepers,

@@ -13,18 +13,60 @@ const PARTS = [
   ["timers", "in timers", "plain"],
 ];
 
-const FAILED_OUTCOMES = ["dead-letter", "dropped", "rejected", "stopped"];
 const REASONS_MAX = 3;
 
 const sum = (values) => values.reduce((total, value) => total + (value ?? 0), 0);
 
-/** The counts as far as the history has them. A stopped program has no status. */
-export const recordedCounts = ({ outcomes, turns }) => ({
-  done: outcomes.committed ?? 0,
-  failed: sum(FAILED_OUTCOMES.map((outcome) => outcomes[outcome])),
-  cancelled: outcomes.cancelled,
-  queued: turns.filter((turn) => turn.outcome === "open").length,
-});
+const totalOf = (counts) => sum(PARTS.map(([key]) => counts[key]));
+const pendingOf = (counts) => sum([counts.running, counts.queued, counts.timers]);
+const doneText = (kind, counts) => `${kind}: ${formatNumber(counts.done ?? 0)} of ${formatNumber(totalOf(counts))} done`;
+
+export const hasPending = (kinds) => Object.values(kinds).some(pendingOf);
+
+/** The counts by kind as far as the history has them. A stopped program has no status. */
+export function recordedKinds(task) {
+  const kinds = new Map(Object.entries(task.kinds));
+  for (const turn of task.turns.filter(({ outcome }) => outcome === "open")) {
+    const [kind] = turn.agent.split("/");
+    kinds.set(kind, { ...kinds.get(kind), queued: (kinds.get(kind)?.queued ?? 0) + 1 });
+  }
+  return Object.fromEntries(kinds);
+}
+
+/** The API calls every unfinished task "running", even if none of its turns runs. */
+export function shownState(state, kinds = {}) {
+  const all = Object.values(kinds);
+  const isQueued = all.some((counts) => counts.queued) && !all.some((counts) => counts.running);
+  return state === "running" && isQueued ? "queued" : state;
+}
+
+/** Kinds with failures come first, then the largest. */
+const byImportance = (kinds) =>
+  Object.entries(kinds)
+    .filter(([, counts]) => totalOf(counts))
+    .sort(([, a], [, b]) => Boolean(b.failed) - Boolean(a.failed) || totalOf(b) - totalOf(a));
+
+const Bar = ({ kind, counts }) => html`
+  <div
+    class="progress"
+    role="progressbar"
+    aria-label=${doneText(kind, counts)}
+    aria-valuemin="0"
+    aria-valuemax=${totalOf(counts)}
+    aria-valuenow=${totalOf(counts) - pendingOf(counts)}
+  >
+    ${PARTS.filter(([key]) => counts[key]).map(
+      ([key, , tone]) => html`<i key=${key} class=${tone} style=${{ flexGrow: String(counts[key]) }} />`,
+    )}
+  </div>
+`;
+
+/** For a row of a list: the kind that shows best how far the task is. */
+export function BriefProgress({ kinds = {} }) {
+  const all = byImportance(kinds);
+  const [kind, counts] = all.find(([, entry]) => entry.done < totalOf(entry)) ?? all[0] ?? [];
+  return kind && html`<div class="small">${doneText(kind, counts)}</div><${Bar} kind=${kind} counts=${counts} />`;
+}
 
 /** The most common errors. Most failures of a batch have the same cause. */
 function Reasons({ failures }) {
@@ -42,33 +84,26 @@ function Reasons({ failures }) {
     );
 }
 
-export function Progress({ counts, status }) {
-  const parts = PARTS.filter(([key]) => counts[key]);
-  const total = sum(parts.map(([key]) => counts[key]));
-  const text = `${formatNumber(counts.done)} of ${plural(total, "message")} done`;
-  const legend = html`
-    <div class="legend">
-      ${parts.map(
-        ([key, word, tone]) => html`<span class=${tone}><i class="dot" />${formatNumber(counts[key])} ${word}</span>`,
-      )}
-    </div>
-  `;
+export function Progress({ kinds, status }) {
+  const caveat = hasPending(kinds) && html`<span class="dim small">Of the messages known so far</span>`;
   return html`
-    <${Card} title="Progress" tools=${legend}>
+    <${Card} title="Progress" tools=${caveat}>
       <div class="item">
-        <p><strong>${text}</strong>${!status?.finished && html`<span class="dim">, of those known so far</span>`}</p>
-        <div
-          class="progress"
-          role="progressbar"
-          aria-label=${text}
-          aria-valuemin="0"
-          aria-valuemax=${total}
-          aria-valuenow=${sum([counts.done, counts.failed, counts.cancelled])}
-        >
-          ${parts.map(
-            ([key, , tone]) => html`<i key=${key} class=${tone} style=${{ flexGrow: String(counts[key]) }} />`,
-          )}
-        </div>
+        ${byImportance(kinds).map(
+          ([kind, counts]) => html`
+            <div class="kind-progress">
+              <strong>${doneText(kind, counts)}</strong>
+              <div class="legend">
+                ${PARTS.filter(([key]) => counts[key]).map(
+                  ([key, word, tone]) => html`
+                    <span class=${tone}><i class="dot" />${formatNumber(counts[key])} ${word}</span>
+                  `,
+                )}
+              </div>
+            </div>
+            <${Bar} kind=${kind} counts=${counts} />
+          `,
+        )}
         ${status && html`<${Reasons} failures=${status.failures} />`}
       </div>
       ${status?.unanswered.map(
@@ -86,7 +121,7 @@ export function Controls({ status: { token, state, finished, failures } }) {
   const change = (action) => async () => `The task is ${(await post(action)).state}.`;
   const retry = async () => `Retried ${plural((await post("retry")).retried, "message")}.`;
   return html`
-    ${failures.length > 0 && html`
+    ${failures.some((failure) => failure.retryable) && html`
       <${ActionButton}
         key="retry"
         label="Retry failed"

@@ -17,11 +17,15 @@ export function stepName(step) {
   return questionText(unquoted(step.arguments) || summarize(step.question ?? "question"));
 }
 
+/** An open turn that has taken no time and has no steps has not started. */
+export const outcomeOf = (turn) =>
+  turn.outcome === "open" && !turn.took_ms && !turn.steps.length ? "queued" : turn.outcome;
+
 export const Outcome = ({ turn }) => html`
   ${turn.outcome !== "committed" && html`
     <${Badge}
-      word=${turn.decided_by ? `${turn.outcome} by ${turn.decided_by}` : turn.outcome}
-      tone=${toneOf(turn.outcome)}
+      word=${turn.decided_by ? `${turn.outcome} by ${turn.decided_by}` : outcomeOf(turn)}
+      tone=${toneOf(outcomeOf(turn))}
     />
   `}
   ${turn.undone && html`<${Badge} word="undone" />`}

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
+from participant.runtime.cluster.control.work_counter import WorkCounter
 from participant.runtime.cluster.operators.answers import OperatorAnswers
 from protocol.limits import WAITING_LISTED_MAX
 
@@ -60,6 +61,7 @@ class Heartbeats:
         self._replies = replies
         self._restart = restart
         self._sources = sources
+        self._work = WorkCounter(core, scheduler.admission)
 
     def message(self) -> Heartbeat | None:
         """The message that renews the lease; None: there is no lease."""
@@ -86,6 +88,8 @@ class Heartbeats:
             beat = msgspec.structs.replace(beat, sources=self._sources.status())
         if load := self._scheduler.load.poll(self._core.machine.router.shards, self._core.clock.now()):
             beat = msgspec.structs.replace(beat, load=load)
+        if any(work := self._work.count(waiting=count + questions)):
+            beat = msgspec.structs.replace(beat, work=work)
         if self._ending:
             beat = msgspec.structs.replace(beat, ending=True)
         if self._restart is not None:

@@ -21,7 +21,7 @@ from participant.agents.hosting.task_controls import TaskControls
 from participant.agents.scheduling import timers
 from participant.runtime.cluster.tasks.retries import retry_failed
 from participant.runtime.cluster.tasks.tally import Tally
-from protocol.control.task_reports import TaskReport
+from protocol.control.task_reports import LocalWork, TaskReport
 from protocol.control.tasks import CANCELLED, TASK_RESUMING_NS
 from protocol.envelope import task_of
 from protocol.errors import Refused
@@ -66,6 +66,7 @@ class LocalTasks:
         failures: Failures,
         gate: InputGate,
         turn_log: TurnLog | None,
+        undoable_kinds: list[str],
     ) -> None:
         self.requests = requests
         self.waits = waits
@@ -76,6 +77,7 @@ class LocalTasks:
         self._failures = failures
         self._gate = gate
         self._turn_log = turn_log
+        self._undoable_kinds = undoable_kinds
         self._controls = TaskControls()
 
     def registered(self, table: Mapping[str, TaskControl]) -> None:
@@ -108,8 +110,10 @@ class LocalTasks:
         if query.retry is not None:
             report = await retry_failed(self._core, self._failures, frozenset(query.tokens), query.retry)
         else:
-            report = TaskReport(sending=bool(self._core.machine.outgoing_bytes))
+            report = TaskReport(sending=bool(self._core.machine.outgoing_bytes), undoable_kinds=self._undoable_kinds)
             report.tasks = dict((await self._scan(query)).found)
+            if query.counts_only:
+                report.tasks = {token: LocalWork(kinds=work.kinds) for token, work in report.tasks.items()}
             report.settled = bool(query.agent) and await self._is_settled(query.agent, query.tokens[0])
             self._require_running()
         return dict(msgspec.to_builtins(report))
@@ -152,7 +156,7 @@ class LocalTasks:
             await asyncio.sleep(0)
         for token in list(tally.wanted):
             await self._count_sleeping(tally, token)
-            if query.details and self._gate.has_received(token):
+            if query.details and not query.counts_only and self._gate.has_received(token):
                 tally.found[token].has_input = True
         return tally
 

@@ -6,6 +6,7 @@ from collections import defaultdict
 from typing import TYPE_CHECKING, Final
 
 from participant.runtime.cluster.operators.failures import stop_reason
+from participant.runtime.execution.turns.suspension import waits_for_limit
 from protocol.control.task_reports import LocalWork
 from protocol.control.tasks import TaskFailure, TaskQuestion, UnsettledStep
 from protocol.envelope import starts_task, task_of
@@ -49,10 +50,10 @@ class Tally:
         # The open turn of an agent that is still waking is in the store, and is counted as a sleeping turn.
         in_turn = host.stored_snapshot is None and bool(host.turn or host.suspended_turn or host.parked)
         current = host.mailbox[0][0] if in_turn and host.mailbox else None
-        self.add_messages((message for message, _ in host.unhandled()), current)
+        self.add_messages((message for message, _ in host.unhandled()), None if waits_for_limit(host) else current)
         for _, _, message, _ in host.timers:
             if (work := self._work_for(message)) is not None:
-                work.counts.timers += 1
+                work.counts_at(message.target).timers += 1
         if not self._details:
             return
         if current is not None and (work := self._work_for(current)) is not None:
@@ -70,7 +71,8 @@ class Tally:
     def add_sleeping_turn(self, token: str, agent: str, turn: SleepingTurn) -> None:
         """Count one task's messages at an agent that sleeps during a turn."""
         current = turn.messages[0]
-        self.add_messages((message for message in turn.messages if message.origin == token), current)
+        running = None if agent in self._flows.throttle.line_of else current
+        self.add_messages((message for message in turn.messages if message.origin == token), running)
         if self._details and current.origin == token:
             for question in turn.questions:
                 _add_question(self.found[token], agent, question.token, question.question)
@@ -84,9 +86,9 @@ class Tally:
             if work is None:
                 continue
             if message is current:
-                work.counts.running += 1
+                work.counts_at(message.target).running += 1
             else:
-                work.counts.queued += 1
+                work.counts_at(message.target).queued += 1
                 backlog = self._behind_limits.get(self._flows.of(message)) if self._behind_limits else None
                 if backlog is not None and backlog.limit not in work.limits:
                     work.limits.append(backlog.limit)
@@ -100,7 +102,7 @@ class Tally:
             is_plain = message.begun_by in self.wanted and message.timer is None and not starts_task(message)
             shape = message.begun_by, message.target.partition("/")[0], message.type, message.version, message.headers
             if is_plain and shape in seen:
-                self.found[message.begun_by].counts.queued += 1
+                self.found[message.begun_by].counts_at(message.target).queued += 1
                 continue
             self.add_messages((message,))
             if is_plain and message.version:
@@ -123,7 +125,7 @@ class Tally:
     def _add_failure(self, host: AgentHost, message: Envelope, reason: str) -> None:
         work = self._work_for(message)
         if work is not None:
-            work.counts.failed += 1
+            work.counts_at(message.target).failed += 1
             if len(work.failures) < TASK_ITEMS_SHOWN_MAX:
                 work.failures.append(TaskFailure(message.id.hex(), host.id, message.type, reason[:_REASON_CHARS_MAX]))
 

@@ -142,6 +142,20 @@ def _contexts(context: Context) -> Iterator[Context]:
         yield from _contexts(inner.context)
 
 
+def waits_for_limit(host: AgentHost) -> bool:
+    """Whether all that an agent's turn awaits is in the queue of a limit. For display."""
+    if host.turn is None:
+        return host.suspended_turn is not None and host.suspended_turn.throttled
+    if host.turn.context.run is None:
+        return False
+    for context in _contexts(host.turn.context):
+        run = run_of(context)
+        queued = 0 if context.calls is None else context.calls.queued
+        if not 0 < len(run.sequencer.calls) <= queued + len(run.inner):
+            return False
+    return True
+
+
 def _is_idle(context: Context, calls: CallRunner, *, throttled: bool) -> bool:
     run = run_of(context)
     steps = context.calls

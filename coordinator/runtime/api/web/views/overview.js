@@ -18,6 +18,7 @@ import {
   Time,
 } from "../parts.js";
 import { Resume, Running, Waiting } from "../waiting.js";
+import { Work } from "../work.js";
 
 export const path = "";
 export const title = "Overview";
@@ -124,6 +125,7 @@ export function View() {
       <a class="button" href=${routeTo("tasks", { state: "failed", when: "today" })}>What failed today</a>
     <//>
     <${Health} status=${status} />
+    ${!stopped && html`<${Work} />`}
     <${Facts}
       tiles
       of=${[

@@ -71,7 +71,7 @@ function VerdictTimeline({ verdicts }) {
 
 /** A rule sees only epochs, so all tasks between two of them are suspects. */
 function Suspects({ breach: { epoch, since_ms: since, until_ms: until } }) {
-  const result = useApi(v1("tasks", { since_ms: since, until_ms: until, limit: 5 }), { every: 30_000 });
+  const result = useApi(v1("tasks", { since_ms: since, until_ms: until, limit: 5, progress: 1 }), { every: 30_000 });
   return html`
     <div class="item line">
       <p>

@@ -11,7 +11,7 @@ export function View({ query: { q = "", after } }) {
   const [, name, value] = /^([\w.-]+)=([^=].*)$/.exec(q) ?? [];
   const filter = name ? { [`label.${name}`]: value } : { prefix: q };
   const agents = useApi(q && v1("agents", { search: q, after, limit: 50 }), { every: 0 });
-  const tasks = useApi(q && v1("tasks", { ...filter, limit: 10 }), { every: 0 });
+  const tasks = useApi(q && v1("tasks", { ...filter, limit: 10, progress: 1 }), { every: 0 });
   // Newer tasks whose tokens begin with this one may fill the list.
   const exact = useApi(q && v1(["tasks", q]), { every: 0 }).data;
   const listed = tasks.data?.tasks ?? [];

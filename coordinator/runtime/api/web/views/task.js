@@ -19,8 +19,8 @@ import {
   Time,
   toneOf,
 } from "../parts.js";
-import { Controls, Progress, recordedCounts } from "../progress.js";
-import { Outcome, StepBadges, stepName, stepOutcome, TurnDetail } from "../turns.js";
+import { Controls, hasPending, Progress, recordedKinds, shownState } from "../progress.js";
+import { Outcome, outcomeOf, StepBadges, stepName, stepOutcome, TurnDetail } from "../turns.js";
 import { Waiting } from "../waiting.js";
 import { LimitWaits } from "./limits.js";
 import { Labels } from "./tasks.js";
@@ -129,7 +129,7 @@ function Timeline({ task, chosen }) {
                 <span class="dim cut">${turn.message.type}${turn.part > 1 ? `, part ${turn.part}` : ""}</span>
                 <${Outcome} turn=${turn} />
               </span>
-              ${bar(began, ended, turn.outcome === "committed" ? "accent" : toneOf(turn.outcome))}
+              ${bar(began, ended, turn.outcome === "committed" ? "accent" : toneOf(outcomeOf(turn)))}
               <span>${formatDuration(ended - began)}</span>
             </a>
             ${steps.map(
@@ -197,6 +197,8 @@ function Attention({ token, task, status, paged }) {
   return agents.map((agent) => html`<${Waiting} key=${agent} agent=${agent} only=${belongsToTask} size=${ITEMS} />`);
 }
 
+const formatCost = (cost) => (cost >= 100 ? formatNumber(+cost.toFixed(2)) : String(+cost.toPrecision(4)));
+
 function Totals({ task, running, paged }) {
   const { input_tokens: read, output_tokens: written, cost } = task.usage;
   const steps = task.turns.filter((turn) => !turn.undone).flatMap((turn) => turn.steps);
@@ -215,8 +217,10 @@ function Totals({ task, running, paged }) {
           formatNumber(paged ? task.turn_count : task.turns.length),
           !paged && `of ${plural(agents.size, "agent")}`,
         ],
-        ["Model tokens", formatNumber(read + written), `${formatNumber(read)} in, ${formatNumber(written)} out`],
-        ["Cost", cost >= 100 ? formatNumber(+cost.toFixed(2)) : String(+cost.toPrecision(4)), "as its steps report it"],
+        read + written
+          ? ["Model tokens", formatNumber(read + written), `${formatNumber(read)} in, ${formatNumber(written)} out`]
+          : ["Model tokens", "Not reported"],
+        cost ? ["Cost", formatCost(cost), "as its steps report it"] : ["Cost", "Not reported"],
       ]}
     />
   `;
@@ -247,8 +251,8 @@ export function View({ token, query }) {
   const status = live.data;
   const paged = Boolean(task?.more || query.after);
   const { state, labels } = status ?? task ?? {};
-  const counts = status?.counts ?? (task && recordedCounts(task));
-  const running = status ? !status.finished : counts?.queued > 0;
+  const kinds = status?.kinds ?? (task && recordedKinds(task));
+  const running = status ? !status.finished : hasPending(kinds ?? {});
   const first = !query.after && task?.turns[0];
   const about =
     first && html`${first.message.type} to <${AgentLink} id=${first.agent} />, <${Time} ms=${task.began_ms} exact />`;
@@ -258,10 +262,10 @@ export function View({ token, query }) {
       title="Task ${token}"
       up=${["Tasks", routeTo("tasks")]}
       about=${about}
-      badges=${state && html`<${Badge} word=${state} /><${Labels} of=${labels} />`}
+      badges=${state && html`<${Badge} word=${shownState(state, status?.kinds)} /><${Labels} of=${labels} />`}
     >
       ${status && html`<${Controls} status=${status} />`}
-      ${task && isOperator() && html`
+      ${task && status?.undoable && isOperator() && html`
         <a class="button" href=${routeTo(["tasks", token, "undo"], undone ? { redo: 1 } : {})}>
           ${undone ? "Redo" : "Undo"}…
         </a>
@@ -277,7 +281,7 @@ export function View({ token, query }) {
   return html`
     ${heading}
     ${live.error && live.error.status !== 404 && !history.error && html`<${ErrorNote} error=${live.error} />`}
-    ${counts && html`<${Progress} counts=${counts} status=${status} />`}
+    ${kinds && html`<${Progress} kinds=${kinds} status=${status} />`}
     ${task && html`<${Totals} task=${task} running=${running} paged=${paged} />`}
     <${LimitWaits} waits=${status?.limits} />
     <${Attention} token=${token} task=${task} status=${status} paged=${paged} />

@@ -1,6 +1,7 @@
 // All tasks, a page at a time, by state, kind, time, token and labels.
-import { useApi, v1 } from "../api.js";
-import { questionText } from "../format.js";
+import { appState, useApi, v1 } from "../api.js";
+import { BulkButton } from "../bulk.js";
+import { formatDuration, questionText } from "../format.js";
 import {
   AgentLink,
   ApiText,
@@ -10,6 +11,7 @@ import {
   ErrorNote,
   Heading,
   html,
+  isOperator,
   Loaded,
   navigate,
   Pagination,
@@ -18,6 +20,7 @@ import {
   Table,
   Time,
 } from "../parts.js";
+import { BriefProgress, hasPending, shownState } from "../progress.js";
 import { useState } from "../vendor/hooks.js";
 import { KindSelect } from "./agents.js";
 
@@ -28,7 +31,7 @@ export const icon = "M10 6h10M10 12h10M10 18h10M3.5 6l1.2 1.2L7 5M3.5 12l1.2 1.2
 const STATES = {
   "": "All",
   waiting: "Waiting for a person",
-  running: "Running",
+  running: "Running or queued",
   paused: "Paused",
   failed: "Failed",
   cancelled: "Cancelled",
@@ -60,7 +63,47 @@ export const Labels = ({ of = {}, hrefFor = (query) => routeTo("tasks", query) }
     `,
   );
 
-export const TaskTable = ({ rows, empty, hrefFor }) => html`
+const isUnfinished = (row) => ["running", "waiting", "paused"].includes(row.state) || hasPending(row.kinds);
+const canRetry = (row) => row.retryable && row.state !== "cancelled";
+const canCancel = (row) => isUnfinished(row) && row.state !== "cancelled";
+
+function durationOf(row) {
+  const until = isUnfinished(row) && !appState.status.stopped ? Date.now() : row.changed_ms;
+  return formatDuration(Math.max(0, until - row.began_ms));
+}
+
+function Checkbox({ token, selected, onSelect }) {
+  const others = selected.filter((other) => other !== token);
+  return html`
+    <input
+      type="checkbox"
+      aria-label="Select ${token}"
+      checked=${selected.includes(token)}
+      onChange=${(event) => onSelect(event.target.checked ? [...others, token] : others)}
+    />
+  `;
+}
+
+/** Acts on the checked rows, or else on all pages of `filters`, or else on this page. */
+function BulkActions({ rows, selected, filters, onDone }) {
+  const checked = rows.filter((row) => selected.includes(row.token));
+  const targets = checked.length ? checked : rows;
+  let scope = checked.length ? "selected" : "all on this page";
+  let selection = { tokens: targets.map((row) => row.token) };
+  if (filters && !checked.length) {
+    scope = "all that match";
+    selection = filters;
+  }
+  return Object.entries({ retry: canRetry, cancel: canCancel })
+    .filter(([, applies]) => targets.some(applies))
+    .map(
+      ([action]) => html`
+        <${BulkButton} key=${action} action=${action} selection=${selection} scope=${scope} onDone=${onDone} />
+      `,
+    );
+}
+
+export const TaskTable = ({ rows, empty, hrefFor, selected, onSelect }) => html`
   <div class="tasks">
     <${Table}
       rows=${rows}
@@ -70,6 +113,9 @@ export const TaskTable = ({ rows, empty, hrefFor }) => html`
         [
           "Task",
           (row) => html`
+            ${onSelect && (canRetry(row) || canCancel(row)) && html`
+              <${Checkbox} token=${row.token} selected=${selected} onSelect=${onSelect} />
+            `}
             <a href=${routeTo(["tasks", row.token])}>${row.token}</a>
             ${row.agent && html`<div class="dim small">${row.type} to ${row.agent}</div>`}
           `,
@@ -78,13 +124,16 @@ export const TaskTable = ({ rows, empty, hrefFor }) => html`
           "State",
           (row) => html`
             <div class="row">
-              <${Badge} word=${row.state} />
+              <${Badge} word=${shownState(row.state, row.kinds)} />
+              ${row.status && html`<span class="small">${row.status}</span>`}
               ${row.at && row.at !== row.agent && html`<span class="dim small">at <${AgentLink} id=${row.at} /></span>`}
             </div>
             ${row.reason && html`<div class="small brief"><${ApiText} text=${questionText(row.reason)} /></div>`}
           `,
         ],
+        ["Progress", (row) => html`<${BriefProgress} kinds=${row.kinds} />`, "wide"],
         ["Labels", (row) => html`<div class="row"><${Labels} of=${row.labels} hrefFor=${hrefFor} /></div>`, "wide"],
+        ["Duration", durationOf, "number wide"],
         ["Last change", (row) => html`<${Time} ms=${row.changed_ms} />`, "number dim"],
       ]}
     />
@@ -177,12 +226,23 @@ export function View({ query }) {
       prefix,
       before,
       limit: 50,
+      progress: 1,
       ...Object.fromEntries(labels),
       since_ms: query.since ?? midnight(first),
       until_ms: query.until ?? midnight(last),
     }),
     { every: 5000 },
   );
+  const [selected, setSelected] = useState([]);
+  const mayAct = isOperator() && !appState.status.stopped;
+  // Bulk actions cannot select by time.
+  const isSelectable = (state || kind || prefix || labels.length) && !(query.when || query.since || query.until);
+  const filters = isSelectable && {
+    state,
+    kind,
+    prefix,
+    labels: Object.fromEntries(labels.map(([key, value]) => [key.slice(LABEL.length), value])),
+  };
   let empty;
   if (result.data?.more) {
     empty = html`<${Empty} title="None so far">Older tasks have not been searched yet.<//>`;
@@ -195,7 +255,11 @@ export function View({ query }) {
     <${Heading}
       title="Tasks"
       about="A task is all the work caused by one input. The most recently changed come first. Tasks older than the history are not listed, even if they are still waiting."
-    />
+    >
+      ${mayAct && result.data && html`
+        <${BulkActions} rows=${result.data.tasks} selected=${selected} filters=${filters} onDone=${() => setSelected([])} />
+      `}
+    <//>
     <nav class="tabs" aria-label="Which tasks">
       ${Object.entries(STATES).map(
         ([key, text]) => html`
@@ -207,7 +271,13 @@ export function View({ query }) {
     <${Card}>
       <${Loaded} from=${result}>
         ${(page) => html`
-          <${TaskTable} rows=${page.tasks} empty=${empty} hrefFor=${filtered} />
+          <${TaskTable}
+            rows=${page.tasks}
+            empty=${empty}
+            hrefFor=${filtered}
+            selected=${selected}
+            onSelect=${mayAct && setSelected}
+          />
           <${Pagination} name="before" next=${page.before} />
         `}
       <//>

@@ -1,0 +1,51 @@
+"""Counts a participant's unfinished messages for its heartbeats. No I/O."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from participant.runtime.execution.turns.suspension import waits_for_limit
+from protocol.control.work import Work
+
+if TYPE_CHECKING:
+    from participant.agents.admission.turn_queue import TurnQueue
+    from participant.runtime.shared.core import Core
+
+_REUSE_NS_PER_AGENT: Final = 500_000
+"""A count visits every agent in memory. Reusing it for this long keeps its cost below about 1 % of a core."""
+
+
+class WorkCounter:
+    def __init__(self, core: Core, admission: TurnQueue) -> None:
+        self._core = core
+        self._admission = admission
+        self._last = Work()
+        self._valid_until = 0
+
+    def count(self, *, waiting: int) -> Work:
+        """Return a recent count. `waiting` is the number of open questions and steps in doubt."""
+        now = self._core.clock.now()
+        if now >= self._valid_until:
+            self._last = self._scan()
+            self._valid_until = now + len(self._core.roster.hosts) * _REUSE_NS_PER_AGENT
+        return self._last._replace(waiting=waiting)
+
+    def _scan(self) -> Work:
+        roster = self._core.roster
+        throttled = self._admission.flows.throttle.line_of
+        queued = len(roster.backlog) + len(self._admission.due) + len(throttled)
+        running = failed = 0
+        for host in roster.hosts:
+            failed += len(host.dead_letters)
+            queued += len(host.unhandled())
+            if not host.mailbox:
+                continue
+            if host.stopped:
+                failed += 1
+                queued -= 1
+            elif host.questions or host.parked or host.suspended_turn:
+                queued -= 1
+            elif host.turn is not None and not waits_for_limit(host):
+                running += 1
+                queued -= 1
+        return Work(running=running, queued=queued, failed=failed)
