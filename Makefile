@@ -1,4 +1,4 @@
-# Development tasks. Targets that need .venv create it from requirements.lock first.
+# Development tasks. Targets that need .venv create it from a lock file first.
 # Requires make and Python 3.11 or later. To choose the interpreter: make PYTHON=/path/to/python ...
 
 SHELL := /bin/bash
@@ -12,6 +12,8 @@ PYTHON ?= $(shell for p in python3.11 python3 python3.12 python3.13 python3.14 p
 VENV := .venv
 PY := $(VENV)/bin/python
 STAMP := $(VENV)/.cleancut-installed
+# `make test` and `make demo` need only a small part of the packages.
+QUICK_STAMP := $(VENV)/.cleancut-quick-installed
 PYTEST_ARGS ?=
 WITH_UV ?=
 # PROGRAM:PACKAGE where their names differ.
@@ -25,6 +27,9 @@ unexport PYTHONDONTWRITEBYTECODE
 ifneq ($(shell cat $(STAMP) 2>/dev/null),$(CURDIR))
 .PHONY: $(STAMP)
 endif
+ifneq ($(shell cat $(QUICK_STAMP) 2>/dev/null),$(CURDIR))
+.PHONY: $(QUICK_STAMP)
+endif
 
 .PHONY: help
 help: ## list the targets
@@ -33,26 +38,28 @@ help: ## list the targets
 .PHONY: venv
 venv: $(STAMP) ## create or update .venv
 
-$(STAMP): requirements.lock pyproject.toml
+$(STAMP): requirements.lock
+$(QUICK_STAMP): requirements-quick.lock
+$(STAMP) $(QUICK_STAMP): pyproject.toml
 	@test -n "$(PYTHON)" || { echo "no Python 3.11 or later found; install it, or run make PYTHON=/path/to/python3.11" >&2; exit 1; }
 	@# Reuse an existing .venv if its pip works and its scripts point to this folder. Otherwise recreate it.
 	@if ! { [ "$$(dirname "$$(head -n 1 $(VENV)/bin/pip | cut -c 3-)")" -ef $(VENV)/bin ] && $(PY) -m pip --version && \
 	  $(PY) -c 'import sys; sys.exit(sys.version_info < (3, 11))'; } >/dev/null 2>&1; then \
 	  echo "building $(VENV) with $(PYTHON)"; $(PYTHON) -m venv --clear $(VENV); fi
-	@echo "installing requirements.lock into $(VENV)"
+	@echo "installing $(filter %.lock,$^) into $(VENV)"
 	@# uv is much faster but ignores pip's configuration, so it is opt-in (WITH_UV=1), with pip as the fallback.
 	@{ test -n "$(WITH_UV)" && $(PY) -m pip install -qq --disable-pip-version-check 'uv>=0.9' && \
-	  $(PY) -m uv pip install -q --require-hashes -r requirements.lock; } || \
-	  $(PY) -m pip install -qq --disable-pip-version-check --no-compile --require-hashes -r requirements.lock
+	  $(PY) -m uv pip install -q --require-hashes -r $(filter %.lock,$^); } || \
+	  $(PY) -m pip install -qq --disable-pip-version-check --no-compile --require-hashes -r $(filter %.lock,$^)
 	@# pip would compile on one core. Some packages hold files that are not meant to compile.
 	@$(PY) -m compileall -qq -j 0 $(VENV)/lib >/dev/null 2>&1 || true
 	@$(PY) -m pip install -qq --disable-pip-version-check --no-deps --no-build-isolation --no-index -e .
 	@# An editable install has no bytecode, and with PYTHONDONTWRITEBYTECODE it would never get any.
 	@$(PY) -m compileall -q -j 0 cleancut coordinator participant protocol simulations
-	@printf '%s\n' "$(CURDIR)" >$(STAMP)
+	@printf '%s\n' "$(CURDIR)" | tee $@ >$(QUICK_STAMP)
 
 .PHONY: demo
-demo: $(STAMP) ## run a local cluster, kill agents and leaders, and verify the result (DEMO_ARGS="--seconds 30")
+demo: $(QUICK_STAMP) ## run a local cluster, kill agents and leaders, and verify the result (DEMO_ARGS="--seconds 30")
 	@$(VENV)/bin/cleancut demo $(DEMO_ARGS)
 
 .PHONY: check
@@ -72,7 +79,7 @@ QUICK := $(addprefix tests/,smoke unit paper conformance golden)
 
 # Use more workers than cores, because cluster tests mostly wait. tests/scheduling.py distributes the files.
 .PHONY: test
-test: $(STAMP) ## quick tests: about 6.5 minutes including the first install (a subset: PYTEST_ARGS="tests/unit -k frame")
+test: $(QUICK_STAMP) ## quick tests: about 6.5 minutes including the first install (a subset: PYTEST_ARGS="tests/unit -k frame")
 	$(PY) -m pytest -q -n 3 -o testpaths="$(QUICK)" $(PYTEST_ARGS)
 
 .PHONY: test-all
@@ -228,12 +235,14 @@ bench: $(STAMP) ## run laptop-sized benchmarks, with results as JSON and a table
 bench-full: $(STAMP) ## run full-size benchmarks (1 GB of state; several minutes)
 	@$(VENV)/bin/cleancut bench --full $(BENCH_ARGS)
 
+# One version of each package for all Pythons and systems (fewest forks): what is tested is what is installed.
+COMPILE = $(PY) -m uv pip compile --quiet --universal --python-version 3.11 --fork-strategy fewest --generate-hashes --no-annotate \
+  --no-emit-index-url --no-emit-find-links --custom-compile-command 'make lock' pyproject.toml
 .PHONY: lock
-lock: $(STAMP) ## resolve pyproject.toml again into requirements.lock (LOCK_ARGS=--upgrade for newer versions)
+lock: $(STAMP) ## resolve pyproject.toml again into the lock files (LOCK_ARGS=--upgrade for newer versions)
 	@$(PY) -m uv --version >/dev/null 2>&1 || $(PY) -m pip install -qq --disable-pip-version-check 'uv>=0.9'
-	@# One version of each package for all Pythons and systems (fewest forks): what is tested is what is installed.
-	@$(PY) -m uv pip compile --quiet --universal --python-version 3.11 --fork-strategy fewest --generate-hashes --no-annotate \
-	  --no-emit-index-url --no-emit-find-links --custom-compile-command 'make lock' --extra dev $(LOCK_ARGS) -o requirements.lock pyproject.toml
+	@$(COMPILE) --extra dev $(LOCK_ARGS) -o requirements.lock
+	@$(COMPILE) --group quick --constraint requirements.lock -o requirements-quick.lock
 	@echo "requirements.lock: $$(grep -c '==' requirements.lock) packages"
 
 .PHONY: clean

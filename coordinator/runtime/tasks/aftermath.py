@@ -15,7 +15,6 @@ if TYPE_CHECKING:
     from protocol.envelope import Envelope
     from protocol.history.records import Turn
 
-"""The outcomes that count as failed."""
 _CANCEL_TIMER: Final = "cleancut.cancel-timer"
 _TEXT_CHARS_MAX: Final = 500
 
