@@ -39,13 +39,13 @@ def in_ci() -> bool:
     return os.environ.get("CI") == "true"
 
 
-def leave_out(why: str) -> NoReturn:
-    """End the test that runs: skipped for people, failed in CI.
+def leave_out(why: str, *, is_vector: bool = False) -> NoReturn:
+    """Skip the running test, or fail it in CI. With `REQUIRE_SERVERS=1`, only missing test vectors are skipped.
 
     Raises:
         FileNotFoundError: In CI.
     """
-    if in_ci():
+    if in_ci() or (os.environ.get("REQUIRE_SERVERS") == "1" and not is_vector):
         raise FileNotFoundError(why)
     pytest.skip(why)
 
@@ -60,7 +60,8 @@ def shared_path(relative: str) -> Path:
     if not SHARED.exists():
         leave_out(
             "others' test vectors are not in the repository, since some of them state no licence: "
-            f"{SHARED} is missing. Cases of our own test the same rules"
+            f"{SHARED} is missing. Cases of our own test the same rules",
+            is_vector=True,
         )
     if not path.exists():
         raise FileNotFoundError(f"{path} is missing, though {SHARED} is there")

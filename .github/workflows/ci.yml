@@ -48,6 +48,17 @@ jobs:
           python-version: ${{ matrix.python }}
       - run: env -u CI make test
 
+  integration:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@v7
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - run: env -u CI make venv test PYTEST_ARGS="--no-thorough tests/integration/in_process"
+      - run: make source-seeds
+
   nightly:
     if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
     name: nightly (${{ matrix.name }})
@@ -62,9 +73,9 @@ jobs:
       matrix:
         include:
           - name: test-all
-            command: env -u CI make test-all
+            command: env -u CI REQUIRE_SERVERS=1 make test-all
           - name: test-frameworks
-            command: env -u CI make debian test-frameworks
+            command: env -u CI REQUIRE_SERVERS=1 make debian test-frameworks
           - name: new-seeds
             command: make new-seeds NEW_SEEDS_SECONDS=1800
           - name: compat

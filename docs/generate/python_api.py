@@ -26,6 +26,21 @@ HEAD: Final = """# Python API
 
 Import each name from `cleancut`, unless its section names another module. `help()` shows the same text.
 
+Most programs need only these:
+
+| to | use |
+| --- | --- |
+| write an agent | [`Agent`](#agent), [`handler`](#handler), [`Context`](#context) |
+| keep state | [`value`](#value), [`keyed`](#keyed), [`migration`](#migration) |
+| write a workflow | [`workflow`](#workflow), [`WorkflowContext`](#workflowcontext), [`transaction`](#transaction) |
+| wrap a framework's agent | [`Say`](#say), [`once`](#once), and `kind` of [its adapter](../frameworks.md) |
+| share a quota | [`Limit`](#limit), [`limited`](#limited) |
+| handle failures | [`Retry`](#retry), [`Rejected`](#rejected), [`NotDone`](#notdone) |
+| run and call agents | [`Participant`](#participant), [`Client`](#client) |
+| test them | [`Cluster`](#cluster), [`simulate`](#simulate) |
+
+These are all the names:
+
 """
 SECTIONS: Final = {
     "Agents": ("participant.agents", "participant.state"),

@@ -97,7 +97,8 @@ class Participant(Lifecycle, UndoMethods):
             async for event in participant.events():
                 ...
 
-    `ParticipantConfig` describes each setting in more detail.
+    Most programs need at most eight parameters: `agents` or `hosts` for what runs, `folder` or `database` for where it
+    is stored, `strict`, `http`, `sources` and `sinks`. `ParticipantConfig` describes each setting in more detail.
 
     Args:
         agents: Hosted here; their ids are unique in the cluster.

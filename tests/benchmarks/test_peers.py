@@ -76,7 +76,7 @@ def test_writing_changes_one_table_and_the_readme_names_who_is_ahead():
     table.write("call-http", table.table(rows, MACHINE))
     readme, page = table.README.read_text(), table.PERFORMANCE.read_text()
     assert "| wait | 3 ms (2 to 4) | Fast 2: 1 ms<br>Slow 2: 8 ms | Fast |\n" in readme
-    assert "| rate | 3 a second (2 to 4) | Fast 2: 1 a second<br>Slow 2: 8 a second | Slow |\n" in readme
+    assert "| rate |" not in readme
     assert "| wait | 3 ms (2 to 4) | **Fast 2: 1 ms** | 3 (2 to 4) |\n" in page
     table.write("call-http", old)
     assert (table.README.read_text(), table.PERFORMANCE.read_text()) == before
@@ -107,11 +107,11 @@ def test_a_row_that_is_no_call_is_in_the_readme_only_if_a_peer_is_ahead():
     assert "| alone |" not in readme
 
 
-def test_the_readme_has_the_first_case_of_a_call_benchmark_and_those_that_a_peer_wins():
+def test_the_readme_has_the_first_case_of_a_call_benchmark():
     figures = {"first": 1, "won": 1, "lost": 3}
     rows = [row_of("call-http", case, "", [(ours, 2)], against="It 1", peer=True) for case, ours in figures.items()]
     table.write("call-http", table.table(rows, MACHINE))
-    assert [case for case in figures if f"| {case} |" in table.README.read_text()] == ["first", "lost"]
+    assert [case for case in figures if f"| {case} |" in table.README.read_text()] == ["first"]
 
 
 def test_a_figure_with_both_a_bar_and_a_peer_is_shown_once():

@@ -283,7 +283,7 @@ def test_a_running_turn_is_watched_live_and_another_is_cancelled(shop, tab):
     for name in ("ann", "bo"):
         shop.give(f"assistant/{name}", "Chat", f"chat-{name}", text="Any lamps?")
     shop.give("assistant/ann", "Chat", "chat-ann-2", text="And desks?")
-    tab.press("Cancel turn", tab.item("Running turns", "assistant/bo"))
+    tab.press("Cancel turn", tab.item("Open turns", "assistant/bo"))
     tab.confirm("Cancel turn")
     tab.shows("The turn of assistant/bo is cancelled.")
     assert shop.ask("/v1/inputs/chat-bo?wait=30s")[1]["error"]["code"] == "call-cancelled"

@@ -116,9 +116,9 @@ PAST = re.compile(
 """Names of releases, and the ways of saying "it was different once"."""
 
 
-def test_no_page_but_the_changelog_names_a_commit_or_an_earlier_version() -> None:
+def test_only_the_changelog_and_the_upgrade_page_name_earlier_versions() -> None:
     """Pages say what holds now. What somebody who upgrades must know is in one place."""
-    pages = [name for name in (*DOCUMENTS, "llms.txt") if name != "CHANGELOG.md"]
+    pages = [name for name in (*DOCUMENTS, "llms.txt") if name not in {"CHANGELOG.md", "docs/upgrading.md"}]
     assert [f"{name}: {each}" for name in pages for each in PAST.findall((ROOT / name).read_text("utf-8"))] == []
     assert PAST.search((ROOT / "CHANGELOG.md").read_text(encoding="utf-8"))
 

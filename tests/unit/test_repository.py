@@ -17,8 +17,8 @@ LOCK = (ROOT / "requirements.lock").read_text(encoding="utf-8")
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
 
 
-def locked() -> dict[str, str]:
-    return dict(re.findall(r"^([a-z0-9-]+)==([^\s;]+)", LOCK, re.MULTILINE))
+def locked(lock: str = LOCK) -> dict[str, str]:
+    return dict(re.findall(r"^([a-z0-9-]+)==([^\s;]+)", lock, re.MULTILINE))
 
 
 def canonical(name: str) -> str:
@@ -34,6 +34,13 @@ def test_lock_file_satisfies_every_requirement_of_the_project() -> None:
         name = canonical(requirement.name)
         assert name in versions, f"{text} is not in requirements.lock: run `make lock`"
         assert requirement.specifier.contains(versions[name]), f"{text} against {versions[name]}: run `make lock`"
+
+
+def test_the_quick_lock_file_is_a_complete_subset_of_the_full_one() -> None:
+    quick = locked((ROOT / "requirements-quick.lock").read_text(encoding="utf-8"))
+    assert quick.items() <= locked().items(), "run `make lock`"
+    needed = PROJECT["project"]["dependencies"] + PROJECT["dependency-groups"]["quick"]
+    assert {canonical(Requirement(text).name) for text in needed} <= quick.keys(), "run `make lock`"
 
 
 def test_lock_file_holds_build_backend_because_the_project_installs_without_isolation() -> None:
@@ -56,7 +63,7 @@ def test_makefile_target_brings_up_the_virtual_environment_first(target: str) ->
     makefile = (ROOT / "Makefile").read_text(encoding="utf-8")
     rule = re.search(rf"^{target}: (.*?)( ##.*)$", makefile, re.MULTILINE)
     assert rule is not None, f"no documented target {target}"
-    assert "$(STAMP)" in rule.group(1)
+    assert ("$(QUICK_STAMP)" if target in {"demo", "test"} else "$(STAMP)") in rule.group(1)
 
 
 def test_make_alone_lists_the_targets() -> None:

@@ -9,7 +9,7 @@ import re
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from simulations.processes.bench.catalog import NAMES, PEERS_OF
+from simulations.processes.bench.catalog import NAMES
 from simulations.processes.bench.measure import median
 
 if TYPE_CHECKING:
@@ -94,23 +94,18 @@ def machines_of_page() -> str:
 
 
 def headlines() -> str:
-    """The README's table: the first case of each call benchmark, and every case in which a peer is ahead.
+    """The README's table: the first case of each call benchmark, and the first of ``load`` in which a peer is ahead.
 
     The rows come from the performance page. Its tables may be from different machines, which the footer names.
     """
-    tables = {name: (written_in(PERFORMANCE, name) or "").splitlines() for name in PEERS_OF}
+    tables = {name: (written_in(PERFORMANCE, name) or "").splitlines() for name in (*_CALLS, "load")}
     cases: dict[tuple[str, str], list[str]] = {}
     machines: dict[str, set[int]] = {}
     for name, lines in tables.items():
         rows = [[cell.strip() for cell in line.split("|")[1:4]] for line in lines[2:-2]]
-        selected = {case for case, _, theirs in rows if theirs.startswith("**")}
-        if rows and name in _CALLS:
-            selected.add(rows[0][0])
-        if name == "batch":
-            # A share of the quota means little without the requests that the model rejected in the same run.
-            selected |= {case.replace("share of the quota used by", "status 429 for") for case in selected}
+        selected = next((case for case, _, theirs in rows if name in _CALLS or theirs.startswith("**")), None)
         for case, ours, theirs in rows:
-            if case in selected:
+            if case == selected:
                 cases.setdefault((case, ours), []).append(theirs)
                 machines.setdefault(_machine_of(lines), set()).add(list(cases).index((case, ours)) + 1)
     lines = ["| | Cleancut | in the same run | ahead |", "| --- " * 4 + "|"]

@@ -237,7 +237,12 @@ export const Resume = ({ agent }) => html`
 export const busyPath = (agent) => v1("agents", { busy: 1, agent, search: agent });
 export const busyRow = (matches, agent) => matches?.agents.find((row) => row.agent === agent);
 
+const isQueued = (row) => row.waits_for?.some(({ what }) => what === "limit");
+
 export function waitsFor(row) {
+  if (isQueued(row)) {
+    return "a limit";
+  }
   const describe = ({ what, count, which }) =>
     ({ question: "an answer", sleep: "its sleep to end", call: which.join(", ") })[what] ?? plural(count, what);
   return row.waiting ? `a decision on ${row.waiting.step}` : (row.waits_for ?? []).map(describe).join(", ");
@@ -270,6 +275,7 @@ export const Running = ({ row }) => html`
       <${AgentLink} id=${row.agent} />
       <div class="meta">
         <span>${row.turn.type}</span>
+        ${isQueued(row) && html`<span>queued</span>`}
         ${waitsFor(row) && html`<span>waits for ${waitsFor(row)}</span>`}
       </div>
     </div>

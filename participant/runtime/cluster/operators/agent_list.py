@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 from msgspec.structs import replace
 
 from participant.runtime.base.threads import in_thread
-from participant.runtime.execution.turns.suspension import awaited_messages
+from participant.runtime.execution.turns.suspension import awaited_messages, waits_for_limit
 from protocol.control.operator_requests import page_of
 from protocol.control.timer_list import first_filed, overdue, timers_in, timers_page
 from protocol.errors import Refused
@@ -163,7 +163,10 @@ def _waits_for(host: AgentHost, calls: CallRunner) -> list[dict[str, Any]]:
     steps = None if host.turn is None else host.turn.context.calls
     running = 0 if steps is None else steps.running - len(host.questions)
     called = [(wait.target, wait.name) for wait in calls.waits_of(host.id)]
-    return _waits(list(host.questions), called, awaited_messages(host), running, sleeps=calls.sleeps(host.id))
+    waits = _waits(list(host.questions), called, awaited_messages(host), running, sleeps=calls.sleeps(host.id))
+    if waits_for_limit(host):
+        waits.append({"what": "limit", "count": 1, "which": []})
+    return waits
 
 
 def _waits(

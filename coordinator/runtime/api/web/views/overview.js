@@ -158,7 +158,7 @@ export function View() {
       </div>
       <div class="stack">
         <${Card}
-          title="Running turns"
+          title="Open turns"
           tools=${busy.data?.more && html`<a href=${routeTo("agents", { show: "busy" })}>All</a>`}
         >
           <${Loaded} from=${busy}>
