@@ -198,7 +198,7 @@ test-stores: $(STAMP) seaweedfs hadoop ## HDFS, and demo and chaos on a failing 
 
 .PHONY: kafka-broker
 kafka-broker: $(STAMP) # A Kafka-compatible broker for the tests, unless TEST_KAFKA_SERVERS names a real one. Debian has none.
-	@if [ -n "$$TEST_KAFKA_SERVERS" ] || [ -x $(VENV)/kafka-broker/bin/noida-db ]; then exit 0; fi; \
+	@if [ -n "$${TEST_KAFKA_SERVERS:-}" ] || [ -x $(VENV)/kafka-broker/bin/noida-db ]; then exit 0; fi; \
 	echo "installing noida-db"; $(PY) -m venv $(VENV)/kafka-broker && $(VENV)/kafka-broker/bin/pip install -q --no-deps noida-db==0.2.3
 
 .PHONY: test-streams
