@@ -9,6 +9,8 @@ import msgspec
 READER_KIND_PREFIX: Final = "source."
 SKIP_TYPE: Final = "source.skip"
 """The message that lets a stopped reader skip deleted records."""
+RECEIVED_TYPE: Final = "source.received"
+"""The input that holds a queue's raw record. Its field ``agent`` says where the record was routed."""
 SPLITS_LISTED_MAX: Final = 512
 """Splits in one heartbeat, which keeps it well below the size limit of a control message."""
 

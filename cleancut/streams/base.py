@@ -76,7 +76,10 @@ class BaseSource:
     batch = False
     is_in_memory = False
 
-    def __init__(self, name: str, route: Route, in_fork: str, secrets: Iterable[str]) -> None:
+    def __init__(self, name: str, route: Route, in_fork: str, secrets: Iterable[str], *, reroute: bool) -> None:
+        if type(reroute) is not bool:
+            raise ConfigError("reroute", f"must be True or False, got {reroute!r}")
+        self.reroute = reroute
         self.name = check_name("source", name)
         self.route = checked_route(route)
         self.in_fork = in_fork
@@ -91,6 +94,8 @@ class LogSource(BaseSource, ABC):
         route: Returns a record's agent and message, or None to skip it. If it raises, the record is a dead letter.
         start: Where a new source starts. Splits that appear later always start at their earliest record.
         batch: Send each agent its messages of one read as one `Batch`.
+        reroute: Deliver a record that is read again even if `route` now gives it to another agent or batch. Its steps
+            and outputs may then happen a second time. By default it is a dead letter.
         in_fork: The name of a fork that has real effects, and shall read this source.
         secrets: Passwords to remove from error messages.
     """
@@ -105,10 +110,11 @@ class LogSource(BaseSource, ABC):
         route: Route,
         start: Literal["earliest", "latest"] = "earliest",
         batch: bool = False,
+        reroute: bool = False,
         in_fork: str = "",
         secrets: Iterable[str] = (),
     ) -> None:
-        super().__init__(name, route, in_fork, secrets)
+        super().__init__(name, route, in_fork, secrets, reroute=reroute)
         if start not in ("earliest", "latest"):
             raise ConfigError("start", f"must be 'earliest' or 'latest', got {start!r}")
         if type(batch) is not bool:
@@ -129,8 +135,10 @@ class LogSource(BaseSource, ABC):
 class QueueSource(BaseSource, ABC):
     """The base class of sources that forget what is acknowledged. The arguments are those of `LogSource`."""
 
-    def __init__(self, name: str, *, route: Route, in_fork: str = "", secrets: Iterable[str] = ()) -> None:
-        super().__init__(name, route, in_fork, secrets)
+    def __init__(
+        self, name: str, *, route: Route, reroute: bool = False, in_fork: str = "", secrets: Iterable[str] = ()
+    ) -> None:
+        super().__init__(name, route, in_fork, secrets, reroute=reroute)
         self.reader_class = reader_class(QueueReader, name)
 
     @abstractmethod

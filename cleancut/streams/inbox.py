@@ -62,14 +62,22 @@ class PostgresInbox(QueueSource):
         url: The application's database.
         route: As for `LogSource`, if rows hold raw keys and values. By default, they hold an agent and its message.
         table: ``name`` or ``schema.name``. It is created if it is missing.
+        reroute: As for `LogSource`.
         in_fork: As for `LogSource`.
     """
 
     def __init__(
-        self, name: str, url: str, *, route: Route | None = None, table: str = "cleancut_inbox", in_fork: str = ""
+        self,
+        name: str,
+        url: str,
+        *,
+        route: Route | None = None,
+        table: str = "cleancut_inbox",
+        reroute: bool = False,
+        in_fork: str = "",
     ) -> None:
         require_library("psycopg", "postgres", "PostgresInbox")
-        super().__init__(name, route=self._route, in_fork=in_fork, secrets=passwords_in(url))
+        super().__init__(name, route=self._route, reroute=reroute, in_fork=in_fork, secrets=passwords_in(url))
         self._route_raw = None if route is None else checked_route(route)
         self._database = parse_connection_string(read_database("url", url.strip()))
         if self._database.schema and "." not in table:

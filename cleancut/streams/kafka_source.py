@@ -32,13 +32,22 @@ class KafkaSource(LogSource):
         config: Mapping[str, Any] | None = None,
         start: Literal["earliest", "latest"] = "earliest",
         batch: bool = False,
+        reroute: bool = False,
         in_fork: str = "",
     ) -> None:
         self.topic = checked_topic(topic)
         self._settings = KafkaSettings("KafkaSource", servers, config)
         if (config or {}).get("auto.offset.reset") in {"latest", "largest", "end"} and start != "latest":
             raise ConfigError("config", "auto.offset.reset has no effect: to skip old records, pass start='latest'")
-        super().__init__(name, route=route, start=start, batch=batch, in_fork=in_fork, secrets=self._settings.secrets)
+        super().__init__(
+            name,
+            route=route,
+            start=start,
+            batch=batch,
+            reroute=reroute,
+            in_fork=in_fork,
+            secrets=self._settings.secrets,
+        )
 
     async def connect(self, host: SourceHost) -> Log:
         from cleancut.streams.kafka_log import KafkaLog

@@ -6,13 +6,14 @@ Every worker lists the splits, and follows those whose readers it hosts. Nothing
 from __future__ import annotations
 
 import asyncio
+from bisect import bisect_right
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from cleancut.streams.driver import RETRY_SECONDS, Condition, Driver, wait_for
 from cleancut.streams.readers import Offer, Poll, Progress
 from cleancut.streams.records import Chunk, Cursor, RecordsGone, Split
-from cleancut.streams.routing import safe_name
+from cleancut.streams.routing import RoutedRead, safe_name
 from participant.sources import SourceHost
 from protocol.control.alerts import one_line
 from protocol.errors import Overloaded, Refused
@@ -28,6 +29,31 @@ _BATCHED_RECORDS_PER_TURN: Final = 5_000
 """Routing either number holds the event loop for about 10 ms."""
 _POLL_AGAIN_SECONDS_MAX: Final = 60.0
 _RECHECK_GONE_SECONDS: Final = 30.0
+
+
+class _Remainder(NamedTuple):
+    """Fetched records that the reader has left, because its read ended earlier before a rollback."""
+
+    after: Cursor
+    chunk: Chunk
+    offer_size: int
+    """Offered records are routed, so offering all of them for each short read would take quadratic time."""
+
+
+def _head(chunk: Chunk, count: int) -> Chunk:
+    if count >= len(chunk.records):
+        return chunk
+    last = chunk.records[count - 1]
+    return Chunk(chunk.records[:count], Cursor(last.position, last.offset))
+
+
+def _remainder(chunk: Chunk, cursor: Cursor | None) -> _Remainder | None:
+    if cursor is None:
+        return None
+    taken = bisect_right(chunk.records, cursor.offset, key=lambda record: record.offset)
+    if taken in {0, len(chunk.records)}:
+        return None
+    return _Remainder(cursor, Chunk(chunk.records[taken:], chunk.end), 2 * taken)
 
 
 class LogDriver(Driver["LogSource"]):
@@ -48,8 +74,8 @@ class LogDriver(Driver["LogSource"]):
         return self._host is not None and self._host.records_steps
 
     @property
-    def plans_batches(self) -> bool:
-        return self.source.batch and self.records_steps
+    def plans_reads(self) -> bool:
+        return self.records_steps and (self.source.batch or not self.source.reroute)
 
     async def ends(self) -> dict[str, Cursor]:
         """Return the end of each split, by reader."""
@@ -122,6 +148,9 @@ class Follower:
         self._rollbacks = host.rollbacks
         self._condition = Condition(f"split {one_line(split)} of source {driver.source.name}")
         self.offer: Offer | None = None
+        self.routed: RoutedRead | None = None
+        """The offer's messages, once the reader has routed it."""
+        self._remainder: _Remainder | None = None
         self._progress: Progress | None = None
         self._awaits_report = False
         self._reported = asyncio.Event()
@@ -138,6 +167,7 @@ class Follower:
         """Called by the reader at the end of its turn."""
         self._progress = progress
         self.offer = None
+        self.routed = None
         self._awaits_report = False
         self._reported.set()
 
@@ -159,17 +189,22 @@ class Follower:
         if progress.identity not in {None, self._identity}:
             raise RecordsGone(f"{progress.identity} was replaced by {self._identity}")
         after = progress.cursor
-        chunk = await self._read(after)
+        if self._remainder is not None and self._remainder.after == after:
+            chunk = self._remainder.chunk
+            offered = _head(chunk, self._remainder.offer_size)
+        else:
+            chunk = offered = await self._read(after)
         if not chunk.records and chunk.end == after:
             await self._host.sleep(RETRY_SECONDS)  # a connection that does not wait must not cause turns
             return
         self._condition.set("reading")
         async with self._driver.turnstile:
             await self._host.wait_for_capacity(self._driver.kinds, self._driver.congestion.pause)
-        progress = await self._poll_reader(Offer(after, self._identity, chunk))
-        if progress.batch_span and progress.cursor == after and chunk.records:
-            chunk = await self._extend(chunk, chunk.records[0].offset + progress.batch_span - 1)
-            await self._poll_reader(Offer(after, self._identity, chunk, is_complete=True))
+        progress = await self._poll_reader(Offer(after, self._identity, offered))
+        if progress.plan and progress.cursor == after and chunk.records:
+            chunk = await self._extend(chunk, chunk.records[0].offset + progress.plan.span - 1)
+            progress = await self._poll_reader(Offer(after, self._identity, chunk, is_complete=True))
+        self._remainder = _remainder(chunk, progress.cursor)
 
     async def _read(self, after: Cursor | None) -> Chunk:
         limit = _BATCHED_RECORDS_PER_TURN if self._driver.source.batch else _RECORDS_PER_TURN
@@ -183,7 +218,9 @@ class Follower:
             cancel()
 
     async def _extend(self, chunk: Chunk, last_offset: int) -> Chunk:
-        """Read the rest of a batch that was longer before a rollback."""
+        """Fetch the rest of a read that was longer before a rollback."""
+        if chunk.end.offset >= last_offset:
+            return chunk
         splits = await self._connection.splits()
         while chunk.end.offset < min(last_offset, splits[self.split].end.offset):
             more = await self._connection.read(self.split, chunk.end, last_offset - chunk.end.offset)

@@ -31,9 +31,10 @@ class MemorySource(LogSource):
         route: Route,
         start: Literal["earliest", "latest"] = "earliest",
         batch: bool = False,
+        reroute: bool = False,
         interval: float = 0,
     ) -> None:
-        super().__init__(name, route=route, start=start, batch=batch)
+        super().__init__(name, route=route, start=start, batch=batch, reroute=reroute)
         self.interval = interval
         self.available = True
         """Set it to False for an outage."""

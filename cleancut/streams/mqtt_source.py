@@ -52,9 +52,10 @@ class MqttSource(QueueSource):
         token: Callable[[Record], str | bytes | int] | None = None,
         client_id: str = "",
         tls: ssl.SSLContext | None = None,
+        reroute: bool = False,
         in_fork: str = "",
     ) -> None:
-        super().__init__(name, route=route, in_fork=in_fork, secrets=passwords_in(url))
+        super().__init__(name, route=route, reroute=reroute, in_fork=in_fork, secrets=passwords_in(url))
         self._broker = Broker(url, tls)
         self._filters = [topic] if isinstance(topic, str) else list(topic)
         if not self._filters or not all(map(_is_filter, self._filters)):

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from cleancut.streams.driver import RETRY_SECONDS, Driver, wait_for
 from cleancut.streams.readers import Poll, Received
-from cleancut.streams.routing import Unreadable, dead_letter_agent, safe_name
+from cleancut.streams.routing import Unreadable, agent_of, dead_letter_agent, safe_name
 from participant.sources import SourceHost
 from protocol.control.alerts import one_line
 from protocol.errors import LimitExceeded, Overloaded, Refused, SnapshotError
@@ -113,8 +113,9 @@ class QueueDriver(Driver["QueueSource"]):
             await self._set_aside(host, record)
             return
         token = self._token(key)
+        keyed = replace(record, position=key)
         try:
-            await host.ingest(self.whole_source, Received(replace(record, position=key)), token)
+            await host.ingest(self.whole_source, Received(keyed, agent_of(self.source.route, keyed)), token)
         except Overloaded:
             raise
         except LimitExceeded:

@@ -7,8 +7,8 @@ A reader never waits for the broker in a turn. Its driver fetches a chunk, leave
 `Poll`. So an idle source runs no turns, and records are not logged twice. The driver's position is only a cache: the
 reader ignores an offer that does not start at its own position.
 
-Two decisions depend on timing, and must be the same after a rollback: where ``start="latest"`` is, and where a batch
-ends. They are steps, because the effect ledger does not roll back.
+Two decisions must be the same after a rollback: where ``start="latest"`` is, and how a read is divided into messages
+(its `Plan`). They are steps, because the effect ledger does not roll back.
 """
 
 from __future__ import annotations
@@ -21,10 +21,10 @@ import msgspec
 from blake3 import blake3
 
 from cleancut.streams.records import Chunk, Cursor, Record, RecordsGone
-from cleancut.streams.routing import Router, Unreadable
+from cleancut.streams.routing import Plan, Router, Unreadable
 from participant import Agent, Context, DeadLetter, handler, message, value
 from protocol.errors import NoHost
-from protocol.sources import READER_KIND_PREFIX, SKIP_TYPE
+from protocol.sources import READER_KIND_PREFIX, RECEIVED_TYPE, SKIP_TYPE
 
 if TYPE_CHECKING:
     from cleancut.streams.driver import Driver
@@ -33,7 +33,10 @@ if TYPE_CHECKING:
 
 WHOLE_SOURCE: Final = "+all"
 """The name of the agent that stands for a whole source. `safe_name` gives it to no split."""
-_PLANNING: Final = -1
+_REROUTED: Final = (
+    "route gave this record to another agent or batch before, so its steps and outputs would happen a second time. "
+    "Route it as before and restore again, or accept that: give the source reroute=True, and retry"
+)
 
 
 @message("source.poll")
@@ -42,10 +45,10 @@ class Poll(msgspec.Struct, frozen=True):
 
 
 @message("source.plan")
-class PlanBatch(msgspec.Struct, frozen=True):
-    """Proposes how many offsets the next batch spans."""
+class Propose(msgspec.Struct, frozen=True):
+    """Proposes the plan of the next read. A plan from before a rollback takes precedence."""
 
-    span: int
+    plan: Plan
 
 
 @message("source.start")
@@ -60,11 +63,13 @@ class Skip(msgspec.Struct, frozen=True):
     position: str
 
 
-@message("source.received")
+@message(RECEIVED_TYPE)
 class Received(msgspec.Struct, frozen=True):
     """A record of a queue."""
 
     record: Record
+    agent: str = ""
+    """Where it was routed on arrival. Erasure finds an agent's records by this field."""
 
 
 class Progress(NamedTuple):
@@ -73,7 +78,7 @@ class Progress(NamedTuple):
     cursor: Cursor | None
     identity: str | None
     records: int
-    batch_span: int
+    plan: Plan | None
     may_skip: bool
 
 
@@ -84,7 +89,7 @@ class Offer(NamedTuple):
     identity: str
     found: Chunk | RecordsGone
     is_complete: bool = False
-    """No more records of the planned batch exist."""
+    """No more records of the planned read exist."""
 
 
 class _Reader(Agent, kind="source", history=False):
@@ -96,6 +101,8 @@ class _Reader(Agent, kind="source", history=False):
     def _route_again(self, ctx: Context, driver: Driver[Any], unreadable: Unreadable) -> None:
         if unreadable.problem:
             raise ValueError(unreadable.problem)
+        if unreadable.is_rerouted and not driver.source.reroute:
+            raise ValueError(_REROUTED)
         try:
             Router(ctx, driver).send(unreadable.record, unreadable.token)
         except NoHost as error:
@@ -109,8 +116,9 @@ class LogReader(_Reader, kind="source", history=False):
     identity = value(str | None, default=None)
     resets = value(int, default=0)
     """How often the split has reused its positions without a new identity."""
-    batch_span = value(int, default=0)
-    """The offsets that the next batch spans; 0 if that is not planned yet, or `_PLANNING`."""
+    plan = value(Plan | None, default=None)
+    """The recorded plan of the next read."""
+    is_planning = value(bool, default=False)
     may_skip = value(bool, default=False)
     starts = value(dict[str, Cursor], default={})
     """Only in `WHOLE_SOURCE`: the first cursor of each reader, with ``start="latest"``."""
@@ -144,9 +152,13 @@ class LogReader(_Reader, kind="source", history=False):
         self._take_offer(ctx)
 
     @handler
-    async def on_plan(self, ctx: Context, plan: PlanBatch) -> None:
-        self.batch_span = await ctx.step(plan_batch, plan.span, repeatable=True, intent=ctx.origin, diverged="replay")
-        ctx.send(self.id, Poll())
+    async def on_propose(self, ctx: Context, proposal: Propose) -> None:
+        async def plan_read() -> Plan:
+            return proposal.plan
+
+        self.plan = await ctx.step(plan_read, repeatable=True, intent=ctx.origin, diverged="replay")
+        self.is_planning = False
+        self._take_offer(ctx)
 
     @handler
     def on_skip(self, ctx: Context, skip: Skip) -> None:
@@ -164,12 +176,12 @@ class LogReader(_Reader, kind="source", history=False):
     def _move_to(self, cursor: Cursor | None) -> None:
         self.position = None if cursor is None else cursor.position
         self.offset = -1 if cursor is None else cursor.offset
-        self.batch_span = 0
+        self.plan = None
         self.may_skip = False
 
     def _take_offer(self, ctx: Context) -> None:
         follower = self._driver.followers.get(self.id)
-        if follower is None or self.batch_span == _PLANNING:
+        if follower is None or self.is_planning:
             return
         if not self.split:
             self.split = follower.split
@@ -179,8 +191,8 @@ class LogReader(_Reader, kind="source", history=False):
                 self._skip(offer.found, offer.identity)
             else:
                 self._take_chunk(ctx, offer, offer.found)
-        if self.batch_span != _PLANNING:
-            follower.report(Progress(self._cursor(), self.identity, self.records, self.batch_span, self.may_skip))
+        if not self.is_planning:
+            follower.report(Progress(self._cursor(), self.identity, self.records, self.plan, self.may_skip))
 
     def _skip(self, gone: RecordsGone, identity: str) -> None:
         if not self.may_skip:
@@ -198,20 +210,25 @@ class LogReader(_Reader, kind="source", history=False):
         prefix = self._token_prefix()
         # Any record may have been read before a rollback, so its turn may take over that work's steps.
         ctx.taken_in = 0
-        if records and self._driver.plans_batches:
-            first = records[0]
-            if not self.batch_span:
-                self.batch_span = _PLANNING
-                plan = PlanBatch(records[-1].offset - first.offset + 1)
-                ctx.send_input(self.id, plan, f"{prefix}{first.position}+plan")
-                return
-            last_offset = first.offset + self.batch_span - 1
+        router = Router(ctx, self._driver)
+        follower = self._driver.followers[self.id]
+        if not records or not self._driver.plans_reads:
+            router.send_all(router.route_all(records), prefix)
+        elif self.plan is None:
+            follower.routed = router.plan(records)
+            self.is_planning = True
+            ctx.send_input(self.id, Propose(follower.routed.plan), f"{prefix}{records[0].position}+plan")
+            return
+        elif follower.routed is not None and follower.routed.plan == self.plan:
+            router.send_all(follower.routed.deliveries, prefix)
+        else:
+            last_offset = records[0].offset + self.plan.span - 1
             if end.offset < last_offset and not offer.is_complete:
                 return
             if records[-1].offset > last_offset:
                 records = [record for record in records if record.offset <= last_offset]
                 end = Cursor(records[-1].position, records[-1].offset)
-        Router(ctx, self._driver).send_all(records, prefix)
+            router.send_as_planned(records, self.plan, prefix)
         self.records += len(records)
         self._move_to(end)
 
@@ -220,11 +237,6 @@ class LogReader(_Reader, kind="source", history=False):
         if self.identity or self.resets:
             prefix += "@" + blake3(f"{self.identity} {self.resets}".encode()).hexdigest(length=4)
         return f"{prefix}:"
-
-
-async def plan_batch(span: int) -> int:
-    """The step that records where a batch ends."""
-    return span
 
 
 class QueueReader(_Reader, kind="source", history=False):
@@ -236,7 +248,7 @@ class QueueReader(_Reader, kind="source", history=False):
 
     @handler
     def on_received(self, ctx: Context, received: Received) -> None:
-        Router(ctx, self._driver).send_or_set_aside(received.record, ctx.origin)
+        Router(ctx, self._driver).send_or_set_aside(received.record, ctx.origin, received.agent)
         self.position = received.record.position
         self.records += 1
         self._driver.report(self.position, self.records)

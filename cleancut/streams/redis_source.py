@@ -42,6 +42,7 @@ class RedisSource(LogSource):
         route: Route,
         start: Literal["earliest", "latest"] = "earliest",
         batch: bool = False,
+        reroute: bool = False,
         in_fork: str = "",
     ) -> None:
         require_library("redis", "redis", "RedisSource")
@@ -51,7 +52,9 @@ class RedisSource(LogSource):
         self.streams = [streams] if isinstance(streams, str) else list(streams)
         if not self.streams or not all(type(stream) is str and stream for stream in self.streams):
             raise ConfigError("streams", f"must be a list of stream names, got {streams!r}")
-        super().__init__(name, route=route, start=start, batch=batch, in_fork=in_fork, secrets=passwords_in(url))
+        super().__init__(
+            name, route=route, start=start, batch=batch, reroute=reroute, in_fork=in_fork, secrets=passwords_in(url)
+        )
 
     async def connect(self, host: SourceHost) -> Log:
         return _RedisLog(self._url, self.streams)

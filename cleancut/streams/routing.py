@@ -1,7 +1,9 @@
 """Turns records into messages, within a turn of their reader. No I/O.
 
 Each message's id derives from its record's *token*: source, split and position. Steps and outputs derive their ids
-from the message's, so they are recognized when the record is read again.
+from the message's and the agent's, so they are recognized when the record is read again, but only by the same agent
+and in the same batch. A `Plan` records both. A record that new code sends elsewhere is *rerouted*: it becomes a dead
+letter unless its source allows that.
 
 A record that cannot be routed goes to a second agent, where it fails again and becomes a dead letter. An agent with
 too many dead letters stops, which must not happen to the reader.
@@ -9,17 +11,20 @@ too many dead letters stops, which must not happen to the reader.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from itertools import groupby
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import quote
+from zlib import crc32
 
 import msgspec
 from blake3 import blake3
 
-from cleancut.streams.records import Batch, Record
+from cleancut.streams.records import Batch, Record, Route
 from participant import Context, message
 from protocol.errors import LimitExceeded, NoHost
+from protocol.ids import agent_id
 
 if TYPE_CHECKING:
     from cleancut.streams.driver import Driver
@@ -27,6 +32,7 @@ if TYPE_CHECKING:
 _NAME_CHARS_MAX: Final = 100
 """Leaves room for the source and the position in an idempotency key."""
 _EXCERPT_BYTES: Final = 1_000
+_FORMATTED_BYTES: Final = re.compile(r"\bb'.*'")
 
 
 @message("source.unreadable")
@@ -37,12 +43,45 @@ class Unreadable(msgspec.Struct, frozen=True):
     token: str
     problem: str = ""
     """Set if no change of the code can make the record readable."""
+    is_rerouted: bool = False
 
     def shortened(self) -> Unreadable:
         """Return a replacement for a message that exceeds the size limit."""
         record = self.record
         excerpt = Record(None, (record.value or b"")[:_EXCERPT_BYTES], record.split, record.position, record.offset)
         return Unreadable(excerpt, self.token, "the record is too large to keep: publish a smaller one, and drop this")
+
+
+class Delivery(msgspec.Struct, gc=False):
+    """An encoded message, and the records that it was made from. An unreadable record has no agent."""
+
+    records: list[Record]
+    agent: str = ""
+    message: object = None
+
+
+class Plan(msgspec.Struct, frozen=True):
+    """How one read was divided into messages."""
+
+    span: int
+    """The number of offsets from its first record to its last."""
+    groups: bytes
+    """For each message, a checksum of its agent and its records' offsets from the first, in MessagePack."""
+
+
+class RoutedRead(msgspec.Struct):
+    """The messages of one read, which wait in memory while their plan is recorded."""
+
+    plan: Plan
+    deliveries: list[Delivery]
+
+
+def agent_of(route: Route, record: Record) -> str:
+    """Return a record's agent, or "" if it is skipped or unreadable."""
+    try:
+        return agent_id(_pair(route(record))[0])
+    except Exception:  # noqa: BLE001 - the reader's turn reports it
+        return ""
 
 
 def safe_name(text: str) -> str:
@@ -59,7 +98,7 @@ def dead_letter_agent(reader: str) -> str:
 
 
 def _pair(routed: object) -> tuple[str, object]:
-    if isinstance(routed, tuple | list) and len(routed) == 2 and isinstance(routed[0], str):
+    if isinstance(routed, (tuple, list)) and len(routed) == 2 and isinstance(routed[0], str):
         return routed[0], routed[1]
     raise TypeError(f'route must return ("kind/name", message) or None, got {routed!r:.80}')
 
@@ -77,33 +116,100 @@ class Router:
         self._driver = driver
         self._route = driver.source.route
         self._batch = driver.source.batch
+        self._may_reroute = driver.source.reroute
 
     def send(self, record: Record, token: str) -> None:
         """Send one record, or raise why it is unreadable."""
-        routed = self._route(record)
-        if routed is None:
-            return
-        agent, content = _pair(routed)
-        self._ctx.send_input(agent, _batch_of([content]) if self._batch else content, token)
-        self._driver.kinds.add(agent.partition("/")[0])
+        if delivery := self._route_one(record):
+            self._send(delivery, token)
 
-    def send_or_set_aside(self, record: Record, token: str) -> None:
+    def send_or_set_aside(self, record: Record, token: str, earlier_agent: str = "") -> None:
         """Send one record, or make it a dead letter."""
         try:
-            self.send(record, token)
+            delivery = self._route_one(record)
+            if delivery is None:
+                return
+            if self._may_reroute or earlier_agent in {"", delivery.agent}:
+                self._send(delivery, token)
+            else:
+                self._set_aside(Unreadable(record, token, is_rerouted=True))
         except Exception as error:  # noqa: BLE001 - the user's route may raise anything
-            self._set_aside(record, token, error)
+            self._raise_if_host_is_expected(error)
+            self._set_aside(Unreadable(record, token))
 
-    def send_all(self, records: Sequence[Record], prefix: str) -> None:
-        """Send the records of one read. `prefix` and a record's position make its token."""
-        if self._batch:
-            self._send_batches(records, prefix)
-            return
+    def route_all(self, records: Sequence[Record]) -> list[Delivery]:
+        """Make the messages for some records, without sending them."""
+        return self._route_batches(records) if self._batch else self._route_each(records)
+
+    def plan(self, records: Sequence[Record]) -> RoutedRead:
+        """Route the records of one read, and describe the result."""
+        deliveries = self.route_all(records)
+        first = records[0].offset
+        groups = [
+            (crc32(delivery.agent.encode()), [record.offset - first for record in delivery.records])
+            for delivery in deliveries
+            if delivery.agent
+        ]
+        return RoutedRead(Plan(records[-1].offset - first + 1, msgspec.msgpack.encode(groups)), deliveries)
+
+    def send_all(self, deliveries: list[Delivery], prefix: str) -> None:
+        """Send routed messages. `prefix` and a record's position make its token."""
+        for delivery in deliveries:
+            records = delivery.records
+            token = f"{prefix}{records[0].position}"
+            if not delivery.agent:
+                self._set_aside(Unreadable(records[0], token))
+                continue
+            if len(records) > 1:
+                # A batch with other records must have another id, or sinks would drop its outputs as duplicates.
+                positions = msgspec.msgpack.encode([record.position for record in records])
+                token += f"+{blake3(positions).hexdigest(length=8)}"
+            try:
+                self._send(delivery, token)
+            except (LimitExceeded, NoHost):
+                for record in records:
+                    self.send_or_set_aside(record, f"{prefix}{record.position}")
+
+    def send_as_planned(self, records: Sequence[Record], plan: Plan, prefix: str) -> None:
+        """Send records that are read again, in the messages of their first read."""
+        remaining = {record.offset - records[0].offset: record for record in records}
+        deliveries = []
+        for checksum, offsets in msgspec.msgpack.decode(plan.groups):
+            group = [remaining.pop(offset) for offset in offsets if offset in remaining]
+            for delivery in self.route_all(group):
+                is_same = crc32(delivery.agent.encode()) == checksum and len(delivery.records) == len(offsets)
+                is_unreadable = not delivery.agent and len(offsets) == 1
+                if is_same or is_unreadable or self._may_reroute:
+                    deliveries.append(delivery)
+                    continue
+                for record in delivery.records:
+                    self._set_aside(Unreadable(record, f"{prefix}{record.position}", is_rerouted=True))
+        # These were skipped or unreadable. Each goes alone, with the id that a retry of its dead letter has had.
+        deliveries += self._route_each(list(remaining.values()))
+        deliveries.sort(key=lambda delivery: delivery.records[0].offset)
+        self.send_all(deliveries, prefix)
+
+    def _route_one(self, record: Record) -> Delivery | None:
+        routed = self._route(record)
+        if routed is None:
+            return None
+        agent, content = _pair(routed)
+        return self._encode([record], agent, _batch_of([content]) if self._batch else content)
+
+    def _route_each(self, records: Sequence[Record]) -> list[Delivery]:
+        deliveries = []
         for record in records:
-            self.send_or_set_aside(record, f"{prefix}{record.position}")
+            try:
+                if delivery := self._route_one(record):
+                    deliveries.append(delivery)
+            except Exception as error:  # noqa: BLE001 - the user's route may raise anything
+                self._raise_if_host_is_expected(error)
+                deliveries.append(Delivery([record]))
+        return deliveries
 
-    def _send_batches(self, records: Sequence[Record], prefix: str) -> None:
+    def _route_batches(self, records: Sequence[Record]) -> list[Delivery]:
         route = self._route
+        deliveries = []
         by_agent: dict[str, tuple[list[Record], list[object]]] = {}
         for record in records:
             try:
@@ -112,8 +218,8 @@ class Router:
                     continue
                 agent, content = routed
                 group = by_agent.get(agent)
-            except Exception as error:  # noqa: BLE001 - the user's route may raise anything
-                self._set_aside(record, f"{prefix}{record.position}", error)
+            except Exception:  # noqa: BLE001 - the user's route may raise anything
+                deliveries.append(Delivery([record]))
                 continue
             if group is None:
                 group = by_agent[agent] = [], []
@@ -123,29 +229,31 @@ class Router:
             start = 0
             for _, same_type in groupby(contents, type):
                 items = list(same_type)
-                self._send_batch(agent, items, originals[start : start + len(items)], prefix)
+                members = originals[start : start + len(items)]
                 start += len(items)
+                try:
+                    deliveries.append(self._encode(members, agent, _batch_of(items)))
+                except Exception:  # noqa: BLE001 - routing them one by one finds the records at fault
+                    deliveries += self._route_each(members)
+        return deliveries
 
-    def _send_batch(self, agent: str, items: list[object], records: list[Record], prefix: str) -> None:
-        # A batch with other records must have another id, or sinks would drop its outputs as duplicates.
-        token = f"{prefix}{records[0].position}"
-        if len(records) > 1:
-            positions = msgspec.msgpack.encode([record.position for record in records])
-            token += f"+{blake3(positions).hexdigest(length=8)}"
-        try:
-            self._ctx.send_input(agent, _batch_of(items), token)
-        except Exception:  # noqa: BLE001 - sending them one by one finds the records at fault
-            for record in records:
-                self.send_or_set_aside(record, f"{prefix}{record.position}")
-        else:
-            self._driver.kinds.add(agent.partition("/")[0])
+    def _encode(self, records: list[Record], agent: str, content: object) -> Delivery:
+        if "'" in agent and _FORMATTED_BYTES.search(agent):
+            raise ValueError(f"route has formatted bytes into the name {agent}: decode them, as in record.key.decode()")
+        return Delivery(records, agent, self._ctx.encode_input(agent, content))
 
-    def _set_aside(self, record: Record, token: str, error: Exception) -> None:
+    def _send(self, delivery: Delivery, token: str) -> None:
+        self._ctx.send_input(delivery.agent, delivery.message, token)
+        self._driver.kinds.add(delivery.agent.partition("/")[0])
+
+    def _raise_if_host_is_expected(self, error: Exception) -> None:
         if isinstance(error, NoHost) and (error.code != "unknown-kind" or self._driver.expects_hosts):
             raise error  # the whole turn is retried when the host has joined, which keeps the order
+
+    def _set_aside(self, unreadable: Unreadable) -> None:
         agent = dead_letter_agent(self._ctx.self_id)
-        unreadable = Unreadable(record, token)
+        token = f"{unreadable.token}+unreadable"
         try:
-            self._ctx.send_input(agent, unreadable, f"{token}+unreadable")
+            self._ctx.send_input(agent, unreadable, token)
         except LimitExceeded:
-            self._ctx.send_input(agent, unreadable.shortened(), f"{token}+unreadable")
+            self._ctx.send_input(agent, unreadable.shortened(), token)

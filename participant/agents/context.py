@@ -495,6 +495,13 @@ class Context:
             host.checked_targets[target] = known
         return known
 
+    def encode_input(self, target: str, message: object) -> Encoded:
+        """Internal: check a target, and encode a message for a later `send_input`."""
+        host = self.host
+        if target not in host.checked_targets:
+            self._check_target(target, message)
+        return message if type(message) is Encoded else Encoded(*host.registry.encode(message, host.id))
+
     def send_input(self, target: str, message: object, token: str) -> None:
         """Internal: start a task with a message whose id derives only from `token`, whichever turn sends it.
 

@@ -8,9 +8,12 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Protocol
 
+import msgspec
+
 from participant.agents.hosting.host import decode_envelope
 from participant.logs.inputs import InputRecord, TokensRecord, decode_records, encode_record
 from participant.logs.segment import array_header
+from protocol.sources import RECEIVED_TYPE
 
 if TYPE_CHECKING:
     from participant.logs.inputs import LogRecord
@@ -37,7 +40,10 @@ class InputEraser:
             return False
         if not isinstance(record, InputRecord) or not record.digest:
             return False
-        target = decode_envelope(record.envelope).target
+        envelope = decode_envelope(record.envelope)
+        target: str = envelope.target
+        if envelope.type == RECEIVED_TYPE and target not in self._agents:
+            target = msgspec.msgpack.decode(envelope.body).get("agent", "")
         if target not in self._agents:
             return False
         self.targets.add(target)

@@ -14,6 +14,7 @@ import math
 from bisect import bisect_left
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
+from itertools import takewhile
 from typing import Any, Final
 
 import msgspec
@@ -154,6 +155,19 @@ class EpochReader:
         for participant in list(self._unlisted):
             self._list(participant)
         return tuple(sorted(self._hosts))
+
+    def on_demand_agents(self, prefix: str) -> list[str]:
+        """The on-demand agents whose kind starts with `prefix`, sorted. Other sleeping agents are not read."""
+        found: list[str] = []
+        for participant, row in self._stored.rows.items():
+            if not row.shards or not any(kind.startswith(prefix) for kind in row.shards.kinds):
+                continue
+            filed = (entry.agent for entry in self._stored.filed(participant, after=prefix))
+            found += takewhile(lambda agent: agent.startswith(prefix), filed)
+            for record in self._stored.without_sleepers(participant).agents:
+                if record.id.startswith(prefix) and record.id in row.shards and not is_tombstone(record):
+                    found.append(record.id)
+        return sorted(found)
 
     def host_of(self, agent: str) -> str:
         """The participant that hosted an agent. Raises `UnknownAgent`."""

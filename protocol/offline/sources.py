@@ -6,7 +6,6 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from protocol.epochs.stored import StoredEpoch
 from protocol.offline.reader import EpochReader
 from protocol.sources import READER_KIND_PREFIX
 
@@ -35,15 +34,10 @@ class SavedPositions(msgspec.Struct):
 
 
 def positions_in(store: ObjectStore, manifest: Manifest) -> SavedPositions:
-    """Return the positions. Agents are listed only if the epoch has a source. Blocks."""
-    rows = StoredEpoch(store, manifest, sleepers=False).rows.values()
-    if not any(kind.startswith(READER_KIND_PREFIX) for row in rows if row.shards for kind in row.shards.kinds):
-        return SavedPositions([])
+    """Return the positions. Blocks."""
     reader = EpochReader(store, manifest)
     positions = []
-    for agent in reader.agents():
-        if not agent.startswith(READER_KIND_PREFIX):
-            continue
+    for agent in reader.on_demand_agents(READER_KIND_PREFIX):
         state = reader.state(agent).fields
         if state.keys() >= {"split", "position", "records"} and state["position"] is not None:
             source = agent.removeprefix(READER_KIND_PREFIX).partition("/")[0]

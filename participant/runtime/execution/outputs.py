@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections import Counter
 from typing import TYPE_CHECKING, Any, Final, Protocol, assert_never
 
 from participant.machine.outbox import (
@@ -126,6 +127,7 @@ class OutputDelivery(Part):
         self._has_room = has_room
         """Called when the turns that could not emit should run again."""
         self._was_full = False
+        self._diverged_by_sink: Counter[str] = Counter()
         self._is_recovery_worker = stands_in
         self._sinks = {sink.name: sink for sink in sinks}
         if len(self._sinks) < len(sinks):
@@ -349,11 +351,16 @@ class OutputDelivery(Part):
                     self._waiting.append(effect)
             case ReportDiverged():
                 output = effect.output
-                log.warning(
-                    "agent %s: sink %s already accepted a different payload for output %s",
+                self._diverged_by_sink[output.sink] += 1
+                count = self._diverged_by_sink[output.sink]
+                # A restore with fixed code may change every output of a stream, so warnings thin out.
+                log.log(
+                    logging.WARNING if count.bit_count() == 1 else logging.DEBUG,
+                    "agent %s: sink %s already accepted a different payload for output %s, and keeps it (%d so far)",
                     output.agent,
                     output.sink,
                     output.id.hex(),
+                    count,
                 )
                 self._listener.output_diverged(output)
             case PutOutputAside():

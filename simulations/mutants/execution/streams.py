@@ -11,7 +11,13 @@ if TYPE_CHECKING:
 def _id_from_turn(patcher: Patcher) -> None:
     from participant.agents.context import Context
 
-    patcher.method(Context, "send_input", lambda _: lambda self, agent, message, _token: self.send(agent, message))
+    def by_turn(send: Any) -> Any:  # noqa: ANN401 - the method
+        def send_input(self: Context, target: str, message: object, token: str) -> None:
+            send(self, target, message, token if target == self.self_id else str(self.uuid()))
+
+        return send_input
+
+    patcher.method(Context, "send_input", by_turn)
 
 
 def _position_lags(patcher: Patcher) -> None:
@@ -38,7 +44,7 @@ def _ignores_rollback(patcher: Patcher) -> None:
 def _unrecorded_batches(patcher: Patcher) -> None:
     from cleancut.streams.log_driver import LogDriver
 
-    patcher.method(LogDriver, "plans_batches", lambda _: False)
+    patcher.method(LogDriver, "plans_reads", lambda _: False)
 
 
 def _no_token(patcher: Patcher) -> None:

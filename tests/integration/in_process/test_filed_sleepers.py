@@ -11,6 +11,7 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
+from cleancut.streams import MemorySource
 from participant import Participant
 from participant.runtime.base import clock
 from participant.runtime.cluster.operators.agent_list import list_agents
@@ -23,7 +24,8 @@ from protocol.epochs.packs import ChunkReader
 from protocol.epochs.sleeper_files import stored_view
 from protocol.errors import UnknownAgent
 from protocol.limits import SLEEPERS_FILED_AT
-from protocol.offline.reader import EpochReader
+from protocol.offline.reader import EpochReader, read_outline
+from protocol.offline.sources import SavedPosition, positions_in
 from protocol.offline.verify import verify_epoch
 from tests.integration.in_process import test_damaged_sleepers, test_scrub, test_sleep
 from tests.integration.in_process.test_scrub import damage, next_is_whole, scrub
@@ -92,6 +94,21 @@ async def test_a_restart_with_many_sleepers_reads_holds_and_writes_what_one_with
     assert capturer._base.table.size < 5000
     assert driver.statistics()["capture_new_bytes"] < 10_000
     assert held_by(driver.sleepers.asleep, capturer._base.table) < 200_000, "their records have 5 MB"
+
+
+async def test_positions_are_found_without_reading_many_other_sleepers(tmp_path, monkeypatch):
+    source = MemorySource("orders", [0], route=lambda _: (ANN, Do("a")))
+    async with Participant(hosts=[Guest], sources=[source], folder=tmp_path, idle_after=0.01) as host:
+        await until(lambda: host.statistics()["agents_asleep"] == 2)
+        await crowd(host, ANN, SLEEPERS_FILED_AT)
+        driver = host._running()
+        await host.leave(timeout=600)
+    store = driver.waker._store
+    outline = read_outline(store, driver.core.machine.newest_epoch)
+    decoded, decode = [], layers._record.decode
+    monkeypatch.setattr(layers, "_record", SimpleNamespace(decode=lambda data: decoded.append(1) or decode(data)))
+    assert positions_in(store, outline).sources == [SavedPosition("orders", "0", "0", 1)]
+    assert len(decoded) < 20
 
 
 def held_by(*roots):

@@ -8,9 +8,10 @@ import pytest
 from confluent_kafka import Producer, TopicPartition
 from confluent_kafka.admin import NewPartitions
 
-from cleancut import ConfigError, FencedError
+from cleancut import Agent, ConfigError, Context, FencedError, Participant, handler
+from cleancut.avro import AvroRecord
 from cleancut.sinks import Expiry, FencingToken, OlderIncarnation, SinkError, SinkOutput
-from cleancut.streams import Cursor, KafkaSink, KafkaSource, kafka_log
+from cleancut.streams import Batch, Cursor, KafkaSink, KafkaSource, kafka_log
 from cleancut.streams.kafka_writer import KafkaWriter
 from protocol.restore.ancestry import Ancestry
 from tests.brokers import Kafka
@@ -84,8 +85,9 @@ async def test_slow_partition_is_bounded_and_does_not_hold_up_another(monkeypatc
         await log.close()
 
 
-@pytest.mark.thorough
-@pytest.mark.parametrize(("durability", "batch"), [("turn", False), ("epoch", True)])
+@pytest.mark.parametrize(
+    ("durability", "batch"), [("turn", False), pytest.param("epoch", True, marks=pytest.mark.thorough)]
+)
 async def test_topic_to_topic_once_across_a_crash_and_a_new_partition(kafka, tmp_path, durability, batch):
     orders, receipts = kafka.topic(), kafka.topic()
 
@@ -107,6 +109,35 @@ async def test_topic_to_topic_once_across_a_crash_and_a_new_partition(kafka, tmp
         await second.wait_quiet()
         await until(lambda: not second.statistics()["outputs_waiting"])
     assert [int(value) for value in kafka.values(receipts)] == PAID == list(range(31))
+
+
+NUMBER = {"type": "record", "name": "Reading", "fields": [{"name": "number", "type": "int"}]}
+
+
+class Reading(AvroRecord, schema=NUMBER): ...
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("batch", [False, True])
+async def test_avro_from_topic_to_topic(kafka, tmp_path, batch):
+    class Relay(Agent, kind="relay"):
+        @handler
+        def on_reading(self, ctx: Context, readings: Reading | Batch[Reading]) -> None:
+            for reading in readings if batch else [readings]:
+                ctx.emit("copies", reading.encode())
+
+    def decode(record):
+        return "relay/a", Reading.decode(record.value)
+
+    readings, copies = kafka.topic(), kafka.topic()
+    producer = Producer(kafka.config)
+    producer.produce(readings, Reading(number=700).encode())
+    producer.flush(30)
+    source = KafkaSource("readings", kafka.servers, topic=readings, route=decode, batch=batch)
+    sink = KafkaSink("copies", kafka.servers, topic=copies)
+    async with Participant(hosts=[Relay], sources=[source], sinks=[sink], folder=tmp_path / "relay", strict=True):
+        values = await until(lambda: asyncio.to_thread(kafka.values, copies))
+    assert [Reading.decode(value).number for value in values] == [700]
 
 
 @pytest.mark.thorough

@@ -50,6 +50,76 @@ async def test_restore_reads_again_in_other_chunks_without_a_second_payment_or_o
         assert cluster["account/ann"].numbers == PAID == cluster.sinks["receipts"].values == list(range(10))
 
 
+def route_with(exceptions):
+    """Return a route that sends the records at some positions to other agents. None skips a record."""
+
+    def changed(record):
+        agent, deposit = route(record)
+        agent = exceptions.get(record.position, agent)
+        return None if agent is None else (agent, deposit)
+
+    return changed
+
+
+@both_modes
+async def test_record_that_a_new_route_moves_is_a_dead_letter_until_that_is_allowed(batch):
+    source = MemorySource("orders", range(4), route=route_with({1: "account/Ann", 2: "account/Ann"}), batch=batch)
+    async with shop(source) as cluster:
+        await cluster.wait_quiet()
+        source.route = route
+        await cluster.restore(None)
+        await cluster.wait_quiet()
+        assert await cluster.retry_dead_letters() == 2
+        await cluster.wait_quiet()
+        assert sorted(PAID) == sorted(cluster.sinks["receipts"].values) == [0, 1, 2, 3]
+        assert "reroute=True" in str(cluster.dead_letters)
+        source.reroute = True
+        assert await cluster.retry_dead_letters() == 2
+        await cluster.wait_quiet()
+        assert cluster["account/ann"].numbers == [0, 3, 1, 2]
+
+
+@both_modes
+@pytest.mark.parametrize(
+    "mistake", [None, ("no name", Deposit(1)), ("account/ann", Deposit(object()))], ids=["skip", "name", "message"]
+)
+async def test_restore_with_a_route_that_reads_more_records_repeats_nothing(batch, mistake):
+    source = MemorySource(
+        "orders", range(3), route=lambda record: mistake if record.position == 1 else route(record), batch=batch
+    )
+    async with shop(source) as cluster:
+        source.route = route
+        await cluster.retry_dead_letters()
+        await cluster.wait_quiet()
+        await cluster.restore(None)
+        await cluster.wait_quiet()
+        assert PAID == cluster.sinks["receipts"].values == [0, 2, 1]
+        assert (sorted(cluster["account/ann"].numbers), cluster.dead_letters) == ([0, 1, 2], ())
+
+
+async def test_batch_that_has_lost_a_record_is_not_delivered_again():
+    source = MemorySource("orders", range(3), route=route, batch=True)
+    async with shop(source) as cluster:
+        await cluster.wait_quiet()
+        source.route = route_with({1: None})
+        await cluster.restore(None)
+        await cluster.wait_quiet()
+        assert (cluster.sinks["receipts"].values, len(cluster.dead_letters)) == ([0, 1, 2], 2)
+
+
+async def test_repeating_many_short_reads_takes_linear_work():
+    routed = []
+    source = MemorySource("orders", route=routed.append)
+    async with shop(source) as cluster:
+        for number in range(40):
+            source.append(number)
+            await cluster.idle()
+        assert len(routed) == 40
+        await cluster.restore(None)
+        await cluster.idle()
+        assert 2 * 40 <= len(routed) <= 5 * 40
+
+
 @dataclass
 class Visit:
     at: datetime
@@ -99,6 +169,7 @@ async def test_latest_start_survives_a_rollback_and_does_not_apply_to_later_spli
         lambda: 1 / 0,
         lambda: Deposit(1),
         lambda: ("no name", Deposit(1)),
+        lambda: (f"account/{b'ann'}", Deposit(1)),
         lambda: ("misspelt/ann", Deposit(1)),
         lambda: ("account/ann", Deposit(object())),
     ],

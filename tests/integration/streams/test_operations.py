@@ -13,7 +13,8 @@ from redis import Redis
 
 from cleancut import Client, Participant
 from cleancut.sinks import MemorySink
-from cleancut.streams import MemorySource, PostgresInbox, QueueSource
+from cleancut.streams import MemorySource, PostgresInbox, QueueSource, Record
+from cleancut.testing import Cluster
 from protocol.keys import ClusterKeys, read_secret
 from tests.cli_cluster import ROOT, CliCluster
 from tests.databases import postgresql_server
@@ -66,6 +67,55 @@ async def test_check_loads_the_readers_of_a_source(tmp_path):
     app = "tests.integration.streams.test_operations:APP"
     report = json.loads(await cleancut("check", "--app", app, "--dir", tmp_path / "shop", "--json"))
     assert report["findings"] == []
+
+
+class ListQueue(QueueSource):
+    """A queue that is its own connection."""
+
+    def __init__(self, *records):
+        super().__init__("queue", route=route)
+        self.records = list(records)
+
+    async def connect(self, host):
+        return self
+
+    async def receive(self):
+        if not self.records:
+            await asyncio.Event().wait()
+        return self.records.copy()
+
+    async def acknowledge(self, count):
+        del self.records[:count]
+
+    async def lag(self):
+        return len(self.records)
+
+    async def close(self):
+        pass
+
+
+async def test_erasure_removes_the_raw_records_of_only_its_agent(tmp_path):
+    folder = tmp_path / "shop"
+    queue = ListQueue(Record(b"ann", b"1111111111", position="a"), Record(b"bob", b"2222222222", position="b"))
+    async with worker(folder, queue) as shop:
+        await until_booked(shop, [2222222222], "account/bob")
+        await shop.client.forget_agents("account/a*")
+        await shop.client.erase_agents("account/a*")
+    stored = b"".join(file.read_bytes() for file in folder.rglob("*.log"))
+    assert (b"1111111111" in stored, b"2222222222" in stored) == (False, True)
+
+
+async def test_queue_record_that_a_new_route_moves_is_not_paid_again(tmp_path):
+    queue = ListQueue(Record(b"Ann", b"1", position="a"))
+    async with Cluster(
+        hosts=[Account], sources=[queue], sinks=[MemorySink("receipts")], local=str(tmp_path)
+    ) as cluster:
+        await until(lambda: PAID)
+        queue.route = lambda _: ("account/ann", Deposit(1))
+        await cluster.restore(None)
+        await cluster.wait_quiet()
+        assert PAID == [1]
+        assert "reroute=True" in str(cluster.dead_letters)
 
 
 class CountedQueue(QueueSource):
