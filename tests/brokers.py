@@ -2,10 +2,8 @@
 
 import os
 import secrets
-import shutil
 import socket
 import subprocess
-import sys
 from contextlib import closing, contextmanager
 from pathlib import Path
 
@@ -13,6 +11,7 @@ import pytest
 from confluent_kafka import OFFSET_BEGINNING, Consumer, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
 
+from simulations.processes.bench.measurements.stream import find_broker
 from simulations.processes.demo.ports import free_ports
 from tests.prerequisites import program
 from tests.redis_server import _die_with_parent
@@ -56,15 +55,21 @@ def mosquitto(folder):
     return Server([program("mosquitto"), "-c", str(config)], port)
 
 
+def kafka_program():
+    command = find_broker()
+    if command is None:
+        report = pytest.fail if os.environ.get("CI") == "true" else pytest.skip
+        report("no Kafka broker: run `make kafka-broker`, or set TEST_KAFKA_SERVERS")
+    return command
+
+
 @contextmanager
 def kafka_broker(folder):
     """Use the broker in TEST_KAFKA_SERVERS, or start the compatible one that `make kafka-broker` installs."""
     if servers := os.environ.get("TEST_KAFKA_SERVERS"):
         yield Kafka(servers, None)
         return
-    command = shutil.which("noida-db", path=f"{sys.prefix}/kafka-broker/bin:{os.environ['PATH']}")
-    if command is None:
-        pytest.skip("no Kafka broker: run `make kafka-broker`, or set TEST_KAFKA_SERVERS")
+    command = kafka_program()
     # That script starts the server as its child, which would outlive it.
     command = next(Path(command).parents[1].glob("lib/*/site-packages/noida_db/noida-db"), command)
     (port,) = free_ports(1)

@@ -16,6 +16,7 @@ from simulations.processes.bench.catalog import GROUPS, NAMES, RETIRED, module_o
 from simulations.processes.bench.command import bench
 from simulations.processes.bench.measure import Row, Settings, round_robin, row_of
 from simulations.processes.bench.slow_bucket import count_sequential
+from tests.brokers import kafka_program
 from tests.prerequisites import program
 
 
@@ -38,6 +39,9 @@ async def test_each_benchmark_runs_tiny_and_gives_rows_with_their_samples(name, 
     if name in {"batch", "batch-chat", "call-postgres", "one-url", "workflow"}:
         program("initdb")
         request.getfixturevalue("_in_an_open_folder")
+    if name == "stream":
+        kafka_program()
+        program("redis-server")
     if name == "syncs":
         program("gcc")
     rows = await run_benchmark(name, Settings(size="tiny"))

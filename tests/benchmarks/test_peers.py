@@ -135,7 +135,7 @@ def test_a_missed_target_is_reported_with_its_margin(rule, said):
 
 
 def test_each_missing_peer_gets_one_line_that_says_how_to_install_it(monkeypatch):
-    python = python_with("bytewax", "restate-sdk", "temporalio")
+    python = python_with("bytewax", "confluent-kafka", "restate-sdk", "temporalio")
     Path("temporal").write_text("#!/bin/sh\necho 'temporal version 1.2.3 (Server 4.5.6, UI 7.8.9)'\n")
     Path("temporal").chmod(0o755)
     monkeypatch.setenv("PATH", ".")

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 NAMES: Final = (
     *("call-http", "call-folder", "call-postgres", "solo-start", "load", "syncs", "bucket", "sleepers", "workspace"),
     *("backlog", "one-url", "turn-path", "path-overhead", "latency-in-epoch"),
-    *("batch", "batch-chat", "workflow"),
+    *("batch", "batch-chat", "workflow", "stream"),
     *("capture-stall", "capture-memory", "incremental", "idle-epoch", "epoch-bulk"),
     *("age", "counts"),
     *("kill-to-work", "recover-all", "recover-one", "width"),
@@ -25,6 +25,7 @@ PEERS_OF: Final = {
     "call-postgres": ("DBOS",),
     "solo-start": ("DBOS",),
     "load": ("Bytewax",),
+    "stream": ("Bytewax",),
     "batch": ("DBOS",),
     "batch-chat": ("DBOS",),
     "workflow": ("DBOS",),

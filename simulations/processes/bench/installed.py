@@ -44,7 +44,7 @@ PEERS: Final = {
     ),
     "DBOS": Requirements("DBOS {0} on PostgreSQL {1}", ("dbos",), "postgres", "apt-get install postgresql"),
     "LangGraph": Requirements("LangGraph {0} on SQLite", ("langgraph", "langgraph-checkpoint-sqlite")),
-    "Bytewax": Requirements("Bytewax {0}", ("bytewax",)),
+    "Bytewax": Requirements("Bytewax {0}", ("bytewax", "confluent-kafka")),
 }
 _VERSIONS: Final = """
 import importlib.metadata as m, json, sys

@@ -164,6 +164,21 @@ class Systems:
         await _until(server, partial(run_to_end, [programs / "pg_isready", "-h", "127.0.0.1", "-p", port], folder))
         return f"postgresql://postgres:none@127.0.0.1:{port}/postgres"
 
+    async def kafka(self, program: str) -> str:
+        """Start noida-db as a Kafka broker. Returns its address, which clients retry until it listens."""
+        (port,) = free_ports(1)
+        options = ["--only", "kafka", "--host", "127.0.0.1", "--kafka-port", port]
+        await self._server([program, "start", *options], self.folder())
+        return f"127.0.0.1:{port}"
+
+    async def redis(self, program: str) -> str:
+        """Start Redis without persistence. Returns its URL."""
+        (port,) = free_ports(1)
+        folder = self.folder()
+        server = await self._server([program, "--bind", "127.0.0.1", "--port", port, "--save", ""], folder)
+        await _until(server, partial(run_to_end, [Path(program).with_name("redis-cli"), "-p", port, "ping"], folder))
+        return f"redis://127.0.0.1:{port}"
+
     async def _server(self, command: Sequence[object], folder: Path, **variables: str) -> Program:
         return await self._stack.enter_async_context(running(command, folder, variables, server=True))
 
