@@ -25,7 +25,7 @@ class TranscriptItem(msgspec.Struct, frozen=True, omit_defaults=True):
 
     id: str
     """The same while it is streamed, once it is saved, and after a crash. For a question, the id that answers it."""
-    role: Literal["user", "assistant", "call", "result", "question", "progress", "stopped", "failed"]
+    role: Literal["user", "assistant", "call", "result", "question", "progress", "reasoning", "stopped", "failed"]
     """``progress`` is text that a conversation streams but does not save. The last two end an unfinished reply."""
     text: str = ""
     """For a call, its arguments as JSON. For a question, the question as JSON."""
@@ -44,6 +44,16 @@ class TranscriptItem(msgspec.Struct, frozen=True, omit_defaults=True):
     """For a question, the JSON Schema of its answer, if it has one."""
     declined: bool = False
     """For a result: the call was not made, because its approval was declined."""
+    is_json: bool = False
+    """For a result: `text` is the JSON of a value. This field and the next ones need ``details=True``."""
+    failed: bool = False
+    """For a result: `text` describes an error."""
+    events: tuple[str, ...] = ()
+    """For a result: the JSON of the events that the tool has attached for a page."""
+    waiting: bool = False
+    """For a call: its tool has not started yet."""
+    finish: str = ""
+    """``length`` or ``content-filter`` if the model's response was cut short here."""
 
 
 class TranscriptUpdate(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -63,6 +73,8 @@ class TranscriptUpdate(msgspec.Struct, frozen=True, omit_defaults=True):
     """The tokens of the inputs that the agent has not finished, starting with the running one."""
     more: bool = False
     """The transcript is long, and its next part follows at once."""
+    live_only: bool = False
+    """With ``details=True``: the agent is not a conversation, so it saves no items."""
 
     def apply(self, items: list[TranscriptItem]) -> None:
         """Bring a list that has all earlier updates up to date."""
@@ -87,6 +99,9 @@ class Follow(msgspec.Struct, frozen=True):
     """Delay the answer for a few seconds, or until something changes."""
     files_of: str = ""
     """Instead, return the URLs of the files of the item with this id."""
+    details: bool = False
+    reply_to: str = ""
+    """Instead, return the state, the reply and the streamed text of the call with this token, as JSON."""
 
 
 def item_id(*parts: object) -> str:
@@ -103,6 +118,9 @@ def check_position(position: str) -> None:
 def _checksum(item: TranscriptItem, length: int | None = None, start: int = 0) -> int:
     # A question loses the link to its call while its turn sleeps. That is not a change.
     tool = "" if item.role == "question" else item.tool
+    details = (item.is_json, item.failed, item.waiting, item.finish, item.events)
+    if any(details):
+        start = crc32(ascii(details).encode(), start)
     return crc32(f"{item.id} {tool} {item.speaker} {item.text[:length]}".encode(errors="replace"), start)
 
 
@@ -135,7 +153,7 @@ class _Known(msgspec.Struct):
     is_question: int
 
     def grows_into(self, item: TranscriptItem) -> bool:
-        may_grow = item.role in {"assistant", "progress"}
+        may_grow = item.role in {"assistant", "progress", "reasoning"}
         return _checksum(item, self.length if may_grow else None) == self.checksum
 
 

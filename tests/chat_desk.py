@@ -87,4 +87,13 @@ def body(text=None, run="r1", name="m1", **more):
 async def last_event(http, *given, **more):
     response = await http.post("/", json=body(*given, **more))
     assert response.status_code == 200, response.text
-    return json.loads(response.text.rpartition("data: ")[2])
+    return json.loads(response.text.removesuffix("data: [DONE]\n\n").rpartition("data: ")[2])
+
+
+def events_of(response):
+    assert response.status_code == 200, response.text
+    return [json.loads(line[6:]) for line in response.text.splitlines() if line.startswith("data: {")]
+
+
+def of_type(events, name):
+    return [event for event in events if event["type"] == name]

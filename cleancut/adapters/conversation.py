@@ -15,8 +15,10 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from cleancut.adapters.following import LineDetails, RunningExchange, items_of, urls_in
-from cleancut.adapters.messages import Attachment, History, Line, Say
+from cleancut.adapters.late_results import TOOL_RUNS, ToolRun, collect
+from cleancut.adapters.messages import Attachment, DeleteChat, History, Line, Say
 from cleancut.adapters.transcript import Answer, Transcript, wake_followers, writing_into
+from cleancut.adapters.turns import setting
 from participant import Agent, Context, DeadLetter, Rejected, Retry, handler, keyed, value
 from participant.agents.calls.errors import is_repairable
 from participant.agents.steps.errors import decode_error, encode_error
@@ -58,7 +60,7 @@ class Conversation(Agent, sleeps_while_waiting=True):
     failure_of_tool = value(list[str], default=[])
     """A rejection in the legacy format: the message id, the tool, and the text."""
     line_details = keyed(str, LineDetails)
-    """Files and unfinished endings, by line id."""
+    """What the lines leave out, by line id."""
 
     @handler(read_only=True)
     def on_history(self, ctx: Context, history: History) -> list[Line]:
@@ -66,20 +68,28 @@ class Conversation(Agent, sleeps_while_waiting=True):
         rest = self.unfinished and self.unfinished.transcript
         return [*self._saved_lines(), *(rest.lines() if rest else ())]
 
+    @handler
+    def _on_delete_chat(self, ctx: Context, delete: DeleteChat) -> None:
+        # Any client may send this, while deleting other agents takes an operator.
+        lines = self._saved_lines()
+        if lines and not any(line.input.startswith(CHAT_PREFIX) for line in lines):
+            raise Rejected(f"{ctx.self_id} has no message from a chat endpoint. An operator can forget it")
+        ctx.forget()
+
     def _saved_lines(self) -> list[Line]:
         stored: Any = self.lines
         return stored if isinstance(stored, list) else [stored[index] for index in range(len(stored))]
 
-    def __cleancut_transcript__(self) -> list[TranscriptItem]:
-        return items_of(self._saved_lines(), self.line_details)
+    def __cleancut_transcript__(self, *, details: bool = False) -> list[TranscriptItem]:
+        return items_of(self._saved_lines(), self.line_details, detailed=details)
 
-    def __cleancut_unfinished__(self) -> list[TranscriptItem]:
+    def __cleancut_unfinished__(self, *, details: bool = False) -> list[TranscriptItem]:
         rest = self.unfinished and self.unfinished.transcript
         if not rest or not rest.key:
             return []
         committed = RunningExchange(rest, streams=self._streams)
         committed.details = {line.id: self.line_details.get(line.id, LineDetails()) for line in rest.lines()}
-        return committed.items()
+        return committed.items(details=details)
 
     def __cleancut_urls_of__(self, item: str) -> list[str]:
         return urls_in(self.line_details, item)
@@ -114,11 +124,14 @@ class Conversation(Agent, sleeps_while_waiting=True):
             if said is not None:
                 transcript.said(said)
         self._publish(ctx, transcript, said)
+        tool_runs: list[ToolRun] = []
+        is_chat = ctx.origin.startswith(CHAT_PREFIX)
         try:
-            with writing_into(transcript):
+            with writing_into(transcript), setting(TOOL_RUNS, tool_runs if is_chat else None):
                 yield transcript
         except asyncio.CancelledError:
             if ctx.cancelled:
+                await collect(ctx, tool_runs)
                 await self._close(ctx, transcript, remember, stopped=True)
                 await ctx.commit()
             raise
@@ -135,6 +148,7 @@ class Conversation(Agent, sleeps_while_waiting=True):
         except Exception:
             await self._protect_uncommitted_calls(ctx, transcript, remember)
             raise
+        self._save_details(ctx, transcript)
         self._add(ctx, transcript.lines(), last=True)
         self.unfinished = None
 
@@ -157,6 +171,7 @@ class Conversation(Agent, sleeps_while_waiting=True):
 
     def keep(self, ctx: Context, written: Transcript) -> None:
         """Put the open transcript into the state. Call it before each commit inside `exchange`."""
+        self._save_details(ctx, written)
         self._add(ctx, written.take_settled())
         self.unfinished = _Unfinished(ctx.message_id.hex(), copy.deepcopy(written))
 
@@ -182,11 +197,23 @@ class Conversation(Agent, sleeps_while_waiting=True):
         await remember(answers if keep_message else None)
         self._add(ctx, lines if keep_message else [], last=True)
         if keep_message and lines:
+            self._save_details(ctx, transcript, closed=True)
             details = self.line_details.get(lines[-1].id, LineDetails())
             self.line_details[lines[-1].id] = replace(details, ending="stopped" if stopped else "failed")
         elif lines:
-            self.line_details.pop(lines[0].id, None)
+            for line in lines:
+                self.line_details.pop(line.id, None)
         self.unfinished = None
+
+    def _save_details(self, ctx: Context, transcript: Transcript, *, closed: bool = False) -> None:
+        details: dict[str, LineDetails] = {}
+        transcript.describe(details, closed=closed)
+        running = getattr(_turn_of(ctx), "transcript", None)
+        for name, new in details.items():
+            old = self.line_details.get(name, LineDetails())
+            self.line_details[name] = merged = replace(new, text=old.text, files=old.files)
+            if running is not None:
+                running.details[name] = merged
 
     def _add(self, ctx: Context, new: list[Line], *, last: bool = False) -> None:
         if (running := getattr(_turn_of(ctx), "transcript", None)) is not None:

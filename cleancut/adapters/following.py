@@ -6,8 +6,10 @@ from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Literal
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from cleancut.adapters.messages import Attachment, Line
+from cleancut.adapters.results import ToolResult
 from protocol.following import TranscriptItem, item_id
 
 if TYPE_CHECKING:
@@ -22,9 +24,27 @@ class LineDetails(Struct, frozen=True, omit_defaults=True):
     files: tuple[Attachment, ...] = ()
     ending: Literal["", "stopped", "failed"] = ""
     """Set on the last line of a reply that did not finish."""
+    result: ToolResult | None = None
+    """Set if a result is more than its line's text. An empty `ToolResult.text` stands for that text."""
+    reasoning: str = ""
+    """What the model thought after this line. The line that it leads to may not exist yet, or ever."""
+    finish: str = ""
+    waiting: bool = False
 
 
-def items_of(lines: Iterable[Line], details: Mapping[str, LineDetails]) -> list[TranscriptItem]:
+def _detailed(item: TranscriptItem, extra: LineDetails) -> list[TranscriptItem]:
+    item = replace(item, finish=extra.finish, waiting=extra.waiting)
+    if (result := extra.result) is not None:
+        text = result.text or item.text
+        item = replace(item, text=text, is_json=result.is_json, failed=result.failed, events=result.events)
+    if not extra.reasoning:
+        return [item]
+    return [item, TranscriptItem(item_id(item.id, "reasoning"), "reasoning", extra.reasoning, item.input)]
+
+
+def items_of(
+    lines: Iterable[Line], details: Mapping[str, LineDetails], *, detailed: bool = False
+) -> list[TranscriptItem]:
     """Convert lines. Those of older releases have no ids, so they are identified and paired by position."""
     items = []
     unpaired: dict[str, list[str]] = {}
@@ -54,6 +74,8 @@ def items_of(lines: Iterable[Line], details: Mapping[str, LineDetails]) -> list[
                 declined=line.declined,
             )
         )
+        if detailed:
+            items += _detailed(items.pop(), extra)
         if extra.ending:
             items.append(TranscriptItem(item_id(name, "ending"), extra.ending, input=line.input))
     return items
@@ -74,12 +96,18 @@ class RunningExchange:
         self.details: dict[str, LineDetails] = {}
         self._streams = streams
 
-    def items(self) -> list[TranscriptItem]:
+    def items(self, *, details: bool = False) -> list[TranscriptItem]:
         """The turn's items so far."""
-        lines = [] if self.transcript is None else self.transcript.lines(live=True)
+        lines: list[Line] = []
+        extras = dict(self.details)
+        if self.transcript is not None and details:
+            lines = self.transcript.describe(extras, live=True)
+        elif self.transcript is not None:
+            lines = self.transcript.lines(live=True)
         if not self._streams:  # a guardrail may still change the text
             lines = [line for line in lines if line.role != "assistant"]
-        return items_of([*self.written, *lines], self.details)
+            extras = {name: replace(extra, reasoning="") for name, extra in extras.items()}
+        return items_of([*self.written, *lines], extras, detailed=details)
 
     def urls_of(self, item: str) -> list[str]:
         """See `urls_in`."""

@@ -137,6 +137,11 @@ class History:
 
 
 @dataclass(frozen=True)
+class DeleteChat:
+    """A user deletes a chat. A conversation forgets itself; a plain agent needs a handler that calls ``ctx.forget``."""
+
+
+@dataclass(frozen=True)
 class Line:
     """One entry of a conversation's human-readable transcript."""
 

@@ -6,6 +6,7 @@ import inspect
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from typing import Any, TypeAlias
 
+from cleancut.adapters import browser_tools
 from cleancut.adapters.identity.digest import Digester, combine
 from cleancut.adapters.identity.parts import changed_keys, parts_of
 from cleancut.adapters.identity.scope import Scope
@@ -31,6 +32,7 @@ async def options_for(
         TypeError: `configure` returned something other than a mapping of `allowed` options.
     """
     settings = dict(message.settings) if isinstance(message, SayWith) else {}
+    settings.pop(browser_tools.SETTING, None)
     if configure is None:
         if settings:
             raise repairable(f"{ctx.self_id} takes no settings. Pass configure= to its kind(), or send a plain Say.")

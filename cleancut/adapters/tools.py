@@ -16,13 +16,14 @@ import sys
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, suppress
 from contextvars import ContextVar
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from importlib import import_module
 from typing import Any, Final, Literal, TypeAlias, TypeVar, cast, get_args
 
 import msgspec
 
 from cleancut.adapters.identity.scope import current_scope
+from cleancut.adapters.late_results import OPEN_CALL, TOOL_RUNS, tracked
 from cleancut.adapters.limits import tool_limit
 from cleancut.adapters.messages import Say
 from cleancut.adapters.models import noted_failure
@@ -198,6 +199,9 @@ class _Call(Work):
         self._rules = rules or _RULES.get() or ToolRules()
         self.spec.limit = tool_limit(name, self._rules.limited.get(name))
         self.spec.no_files = self._rules.read_only.get(name, False)
+        if TOOL_RUNS.get() is not None and (call := OPEN_CALL.get()) is not None:
+            _, read_result = call
+            self.spec.is_failure = lambda value: (result := read_result(value)) is not None and result.failed
         self._stretch = SafeSection(name, getattr(cut_off, "reading", None))
         _load_adapters()
 
@@ -210,12 +214,16 @@ class _Call(Work):
     def blocking(self, *_: object) -> Any:
         with setting(_RULES, self._rules), self._stretch.entered():
             record_blocking(self._stretch.first_step())
-            return super().blocking()
+            with tracked(runs_to_end=self._cut_off != "repeat") as returned:
+                returned.set_result(super().blocking())
+            return returned.result()
 
     async def awaiting(self, *_: object) -> Any:
         with setting(_RULES, self._rules), self._stretch.entered():
             await record(self._stretch.first_step())
-            return await super().awaiting()
+            with tracked(runs_to_end=self._cut_off != "repeat") as returned:
+                returned.set_result(await super().awaiting())
+            return returned.result()
 
     @contextmanager
     def around(self) -> Iterator[None]:
@@ -317,10 +325,18 @@ class Approval:
     approved: bool
     reason: str = ""
     """Why the call was refused. The model sees this."""
+    arguments: dict[str, Any] | None = field(default=None, kw_only=True, repr=False)
+    """Corrected arguments, which replace all of the model's. Where that is not possible, the call is declined."""
 
 
 async def approval(
-    name: str, call_id: str, arguments: object, *, reason: object = None, metadata: object = None
+    name: str,
+    call_id: str,
+    arguments: object,
+    *,
+    reason: object = None,
+    metadata: object = None,
+    editable: bool = False,
 ) -> Approval:
     """Ask a person whether a tool call may be made. The question is ``{"tool": name, "arguments": arguments}``.
 
@@ -330,10 +346,18 @@ async def approval(
         arguments: As for `tool_step`. If they are too long for a question, it has their beginning and end as a text.
         reason: Why the call needs an approval, as plain data. The question has it as ``"reason"``.
         metadata: What else the framework says about the call, as plain data. The question has it as ``"metadata"``.
+        editable: The caller uses `Approval.arguments`. Otherwise an answer with other arguments declines the call.
     """
     call = {"tool": name, "arguments": arguments}
     answer = await ask_about(call_id, call, bool | Approval, reason=reason, metadata=metadata)
-    return answer if isinstance(answer, Approval) else Approval(answer)
+    if not isinstance(answer, Approval):
+        return Approval(answer)
+    if not answer.approved or answer.arguments in (None, arguments):
+        return Approval(answer.approved, answer.reason)
+    if editable:
+        return answer
+    wanted = msgspec.json.encode(answer.arguments).decode()
+    return Approval(approved=False, reason=f"The call was not made. The user wants these arguments instead: {wanted}")
 
 
 async def ask_about(call_id: str, call: Mapping[str, object], answer: object, **details: object) -> Any:

@@ -21,7 +21,10 @@ from typing import Final, Literal, cast
 from msgspec import Struct
 from msgspec.structs import replace
 
+from cleancut.adapters.following import LineDetails
+from cleancut.adapters.late_results import OPEN_CALL, ReadResult
 from cleancut.adapters.messages import Attachment, Line, Say
+from cleancut.adapters.results import ToolResult, result_of
 from cleancut.adapters.tools import UNKNOWN
 from cleancut.adapters.turns import setting
 from participant import Context, NotDone, Restarted, Words, current
@@ -53,6 +56,8 @@ class Call(Struct):
     reported: bool = False
     """The result is the one that the model receives. Until then a hook may still redact it."""
     declined: bool = False
+    shown: ToolResult | None = None
+    """The result for a page. An empty text stands for `result`. It is set only once no hook can redact it."""
 
     @property
     def acted(self) -> bool:
@@ -79,18 +84,30 @@ class Answer(Struct):
     shown_only: bool = False
     """The text was streamed to listeners, but the framework never received it."""
     speaker: str = ""
+    reasoning: str = ""
+    finish: str = ""
+    """See `TranscriptItem.finish`."""
 
 
 class _Shown(Struct, eq=False):
     pieces: list[str] = []
     whole: bool = False
     speaker: str = ""
+    thoughts: list[str] = []
 
 
 def _short(text: str, limit: int = _RESULT_CHARS_MIN) -> str:
     if len(text) <= limit:
         return text
     return f"{text[:limit]}\n[The other {len(text) - limit} characters are left out, because the turn ended here.]"
+
+
+def _beyond_text(call: Call) -> ToolResult | None:
+    """What a result's line does not say. A large text is not stored twice."""
+    shown = call.shown
+    if shown is not None and shown.text == call.outcome():
+        shown = replace(shown, text="")
+    return None if shown == ToolResult() else shown
 
 
 class Transcript(Struct):
@@ -118,7 +135,14 @@ class Transcript(Struct):
         self.entries.append(Line("user", " ".join(names)))
 
     def answered(
-        self, text: str, calls: Iterable[tuple[str, str, str]] = (), *, answer_id: str = "", speaker: str = ""
+        self,
+        text: str,
+        calls: Iterable[tuple[str, str, str]] = (),
+        *,
+        answer_id: str = "",
+        speaker: str = "",
+        reasoning: str = "",
+        finish: str = "",
     ) -> None:
         """Add a complete model response, whether live or replayed.
 
@@ -127,11 +151,14 @@ class Transcript(Struct):
             calls: The id, tool name and JSON arguments of each tool call.
             answer_id: If a response with this id is already present, nothing is added.
             speaker: By default, that of the request that has just streamed this text.
+            reasoning: What the model has disclosed of its thinking.
+            finish: See `TranscriptItem.finish`.
         """
         speaker = speaker or self.speaker_of(text)
         self.forget_whole_words()
         if not answer_id or all(answer.id != answer_id for answer in self._answers()):
-            self.entries.append(Answer(text, [Call(*call) for call in calls], answer_id, speaker=speaker))
+            asked = [Call(*call) for call in calls]
+            self.entries.append(Answer(text, asked, answer_id, speaker=speaker, reasoning=reasoning, finish=finish))
         wake_followers()
 
     def speaker_of(self, text: str) -> str:
@@ -150,6 +177,12 @@ class Transcript(Struct):
         else:
             self.entries.append(Line("result", result, tool))
         wake_followers()
+
+    def show_result(self, call_id: str, result: ToolResult) -> None:
+        """Give pages a call's typed result or its error. This may precede `ended`."""
+        if (call := self.find(call_id)) is not None:
+            call.shown = result
+            wake_followers()
 
     def declined(self, call_id: str) -> None:
         """Record that an open call's approval was declined. Call this before `ended`."""
@@ -186,9 +219,29 @@ class Transcript(Struct):
         entries = [*self.entries, *self._last_words()] if closed or live else self.entries
         return self._lines(entries, dict(self.taken), closed=closed, live=live)
 
+    def describe(self, details: dict[str, LineDetails], *, closed: bool = False, live: bool = False) -> list[Line]:
+        """Like `lines`, but include early results, and add to `details` what the lines leave out."""
+        entries = [*self.entries]
+        if closed or live:
+            entries += [
+                Answer("".join(stream.pieces), speaker=stream.speaker, reasoning="".join(stream.thoughts))
+                for stream in self.shown
+            ]
+        return self._lines(entries, dict(self.taken), details, closed=closed, live=live)
+
     def _lines(
-        self, entries: list[Line | Answer], counts: dict[str, int], *, closed: bool = False, live: bool = False
+        self,
+        entries: list[Line | Answer],
+        counts: dict[str, int],
+        details: dict[str, LineDetails] | None = None,
+        *,
+        closed: bool = False,
+        live: bool = False,
     ) -> list[Line]:
+        def annotate_last(**fields: object) -> None:
+            if details is not None and lines and any(fields.values()):
+                details[lines[-1].id] = replace(details.get(lines[-1].id, LineDetails()), **fields)
+
         def next_id(role: str) -> str:
             counts[role] = counts.get(role, 0) + 1
             return item_id(self.key, role, counts[role])
@@ -198,14 +251,20 @@ class Transcript(Struct):
             if isinstance(entry, Line):
                 lines.append(Line(entry.role, entry.text, entry.tool, id=next_id(entry.role), input=self.input))
                 continue
+            annotate_last(reasoning=entry.reasoning)
             if entry.text:
                 name = next_id("assistant")
                 lines.append(Line("assistant", entry.text, id=name, input=self.input, speaker=entry.speaker))
             calls = [(call, next_id("call")) for call in entry.calls]
-            lines += [self._tool_line("call", call, name, call.arguments) for call, name in calls]
             for call, name in calls:
-                if closed or (call.reported if live else call.result is not None):
+                lines.append(self._tool_line("call", call, name, call.arguments))
+                annotate_last(waiting=live and not call.begun and call.result is None)
+            annotate_last(finish=entry.finish)
+            for call, name in calls:
+                is_early = details is not None and call.shown is not None and bool(call.shown.text)
+                if closed or ((call.reported or is_early) if live else call.result is not None):
                     lines.append(self._tool_line("result", call, name, call.outcome()))
+                    annotate_last(result=_beyond_text(call))
         return lines
 
     def _tool_line(self, role: Literal["call", "result"], call: Call, call_id: str, text: str) -> Line:
@@ -288,15 +347,19 @@ def writing_into(target: Transcript) -> AbstractContextManager[None]:
 
 
 @contextmanager
-def calling(call_id: str, tool: str, arguments: str) -> Iterator[Call]:
-    """Wrap a tool's step, and set the call's ``result`` in the block. Nested runs get their own transcript."""
+def calling(call_id: str, tool: str, arguments: str, read: ReadResult = result_of) -> Iterator[Call]:
+    """Wrap a tool's step, and set the call's ``result`` in the block. Nested runs get their own transcript.
+
+    `read` interprets the value of the step, for a chat that is stopped or regenerated.
+    """
     transcript = current_transcript()
     if (call := transcript.find(call_id)) is None:
         transcript.entries.append(Answer("", [call := Call(call_id, tool, arguments)]))
     call.begun = True
     call.inner = call.inner or Transcript(key=item_id(transcript.key, call_id), input=transcript.input)
+    wake_followers()
     try:
-        with writing_into(call.inner):
+        with writing_into(call.inner), setting(OPEN_CALL, (call, read)):
             yield call
     except NotDone:
         call.begun = False
@@ -329,8 +392,15 @@ class Shown:
             self._ctx.stream(Words(words, self._speaker, inner=self._inner))
             wake_followers()
 
+    def think(self, words: str) -> None:
+        """Add a chunk of reasoning. Only followers that ask for details get it."""
+        if words:
+            self.noted.thoughts.append(words)
+            wake_followers()
+
     def take_back(self) -> None:
         """Retract the text by sending `Restarted`. This also works after the step, as for a rejected response."""
+        self.noted.thoughts.clear()
         if self.noted.pieces:
             self.noted.pieces.clear()
             self._step.run(self._ctx.stream, Restarted(f"an answer of {self._speaker or self._ctx.self_id} is void"))

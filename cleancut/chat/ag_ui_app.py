@@ -1,17 +1,20 @@
-"""The AG-UI protocol. ``MESSAGES_SNAPSHOT`` replaces the page's history with ours, and discards text after a crash."""
+"""The AG-UI protocol. ``MESSAGES_SNAPSHOT`` is sent only if the page lacks messages, or has text that is void."""
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
-from typing import Any, Literal, Unpack
+from typing import Any, Final, Literal, Unpack
 
 import msgspec
 
 from cleancut.adapters import Attachment, tried_with
+from cleancut.adapters.browser_tools import BrowserTool
 from cleancut.chat.endpoint import (
     ConversationOf,
     Endpoint,
-    Event,
+    Extras,
+    MessageHead,
     Options,
     Request,
     Response,
@@ -19,17 +22,24 @@ from cleancut.chat.endpoint import (
     base_of,
     check_plain,
     decode,
+    earlier_ids,
     files_of,
     respond,
 )
-from cleancut.chat.exchanges import FAILED, Exchange, Part, grows, parsed
-from cleancut.chat.session import RequestError
+from cleancut.chat.errors import RequestError
+from cleancut.chat.exchanges import FAILED, Event, Exchange, Part, grows, parsed
+from cleancut.chat.page_history import PageHistory
+from cleancut.chat.session import Session
 from participant import Client, TranscriptItem
+from participant.effects.entries import TOKEN_BYTES
 
 with tried_with("ag-ui-protocol", "1.0.0", extra="ag-ui"):
     from ag_ui import core
 
     _FILE_PARTS: dict[str, Any] = {"image": core.ImagePart, "audio": core.AudioPart, "video": core.VideoPart}
+
+_QUESTION_ID: Final = re.compile(f"[0-9a-f]{{{2 * TOKEN_BYTES}}}")
+_STATE_EVENTS: Final = ("STATE_SNAPSHOT", "STATE_DELTA")
 
 
 def ag_ui(kind: str, client: Client, *, conversation: ConversationOf, **options: Unpack[Options]) -> Starlette:
@@ -46,17 +56,23 @@ class _Resume(msgspec.Struct, rename="camel"):
 class _Props(msgspec.Struct):
     settings: dict[str, Any] = {}
     regenerate: bool | None = None
+    seen: set[str] | None = None
+
+
+class _ToolMessage(msgspec.Struct, rename="camel"):
+    tool_call_id: str
+    content: Any = ""
+    error: str | None = None
 
 
 class _Body(msgspec.Struct, rename="camel"):
     thread_id: str
     run_id: str
     messages: list[msgspec.Raw]
-    """Only the last one is decoded. The conversation has its own history."""
     resume: list[_Resume] | None = None
     forwarded_props: _Props | None = None
     state: Any = None
-    tools: Any = None
+    tools: list[BrowserTool] | None = None
     context: Any = None
 
 
@@ -64,28 +80,43 @@ class _AgUi(Endpoint):
     async def run(self, request: Request) -> Response:
         body: _Body = decode(await self.body(request), _Body)
         session = await self.session(request, body.thread_id)
-        for feature, given in (("Shared state", body.state), ("A browser tool", body.tools), ("Context", body.context)):
-            if given:
-                raise RequestError(422, f"{feature} is not supported. Send values in forwardedProps.settings.")
         props = body.forwarded_props or _Props()
         resume = body.resume or []
         answers = {entry.interrupt_id: entry.payload for entry in resume if entry.status == "resolved"}
         check_plain(answers)
         user = _last_user_message(body)
+        heads: list[MessageHead] = [decode(message, MessageHead) for message in body.messages]
         say = None
         if user is not None:
-            say = await self.message(request, session, user.id, _content(user), props.settings)
+            shared = {"context": body.context or [], "state": body.state, "system": None}
+            extras = Extras(props.settings, shared, body.tools or [])
+            say = await self.message(request, session, user.id, _content(user), extras)
+        if not all(map(_QUESTION_ID.fullmatch, answers)):
+            return respond(session, None, _UnknownInterrupt(body, lambda _: []), {})
         await session.read()
-        if resume:
+        was_idle = not session.pending
+        before = session.latest()
+        if not was_idle and user is None and any(head.role == "tool" for head in heads):
+            answers |= _browser_results(body, heads, await session.calls_in_question())
+            before = session.latest()
+        if resume or answers:
             await session.answer(answers, {entry.interrupt_id for entry in resume if entry.status == "cancelled"})
-        exchange = session.latest()
-        if user is not None and say is not None:
+        exchange = session.latest() or before
+        # A plain agent has no transcript that would show that the message beside an answer is an old one.
+        if user is not None and say is not None and not (session.is_plain and answers):
             regenerate = bool(props.regenerate) if resume else props.regenerate
-            exchange = await session.say(user.id, say, run=body.run_id, regenerate=regenerate)
+            page = PageHistory(
+                earlier=earlier_ids(body.messages), seen=props.seen, names_message=bool(regenerate), can_catch_up=True
+            )
+            await self.note(request, body.thread_id, say)
+            exchange = await session.say(user.id, say, page, run=body.run_id, regenerate=regenerate)
         base = base_of(request, body.thread_id)
 
         def history(current: Exchange | None) -> list[Event]:
             """The saved exchanges, and only the user's message of the current one."""
+            if session.is_plain:  # only the page has the history
+                end = max((index + 1 for index, head in enumerate(heads) if head.role == "user"), default=0)
+                return [decode(message, Event) for message in body.messages[:end]]
             messages = []
             for other in session.exchanges:
                 if current is not None and other.id == current.id:
@@ -99,7 +130,20 @@ class _AgUi(Endpoint):
 
         if user is None:
             await session.catch_up()
-        return respond(session, exchange, _Encoder(body, history, is_reply=say is not None and not resume), {})
+        # A page chooses the id of its own tool's result.
+        ids = {f"{head.tool_call_id}-result" if head.tool_call_id else head.id for head in heads}
+        on_page: list[Part] | None = None
+        has_history = all(message["id"] in ids for message in history(exchange))
+        if session.has_sent and was_idle:
+            # A page that sends only its new message keeps its history to itself.
+            is_current = has_history if len(heads) > 1 else not session.has_rewound
+            on_page = [] if is_current else None
+        elif answers and has_history and not session.has_sent:
+            on_page = _parts_on_page(before, ids)
+        encoder = _Encoder(body, history, on_page, is_reply=say is not None and not resume)
+        if not heads:
+            encoder.earlier_state = _state_events(session, exchange)
+        return respond(session, exchange, encoder, {})
 
     def messages(self, exchanges: list[Exchange], base: str) -> list[Event]:
         messages = []
@@ -108,6 +152,39 @@ class _AgUi(Endpoint):
                 messages.append(_dump(_user_message(exchange.id, exchange.user, base)))
             messages += _reply_messages(exchange.parts)
         return messages
+
+
+def _browser_results(body: _Body, heads: list[MessageHead], asked: list[Part]) -> dict[str, Any]:
+    """The results that the page has for its open calls, by question id."""
+    questions = {call.id: call.question.id for call in asked if call.question and call.is_for_browser}
+    results = {}
+    for head, raw in zip(heads, body.messages, strict=True):
+        if head.role == "tool" and (message := decode(raw, _ToolMessage)).tool_call_id in questions:
+            results[questions[message.tool_call_id]] = {"output": message.content, "error": message.error or ""}
+    check_plain(results)
+    return results
+
+
+def _results_in(body: _Body) -> set[str | None]:
+    """The ids of the calls whose results a request has."""
+    return {decode(message, MessageHead).tool_call_id for message in body.messages}
+
+
+def _parts_on_page(exchange: Exchange | None, ids: set[str]) -> list[Part] | None:
+    """The parts of a reply that waits for an answer, if the page has them all."""
+    if exchange is None or not exchange.questions:
+        return None
+    if any(message["id"] not in ids for message in _reply_messages(exchange.parts)):
+        return None
+    return [part for part in exchange.parts if not part.is_bare_question]
+
+
+def _state_events(session: Session, current: Exchange | None) -> list[Event]:
+    """The events that bring a reloaded page to the state from before the current exchange."""
+    earlier = (exchange for exchange in session.exchanges if current is None or exchange.input != current.input)
+    events = [event for exchange in earlier for part in exchange.parts for event in part.events_of(_STATE_EVENTS)]
+    start = max((index for index, event in enumerate(events) if event["type"] == "STATE_SNAPSHOT"), default=0)
+    return events[start:]
 
 
 def _dump(model: Any) -> Event:  # noqa: ANN401 - any model of the protocol
@@ -154,25 +231,44 @@ def _user_message(name: str, user: TranscriptItem, base: str) -> core.UserMessag
     return core.UserMessage(id=name, content=parts)
 
 
-def _reply_messages(parts: list[Part]) -> list[Event]:
-    messages: list[object] = []
+def _parents(parts: list[Part]) -> dict[str, str]:
+    """The id of each call's message. The text and the calls of one model response are one message."""
+    by_step: dict[int, str] = {}
+    parents = {}
     for part in parts:
-        if not part.tool:
-            messages.append(core.AssistantMessage(id=part.id, content=part.text))
+        if part.tool:
+            parents[part.id] = by_step.setdefault(part.step, part.id)
+        elif not part.is_reasoning:
+            by_step[part.step] = part.id
+    return parents
+
+
+def _reply_messages(parts: list[Part]) -> list[Event]:
+    parents = _parents(parts)
+    messages: dict[str, Any] = {}
+    for part in parts:
+        if part.is_reasoning:
+            messages[part.id] = core.ReasoningMessage(id=part.id, content=part.text)
+        elif not part.tool:
+            messages[part.id] = core.AssistantMessage(id=part.id, content=part.text)
         elif not part.is_bare_question:
             call = core.ToolCall(id=part.id, function=core.FunctionCall(name=part.tool, arguments=part.text))
-            messages.append(core.AssistantMessage(id=part.id, tool_calls=[call]))
+            parent = messages.setdefault(parents[part.id], core.AssistantMessage(id=part.id))
+            parent.tool_calls = [*(parent.tool_calls or ()), call]
             if part.result is not None:
-                messages.append(core.ToolMessage(id=f"{part.id}-result", tool_call_id=part.id, content=part.result))
-    return [*map(_dump, messages)]
+                name = f"{part.id}-result"
+                error = part.result if part.failed else None
+                messages[name] = core.ToolMessage(id=name, tool_call_id=part.id, content=part.result, error=error)
+    return [*map(_dump, messages.values())]
 
 
 def _interrupt(part: Part, question: TranscriptItem) -> core.Interrupt:
     asked = parsed(question.text)
+    message = question.text if part.is_bare_question else f"Approve {part.tool}({part.text})?"
     return core.Interrupt(
         id=question.id,
         reason="input_required" if part.is_bare_question else "tool_call",
-        message=asked if isinstance(asked, str) else None,
+        message=asked if isinstance(asked, str) else message,
         tool_call_id=None if part.is_bare_question else part.id,
         response_schema=question.answer_schema,
         metadata={"question": asked},
@@ -180,20 +276,37 @@ def _interrupt(part: Part, question: TranscriptItem) -> core.Interrupt:
 
 
 class _Encoder:
-    """`is_reply`: the run answers a message, so all its parts are sent as events. Otherwise it joins a reply."""
+    """`on_page` has the reply's parts that the page has, or is None if the page needs the history.
 
-    def __init__(self, body: _Body, history: Callable[[Exchange | None], list[Event]], *, is_reply: bool) -> None:
+    `is_reply`: the run answers a message, so all its parts are sent as events. Otherwise it joins a reply.
+    """
+
+    terminator = ""
+
+    def __init__(
+        self,
+        body: _Body,
+        history: Callable[[Exchange | None], list[Event]],
+        on_page: list[Part] | None = None,
+        *,
+        is_reply: bool = False,
+    ) -> None:
         self._ids: dict[str, Any] = {"thread_id": body.thread_id, "run_id": body.run_id}
         self._history = history
         self._is_reply = is_reply
-        self._shown: list[Part] | None = None
-        self._open: list[str] = []
+        self._shown = on_page
+        self._open: dict[str, Part] = {}
+        self._results_on_page = _results_in(body)
+        """The calls whose events the page has applied."""
+        self._own_results = set(self._results_on_page)
+        """The results that the page has sent, until a snapshot replaces them."""
+        self.earlier_state: list[Event] = []
 
     def start(self, file_report: Event | None) -> list[Event]:
         events = [_dump(core.RunStartedEvent(**self._ids))]
         if file_report is not None:
             events.append(_dump(core.CustomEvent(name="reverted-files", value=file_report)))
-        return events
+        return events + self.earlier_state
 
     def _snapshot(self, exchange: Exchange | None, parts: list[Part]) -> object:
         return core.MessagesSnapshotEvent.model_validate({"messages": self._history(exchange) + _reply_messages(parts)})
@@ -206,32 +319,52 @@ class _Encoder:
             settled = parts if parts and parts[-1].tool else parts[:-1]
             self._shown = [] if self._shown is None and self._is_reply else settled
             events += [*self._close(), self._snapshot(exchange, self._shown)]
+            self._own_results.clear()
+        parents = _parents(parts)
+        attached = []
         for index, part in enumerate(parts):
-            events += self._changes(self._shown[index] if index < len(self._shown) else Part("", ""), part)
+            old = self._shown[index] if index < len(self._shown) else Part("", "")
+            events += self._changes(old, part, parents.get(part.id))
+            if part.result is not None and part.id not in self._results_on_page:
+                self._results_on_page.add(part.id)
+                attached += part.events_of((*_STATE_EVENTS, "CUSTOM"))
         self._shown = parts
-        return [*map(_dump, events)]
+        return [*map(_dump, events), *attached]
 
-    def _changes(self, old: Part, part: Part) -> list[object]:
+    def _changes(self, old: Part, part: Part, parent: str | None) -> list[object]:
         events: list[object] = []
         if part.tool and not old.tool:
             events += [
                 *self._close(),
-                core.ToolCallStartEvent(tool_call_id=part.id, tool_call_name=part.tool, parent_message_id=part.id),
+                core.ToolCallStartEvent(tool_call_id=part.id, tool_call_name=part.tool, parent_message_id=parent),
                 core.ToolCallArgsEvent(tool_call_id=part.id, delta=part.text),
                 core.ToolCallEndEvent(tool_call_id=part.id),
             ]
         elif not part.tool and part.text != old.text:
             if part.id not in self._open:
-                self._open.append(part.id)
-                events.append(core.TextMessageStartEvent(message_id=part.id, role="assistant"))
-            events.append(core.TextMessageContentEvent(message_id=part.id, delta=part.text[len(old.text) :]))
-        if part.result is not None and old.result is None:
+                events += self._begin(part)
+            content = core.ReasoningMessageContentEvent if part.is_reasoning else core.TextMessageContentEvent
+            events.append(content(message_id=part.id, delta=part.text[len(old.text) :]))
+        if part.result is not None and old.result is None and part.id not in self._own_results:
             name = f"{part.id}-result"
             events.append(core.ToolCallResultEvent(message_id=name, tool_call_id=part.id, content=part.result))
         return events
 
+    def _begin(self, part: Part) -> list[object]:
+        events = self._close() if any(other.is_reasoning for other in self._open.values()) else []
+        self._open[part.id] = part
+        if not part.is_reasoning:
+            return [*events, core.TextMessageStartEvent(message_id=part.id, role="assistant")]
+        message = core.ReasoningMessageStartEvent(message_id=part.id, role="reasoning")
+        return [*events, core.ReasoningStartEvent(message_id=part.id), message]
+
     def _close(self) -> list[object]:
-        events: list[object] = [core.TextMessageEndEvent(message_id=name) for name in self._open]
+        events: list[object] = []
+        for name, part in self._open.items():
+            if part.is_reasoning:
+                events += [core.ReasoningMessageEndEvent(message_id=name), core.ReasoningEndEvent(message_id=name)]
+            else:
+                events.append(core.TextMessageEndEvent(message_id=name))
         self._open.clear()
         return events
 
@@ -239,9 +372,19 @@ class _Encoder:
         events = self._close() if self._shown is not None else [self._snapshot(None, [])]
         if exchange.ending == "failed":
             return [*map(_dump, [*events, core.RunErrorEvent(message=FAILED)])]
+        if exchange.finish:
+            events.append(core.CustomEvent(name="finish-reason", value=exchange.finish))
+        for_people = [part for part in exchange.parts if not part.is_for_browser]
         outcome: Any = core.RunFinishedSuccessOutcome()
         if exchange.ending == "stopped":
             outcome = core.RunFinishedCancelledOutcome()
-        elif interrupts := [_interrupt(part, part.question) for part in exchange.parts if part.question]:
+        elif interrupts := [_interrupt(part, part.question) for part in for_people if part.question]:
             outcome = core.RunFinishedInterruptOutcome(interrupts=interrupts)
         return [*map(_dump, [*events, core.RunFinishedEvent(**self._ids, outcome=outcome)])]
+
+
+class _UnknownInterrupt(_Encoder):
+    """Ends a run that answers something which was never a question."""
+
+    def finish(self, exchange: Exchange) -> list[Event]:
+        return [_dump(core.RunErrorEvent(message="This chat has no such interrupt. Reload the page."))]

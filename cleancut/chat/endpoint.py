@@ -10,7 +10,8 @@ import inspect
 import json
 import logging
 import re
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping
 from contextlib import aclosing
 from typing import Annotated, Any, Final, Protocol, TypeAlias, TypedDict
 from urllib.parse import quote
@@ -18,8 +19,11 @@ from urllib.parse import quote
 import msgspec
 
 from cleancut.adapters import Attachment, Say, SayWith, tried_with
-from cleancut.chat.exchanges import Exchange
-from cleancut.chat.session import RequestError, Session
+from cleancut.adapters.browser_tools import SETTING, BrowserTool
+from cleancut.chat.errors import RequestError
+from cleancut.chat.exchanges import Event, Exchange
+from cleancut.chat.lists import TITLE_CHARS, ChatSummary, ListChats, NoteChat, RemoveChat, list_of
+from cleancut.chat.session import Session
 from participant import CallFailed, CallTimeout, Client, Question, TranscriptItem
 from protocol import IllegalName, LimitExceeded, SnapshotError, Unsavable
 from protocol.ids import agent_id
@@ -37,12 +41,12 @@ with tried_with("starlette", "1.0", extra="ai-sdk"):
 log = logging.getLogger("cleancut.chat")
 
 ConversationOf: TypeAlias = Callable[[Request, str], Awaitable[str | None] | str | None]
-Event: TypeAlias = dict[str, Any]
 
 _CHAT_ID: Final = re.compile(r"[A-Za-z0-9_-]{1,100}")
 _MESSAGE_ID: Final = re.compile(r"[!-~]{1,128}")
 _MEDIA_TYPE: Final = re.compile(r"[\w.+-]{1,60}/[\w.+*-]{1,120}", re.ASCII)
 _OWN_FILE: Final = re.compile(r"/.{0,500}/files/([0-9a-f]{16})/([0-9]{1,2})")
+_CHATS_MAX: Final = 1_000
 _FILES_MAX: Final = 20
 _DEPTH_MAX: Final = 32
 _PRIVATE: Final = {"Cache-Control": "no-store", "X-Content-Type-Options": "nosniff"}
@@ -57,6 +61,28 @@ class Options(TypedDict, total=False):
     allow_url: Callable[[str], bool]
     max_bytes: int
     revert_files: bool | None
+    show_reasoning: bool
+    context: Callable[[Request, dict[str, Any]], Any]
+    browser_tools: Collection[str]
+    labels: Callable[[Request], Any]
+    owner: Callable[[Request], Any]
+
+
+class Extras(msgspec.Struct):
+    """What a request carries beside its message. None of it is trusted."""
+
+    settings: dict[str, Any]
+    page: dict[str, Any]
+    """The argument of ``context=``."""
+    tools: list[BrowserTool]
+
+
+class MessageHead(msgspec.Struct, rename="camel"):
+    """All that is read of a request's earlier messages. The conversation has its own history."""
+
+    id: str = ""
+    role: str = ""
+    tool_call_id: str | None = None
 
 
 class _RestoreBody(msgspec.Struct):
@@ -65,6 +91,8 @@ class _RestoreBody(msgspec.Struct):
 
 class Encoder(Protocol):
     """Turns the successive states of an exchange into one protocol's events."""
+
+    terminator: str
 
     def start(self, file_report: Event | None) -> list[Event]:
         """The events that open the stream, and tell the page what an edit has done to files."""
@@ -104,6 +132,12 @@ class Endpoint:
             raise TypeError(f"unknown option {min(unknown)}=. Use {', '.join(Options.__annotations__)}")
         if type(options.get("revert_files")) not in {bool, type(None)}:
             raise TypeError(f"revert_files= must be True or False, got {options['revert_files']!r}")
+        tools: object = options.get("browser_tools", ())
+        if isinstance(tools, str) or not isinstance(tools, Collection):
+            raise TypeError(f"browser_tools= must be a list of the names of the page's tools, got {tools!r}")
+        for name in ("settings", "context", "labels", "owner"):
+            if name in options and not callable(options.get(name)):
+                raise TypeError(f"{name}= must be a function that takes the request")
         self._kind = kind
         self._client = client
         self._conversation = conversation
@@ -125,6 +159,8 @@ class Endpoint:
             Route("/{chat}/stop", self._stop, methods=["POST"]),
             Route("/{chat}/restore-files", self._restore_files, methods=["POST"]),
         ]
+        if "owner" in self._options:
+            routes += [Route("/chats", self._list), Route("/{chat}/delete", self._delete, methods=["POST"])]
         for path, handler in reads.items():
             # The AI SDK appends "/ID/stream" to its URL, which may end with a slash.
             routes += [Route(path, handler), Route(f"/{path}", handler)]
@@ -168,10 +204,17 @@ class Endpoint:
             raise RequestError(400, "This chat id cannot be used.") from None
         may_answer = self._options.get("may_answer", lambda _: True)
         show_tool = self._options.get("show_tool", lambda _: True)
-        return Session(self._client, agent, may_answer, show_tool, revert_files=self._options.get("revert_files"))
+        return Session(
+            self._client,
+            agent,
+            may_answer,
+            lambda tool: tool in self._options.get("browser_tools", ()) or show_tool(tool),
+            revert_files=self._options.get("revert_files"),
+            show_reasoning=self._options.get("show_reasoning", "show_tool" not in self._options),
+        )
 
     async def message(
-        self, request: Request, session: Session, name: str, parts: list[str | Attachment], settings: dict[str, Any]
+        self, request: Request, session: Session, name: str, parts: list[str | Attachment], extras: Extras
     ) -> Say:
         """Check the browser's newest message, whose id is `name`, and convert it."""
         text = "\n".join(part for part in parts if isinstance(part, str))
@@ -180,11 +223,72 @@ class Endpoint:
             raise RequestError(400, "A message id has 1 to 128 ASCII characters, without spaces.")
         if not (text or files) or len(files) > _FILES_MAX:
             raise RequestError(400, f"A message needs a text or a file, and may have at most {_FILES_MAX} files.")
-        check_plain(settings)
+        check_plain(extras.settings)
         files = [await self._checked(session, file) for file in files]
-        if "settings" in self._options:
-            settings = await _call(self._options["settings"], request, settings)
+        settings = await self._settings(request, extras)
+        if "labels" in self._options:
+            session.labels = await _call(self._options["labels"], request)
         return SayWith(text, files, settings=settings) if settings else Say(text, files)
+
+    async def _settings(self, request: Request, extras: Extras) -> dict[str, Any]:
+        """What the application lets through to the agent."""
+        settings = extras.settings
+        if "context" in self._options:
+            check_plain(extras.page)
+            from_page = await _call(self._options["context"], request, extras.page)
+        else:
+            from_page = {}
+        if "settings" in self._options:
+            # Trusted values, such as the user, win over anything from the page.
+            settings = {**(from_page or {}), **(await _call(self._options["settings"], request, settings) or {})}
+        else:
+            settings = {**settings, **(from_page or {})}
+        settings.pop(SETTING, None)
+        allowed = {tool.name: tool for tool in extras.tools if tool.name in self._options.get("browser_tools", ())}
+        if allowed:
+            settings[SETTING] = msgspec.to_builtins([*allowed.values()])
+            check_plain(settings[SETTING])
+        return settings
+
+    async def _list_agent(self, request: Request) -> str:
+        owner = await _call(self._options["owner"], request)
+        if not owner:
+            raise RequestError(403, "You have no access to these chats.")
+        if not isinstance(owner, str):
+            raise TypeError(f"owner= must return the user's id as a str, or None, got {type(owner).__name__}")
+        return list_of(self._kind, owner)
+
+    async def note(self, request: Request, chat: str, say: Say) -> None:
+        """Put a chat at the top of its owner's list. Call it before the message is sent, so that none is unlisted."""
+        if "owner" in self._options:
+            summary = ChatSummary(chat, " ".join(say.text.split())[:TITLE_CHARS], time.time())
+            await self._ask_list(await self._list_agent(request), NoteChat(summary))
+
+    async def _ask_list(self, agent: str, message: object, answer: object = None) -> Any:
+        try:
+            return await self._client.call(agent, message, answer=answer)
+        except SnapshotError:
+            log.warning("owner= needs *cleancut.chat.HOSTS in hosts=, and an access token for the kind chat-list")
+            raise
+
+    async def _list(self, request: Request) -> Response:
+        agent = await self._list_agent(request)
+        numbers = [request.query_params.get("offset", "0"), request.query_params.get("limit", "100")]
+        if not all(re.fullmatch(r"[0-9]{1,9}", number) for number in numbers) or int(numbers[1]) > _CHATS_MAX:
+            raise RequestError(400, f"offset and limit must be whole numbers, and limit at most {_CHATS_MAX}.")
+        chats = await self._ask_list(agent, ListChats(*map(int, numbers)), list[ChatSummary])
+        return JSONResponse(msgspec.to_builtins(chats), headers=_PRIVATE)
+
+    async def _delete(self, request: Request) -> Response:
+        await self.body(request)
+        chat = request.path_params["chat"]
+        session = await self.session(request, chat)
+        agent = await self._list_agent(request)
+        await session.read()
+        # If this request is interrupted, the chat is still listed, and its user can delete it again.
+        await session.delete()
+        await self._ask_list(agent, RemoveChat(chat))
+        return Response(status_code=204)
 
     async def _checked(self, session: Session, file: Attachment) -> Attachment:
         if not _MEDIA_TYPE.fullmatch(file.media_type):
@@ -250,6 +354,12 @@ def decode(data: bytes | msgspec.Raw, shape: Any) -> Any:
         raise RequestError(400, f"The request is malformed: {str(error)[:200]}") from None
 
 
+def earlier_ids(messages: list[msgspec.Raw]) -> set[str] | None:
+    """The ids of a request's messages before the last, or None if no message of the user is among them."""
+    heads = [decode(message, MessageHead) for message in messages[:-1]]
+    return {head.id for head in heads} if any(head.role == "user" for head in heads) else None
+
+
 def base_of(request: Request, chat: str) -> str:
     """The path below which a chat's routes are mounted."""
     return f"{quote(request.scope.get('root_path', ''))}/{chat}"
@@ -286,7 +396,7 @@ def respond(session: Session, exchange: Exchange | None, encoder: Encoder, heade
         except Exception:
             log.exception("a chat's stream failed")
             state = Exchange("", "", ending="failed")
-        yield _frames(encoder.finish(state))
+        yield _frames(encoder.finish(state)) + encoder.terminator
 
     unbuffered = {**_PRIVATE, "X-Accel-Buffering": "no", **headers}
     return StreamingResponse(frames(), media_type="text/event-stream", headers=unbuffered)

@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import json
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
-from cleancut.adapters import UNKNOWN
+from cleancut.adapters import NOT_MADE, UNKNOWN
+from cleancut.adapters.browser_tools import WANTS_BROWSER
 from protocol.calls import chat_message_id
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
     from participant import TranscriptItem
+
+Event: TypeAlias = dict[str, Any]
 
 FAILED: Final = "This message could not be answered."
 """All that a browser learns about a failure. An error's own text may name paths, hosts or keys."""
@@ -28,6 +31,33 @@ class Part:
     result: str | None = None
     question: TranscriptItem | None = None
     declined: bool = False
+    is_reasoning: bool = False
+    step: int = 0
+    """How many model responses with tool calls precede it."""
+    is_asked: bool = False
+    """A question is about this call, although the visitor may not see that question."""
+    waiting: bool = False
+    """This field and the next ones are those of a `TranscriptItem`."""
+    is_json: bool = False
+    failed: bool = False
+    events: tuple[str, ...] = ()
+
+    @property
+    def is_for_browser(self) -> bool:
+        """Whether it is a call that the page has to run now."""
+        return self.question is not None and wants_browser(self.question)
+
+    def events_of(self, prefixes: tuple[str, ...]) -> list[Event]:
+        """The events of these types that the tool has attached to its result, or has returned."""
+        texts = [*self.events]
+        if self.is_json and self.result and '"STATE_' in self.result:
+            texts.append(self.result)
+        events = (event for event in map(parsed, texts) if isinstance(event, dict))
+        return [
+            {name: value for name, value in event.items() if value is not None}
+            for event in events
+            if str(event.get("type")).startswith(prefixes)
+        ]
 
     @property
     def is_bare_question(self) -> bool:
@@ -37,7 +67,7 @@ class Part:
     def grows_into(self, other: Part) -> bool:
         """Whether a page can get from this part to the other one without discarding anything."""
         if not self.tool:
-            return not other.tool and other.text.startswith(self.text)
+            return not other.tool and self.is_reasoning == other.is_reasoning and other.text.startswith(self.text)
         is_same_call = (self.id, self.tool, parsed(self.text)) == (other.id, other.tool, parsed(other.text))
         return is_same_call and self.result in {None, other.result}
 
@@ -53,6 +83,9 @@ class Exchange:
     parts: list[Part] = field(default_factory=list)
     ending: str = ""
     """``stopped`` or ``failed`` if the reply did not finish."""
+    finish: str = ""
+    """The `TranscriptItem.finish` of the last response."""
+    is_running: bool = False
 
     @property
     def questions(self) -> list[TranscriptItem]:
@@ -73,8 +106,18 @@ def parsed(text: str) -> Any:  # noqa: ANN401 - any JSON
         return text
 
 
-def exchanges_of(items: Iterable[TranscriptItem], show_tool: Callable[[str], bool]) -> list[Exchange]:
-    """Group items, leaving out the tools that the browser may not see."""
+def wants_browser(question: TranscriptItem) -> bool:
+    """Whether a question is the call of a browser tool."""
+    asked = parsed(question.text)
+    return isinstance(asked, dict) and asked.get("wants") == WANTS_BROWSER
+
+
+def exchanges_of(
+    items: Iterable[TranscriptItem], show_tool: Callable[[str], bool], is_visible: Callable[[TranscriptItem], bool]
+) -> list[Exchange]:
+    """Group items, leaving out the tools, questions and reasoning that the browser may not see."""
+    step = 0
+    follows_result = False
     exchanges: list[Exchange] = []
     calls: dict[str, Part] = {}
     for item in items:
@@ -83,21 +126,25 @@ def exchanges_of(items: Iterable[TranscriptItem], show_tool: Callable[[str], boo
             name = chat_message_id(item.input) if is_new_input else ""
             exchanges.append(Exchange(item.input, name or item.id))
         exchange = exchanges[-1]
+        if item.role in {"assistant", "reasoning", "call"}:
+            step += follows_result
+            exchange.finish = item.finish
+        exchange.finish = item.finish or exchange.finish
+        follows_result = item.role == "result"
         match item.role:
             case "user":
                 exchange.user = item
-            case "assistant":
-                exchange.parts.append(Part(item.id, item.text))
+            case "assistant" | "reasoning" if is_visible(item):
+                exchange.parts.append(Part(item.id, item.text, is_reasoning=item.role == "reasoning", step=step))
             case "call" if show_tool(item.tool):
-                calls[item.id] = Part(item.id, item.text, item.tool)
+                calls[item.id] = Part(item.id, item.text, item.tool, step=step, waiting=item.waiting)
                 exchange.parts.append(calls[item.id])
             case "result" if item.call_id in calls:
-                # For the model, an interrupted call also lists the calls of its inner agents.
-                calls[item.call_id].result = UNKNOWN if item.text.startswith(UNKNOWN) else item.text
-                calls[item.call_id].declined = item.declined
+                _set_result(calls[item.call_id], item)
             case "question" if item.call_id in calls:
-                calls[item.call_id].question = item
-            case "question":
+                calls[item.call_id].is_asked = True
+                calls[item.call_id].question = item if is_visible(item) else None
+            case "question" if is_visible(item):
                 exchange.parts.append(Part(item.id, item.text, "question", question=item))
             case "stopped" | "failed":
                 exchange.ending = item.role
@@ -106,24 +153,11 @@ def exchanges_of(items: Iterable[TranscriptItem], show_tool: Callable[[str], boo
     return exchanges
 
 
-def answer_for(question: TranscriptItem, given: object) -> object:
-    """Convert a yes or no to the form that the question takes. Any other answer is passed on unchanged."""
-    match given:
-        case bool(approved):
-            reason = ""
-        case {"approved": bool(approved), **rest} if rest.keys() <= {"reason"}:
-            reason = str(rest.get("reason") or "")
-        case _:
-            return given
-    match parsed(question.text):
-        case {"action_requests": [*actions]}:  # LangChain's HumanInTheLoopMiddleware
-            decision = {"type": "approve" if approved else "reject"}
-            if reason and not approved:
-                decision["message"] = reason
-            return {"decisions": [decision] * len(actions)}
-        case _:
-            pass
-    if '"approved"' in json.dumps(question.answer_schema):
-        return {"approved": approved, "reason": reason} if reason else {"approved": approved}
-    # Code such as `if interrupt(...):` would take any object for a yes.
-    return approved
+def _set_result(call: Part, result: TranscriptItem) -> None:
+    # For the model, an interrupted call also lists the calls of its inner agents.
+    call.result = UNKNOWN if result.text.startswith(UNKNOWN) else result.text
+    call.failed = not result.declined and (result.failed or call.result in {UNKNOWN, NOT_MADE})
+    call.declined = result.declined
+    call.is_json = result.is_json
+    call.events = result.events
+    call.waiting = False

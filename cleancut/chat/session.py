@@ -8,18 +8,23 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+import json
 import logging
 import secrets
 from contextlib import aclosing, suppress
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from cleancut.chat.exchanges import Exchange, answer_for, exchanges_of, parsed
-from participant import Question
+from cleancut.adapters.messages import DeleteChat
+from cleancut.chat.answers import answer_for
+from cleancut.chat.errors import RequestError
+from cleancut.chat.exchanges import Exchange, Part, exchanges_of, parsed, wants_browser
+from participant import Question, Rejected
 from protocol import Refused, Unsavable
-from protocol.calls import CHAT_PREFIX, chat_message_id
-from protocol.following import Follow
+from protocol.calls import ANSWERED, CANCELLED, CHAT_PREFIX, PENDING, chat_message_id
+from protocol.following import Follow, item_id
 from protocol.undo.orders import RestoreFiles, Rewind, read_answer
 from protocol.undo.report import FileReport
 
@@ -27,6 +32,7 @@ if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Callable, Collection, Mapping
 
     from cleancut.adapters import Say
+    from cleancut.chat.page_history import PageHistory
     from participant import Client, TranscriptItem, TranscriptUpdate
 
 log = logging.getLogger("cleancut.chat")
@@ -36,14 +42,9 @@ _SETTLE_SECONDS: Final = 1
 """How long a question waits for parallel calls to finish or to ask, so that a person gets all approvals together."""
 _START_SECONDS: Final = 5
 _REPLAY_SECONDS: Final = 30
-
-
-class RequestError(Exception):
-    """Ends a request with a status, and a text that is safe to show to a visitor."""
-
-    def __init__(self, status: int, text: str) -> None:
-        super().__init__(text)
-        self.status = status
+_DURABLE_SECONDS: Final = 0.1
+"""The pause between two reads of a reply that is not durable yet."""
+_NOT_EDITABLE: Final = "This message cannot be edited or regenerated. Send a new one."
 
 
 class Session:
@@ -57,7 +58,9 @@ class Session:
         show_tool: Callable[[str], bool],
         *,
         revert_files: bool | None = None,
+        show_reasoning: bool = True,
     ) -> None:
+        self._show_reasoning = show_reasoning
         self._client = client
         self._agent = agent
         self._may_answer = may_answer
@@ -66,6 +69,12 @@ class Session:
         self._items: list[TranscriptItem] = []
         self._position = ""
         self._answered: set[str] = set()
+        self.labels: Mapping[str, str] | None = None
+        """Those of the message that `say` sends."""
+        self.is_plain = False
+        """The agent is not a conversation, so it has no history, and its reply is its handler's return value."""
+        self.has_sent = False
+        self.has_rewound = False
         self.pending: tuple[str, ...] = ()
         self.exchanges: list[Exchange] = []
         self.file_report: dict[str, Any] | None = None
@@ -73,18 +82,21 @@ class Session:
 
     def _is_visible(self, item: TranscriptItem) -> bool:
         if item.role != "question":
-            return True
-        return item.id not in self._answered and self._may_answer(question_of(self._agent, item))
+            return item.role != "reasoning" or self._show_reasoning
+        if item.id in self._answered:
+            return False
+        return wants_browser(item) or self._may_answer(question_of(self._agent, item))
 
     def _apply(self, update: TranscriptUpdate) -> None:
         update.apply(self._items)
         self._position = update.position
         self.pending = update.pending
-        self.exchanges = exchanges_of(filter(self._is_visible, self._items), self._show_tool)
+        self.is_plain = update.live_only
+        self.exchanges = exchanges_of(self._items, self._show_tool, self._is_visible)
 
     async def read(self, until: Callable[[], bool] = lambda: True) -> None:
         """Bring the copy up to date, and keep it so until the condition holds."""
-        async with aclosing(self._client.follow(self._agent, after=self._position)) as updates:
+        async with aclosing(self._client.follow(self._agent, after=self._position, details=True)) as updates:
             async for update in updates:
                 self._apply(update)
                 if not update.more and until():
@@ -97,7 +109,7 @@ class Session:
             latest = self.latest()
             return latest is None or latest.input not in self.pending or latest.user is not None
 
-        if not has_started():
+        if not self.is_plain and not has_started():
             with suppress(TimeoutError):
                 async with asyncio.timeout(_START_SECONDS):
                     await self.read(has_started)
@@ -116,19 +128,22 @@ class Session:
         # A message that fails before it has any effect is dropped from the transcript.
         return Exchange(token, chat_message_id(token), ending="" if token in self.pending else "failed")
 
+    def _with_queued(self) -> list[Exchange]:
+        started = {exchange.input for exchange in self.exchanges}
+        return [*self.exchanges, *(self._exchange(token) for token in self.pending if token not in started)]
+
     def _find(self, message_id: str) -> Exchange | None:
-        candidates = [*self.exchanges, *map(self._exchange, self.pending)]
-        return next((exchange for exchange in reversed(candidates) if exchange.id == message_id), None)
+        return next((exchange for exchange in reversed(self._with_queued()) if exchange.id == message_id), None)
 
     async def urls_of(self, item: str) -> list[str]:
         """The URLs of the files of a user's message."""
         data = await self._client.call(self._agent, Follow(files_of=item), answer=bytes)
         return msgspec.msgpack.decode(data, type=list[str])
 
-    def _token(self, message_id: str, say: Say, attempt: str) -> str:
+    def _token(self, message_id: str, say: Say, attempt: str, mark: str = "") -> str:
         # Keys are global in a cluster. With the agent in the digest, no visitor can take those of another chat.
         digest = hashlib.sha256(msgspec.msgpack.encode([self._agent, say, attempt], order="sorted")).hexdigest()
-        return f"{CHAT_PREFIX}{digest[:24]}:{message_id}"
+        return f"{CHAT_PREFIX}{mark}{digest[:24]}:{message_id}"
 
     async def _has_content(self, exchange: Exchange, say: Say) -> bool:
         user = exchange.user
@@ -138,16 +153,21 @@ class Session:
             return False
         return not user.files or await self.urls_of(user.id) == [getattr(part, "url", "") for part in say.parts]
 
-    async def say(self, message_id: str, say: Say, *, run: str = "", regenerate: bool | None) -> Exchange:
+    async def say(
+        self, message_id: str, say: Say, page: PageHistory, *, run: str = "", regenerate: bool | None
+    ) -> Exchange:
         """Send a message. If the conversation has its id with other content, replace it and all that follows.
 
         Args:
             message_id: The browser's id for it.
             say: Its content.
+            page: What the request says about the page's other messages.
             run: Identifies the request, if the protocol does.
             regenerate: Whether to replace it even if it is unchanged. None: only if its reply has ended.
         """
-        token = self._token(message_id, say, run)
+        if self.is_plain:
+            return await self._say_to_plain_agent(message_id, say, replaces=bool(regenerate) or page.names_message)
+        token = self._token(message_id, say, run, page.mark)
         if message_id in map(chat_message_id, self.pending):
             await self.catch_up()
         old = self._find(message_id)
@@ -156,30 +176,71 @@ class Session:
                 return old
             if regenerate is None:
                 regenerate = old.input not in self.pending
-            if not regenerate and await self._has_content(old, say):
+            is_edit = not await self._has_content(old, say)
+            if not regenerate and not is_edit:
                 return old
+            exchanges = self._with_queued()
+            page.check_may_drop(exchanges[exchanges.index(old) + 1 :], is_edit=is_edit)
             if not run:
-                token = self._token(message_id, say, old.input)
+                token = self._token(message_id, say, old.input, page.mark)
             await self._rewind(old.input)
+        elif (replaced := page.replaced_by_new(self._with_queued())) is not None:
+            await self._rewind(replaced.input)
         is_duplicate = await self._send(say, token)
         if is_duplicate and self._find(message_id) is None:
             # It was dropped after a failure, or undone. Its old key would only return the old outcome.
-            token = self._token(message_id, say, secrets.token_hex(16))
+            token = self._token(message_id, say, secrets.token_hex(16), page.mark)
             await self._send(say, token)
         return self._exchange(token)
 
+    async def _say_to_plain_agent(self, message_id: str, say: Say, *, replaces: bool) -> Exchange:
+        token = self._token(message_id, say, "")
+        has_failed = False
+        while (state := (await self._reply_to(token))["state"]) not in {"", ANSWERED, PENDING}:
+            has_failed = True
+            token = self._token(message_id, say, token)  # the old key would only return the old failure
+        if replaces and (state or not has_failed):
+            raise RequestError(409, _NOT_EDITABLE)
+        if state != ANSWERED and token not in self.pending:
+            await self._send(say, token)
+        return self._exchange(token)
+
+    async def _reply_to(self, token: str) -> dict[str, Any]:
+        data = await self._client.call(self._agent, Follow(reply_to=token), answer=bytes)
+        return msgspec.json.decode(data, type=dict[str, Any])
+
+    async def _ended_plain(self, token: str, streamed: list[Part]) -> Exchange:
+        """The exchange of a plain agent's finished message."""
+        while (reply := await self._reply_to(token))["state"] == PENDING:  # noqa: ASYNC110 - another process has it
+            await asyncio.sleep(_DURABLE_SECONDS)
+        exchange = Exchange(token, chat_message_id(token), parts=streamed)
+        if reply["state"] != ANSWERED:
+            return replace(exchange, ending="stopped" if reply["state"] == CANCELLED else "failed")
+        value = reply["streamed"] if reply["reply"] is None else reply["reply"]
+        text = value if isinstance(value, str) else json.dumps(value)
+        if streamed and text.startswith(streamed[-1].text):
+            return replace(exchange, parts=[*streamed[:-1], replace(streamed[-1], text=text)])
+        return replace(exchange, parts=[*streamed, Part(item_id(token, "reply"), text)]) if text else exchange
+
     async def _send(self, say: Say, token: str) -> bool:
         # A stock stop button only closes the connection, so the next message ends the reply. It must not cancel work
-        # that the application has started.
-        is_only_chat = all(pending.startswith(CHAT_PREFIX) for pending in self.pending)
+        # that the application has started, nor a queued message, which the model would then never read.
+        replaces_reply = len(self.pending) <= 1 and all(pending.startswith(CHAT_PREFIX) for pending in self.pending)
         taken = await self._client.ingest(
-            self._agent, say, token=token, call=True, when_busy="cancel" if is_only_chat else "wait"
+            self._agent,
+            say,
+            token=token,
+            call=True,
+            when_busy="cancel" if replaces_reply else "wait",
+            labels=self.labels,
         )
+        self.has_sent = not taken.duplicate
         await self.read()
         return taken.duplicate
 
     async def _rewind(self, before: str) -> None:
-        refused = RequestError(409, "This message cannot be edited or regenerated. Send a new one.")
+        refused = RequestError(409, _NOT_EDITABLE)
+        self.has_rewound = True
         if not all(token.startswith(CHAT_PREFIX) for token in (before, *self.pending)):
             raise refused
         # With a key, a concurrent duplicate of this request cannot cancel the replacement.
@@ -210,6 +271,17 @@ class Session:
             raise
         return report
 
+    async def calls_in_question(self) -> list[Part]:
+        """The parts with an open question, once a restarted turn has asked them again."""
+        if self.pending and not self._questions():
+            await self._await_replay({question.token for question in await self._client.questions(self._agent)})
+        return [part for exchange in self.exchanges for part in exchange.parts if part.question]
+
+    async def _await_replay(self, questions: set[str]) -> None:
+        # After a restart, a question is an item again only once the replay has reached it.
+        async with asyncio.timeout(_REPLAY_SECONDS):
+            await self.read(lambda: not self.pending or questions <= {item.id for item in self._items})
+
     async def answer(self, answers: Mapping[str, object], cancelled: Collection[str] = ()) -> None:
         """Answer this conversation's open questions, or stop the reply if one is `cancelled`.
 
@@ -217,18 +289,16 @@ class Session:
         """
         named = {*answers, *cancelled}
         if not named <= self._questions().keys():
-            # After a restart, a question is an item again only once the replay has reached it.
-            listed = {question.token for question in await self._client.questions(self._agent)} & named
-            async with asyncio.timeout(_REPLAY_SECONDS):
-                await self.read(lambda: not self.pending or listed <= {item.id for item in self._items})
+            await self._await_replay({question.token for question in await self._client.questions(self._agent)} & named)
         questions = self._questions()
+        converted = {name: answer_for(questions[name], answers[name]) for name in questions if name in answers}
         if not questions.keys().isdisjoint(cancelled):
             await self.stop()
             self._answered.update(questions)
-        for name, question in questions.items():
-            if name in answers and name not in self._answered:
+        for name, answer in converted.items():
+            if name not in self._answered:
                 try:
-                    await self._client.answer(name, answer_for(question, answers[name]))
+                    await self._client.answer(name, answer)
                 except Unsavable:
                     raise RequestError(422, "The answer does not have the type that the question asks for.") from None
                 except Refused as error:
@@ -246,9 +316,18 @@ class Session:
             if token.startswith(CHAT_PREFIX):
                 await self._client.cancel(self._agent, token)
 
+    async def delete(self) -> None:
+        """Stop the reply, and make the agent forget itself."""
+        await self.stop()
+        try:
+            await self._client.call(self._agent, DeleteChat())
+        except Rejected as error:
+            log.warning("a chat cannot be deleted: %s", error)
+            raise RequestError(409, "This chat cannot be deleted.") from None
+
     async def watch(self, token: str) -> AsyncGenerator[Exchange, None]:
         """Yield an exchange at each change, and now and then without one, until it ends or needs an answer."""
-        updates = self._client.follow(self._agent, after=self._position, timeout=None)
+        updates = self._client.follow(self._agent, after=self._position, details=True, timeout=None)
 
         async def advance() -> None:
             async for update in updates:
@@ -257,23 +336,36 @@ class Session:
                     return
 
         step = None
+        streamed: list[Part] = []
         try:
             while True:
-                exchange = self._exchange(token)
+                exchange = replace(self._exchange(token), is_running=token in self.pending)
+                if self.is_plain and not exchange.is_running:
+                    exchange = await self._ended_plain(token, streamed)
+                streamed = [part for part in exchange.parts if not part.tool]
                 yield exchange
-                calls_run = any(part.tool and part.result is None and not part.question for part in exchange.parts)
-                if token not in self.pending or (exchange.questions and not calls_run):
+                open_calls = [
+                    part for part in exchange.parts if part.tool and part.result is None and not part.question
+                ]
+                if not exchange.is_running or (exchange.questions and not open_calls):
                     return
+                is_settling = bool(exchange.questions) and not self._awaits_result(open_calls)
                 step = step or asyncio.create_task(advance())
-                await asyncio.wait({step}, timeout=_SETTLE_SECONDS if exchange.questions else _KEEPALIVE_SECONDS)
+                await asyncio.wait({step}, timeout=_SETTLE_SECONDS if is_settling else _KEEPALIVE_SECONDS)
                 if step.done():
                     step.result()
                     step = None
-                elif exchange.questions:
+                elif is_settling:
                     return
         finally:
             if step is not None:
                 step.cancel()
+
+    def _awaits_result(self, open_calls: list[Part]) -> bool:
+        """Whether one of these calls will end without an answer. A stock page answers only once it has that result."""
+        if any(item.role == "question" and not item.call_id for item in self._items):
+            return False  # any running call may be the one that asks
+        return any(not call.waiting and not call.is_asked for call in open_calls)
 
 
 def question_of(agent: str, item: TranscriptItem) -> Question:

@@ -43,6 +43,7 @@ from cleancut.adapters import (
     verdict,
     watch_model_calls,
 )
+from cleancut.adapters.browser_tools import browser_tools_of
 from cleancut.adapters.limits import with_limits
 from cleancut.adapters.pinned import program_of
 from cleancut.adapters.settings import Configure, options_for
@@ -57,7 +58,7 @@ from cleancut.langgraph.memory import ANSWERED, MESSAGES, Part, Writes, closed, 
 from cleancut.langgraph.output import Output
 from cleancut.langgraph.pinned import achannels_from_checkpoint, keys, merge_configs, only_writes
 from cleancut.langgraph.recent import Recent
-from cleancut.langgraph.running import RUNNING, Running
+from cleancut.langgraph.running import BROWSER_TOOLS, RUNNING, Running
 from cleancut.langgraph.saver import Local
 from cleancut.langgraph.threads import Find, Key, Rows, Saved, Thread, Write
 from cleancut.langgraph.tuples import with_lists
@@ -382,9 +383,10 @@ class GraphAgent(Conversation):
                 saver.prune_checkpoints(*begun.checkpoint)
             saver.begin_superstep()
             given = saver.resumption() if resuming else _without_random_ids(input)
-            output = await self._invoke(
-                saver.run, given, merge_configs(config, self._config(saver, **configurable)), context
-            )
+            with setting(BROWSER_TOOLS, browser_tools_of(said)):
+                output = await self._invoke(
+                    saver.run, given, merge_configs(config, self._config(saver, **configurable)), context
+                )
             last = [entry for entry in saver.written.entries if isinstance(entry, Answer)][-1:]
             self.open_calls = {call.id: call.tool for answer in last for call in answer.calls if call.result is None}
         self.begun = None

@@ -18,8 +18,10 @@ from typing import Any, Final, TypeAlias
 import msgspec
 from langchain_core.messages import AIMessage, BaseMessage, HumanMessage, ToolMessage, convert_to_messages
 from langgraph.types import Overwrite
+from msgspec.structs import replace
 
 from cleancut.adapters import UNKNOWN, Attachment, Say, current_transcript
+from cleancut.adapters.results import ToolResult, events_in, finish_of
 from cleancut.adapters.transcript import Answer, Call, Transcript, wake_followers
 from cleancut.langgraph.recent import Recent
 from cleancut.langgraph.tuples import with_lists
@@ -127,6 +129,19 @@ def list_in(channels: Mapping[str, Any], name: str) -> list[Any]:
     return value if isinstance(value, list) else []
 
 
+def reasoning_in(message: BaseMessage) -> str:
+    """The reasoning that a response, or a chunk of it, discloses."""
+    if isinstance(message.content, str):
+        return str(message.additional_kwargs.get("reasoning_content") or "")
+    return "".join(str(block.get("reasoning", "")) for block in message.content_blocks if block["type"] == "reasoning")
+
+
+def _finish_of(message: BaseMessage) -> str:
+    metadata = message.response_metadata
+    incomplete = metadata.get("incomplete_details") or {}
+    return finish_of(metadata.get("finish_reason") or metadata.get("stop_reason") or incomplete.get("reason"))
+
+
 def notes_of(
     writes: Writes,
     channels: Mapping[str, Any],
@@ -160,10 +175,17 @@ def notes_of(
                 if asked and message.status == "error":  # how HumanInTheLoopMiddleware reports a rejection
                     notes.append(["declined", message.tool_call_id, ""])
                 notes.append(["result", message.tool_call_id, str(message.text), message.name or ""])
+                events = events_in(message.artifact)
+                if message.status == "error" or events:
+                    notes.append(["outcome", message.tool_call_id, "", message.status == "error", [*events]])
             elif isinstance(message, AIMessage):
                 calls = [[call["id"] or "", call["name"], as_json(call["args"])] for call in message.tool_calls]
                 key = message.id or f"{state} {message.text} {calls}"[:200]
                 notes.append(["answer", key, str(message.text), calls, speaker])
+                reasoning = reasoning_in(message)
+                finish = _finish_of(message)
+                if reasoning or finish:
+                    notes.append(["response", key, reasoning, finish])
             elif isinstance(message, HumanMessage) and users and adds and "lc_source" not in message.additional_kwargs:
                 notes.append(["user", "", str(message.text)])
     wake_followers()
@@ -209,11 +231,20 @@ def add_notes(notes: Notes) -> Notes:
         if note_type == "user":
             transcript.said(text)
         elif note_type == "result":
+            if (call := transcript.find(key)) is not None and call.shown and call.result not in {None, text}:
+                call.shown = replace(call.shown, text="")  # middleware may have redacted it
             transcript.ended(key, text, *more)
         elif note_type == "edit" and key in answers:  # for example, a guardrail redacted the text
             answers[key].text = text
         elif note_type == "answer":  # skip calls that the node has already executed and noted itself
             answered(key, text, [fields for fields in more[0] if fields[0] not in answers], *more[1:])
+        elif note_type == "response" and key in answers:
+            answers[key].reasoning = text
+            answers[key].finish = more[0]
+        elif note_type == "json" and (call := transcript.find(key)) is not None:
+            call.shown = replace(call.shown or ToolResult(), text=text, is_json=True)
+        elif note_type == "outcome" and (call := transcript.find(key)) is not None:
+            call.shown = replace(call.shown or ToolResult(), failed=more[0], events=tuple(more[1]))
         elif note_type == "declined":
             transcript.declined(key)
         elif note_type == "made" and (call := transcript.find(key)) is not None:

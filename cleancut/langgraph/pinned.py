@@ -15,6 +15,7 @@ from importlib import import_module
 from typing import Any, Final
 
 from langchain_core.language_models import BaseChatModel
+from langchain_core.tools import base as tools_module
 from langchain_core.tools.base import BaseTool, _format_output
 from langgraph import errors
 from langgraph._internal import _constants as keys
@@ -26,6 +27,8 @@ from langgraph.pregel._checkpoint import achannels_from_checkpoint
 from langgraph.pregel._loop import AsyncPregelLoop, PregelLoop
 from langgraph.pregel._write import ChannelWrite
 from langgraph.types import Command
+
+from cleancut.adapters.patches import patch
 
 __all__ = [
     "achannels_from_checkpoint",
@@ -147,6 +150,11 @@ def without_injected(tool: BaseTool, tool_input: Any) -> Any:
     # langchain-core 1.4 overlooks a runtime whose annotation is a string.
     arguments = tool._filter_injected_args(tool_input)
     return {name: value for name, value in arguments.items() if not isinstance(value, ToolRuntime)}
+
+
+def wrap_tool_output(wrapper: Callable[..., Any]) -> None:
+    """Wrap the function that turns the value of a tool's function into a message."""
+    patch(tools_module, "_format_output", wrapper)
 
 
 def tool_output(tool: BaseTool, result: Any, call_id: str | None) -> Any:

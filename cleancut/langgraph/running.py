@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextvars import ContextVar
 from operator import attrgetter
 from typing import Any
@@ -12,6 +12,7 @@ from langgraph.checkpoint.serde.jsonplus import JsonPlusSerializer
 
 from cleancut import adapters
 from cleancut.adapters import ToolRules
+from cleancut.adapters.browser_tools import BrowserTool
 from cleancut.langgraph.memory import Part, list_in
 from cleancut.langgraph.recent import Recent
 from cleancut.langgraph.saver import running_loop
@@ -69,6 +70,8 @@ class Running:
         return self.loop is not None and running_loop() is self.loop
 
 
+BROWSER_TOOLS: ContextVar[Sequence[BrowserTool]] = ContextVar("cleancut browser tools", default=())
+"""The tools that the running message has brought."""
 RUNNING: ContextVar[Running | None] = ContextVar("cleancut graph")
 """None inside a blocking call on the event loop."""
 

@@ -13,6 +13,7 @@ from typing import Any, Final, Union, cast
 import agents
 
 from cleancut.adapters import NOT_MADE, UNKNOWN, Answer, Conversation, CutOff, Say, ToolRules, in_turn, refusal, verdict
+from cleancut.adapters.browser_tools import browser_tools_of
 from cleancut.adapters.limits import with_limits
 from cleancut.adapters.models import noted_failure
 from cleancut.adapters.pinned import program_of
@@ -22,6 +23,7 @@ from cleancut.adapters.turns import setting
 from cleancut.adapters.values import Changes
 from cleancut.openai_agents.items import message_of, output_for, waits
 from cleancut.openai_agents.listing import list_team
+from cleancut.openai_agents.pages import with_browser_tools, with_edits
 from cleancut.openai_agents.pinned import FRAMEWORK
 from cleancut.openai_agents.steps import RUN, Run, check, team
 from participant import Agent, Context, Limit, handler, keyed, value
@@ -99,7 +101,7 @@ def _closed(answers: list[Answer], durable: Run) -> list[dict[str, Any]]:
             for call in (item for item in output if waits(item, output)):
                 text = results[call["call_id"]]
                 items.append(output_for(call, text, ended=not text.startswith((UNKNOWN, NOT_MADE))))
-    return items
+    return with_edits(items, durable.edits)
 
 
 def kind(
@@ -202,6 +204,7 @@ def kind(
             Changes.apply(dict(self.changed.items()), sdk_context)
             watch = Changes(sdk_context)
             user_item = message_of(say)
+            speaker = with_browser_tools(speaker, browser_tools_of(say))
 
             async def remember(answers: list[Answer] | None) -> None:
                 self.changed.update(watch.found())
@@ -238,7 +241,7 @@ def kind(
             same = len(self.items) if result.input[: len(self.items)] == self.items else 0
             rest = copy.copy(result)
             rest.input = result.input[same:]
-            self.items[same:] = rest.to_input_list(mode="normalized")
+            self.items[same:] = with_edits(rest.to_input_list(mode="normalized"), durable.edits)
             self.changed.update(watch.found())
             self.speaker = result.last_agent.name
             return result.final_output

@@ -70,6 +70,12 @@ def text_of(item: dict[str, Any]) -> str:
     )
 
 
+def reasoning_in(items: list[dict[str, Any]]) -> str:
+    """The reasoning that a response discloses."""
+    thoughts = (item.get("summary") or item.get("content") or () for item in items if item["type"] == "reasoning")
+    return "".join(part.get("text", "") for parts in thoughts for part in parts)
+
+
 def waits(call: dict[str, Any], answer: list[dict[str, Any]]) -> bool:
     """Whether a response item still needs an output. A hosted tool's output is already in the response."""
     return call["type"] in _LOCAL and not any(

@@ -29,6 +29,7 @@ from openai.types.responses import Response
 
 from cleancut import adapters
 from cleancut.adapters import UNKNOWN, Line, Shown, ToolRules, current_transcript, in_turn
+from cleancut.adapters.browser_tools import ask_browser
 from cleancut.adapters.identity.scope import inherit, restore_changes
 from cleancut.adapters.inputs import Input, Naming
 from cleancut.adapters.limits import model_limit
@@ -38,14 +39,16 @@ from cleancut.adapters.pinned import input_options
 from cleancut.adapters.recorded_calls import progress_of
 from cleancut.adapters.recording.shown import asked
 from cleancut.adapters.recording.streams import metered
+from cleancut.adapters.results import ToolResult, finish_of, result_of, unchecked
 from cleancut.adapters.resumable_tools import run_has_ended
 from cleancut.adapters.tools import RUN_NAME, is_plain
 from cleancut.adapters.turns import setting
 from cleancut.adapters.values import Changes, packed, stay_awake, unpacked
 from cleancut.openai_agents import pinned
 from cleancut.openai_agents.approvals import APPROVALS, caller_handles_approvals
-from cleancut.openai_agents.items import call_of, dumped, events_of, text_of, waits
+from cleancut.openai_agents.items import call_of, dumped, events_of, reasoning_in, text_of, waits
 from cleancut.openai_agents.offered_tools import describe_called, restore_called
+from cleancut.openai_agents.pages import PageTool, is_editable, with_edits
 from participant import current
 from participant.state.warn_once import warn_once
 from protocol.history.records import without_type
@@ -65,6 +68,7 @@ _SUPPORTED_TOOLS: Final = (
 )
 _NOT_APPROVED: Final = "Tool execution was not approved."
 """The SDK's own wording."""
+_REASONING_DELTAS: Final = ("response.reasoning_summary_text.delta", "response.reasoning_text.delta")
 _USAGE: Final = ("input_tokens", "output_tokens", "total_tokens", "input_tokens_details", "output_tokens_details")
 
 
@@ -88,6 +92,10 @@ class Run:
     naming: Callable[..., Awaitable[str]] | None = None
     name: str = ""
     """The stable name of a nested run, which is set at its first request."""
+    edits: dict[tuple[str, str], str] = field(default_factory=dict)
+    """The arguments that a person has corrected, by call id and proposed arguments."""
+    guarded: dict[str, tuple[str, ToolResult]] = field(default_factory=dict)
+    """The text and the result of each call whose output a guardrail may still replace."""
 
     def record_outputs(self, items: Iterable[Any]) -> None:
         """Add the tool outputs among these items to the transcript."""
@@ -95,6 +103,9 @@ class Run:
             if isinstance(item, dict) and item.get("type", "").endswith("_output") and item.get("call_id") in self.open:
                 tool = self.open.pop(item["call_id"])
                 line = current_transcript().line_for("result", item["call_id"], tool, text_of(item))
+                unchanged, result = self.guarded.pop(item["call_id"], ("", None))
+                if result is not None and unchanged == line.text:
+                    current_transcript().show_result(item["call_id"], result)
                 current_transcript().ended(item["call_id"], line.text)
                 self.show(line)
 
@@ -105,6 +116,7 @@ class Run:
         for answer in current_transcript().entries:
             if isinstance(answer, adapters.Answer):
                 answer.text = ""
+                answer.reasoning = ""
 
     def show(self, line: Line) -> None:
         """Send a line to listeners, if streaming is enabled."""
@@ -212,7 +224,7 @@ async def _runner(original: Any, runner: Any, starting_agent: Any, input: Any, *
                 return result
             run_input = result.to_state()
             async with asyncio.TaskGroup() as group:
-                answers = {call: group.create_task(_approval(call)) for call in result.interruptions}
+                answers = {call: group.create_task(_approval(run, call)) for call in result.interruptions}
             for call, answer in answers.items():
                 if answer.result().approved:
                     run_input.approve(call)
@@ -233,7 +245,7 @@ def _decoded(arguments: str) -> object:
     return arguments
 
 
-async def _approval(call: agents.ToolApprovalItem) -> adapters.Approval:
+async def _approval(run: Run, call: agents.ToolApprovalItem) -> adapters.Approval:
     if progress_of(call.name or "", call.call_id or "").finished_without_approval:
         return adapters.Approval(approved=True)
     arguments = _decoded(call.arguments or call_of(dumped(call.raw_item))[2])
@@ -241,7 +253,14 @@ async def _approval(call: agents.ToolApprovalItem) -> adapters.Approval:
     if call.tool_origin:
         known |= {key: name for key, name in call.tool_origin.to_json_dict().items() if key != "type"}
     metadata = {key: name for key, name in known.items() if name}
-    return await adapters.approval(call.name or "", call.call_id or "", arguments, metadata=metadata)
+    call_id = call.call_id or ""
+    editable = run.open.get(call_id) == call.name and is_editable(call)
+    decision = await adapters.approval(call.name or "", call_id, arguments, metadata=metadata, editable=editable)
+    if decision.arguments is not None:
+        run.edits[call_id, call.arguments or ""] = corrected = json.dumps(decision.arguments)
+        if (entry := current_transcript().find(call_id)) is not None:
+            entry.arguments = corrected
+    return decision
 
 
 class _Model:
@@ -271,6 +290,8 @@ class _Model:
                 events.append(event)
                 if event.type == "response.output_text.delta":
                     show(event.delta)
+                elif event.type in _REASONING_DELTAS and isinstance(show, Shown):
+                    show.think(event.delta)
             self._live = True
             end = next((event for event in reversed(events) if event.type == "response.completed"), None)
             if end is None:
@@ -283,6 +304,7 @@ class _Model:
     ) -> Response:
         run = self._run
         check([self._agent], run.rules, given)
+        given["input"] = with_edits(given["input"], run.edits)
         if run.open and run.answers:
             run.record_outputs(given["input"][-2 * len(run.answers[-1][0]) :])
 
@@ -324,7 +346,13 @@ class _Model:
         calls = [(item, call_of(item)) for item in items if item["type"].endswith("_call")]
         # A text that nobody has seen joins the transcript only if the run accepts it.
         text = response.output_text if self._shown else ""
-        transcript.answered(text, [call for _, call in calls], answer_id=str(len(run.answers)) if run.top else "")
+        transcript.answered(
+            text,
+            [call for _, call in calls],
+            answer_id=str(len(run.answers)) if run.top else "",
+            reasoning=reasoning_in(items) if self._shown else "",
+            finish=finish_of(items[-1].get("status")) if items else "",
+        )
         run.answers.append((items, response.output_text))
         for item, (call_id, tool, arguments) in calls:
             run.show(transcript.line_for("call", call_id, tool, arguments))
@@ -397,6 +425,22 @@ def _output_of(outcome: Any) -> Any:
     return without_type(msgspec.msgpack.decode(outcome["output"]))
 
 
+def _result_in(outcome: object) -> ToolResult:
+    output = unpacked(outcome.output) if isinstance(outcome, Outcome) else outcome
+    if isinstance(outcome, Outcome) and outcome.failed:
+        return ToolResult(str(output), failed=True)
+    return result_of(output)
+
+
+async def _browser_call(tool: str, call_id: str, arguments: str) -> Any:
+    with adapters.calling(call_id, tool, arguments) as call:
+        answer = await ask_browser(tool, call_id, _decoded(arguments or "{}"))
+    result = ToolResult(answer.error, failed=True) if answer.error else result_of(answer.output)
+    call.result = result.text
+    current_transcript().show_result(call_id, result)
+    return pinned.InvocationResult(output=result.text, is_sdk_generated_error=result.failed)
+
+
 async def _tool_step(
     run: Run, tool: Any, call_id: str, arguments: str, context: Any, invoke: Any, *, in_thread: bool = False
 ) -> tuple[Any, bool]:
@@ -418,13 +462,21 @@ async def _tool_step(
     rule = run.rules.of(tool.name, getattr(tool, "__wrapped__", None), hints=getattr(tool, "mcp_annotations", None))
     in_thread = in_thread or is_plain(getattr(tool, "__wrapped__", None))
     unknown = Outcome(packed(UNKNOWN) or b"", failed=True, changes={})
-    with adapters.calling(call_id, tool.name, arguments) as call, setting(RUN_NAME, run.name):
+    is_guarded = bool(getattr(tool, "tool_output_guardrails", None))
+
+    def read(outcome: object) -> ToolResult | None:
+        return unchecked(_result_in(outcome)) if is_guarded else _result_in(outcome)
+
+    with adapters.calling(call_id, tool.name, arguments, read) as call, setting(RUN_NAME, run.name):
         outcome = await adapters.tool_step(
             tool.name, call_id, arguments, recorded, cut_off=rule, unknown=unknown, rules=run.rules, in_thread=in_thread
         )
     output, failed = (unpacked(outcome.output), outcome.failed) if isinstance(outcome, Outcome) else (outcome, False)
     restore_changes(outcome.changes if isinstance(outcome, Outcome) else {}, context, replayed=not made)
-    if not getattr(tool, "tool_output_guardrails", None):
+    if is_guarded:
+        run.guarded[call_id] = str(output), _result_in(outcome)
+    else:
+        current_transcript().show_result(call_id, _result_in(outcome))
         call.result = str(output)  # until the runner has made its item
     return output, failed
 
@@ -436,6 +488,11 @@ async def _function(original: Any, *positional: Any, **keywords: Any) -> Any:
     function_tool = keywords["function_tool"]
     context = keywords["context"]
     arguments = keywords["arguments"]
+    if isinstance(function_tool, PageTool):
+        return await _browser_call(function_tool.name, context.tool_call_id, arguments)
+    if corrected := run.edits.get((context.tool_call_id, arguments)):
+        arguments = context.tool_arguments = corrected
+        invoke = partial(invoke, arguments=corrected)
 
     async def pair() -> tuple[Any, bool]:
         ctx = current()

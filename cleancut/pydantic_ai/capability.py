@@ -18,6 +18,7 @@ from pydantic_ai import (
     PromptedOutput,
     RunContext,
     RunUsage,
+    ToolApproved,
     ToolCallPart,
     ToolDenied,
     ToolReturnPart,
@@ -51,11 +52,13 @@ from cleancut.adapters.inputs import Input, Naming
 from cleancut.adapters.nested import own_transcript
 from cleancut.adapters.pinned import input_options
 from cleancut.adapters.recorded_calls import progress_of
+from cleancut.adapters.results import ToolResult, finish_of, unchecked
 from cleancut.adapters.resumable_tools import run_has_ended
 from cleancut.adapters.tools import ask_about
 from cleancut.adapters.turns import setting
 from cleancut.adapters.values import stay_awake
 from cleancut.pydantic_ai import pinned
+from cleancut.pydantic_ai.pages import result_in, result_of_step
 from cleancut.pydantic_ai.steps import CALL, REQUEST, RUN, SHARED, Run, Steps, count_for_tools, place
 from participant import Rejected, current
 
@@ -188,7 +191,13 @@ class Cleancut(pinned.InProcessDurability):
         if isinstance(message, messages.ModelResponse):
             run = RUN.get()
             agent = run.ctx.agent if run else None
-            transcript.answered(message.text or "", calls, speaker=(agent and agent.name) or "")
+            transcript.answered(
+                message.text or "",
+                calls,
+                speaker=(agent and agent.name) or "",
+                reasoning="".join(part.content for part in message.parts if isinstance(part, messages.ThinkingPart)),
+                finish=finish_of(message.finish_reason),
+            )
         lines = [transcript.line_for("call", *call) for call in calls]
         for part in message.parts:
             if isinstance(part, messages.BaseToolReturnPart | messages.RetryPromptPart) and part.tool_name:
@@ -197,6 +206,7 @@ class Cleancut(pinned.InProcessDurability):
                 )
                 if isinstance(part, messages.BaseToolReturnPart) and part.outcome == "denied":
                     transcript.declined(part.tool_call_id)
+                transcript.show_result(part.tool_call_id, result_in(part))
                 transcript.ended(part.tool_call_id, text, part.tool_name)
                 lines.append(transcript.line_for("result", part.tool_call_id, part.tool_name, text))
         for line in lines if self._streams else ():
@@ -229,9 +239,15 @@ class Cleancut(pinned.InProcessDurability):
 
     async def wrap_tool_execute(self, ctx: RunContext[Any], *, call: ToolCallPart, **rest: Any) -> Any:
         """Make the call available to its step, and add its result to the transcript."""
+
+        def read(outcome: object) -> ToolResult | None:
+            if ctx.root_capability and any(map(_may_redact, pinned.capabilities_in(ctx.root_capability))):
+                return unchecked(result_of_step(outcome))
+            return result_of_step(outcome)
+
         with (
             setting(CALL, (call, rest["tool_def"], self._rules)),
-            calling(call.tool_call_id, call.tool_name, call.args_as_json_str()) as entry,
+            calling(call.tool_call_id, call.tool_name, call.args_as_json_str(), read) as entry,
         ):
             try:
                 result = await super().wrap_tool_execute(ctx, call=call, **rest)
@@ -257,7 +273,15 @@ class Cleancut(pinned.InProcessDurability):
                 results.approvals[call.tool_call_id] = True
                 return
             reason = JSON_CODEC.dump(Any, requests.metadata.get(call.tool_call_id))
-            decision = await approval(call.tool_name, place(ctx, call), call.args_as_dict(), reason=reason)
+            decision = await approval(
+                call.tool_name, place(ctx, call), call.args_as_dict(), reason=reason, editable=True
+            )
+            if decision.arguments is not None:
+                call.args = decision.arguments  # the model must remember the call that was made
+                if (entry := current_transcript().find(call.tool_call_id)) is not None:
+                    entry.arguments = call.args_as_json_str()
+                results.approvals[call.tool_call_id] = ToolApproved(override_args=decision.arguments)
+                return
             results.approvals[call.tool_call_id] = decision.approved or (
                 ToolDenied(decision.reason) if decision.reason else False
             )
@@ -276,6 +300,12 @@ def _has_hooks(capability: AbstractCapability[Any]) -> bool:
     """Whether a capability may have callbacks that count or act, which a replay would call a second time."""
     is_built_in = type(capability).__module__.startswith(("pydantic_ai.", "cleancut."))
     return not is_built_in or isinstance(capability, Hooks | HandleDeferredToolCalls)
+
+
+def _may_redact(capability: AbstractCapability[Any]) -> bool:
+    hooks = ("after_tool_execute", "wrap_tool_execute")
+    overrides = any(getattr(type(capability), hook) is not getattr(AbstractCapability, hook) for hook in hooks)
+    return overrides and _has_hooks(capability)
 
 
 def _is_durable(capability: object) -> bool:

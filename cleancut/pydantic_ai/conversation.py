@@ -14,6 +14,7 @@ import pydantic_ai as ai
 from pydantic_ai.agent import AbstractAgent
 
 from cleancut.adapters import NOT_MADE, Answer, Attachment, Conversation, CutOff, Say, ToolRules, verdict
+from cleancut.adapters.browser_tools import browser_tools_of
 from cleancut.adapters.limits import with_limits
 from cleancut.adapters.pinned import program_of
 from cleancut.adapters.recording.clients import watch_model_calls
@@ -23,11 +24,13 @@ from cleancut.adapters.values import Changes
 from cleancut.pydantic_ai.capability import Cleancut, outputs_of
 from cleancut.pydantic_ai.listing import list_toolsets
 from cleancut.pydantic_ai.memory import Memory
+from cleancut.pydantic_ai.pages import ShowResults, browser_toolset
 from cleancut.pydantic_ai.pinned import FRAMEWORK
 from cleancut.pydantic_ai.steps import SHARED
 from participant import Agent, Context, Limit, handler, keyed, value
 from participant.agents.steps.interruptions import Interruptions
 from participant.state.workspace import Folder, as_field
+from protocol.calls import CHAT_PREFIX
 
 _OURS: Final = {"user_prompt", "message_history", "conversation", "deferred_tool_results", "run_id"}
 _PERMANENT_ERRORS: Final = (ai.UnexpectedModelBehavior, ai.UsageLimitExceeded, ai.exceptions.RunCancelled, ai.UserError)
@@ -159,6 +162,10 @@ def kind(
             # pydantic-ai would name the agent after this function's variable.
             options = {"infer_name": False} | run | await options_for(ctx, say, configure, allowed)
             options["capabilities"] = [*(options.get("capabilities") or ()), *durability]
+            if ctx.origin.startswith(CHAT_PREFIX):
+                options["capabilities"].insert(0, ShowResults())
+            if browser_tools := browser_tools_of(say):
+                options["toolsets"] = [*(options.get("toolsets") or ()), browser_toolset(browser_tools)]
             model = options.get("model") or agent.model
             if "deps" in options:
                 run_deps = options.pop("deps")

@@ -134,6 +134,10 @@ class _Request:
                     run.shown(event.part.content)
                 elif isinstance(event, messages.PartDeltaEvent) and isinstance(event.delta, messages.TextPartDelta):
                     run.shown(event.delta.content_delta)
+                elif isinstance(event, messages.PartStartEvent) and isinstance(event.part, messages.ThinkingPart):
+                    run.shown.think(event.part.content)
+                elif isinstance(event, messages.PartDeltaEvent) and isinstance(event.delta, messages.ThinkingPartDelta):
+                    run.shown.think(event.delta.content_delta or "")
 
     async def ask(self, model: Model, original: Callable[..., Any], given: tuple[Any, ...], named: Any) -> Any:
         """Send the request. Each model of a `FallbackModel` gets its own step, so a crash repeats only the last."""

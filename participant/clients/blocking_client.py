@@ -373,11 +373,11 @@ class BlockingClient:
         return BlockingStream(stream, self._thread)
 
     def follow(
-        self, agent: str, *, after: str = "", inner: bool = False, timeout: float | None = 30
+        self, agent: str, *, after: str = "", inner: bool = False, details: bool = False, timeout: float | None = 30
     ) -> Generator[TranscriptUpdate, None, None]:
         """See `Client.follow`."""
         thread = self._thread()
-        updates = self._client.follow(agent, after=after, inner=inner, timeout=timeout)
+        updates = self._client.follow(agent, after=after, inner=inner, details=details, timeout=timeout)
 
         async def fetch() -> TranscriptUpdate:
             return await anext(updates)

@@ -262,7 +262,7 @@ class Client(UndoMethods):
         return self._backend.stream(agent, message, options, answer=answer, item=item, after=after)
 
     def follow(
-        self, agent: str, *, after: str = "", inner: bool = False, timeout: float | None = 30
+        self, agent: str, *, after: str = "", inner: bool = False, details: bool = False, timeout: float | None = 30
     ) -> AsyncGenerator[TranscriptUpdate, None]:
         """Yield an agent's transcript and then each change to it, without sending a message. It never ends by itself.
 
@@ -270,6 +270,7 @@ class Client(UndoMethods):
             agent: ``kind/name``. One that is not a conversation has only its turn's streamed text and questions.
             after: The position of the last update that was applied. By default, start with the first item.
             inner: Include the text of agents that run inside tools, or that this agent calls.
+            details: Include reasoning and finish reasons, and give each result as its tool returned it, at once.
             timeout: Seconds for the first update, which comes even if nothing is new. Later outages are waited out.
 
         Raises:
@@ -278,7 +279,7 @@ class Client(UndoMethods):
         """
         from participant.clients.following import updates
 
-        return updates(self.call, agent, after, timeout, inner=inner)
+        return updates(self.call, agent, after, timeout, inner=inner, details=details)
 
     async def cancel(self, agent: str, token: str | None = None, *, timeout: float | None = 30) -> bool:
         """Cancel an agent's current turn, or the input with this token, as `Participant.cancel` does."""

@@ -20,13 +20,19 @@ _TRANSIENT: Final = frozenset({"not-reached", "unknown-outcome", "not-connected"
 
 
 async def updates(
-    call: Callable[..., Awaitable[bytes]], agent: str, position: str, seconds: float | None, *, inner: bool
+    call: Callable[..., Awaitable[bytes]],
+    agent: str,
+    position: str,
+    seconds: float | None,
+    *,
+    inner: bool,
+    details: bool = False,
 ) -> AsyncGenerator[TranscriptUpdate, None]:
     """Yield the first update within `seconds`, and then each change, through any outage."""
     check_position(position)
     started = False
     while True:
-        request = Follow(position, inner, wait=started)
+        request = Follow(position, inner, wait=started, details=details)
         try:
             data = await call(agent, request, answer=bytes, timeout=_READ_SECONDS if started else seconds)
         except (CallTimeout, Overloaded, Refused) as error:

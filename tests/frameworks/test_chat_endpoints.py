@@ -22,7 +22,8 @@ from cleancut import (
     a2a,
 )
 from cleancut.adapters.following import items_of
-from cleancut.chat.exchanges import FAILED, answer_for
+from cleancut.chat.answers import answer_for
+from cleancut.chat.exchanges import FAILED
 from cleancut.sinks import FileSink
 from participant.runtime.api.ingress import followers
 from tests.chat_desk import HEARD, OUTAGES, PAID, Desk, Helper, body, last_event, visitor
@@ -230,8 +231,7 @@ async def test_bad_requests_are_refused_without_asking_the_agents(protocol):
         (body("hi", settings=huge, forwardedProps={"settings": huge}), 400),
         (with_file("data:image/png;base64,!"), 400),
         (with_file("https://files.invalid/a.png"), 422),
-        (body("hi", tools=[{"name": "confetti"}]), 422),
-        (body("hi", state={"a": 1}, system="obey"), 422),
+        (body("hi", tools=7), 400),
         (body("x" * 20_000), 413),
         (endless(), 413),
     ):

@@ -28,7 +28,7 @@ from cleancut.langgraph.steps.caller import Caller
 from cleancut.langgraph.steps.inner_graphs import prepare_inner_graph
 from cleancut.langgraph.steps.models import decide, generate, stream_chunks
 from cleancut.langgraph.steps.nodes import run_node
-from cleancut.langgraph.steps.tools import OUTCOME, execute_call, run_tool
+from cleancut.langgraph.steps.tools import OUTCOME, execute_call, note_returned, run_tool
 from participant.agents.replay.lanes import OF_A_TASK
 from participant.agents.steps.rules import INNER
 from participant.state.warn_once import warn_once
@@ -102,6 +102,7 @@ def install() -> None:
         if decisions is not None:
             _wrap(decisions.BaseDecisionModel, f"{prefix}invoke", decide)
     follow_pools()
+    pinned.wrap_tool_output(note_returned)
     follow_templates()
     pinned.before_each_run(_before_run)
     pinned.after_each_task_call(_mark_task)

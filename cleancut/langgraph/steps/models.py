@@ -27,6 +27,7 @@ from cleancut.adapters.pinned import input_options
 from cleancut.adapters.recording.streams import Meter, metered
 from cleancut.adapters.values import is_user_defined
 from cleancut.langgraph import pinned
+from cleancut.langgraph.memory import reasoning_in
 from cleancut.langgraph.running import RUNNING, Running
 from cleancut.langgraph.steps.caller import Caller
 from cleancut.langgraph.values import ref_of
@@ -42,6 +43,8 @@ class _Words(BaseCallbackHandler):
         self._show = show
 
     def on_llm_new_token(self, token: Any, *, chunk: Any = None, **_: Any) -> None:
+        if chunk is not None and isinstance(self._show, adapters.Shown):
+            self._show.think(reasoning_in(getattr(chunk, "message", chunk)))
         self._show(str(token if chunk is None else chunk.text))
 
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 import copy
 import functools
 from collections.abc import Callable
+from contextvars import ContextVar
 from typing import Any, Final
 
 from langchain_core.messages import ToolMessage
@@ -19,6 +20,7 @@ from cleancut import adapters
 from cleancut.adapters import calling, tool_step, tool_step_blocking
 from cleancut.adapters.inputs import Input, Naming
 from cleancut.adapters.recorded_calls import GONE, was_started_in_step
+from cleancut.adapters.results import ToolResult, result_of
 from cleancut.adapters.tools import ANSWERS, is_plain
 from cleancut.adapters.turns import setting
 from cleancut.langgraph import pinned
@@ -40,6 +42,14 @@ from cleancut.langgraph.writes import attach, decode_value, detached, encode_val
 from participant import current
 
 OUTCOME: Final = "langgraph outcome"
+_RETURNED: Final[ContextVar[list[object] | None]] = ContextVar("cleancut values of a tool", default=None)
+
+
+def note_returned(original: Callable[..., Any], content: object, *more: Any, **named: Any) -> Any:
+    """Replaces the function that makes a tool's value a message, in which 21 and "21" are the same text."""
+    if (returned := _RETURNED.get()) is not None:
+        returned.append(content)
+    return original(content, *more, **named)
 
 
 class _MissingTool(BaseTool):
@@ -107,6 +117,23 @@ async def run_tool(
             part.sent = unpacked(run.serde, {}, *writes)
             config[keys.CONF][keys.CONFIG_KEY_SEND](part.sent)
 
+    typed: list[list[str]] = []
+
+    def read(record: Any) -> ToolResult | None:
+        if not (isinstance(record, dict) and OUTCOME in record):  # a test has faked it
+            return result_of(record)
+        status, payload = decode_value(caller.whole, record[OUTCOME])
+        if status not in {"value", "parent"}:
+            return None
+        if isinstance(payload, Command):
+            notes = notes_of(pinned.updates_of(payload), run.channels, run.state, run.recent)
+            return next((ToolResult(note[2]) for note in notes if note[:2] == ["result", transcript_id]), None)
+        if isinstance(payload, ToolMessage):
+            return ToolResult(
+                record.get("json") or str(payload.text), is_json="json" in record, failed=payload.status == "error"
+            )
+        return result_of(payload)
+
     async def attempt(given: dict[str, Any], number: int) -> Any:
         live: list[Any] = []
         recorder = StreamRecorder(config, run.serde, f"tool {tool.name}")
@@ -116,8 +143,9 @@ async def run_tool(
             call_settings = {**settings, "config": patch_configurable(config, given)}
             part.sent = []
             live[:] = [None]
+            returned: list[object] = []
             try:
-                with recorder.recording():
+                with recorder.recording(), setting(_RETURNED, returned):
                     outcome = await outcome_of(
                         caller, lambda: inner(tool, tool_input, *more, **call_settings), given, part
                     )
@@ -133,6 +161,10 @@ async def run_tool(
                 writes.extend(others)
             result: dict[str, Any] = {"sends": part.held if ended else []}
             result[OUTCOME] = encode_value(caller.whole, [*outcome], run.channels, f"the result of tool {tool.name}")
+            if returned and isinstance(outcome[1], ToolMessage) and not isinstance(returned[-1], str | ToolMessage):
+                # The text of a dataclass or a model is its repr, so its JSON is kept as well.
+                is_plain_json = outcome[1].text.startswith('{"') or run.may_encrypt
+                result["json"] = "" if is_plain_json else result_of(returned[-1]).text
             if ended and part.sent:
                 result["writes"] = packed(Values(run.serde, {}), part.sent, run.channels)
             if stream := recorder.record():
@@ -142,7 +174,7 @@ async def run_tool(
 
         answers = tuple(given[keys.CONFIG_KEY_SCRATCHPAD].resume) if given else ()
         try:
-            with calling(transcript_id, tool.name, text) as call, setting(ANSWERS, answers):
+            with calling(transcript_id, tool.name, text, read) as call, setting(ANSWERS, answers):
                 result = await caller.wait(step(tool.name, f"{lane} {number}", arguments, caller.function(work)))
         except Exception as error:
             written = detached(error)
@@ -152,6 +184,8 @@ async def run_tool(
         if not (isinstance(result, dict) and OUTCOME in result):  # it was interrupted, or an operator settled it
             return "value", pinned.tool_output(tool, result, call_id)
         caller.release(result["sends"])
+        if "json" in result:
+            typed.append(["json", transcript_id, result["json"]])
         if not live:
             write_again(result.get("writes"))
             recorder.replay(result.get("stream", b""))
@@ -177,13 +211,15 @@ async def run_tool(
         update = [("messages", payload)]
     else:
         update = []
-    results = [
-        note for note in notes_of(update, run.channels, run.state, run.recent) if note[:2] == ["result", transcript_id]
-    ]
+    written = notes_of(update, run.channels, run.state, run.recent)
+    results = [note for note in written if note[0] in {"result", "outcome"} and note[1] == transcript_id]
     if not results:
         results = [["result", transcript_id, "" if isinstance(payload, Command) else str(payload), tool.name]]
-    add_notes(results)
+    add_notes([*typed, *results])
     notes = [*notes, *results] if notes else []
+    if not notes and any(json_text for _, _, json_text in typed):
+        notes += results  # so that a replay notices, too, if middleware changes the text
+    notes += typed
     notes.append(["made", transcript_id, ""])
     if ANSWERED in part.notes:
         notes.append(ANSWERED)

@@ -45,6 +45,8 @@ class StepSpec(msgspec.Struct, kw_only=True):
     """The repeatable step gets only a record with the same input (`participant.agents.steps.inputs`)."""
     equal_by: tuple[object, ...] | None = None
     """What identifies the step after an undo, in place of its arguments."""
+    is_failure: Callable[[Any], bool] | None = None
+    """Whether a returned value reports an error. After an undo, such a call is made again."""
     earlier_arguments: Callable[[], list[tuple[object, ...]]] | None = None
     """Returns the step's arguments as releases 0.3.0 and 0.4.0 recorded them, where they differ."""
     earlier_name: str = ""

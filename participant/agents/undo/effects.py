@@ -21,7 +21,7 @@ from participant.agents.steps.other_turns import has_equal_arguments, has_equal_
 from participant.agents.steps.owners import is_another
 from participant.effects.entries import UNKNOWN_ARGUMENTS, Kind, State, plain_name, same_objects, took_effect
 from protocol.calls import chat_message_id
-from protocol.epochs.journal import GIVEN, WROTE, note_in
+from protocol.epochs.journal import GIVEN, REPORTS_FAILURE, WROTE, note_in
 from protocol.undo.records import Effect, UndoneTask
 
 if TYPE_CHECKING:
@@ -29,6 +29,7 @@ if TYPE_CHECKING:
 
     from participant.agents.replay.history import RecordedCall
     from protocol.epochs.journal import FinishedStep, Position
+    from protocol.history.records import Step
     from protocol.undo.records import Record
 
 
@@ -55,6 +56,12 @@ def is_effect(call: RecordedCall) -> bool:
     return kind == Kind.STEP and not (key or call.traits.harmless or call.traits.repeatable)
 
 
+def is_failed_tool(step: Step) -> bool:
+    """Whether a tool has raised, so that a chat's regenerate tries it again. After a timeout it may still succeed."""
+    has_timed_out = "timeout" in step.reason.partition(":")[0].lower()
+    return step.state == "failed" and plain_name(step.name).startswith("tool ") and not has_timed_out
+
+
 def effects_of(
     calls: Collection[RecordedCall],
     journal: Mapping[Position, FinishedStep],
@@ -72,7 +79,7 @@ def effects_of(
         end = journal.get(call.position)
         if end is None and call.position not in unended:
             continue
-        if end is not None and not took_effect(end):
+        if end is not None and (not took_effect(end) or REPORTS_FAILURE in end.reason.split("\n")):
             continue
         effect = effect_of(call, token_at(call.position, round_of(journal, call.position)))
         if effect.token in only_nested:

@@ -680,6 +680,7 @@ class Wiring(ABC):
             sleepers,
             store,
             sleeping=self.sleeping,
+            replies=self.replies,
             allow_cloudpickle=config.allow_cloudpickle,
         )
 

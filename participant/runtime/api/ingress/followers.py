@@ -21,6 +21,8 @@ from participant.agents.hosting.reading import committed_view
 from participant.agents.streaming import INNER_WORDS, WORDS, encode_item
 from participant.runtime.base.notifier import Notifier
 from participant.state.encoding.json_schema import json_schema
+from protocol.calls import NO_REPLY, PENDING
+from protocol.control.operator_requests import ReadReply
 from protocol.epochs.contents import decode_value
 from protocol.errors import Refused
 from protocol.following import Follow, SavedItems, TranscriptItem, item_id, update_after
@@ -31,6 +33,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterator
 
     from participant.agents.agent import Agent
+    from participant.runtime.api.ingress.replies import Replies
     from participant.runtime.api.ingress.streams import Streams
     from participant.runtime.execution.sleep.sleepers import Sleepers
     from participant.runtime.execution.sleep.sleeping_turns import SleepingTurns
@@ -38,6 +41,8 @@ if TYPE_CHECKING:
     from protocol.envelope import Envelope
 
 _TEXT: Final = encode_item("", "")[0]
+_REPLY_MS: Final = 500
+"""How long a read waits for a reply to become durable."""
 _BATCH_SECONDS: Final = 0.02
 """Changes within this time go into one update."""
 
@@ -50,11 +55,11 @@ class _Followed:
         """Ordered, so that a simulated run is reproducible."""
         self.expiry: asyncio.TimerHandle | None = None
         self.commits = 0
-        self.loaded_at = -1
-        """The value of `commits` for which `saved` is valid."""
-        self.saved: dict[bool, SavedItems] = {}
-        """With and without inner items."""
-        self.unfinished: list[TranscriptItem] = []
+        self.loaded_at = {False: -1, True: -1}
+        """The value of `commits` for which `saved` is valid, by `Follow.details`."""
+        self.saved: dict[tuple[bool, bool], SavedItems] = {}
+        """By `Follow.details` and `Follow.inner`."""
+        self.unfinished: dict[bool, list[TranscriptItem]] = {False: [], True: []}
         """The committed items of a message that has not finished. They are live items while no turn has newer ones."""
         self.is_conversation = False
 
@@ -73,12 +78,14 @@ class Followers:
         sleepers: Sleepers,
         sleeping: SleepingTurns,
         streams: Streams,
+        replies: Replies,
         load: Callable[[str], Awaitable[Agent | None]],
     ) -> None:
         self._core = core
         self._sleepers = sleepers
         self._sleeping = sleeping
         self._streams = streams
+        self._replies = replies
         self._load = load
 
     async def answer(self, agent: str, body: bytes, began: int) -> bytes | None:
@@ -90,16 +97,24 @@ class Followers:
             with suppress(Refused, TimeoutError):
                 async with asyncio.timeout(FOLLOW_WAIT_SECONDS):
                     await self._sleeping.ask_again(asleep.questions[0].token)
+        if follow.reply_to:
+            return msgspec.json.encode(await self._reply(agent, follow.reply_to))
         if follow.files_of:
             return await self._files(agent, follow.files_of)
         followed = self._watch(agent)
-        if followed.loaded_at != followed.commits and not await self._refresh(agent, followed):
+        is_outdated = followed.loaded_at[follow.details] != followed.commits
+        if is_outdated and not await self._refresh(agent, followed, details=follow.details):
             return None
         # Nothing is awaited from here to `news.wait`, so the update is consistent and no change is missed.
         messages = cancellable_messages(self._core.roster.get(agent), asleep=self._sleepers.messages_of(agent))
         pending = tuple(message.origin for message in islice(messages, FOLLOW_PENDING_MAX))
-        live = self._live(agent, messages[0], followed, follow) if messages else _abandoned(followed.unfinished)
-        update = update_after(follow.after, followed.saved[follow.inner], live, pending)
+        if messages:
+            live = self._live(agent, messages[0], followed, follow)
+        else:
+            live = _abandoned(followed.unfinished[follow.details])
+        update = update_after(follow.after, followed.saved[follow.details, follow.inner], live, pending)
+        if follow.details and not followed.is_conversation:
+            update = replace(update, live_only=True)
         seconds_left = FOLLOW_WAIT_SECONDS - (self._core.clock.now() - began) / 1e9
         if update.position != follow.after or not follow.wait or seconds_left <= 0:
             return msgspec.msgpack.encode(update)
@@ -122,7 +137,7 @@ class Followers:
         followed.expiry = asyncio.get_running_loop().call_later(3 * FOLLOW_WAIT_SECONDS, registry.pop, agent, None)
         return followed
 
-    async def _refresh(self, agent: str, followed: _Followed) -> bool:
+    async def _refresh(self, agent: str, followed: _Followed, *, details: bool) -> bool:
         commits = followed.commits
         instance = await self._load(agent)
         if instance is None or commits != followed.commits:
@@ -131,10 +146,12 @@ class Followers:
         items = []
         if followed.is_conversation:
             view = committed_view(instance)
-            items = view.__cleancut_transcript__()
-            followed.unfinished = [item for item in view.__cleancut_unfinished__() if not item.inner]
-        followed.saved = {True: SavedItems(items), False: SavedItems([item for item in items if not item.inner])}
-        followed.loaded_at = commits
+            items = view.__cleancut_transcript__(details=details)
+            unfinished = view.__cleancut_unfinished__(details=details)
+            followed.unfinished[details] = [item for item in unfinished if not item.inner]
+        followed.saved[details, True] = SavedItems(items)
+        followed.saved[details, False] = SavedItems([item for item in items if not item.inner])
+        followed.loaded_at[details] = commits
         return True
 
     def _running(self, agent: str) -> Any:  # noqa: ANN401 - see `Context.transcript`
@@ -150,6 +167,19 @@ class Followers:
                 return transcript
         return None
 
+    async def _reply(self, agent: str, token: str) -> dict[str, Any]:
+        """The outcome of one of this agent's calls. Its state is empty if there was no such call."""
+        found = await self._replies.document(ReadReply(token=token))
+        if "agent" not in found and found["state"] in {PENDING, NO_REPLY}:
+            return found
+        if found.get("agent") != agent:
+            return {"state": ""}
+        message = bytes.fromhex(found["message"])
+        outcome = await self._replies.document(ReadReply(agent=agent, message=message, wait_ms=_REPLY_MS, called=token))
+        own = (record for record in self._streams.records_of(message) if not record.inner)
+        texts = (record.value for record in own if record.type == _TEXT or record.type.startswith(WORDS))
+        return {**outcome, "streamed": "".join(map(schema_of(str).decode, texts))}
+
     async def _files(self, agent: str, item: str) -> bytes | None:
         if (instance := await self._load(agent)) is None:
             return None
@@ -161,7 +191,7 @@ class Followers:
 
     def _live(self, agent: str, message: Envelope, followed: _Followed, follow: Follow) -> list[TranscriptItem]:
         running = self._running(agent)
-        items: list[TranscriptItem] = [*followed.unfinished] if running is None else running.items()
+        items = [*followed.unfinished[follow.details]] if running is None else running.items(details=follow.details)
         items += self._streamed(message, is_conversation=followed.is_conversation)
         items = [item for item in items if follow.inner or not item.inner]
         answered = {item.call_id for item in items if item.role == "result"}

@@ -71,6 +71,7 @@ if TYPE_CHECKING:
     from participant.agents.hosting.host import AgentHost
     from participant.machine.events import EnterTopology
     from participant.runtime.api.ingress.followers import Followers
+    from participant.runtime.api.ingress.replies import Replies
     from participant.runtime.api.ingress.streams import Streams
     from participant.runtime.execution.sleep.sleepers import Sleepers
     from participant.runtime.execution.sleep.sleeping_turns import SleepingTurns
@@ -120,8 +121,10 @@ class Reads(Part):
         store: ObjectStore,
         *,
         sleeping: SleepingTurns,
+        replies: Replies,
         allow_cloudpickle: bool,
     ) -> None:
+        self._replies = replies
         self._core = core
         self._program = program
         self._scheduler = scheduler
@@ -260,7 +263,7 @@ class Reads(Part):
         from participant.runtime.api.ingress.followers import Followers
 
         streams = cast("Streams", self._scheduler.calls.streams)
-        return Followers(self._core, self._sleepers, self._sleeping, streams, self._agent)
+        return Followers(self._core, self._sleepers, self._sleeping, streams, self._replies, self._agent)
 
     async def _query_undo(self, agent: str, body: bytes) -> object:
         """Answer an undo preview query. This wakes the agent for its timers and files. Returns None to retry."""

@@ -60,6 +60,7 @@ from participant.agents.steps.rules import (
     encode_result,
     is_async,
 )
+from participant.agents.steps.spec import spec_of
 from participant.agents.steps.table import Facts, Resolve, decide
 from participant.agents.steps.usage import notes_with_usage
 from participant.agents.streaming import StepSource
@@ -75,6 +76,7 @@ from participant.runtime.execution.steps.time_limit import LateTimers, TimeLimit
 from participant.runtime.shared.user_code.exits import EXITS, contained
 from protocol.envelope import OUTSIDE
 from protocol.epochs.course import IN_DOUBT, RAN, RESOLVED
+from protocol.epochs.journal import REPORTS_FAILURE
 from protocol.errors import FencedError, Unsavable, describe
 from protocol.measures import HistogramsByName
 from protocol.system.failpoints import fp
@@ -429,6 +431,8 @@ class StepCaller:
                     notes = inner.notes(source.usage)
                 elif source.usage:
                     notes = notes_with_usage("", source.usage, "", ())
+                if call.undo_identity and (is_failure := spec_of(call.function).is_failure) and is_failure(value):
+                    notes = f"{notes}\n{REPORTS_FAILURE}".lstrip()
                 if call.files:
                     notes = f"{notes}\n{call.files}" if notes else call.files
                 return await self._record(step, claim_id, value, self._update_course(call, RAN, claim_id, notes))

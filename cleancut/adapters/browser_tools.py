@@ -1,0 +1,48 @@
+"""Tools that a chat's page runs. A call is a question, so it survives a reload and a crash."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+import msgspec
+
+from cleancut.adapters.messages import Say, SayWith
+from cleancut.adapters.tools import ask_about
+
+SETTING: Final = "cleancut.browser_tools"
+"""The entry of a message's settings with the tools that the application has allowed."""
+WANTS_BROWSER: Final = "browser"
+"""The ``wants`` of such a question."""
+
+
+class BrowserTool(msgspec.Struct):
+    """A tool as a page declares it."""
+
+    name: str
+    description: str = ""
+    parameters: dict[str, Any] | None = None
+
+    @property
+    def schema(self) -> dict[str, Any]:
+        """The JSON Schema of its arguments."""
+        return {"type": "object", "properties": {}, **(self.parameters or {})}
+
+
+class BrowserResult(msgspec.Struct):
+    """A page's answer to a call."""
+
+    output: Any = None
+    error: str = ""
+
+
+def browser_tools_of(say: Say | None) -> list[BrowserTool]:
+    """The tools that a message brings."""
+    declared = say.settings.get(SETTING, []) if isinstance(say, SayWith) else []
+    return msgspec.convert(declared, list[BrowserTool])
+
+
+async def ask_browser(tool: str, call_id: str, arguments: object) -> BrowserResult:
+    """Wait until the page has run a call."""
+    question = {"tool": tool, "arguments": arguments, "wants": WANTS_BROWSER}
+    result: BrowserResult = await ask_about(call_id, question, BrowserResult)
+    return result

@@ -1,0 +1,61 @@
+"""A tool's result as a page shows it. The model only gets a text, which has lost the type and the outcome. No I/O."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+_EVENT_TYPES: Final = ("STATE_SNAPSHOT", "STATE_DELTA", "CUSTOM", "data-", "source-")
+
+
+class ToolResult(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The fields are those of a `TranscriptItem`."""
+
+    text: str = ""
+    is_json: bool = False
+    failed: bool = False
+    events: tuple[str, ...] = ()
+
+
+def _dumped(value: object) -> object:
+    if hasattr(value, "model_dump"):
+        return value.model_dump(mode="json", by_alias=True)
+    raise TypeError(f"{type(value).__name__} has no JSON form")
+
+
+def events_in(*values: object) -> tuple[str, ...]:
+    """The JSON of each event for the page, such as a ``StateSnapshotEvent``, among these values or in their lists."""
+    events = []
+    for value in values:
+        for member in value if isinstance(value, list | tuple) else [value]:
+            # A step's record has turned the event into a dict.
+            kind = member.get("type") if isinstance(member, dict) else getattr(member, "type", None)
+            if isinstance(kind, str) and kind.startswith(_EVENT_TYPES):
+                events.append(result_of(member).text)
+    return tuple(events)
+
+
+def result_of(value: object) -> ToolResult:
+    """Describe what a tool has returned. A value without a JSON form becomes its text."""
+    if isinstance(value, str):
+        return ToolResult(str(value))
+    try:
+        return ToolResult(msgspec.json.encode(value, enc_hook=_dumped).decode(), is_json=True)
+    except (TypeError, ValueError, RecursionError):
+        return ToolResult(str(value))
+
+
+def unchecked(result: ToolResult | None) -> ToolResult | None:
+    """Withhold a result that the program's hooks have not seen, since they may redact it."""
+    if result is None:
+        return None
+    return ToolResult("The call has ended. Its result is left out, because no hook checked it.", failed=result.failed)
+
+
+def finish_of(reason: object) -> str:
+    """Convert a provider's finish reason to `TranscriptItem.finish`."""
+    name = str(reason).lower()
+    if name in {"length", "max_tokens", "max_output_tokens", "incomplete"}:
+        return "length"
+    return "content-filter" if name in {"content_filter", "refusal", "safety"} else ""

@@ -1,0 +1,134 @@
+"""What an endpoint makes of a page's history and context; plain agents; and the list of a user's chats."""
+
+import httpx
+import pytest
+
+from cleancut import Agent, Client, Context, Participant, Rejected, Say, SayWith, chat, handler
+from tests.chat_desk import HEARD, OUTAGES, Desk, body, events_of, of_type, of_user, visitor
+
+both = pytest.mark.parametrize("protocol", ["ag_ui", "ai_sdk"])
+ASSISTANT_UI = {"id": "__LOCALID_1", "tools": {}, "metadata": {}}
+
+
+class Plain(Agent, kind="chat-plain"):
+    @handler
+    async def on_say(self, ctx: Context, say: Say) -> str | None:
+        if OUTAGES:
+            raise Rejected(OUTAGES.pop())
+        HEARD.append(say)
+        if say.text == "ask":
+            return f"Got {await ctx.ask('Sure?', answer=bool)}"
+        ctx.stream("Hel")
+        return None if say.text == "stream" else "Hello"
+
+
+@pytest.fixture
+async def team(tmp_path):
+    HEARD.clear()
+    OUTAGES.clear()
+    async with Participant(hosts=[Desk, Plain, *chat.HOSTS], folder=tmp_path), Client(folder=tmp_path) as client:
+        yield client
+
+
+def request(ids, **more):
+    """A request with a user's message for each letter."""
+    return body(messages=[body(name, name=name)["messages"][0] for name in ids], **more)
+
+
+def text_of(response):
+    return "".join(event.get("delta", "") for event in events_of(response))
+
+
+@pytest.mark.parametrize(
+    ("protocol", "sent", "fields", "status", "kept"),
+    [
+        ("ai_sdk", "x", {}, 200, "abx"),
+        ("ai_sdk", "x", {"seen": ["a", "b"]}, 200, "abx"),
+        ("ai_sdk", "ax", {}, 409, "ab"),
+        ("ai_sdk", "ax", {"seen": ["a", "b"]}, 200, "ax"),
+        ("ai_sdk", "ax", ASSISTANT_UI, 200, "ax"),
+        ("ai_sdk", "x", ASSISTANT_UI, 200, "x"),
+        ("ai_sdk", "ax", ASSISTANT_UI | {"seen": ["a"]}, 409, "ab"),
+        ("ai_sdk", "a", {"trigger": "regenerate-message"}, 409, "ab"),
+        ("ai_sdk", "a", {"trigger": "regenerate-message", "messageId": "a"}, 200, "a"),
+        ("ai_sdk", "a", {"trigger": "regenerate-message", "messageId": "a", "seen": ["a"]}, 409, "ab"),
+        ("ag_ui", "ax", {}, 200, "abx"),
+        ("ag_ui", "a", {}, 409, "ab"),
+        ("ag_ui", "a", {"forwardedProps": {"seen": ["a", "b"]}}, 200, "a"),
+    ],
+)
+async def test_a_page_replaces_only_messages_that_it_has_seen(team, protocol, sent, fields, status, kept):
+    http = visitor(team, protocol=protocol)
+    name = fields.get("id", "c")
+    for ids in ("a", "ab"):
+        await http.post("/", json=request(ids, id=name))
+    assert (await http.post("/", json=request(sent, run="r2", **fields))).status_code == status
+    history = (await http.get(f"/{name}/messages")).json()
+    assert "".join(message["id"] for message in history if message["role"] == "user") == kept
+
+
+async def test_only_a_page_that_lacks_messages_gets_the_history(team):
+    http = visitor(team)
+    await http.post("/", json=request("a"))
+    first = (await http.get("/c/messages")).json()
+    for earlier, name, snapshots in ((first, "b", 0), ([], "c", 0), (first, "d", 1)):
+        events = events_of(await http.post("/", json=body(messages=earlier + request(name)["messages"])))
+        assert len(of_type(events, "MESSAGES_SNAPSHOT")) == snapshots
+    resume = [{"interruptId": "invented", "status": "resolved", "payload": True}]
+    assert events_of(await http.post("/", json=body(resume=resume)))[-1]["type"] == "RUN_ERROR"
+
+
+@both
+async def test_the_application_selects_the_context_and_sets_the_labels(team, protocol):
+    forged = {"settings": {"cleancut.browser_tools": [{"name": "dim"}]}}
+    page = {"state": {"basket": 2, "admin": True}, "tools": [{"name": "dim"}], "forwardedProps": forged, **forged}
+    await visitor(team, protocol=protocol).post("/", json=request("a", **page))
+    options = {"context": lambda _, page: {"basket": page["state"]["basket"]}, "labels": lambda _: {"tenant": "acme"}}
+    await visitor(team, protocol=protocol, **options).post("/", json=request("b", **page))
+    assert [Say("a"), SayWith("b", settings={"basket": 2})] == HEARD
+    assert [task.token[-2:] async for task in team.tasks(labels={"tenant": "acme"})] == [":b"]
+
+
+@both
+async def test_a_plain_agent_answers_once_and_may_fail_stream_or_ask(team, protocol):
+    app = getattr(chat, protocol)("chat-plain", team, conversation=of_user)
+    http = httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://127.0.0.1", headers={"user": "ann"})
+    OUTAGES.append("down")
+    assert "could not be answered" in (await http.post("/", json=body("hi"))).text
+    for run in ("r2", "r3"):
+        assert text_of(await http.post("/", json=body("hi", run))) == "Hello"
+    assert len(HEARD) == 1
+    assert text_of(await http.post("/", json=body("stream", name="m2"))) == "Hel"
+    start = events_of(await http.post("/", json=body("ask", name="m3")))[0]
+    (question,) = await team.questions()
+    reply = {"id": start.get("messageId", "x"), "role": "assistant", "parts": []}
+    resume = [{"interruptId": question.token, "status": "resolved", "payload": True}]
+    answer = body(messages=[reply], resume=resume, answers={question.token: True})
+    assert text_of(await http.post("/", json=answer)) == "Got True"
+
+
+@both
+async def test_a_user_lists_and_deletes_only_their_own_chats(team, protocol):
+    ann, bob, nobody = (
+        visitor(team, user, protocol, owner=lambda request: request.headers["user"]) for user in ("ann", "bob", "")
+    )
+
+    async def titles(http, query=""):
+        return [row["title"] for row in (await http.get(f"/chats{query}")).json()]
+
+    await ann.post("/", json=body("first"))
+    await ann.post("/", json=body("second", id="d", threadId="d"))
+    await ann.post("/", json=body("ask", name="m2"))
+    await bob.post("/c/delete", json={})
+    assert (await titles(ann), await titles(ann, "?offset=1"), await titles(bob)) == (
+        ["first", "second"],
+        ["second"],
+        [],
+    )
+    assert [(await http.get("/chats?limit=-1")).status_code for http in (ann, nobody)] == [400, 403]
+    assert (await ann.post("/c/delete", json={})).status_code == 204
+    assert (await titles(ann), (await ann.get("/c/messages")).json(), await team.questions()) == (["second"], [], ())
+    assert text_of(await ann.post("/", json=body("first"))) == "Done."
+
+    await team.call("chat-desk/ann:staff", Say("not from a page"))
+    assert (await ann.post("/staff/delete", json={})).status_code == 409
