@@ -25,7 +25,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 # The stamp holds this folder's path: a tree that was copied with its .venv would otherwise run the original's code.
 ifneq ($(shell cat $(STAMP) 2>/dev/null),$(CURDIR))
-.PHONY: $(STAMP)
+.PHONY: stock-pages $(STAMP)
 endif
 ifneq ($(shell cat $(QUICK_STAMP) 2>/dev/null),$(CURDIR))
 .PHONY: $(QUICK_STAMP)
@@ -221,6 +221,10 @@ seaweedfs: $(STAMP) # The S3 server of the tests. Debian has none.
 
 FRONTENDS := tests/frameworks/frontends
 .PHONY: frontends
+stock-pages: # Drives useChat, assistant-ui and CopilotKit in Chromium. Their 1,300 packages are too slow for CI.
+	cd tests/frameworks/stock_pages && npm install --ignore-scripts --no-audit --no-fund --no-package-lock --loglevel=error
+	.venv/bin/python -m pytest tests/frameworks/stock_pages/in_chromium.py
+
 frontends: debian # The npm clients with which the chat endpoints are tested.
 	@if [ $(FRONTENDS)/node_modules/.package-lock.json -nt $(FRONTENDS)/package-lock.json ]; then exit 0; fi; \
 	if command -v npm >/dev/null; then \

@@ -203,7 +203,7 @@ class Endpoint:
             log.warning("conversation= returned an invalid name: %s", error)
             raise RequestError(400, "This chat id cannot be used.") from None
         may_answer = self._options.get("may_answer", lambda _: True)
-        show_tool = self._options.get("show_tool", lambda _: True)
+        show_tool: Callable[[str], bool] = self._options.get("show_tool", lambda _: True)
         return Session(
             self._client,
             agent,

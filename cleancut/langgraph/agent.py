@@ -58,7 +58,7 @@ from cleancut.langgraph.memory import ANSWERED, MESSAGES, Part, Writes, closed, 
 from cleancut.langgraph.output import Output
 from cleancut.langgraph.pinned import achannels_from_checkpoint, keys, merge_configs, only_writes
 from cleancut.langgraph.recent import Recent
-from cleancut.langgraph.running import BROWSER_TOOLS, RUNNING, Running
+from cleancut.langgraph.running import BROWSER_TOOLS, RUNNING, PageTools, Running
 from cleancut.langgraph.saver import Local
 from cleancut.langgraph.threads import Find, Key, Rows, Saved, Thread, Write
 from cleancut.langgraph.tuples import with_lists
@@ -383,10 +383,13 @@ class GraphAgent(Conversation):
                 saver.prune_checkpoints(*begun.checkpoint)
             saver.begin_superstep()
             given = saver.resumption() if resuming else _without_random_ids(input)
-            with setting(BROWSER_TOOLS, browser_tools_of(said)):
+            page = PageTools(browser_tools_of(said), were_offered=resuming)
+            with setting(BROWSER_TOOLS, page):
                 output = await self._invoke(
                     saver.run, given, merge_configs(config, self._config(saver, **configurable)), context
                 )
+            if page.tools and not page.were_offered:
+                warn_once("no model got the page's tools. Add cleancut.langgraph.browser.BrowserTools() to middleware=")
             last = [entry for entry in saver.written.entries if isinstance(entry, Answer)][-1:]
             self.open_calls = {call.id: call.tool for answer in last for call in answer.calls if call.result is None}
         self.begun = None

@@ -12,7 +12,7 @@ from langchain_core.messages import ToolMessage
 from cleancut.adapters.browser_tools import ask_browser
 from cleancut.adapters.results import result_of
 from cleancut.langgraph.memory import add_notes
-from cleancut.langgraph.running import BROWSER_TOOLS, running
+from cleancut.langgraph.running import BROWSER_TOOLS, PageTools, running
 
 
 class BrowserTools(AgentMiddleware[Any, Any]):
@@ -20,10 +20,12 @@ class BrowserTools(AgentMiddleware[Any, Any]):
 
     async def awrap_model_call(self, request: Any, handler: Any) -> Any:
         """Offer the page's tools to the model."""
+        page = BROWSER_TOOLS.get(PageTools())
+        page.were_offered = True
         taken = {getattr(tool, "name", None) for tool in request.tools}
         added = [
             {"name": tool.name, "description": tool.description, "parameters": tool.schema}
-            for tool in BROWSER_TOOLS.get()
+            for tool in page.tools
             if tool.name not in taken
         ]
         return await handler(request.override(tools=[*request.tools, *added]))
@@ -32,7 +34,8 @@ class BrowserTools(AgentMiddleware[Any, Any]):
         """Pass a call of such a tool to the page."""
         call = request.tool_call
         run = running()
-        if run is None or request.tool is not None or all(tool.name != call["name"] for tool in BROWSER_TOOLS.get()):
+        page = BROWSER_TOOLS.get(PageTools())
+        if run is None or request.tool is not None or all(tool.name != call["name"] for tool in page.tools):
             return await handler(request)
         run.part.notes += add_notes([["made", call["id"], ""]])
         answer = await ask_browser(call["name"], call["id"], call["args"])

@@ -321,7 +321,10 @@ class _Model:
                 )
             used = usage and {name: dumped(getattr(usage, name, None)) for name in _USAGE}
             items = [*map(dumped, output)]
-            return {"id": response_id, "output": items, "usage": used, **describe_called(given, items)}
+            record = {"id": response_id, "output": items, "usage": used, **describe_called(given, items)}
+            if finish := finish_of(meter.finish_reason() or (items and items[-1].get("status"))):
+                record["finish"] = finish
+            return record
 
         if run.naming is not None:
             run.name = await run.naming()
@@ -351,7 +354,7 @@ class _Model:
             [call for _, call in calls],
             answer_id=str(len(run.answers)) if run.top else "",
             reasoning=reasoning_in(items) if self._shown else "",
-            finish=finish_of(items[-1].get("status")) if items else "",
+            finish=record.get("finish", ""),
         )
         run.answers.append((items, response.output_text))
         for item, (call_id, tool, arguments) in calls:

@@ -48,7 +48,7 @@ async def say(http, text, name="m1"):
     """Send or edit a message, and return the report on files in the stream, if any."""
     response = await http.post("/", json=body(text, run=text, name=name))
     assert response.status_code == 200, response.text
-    events = (json.loads(line[6:]) for line in response.text.splitlines() if line.startswith("data: "))
+    events = (json.loads(line[6:]) for line in response.text.splitlines() if line.startswith("data: {"))
     for event in events:
         if event["type"] == "data-reverted-files":
             return event["data"]

@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+from contextlib import AsyncExitStack
 from dataclasses import dataclass
 
 import agents
@@ -127,8 +128,15 @@ async def shop(request, tmp_path, monkeypatch):
     with StandInModel(script) as shop.model:
         for name, value in shop.model.environment.items():
             monkeypatch.setenv(name, value)
-        async with Participant(hosts=[shop.kind()], folder=tmp_path) as host:
-            shop.connect(host.client)
+        async with AsyncExitStack() as running:
+
+            async def restart():
+                await running.aclose()
+                shop.host = await running.enter_async_context(Participant(hosts=[shop.kind()], folder=tmp_path))
+                shop.connect(shop.host.client)
+
+            shop.restart = restart
+            await restart()
             yield shop
             shop.may_book.set()
 
@@ -180,6 +188,34 @@ async def test_a_corrected_amount_is_paid_and_remembered_and_an_unknown_field_is
     assert {"amount": 51} in [part.get("input") for part in (await shop.history())[-1]["parts"]]
     await shop.say("Thanks", name="m2")
     assert ":51}" in json.dumps(shop.model.calls[-1].body).replace(" ", "")
+
+
+@pytest.mark.thorough
+async def test_a_correction_and_a_browser_call_survive_restarts(shop):
+    await shop.say("weather;refund;dim", tools={"dim": {}})
+    history = await shop.history()
+    await shop.restart()
+    history[-1]["parts"][-1] |= {"state": "approval-responded", "input": {"amount": 50}}
+    history[-1]["parts"][-1]["approval"]["approved"] = True
+    await shop.say(messages=history)
+    history = await shop.history()
+    await shop.restart()
+    history[-1]["parts"][-1] |= {"state": "output-available", "output": True}
+    assert (await shop.say(messages=history))[-1] == {"type": "finish", "finishReason": "stop"}
+    weather, refund, dim = await shop.outputs()
+    assert (shop.calls, weather, dim) == ([50], {"degrees": 21}, True)
+    assert refund.endswith("refunded")  # LangChain puts a note on the edit before it
+
+
+@pytest.mark.parametrize("shop", ["pydantic"], indirect=True)
+async def test_regenerate_does_not_repeat_a_call_that_has_timed_out(shop):
+    shop.errors.append(TimeoutError("the bank may still pay"))
+    await shop.say("charge")
+    reply = asyncio.create_task(shop.say("charge", trigger="regenerate-message"))
+    await until(lambda: shop.host.parked or reply.done())
+    await shop.ai.post("/c/stop", json={})
+    await reply
+    assert shop.calls == ["charge"]
 
 
 async def test_messages_during_a_tool_lose_neither_its_result_nor_each_other(shop):

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import functools
 import importlib
+import re
 from collections.abc import AsyncIterator, Iterator
 from contextlib import aclosing, closing, contextmanager
 from contextvars import ContextVar
@@ -22,6 +23,7 @@ from cleancut.adapters.recording import answers
 from cleancut.adapters.turns import setting
 from participant import report_usage
 
+_FINISH_REASON: Final = re.compile(rb'"finish_reason":\s*"(\w+)"')
 _TRUNCATED: Final = (
     "The model's stream ended before the answer was complete. If this server never marks the end of its streams, "
     "pass stream=False to the adapter."
@@ -65,6 +67,11 @@ class Meter:
     """Collects the HTTP responses to one model request."""
 
     responses: list[_Response] = field(default_factory=list)
+
+    def finish_reason(self) -> str:
+        """That of the last Chat Completions response, or "". The OpenAI Agents SDK drops it."""
+        found = _FINISH_REASON.search(self.responses[-1].body) if self.responses else None
+        return found[1].decode() if found else ""
 
     def report(self, *, input_tokens: int, output_tokens: int, model: str, cached_tokens: int = 0) -> None:
         """Report the framework's token counts, or those of the responses if they are higher.

@@ -191,7 +191,9 @@ class Followers:
 
     def _live(self, agent: str, message: Envelope, followed: _Followed, follow: Follow) -> list[TranscriptItem]:
         running = self._running(agent)
-        items = [*followed.unfinished[follow.details]] if running is None else running.items(details=follow.details)
+        items = [*followed.unfinished[follow.details]]
+        if running is not None:
+            items = running.items(details=follow.details)
         items += self._streamed(message, is_conversation=followed.is_conversation)
         items = [item for item in items if follow.inner or not item.inner]
         answered = {item.call_id for item in items if item.role == "result"}

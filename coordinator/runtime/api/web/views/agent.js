@@ -20,6 +20,7 @@ import {
   TaskLink,
   UndoneNote,
 } from "../parts.js";
+import { isConversation, LINES_PER_PAGE, Transcript } from "../transcript.js";
 import { Branch, entriesOf, Message, summarize, Tree } from "../tree.js";
 import { TurnList } from "../turns.js";
 import { useEffect, useState } from "../vendor/hooks.js";
@@ -434,6 +435,7 @@ export function View({ kind, name, query }) {
   const { tab = "state", at, field, key, offset } = query;
   const Tab = Object.hasOwn(TABS, tab) && TABS[tab];
   const result = useAgent(agent, at, { limit: PAGE_SIZE, ...(Tab && { field, key, offset }) });
+  const lines = useAgent(agent, at, { field: "lines", limit: LINES_PER_PAGE, offset }, tab === "transcript");
   const { data } = result;
   const busy = busyRow(useApi(busyPath(agent), { every: tab === "stream" ? 500 : 2000 }).data, agent);
   const state = data && !at ? currentState(result, busy) : "";
@@ -454,6 +456,7 @@ export function View({ kind, name, query }) {
     (epoch) => useApi(epoch && v1(["epochs", epoch]), { every: 10_000 }).data,
   );
   const counts = { mailbox: data?.mailbox_count, timers: data?.timers_count };
+  const ownTabs = tab === "transcript" || isConversation(data?.fields) ? ["transcript"] : [];
   const absent = result.error?.code === "no-agent";
   return html`
     <${Heading}
@@ -469,7 +472,7 @@ export function View({ kind, name, query }) {
     ${result.liveError && html`<${ErrorNote} error=${result.liveError} />`}
     ${(!absent || appState.status.stopped) && html`<${Waiting} agent=${agent} />`}
     <nav class="tabs" aria-label="Parts of the agent">
-      ${["state", "changes", "mailbox", "timers", "history", "stream"].map(
+      ${["state", ...ownTabs, "changes", "mailbox", "timers", "history", "stream"].map(
         (tabName) => html`
           <a
             href=${routeTo(["agents", kind, name], { tab: tabName === "state" ? "" : tabName, at })}
@@ -483,6 +486,9 @@ export function View({ kind, name, query }) {
     </nav>
     ${(Tab || tab === "changes") && epochs.map((record) => html`<${UndoneNote} record=${record} />`)}
     ${tab === "changes" && html`<${Changes} agent=${agent} query=${query} />`}
+    ${tab === "transcript" && html`
+      <${Transcript} result=${lines} offset=${offset} tools=${html`<${EpochSelect} label="At" name="at" value=${at} />`} />
+    `}
     ${tab === "history" && html`<${History} agent=${agent} query=${query} />`}
     ${tab === "stream" && html`<${Stream} agent=${agent} turn=${busy?.turn} />`}
     ${Tab && html`
