@@ -222,11 +222,9 @@ class Canceller:
             )
         elif is_repairable(rejected):
             journal = host.journals.get(turn.envelope.turn_id, {})
-            harmless = (
-                {call.position for call in run_of(turn.context).history.calls if call.traits.harmless}
-                if journal
-                else ()
-            )
+            # After a commit, the history is loaded only by the next call.
+            history = run_of(turn.context).sequencer.history if journal else None
+            harmless = () if history is None else {call.position for call in history.calls if call.traits.harmless}
             has_acted = turn.context.committed or any(
                 step.kind != REPLAY_HISTORY and step.position not in harmless for step in journal.values()
             )
