@@ -28,6 +28,7 @@ LOGGERS: Final = (
             "disk",
             "files",
             "a2a",
+            "streams",
             "adapters",
             "langgraph",
             "chat",
