@@ -7,7 +7,8 @@ from typing import TYPE_CHECKING
 import msgspec
 from msgspec.structs import replace
 
-from protocol.control.tasks import TaskCounts, TaskFailure, TaskQuestion, UnsettledStep, sum_counts
+from protocol.control.tasks import TaskFailure, TaskQuestion, UnsettledStep
+from protocol.task_counts import TaskCounts, sum_counts
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence

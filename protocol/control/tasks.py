@@ -6,12 +6,13 @@ A *task* is everything that one input causes: all messages with the same `Envelo
 # No postponed annotations here: msgspec would compile each of them at every start.
 # ruff: noqa: RUF012 - msgspec copies empty defaults
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from typing import Any, Final, Literal, TypeAlias
 
 import msgspec
 
 from protocol.json_struct import JsonStruct
+from protocol.task_counts import TaskCounts
 from protocol.task_selection import TaskSelection
 
 PAUSED: Final = "paused"
@@ -90,37 +91,6 @@ class TaskRequest(msgspec.Struct, frozen=True, omit_defaults=True):
     """The requester has started the task, so no other evidence of it is needed."""
     selection: TaskSelection | None = None
     """If set, it replaces `token`, and the response is a `BulkResult`."""
-
-
-class TaskCounts(JsonStruct, kw_only=True):
-    """The messages of a task. The counts are exact once it has finished.
-
-    Until then they omit messages in flight, and those that end while the counts are collected.
-    """
-
-    done: int = 0
-    """Handled. This and ``cancelled`` come from the history."""
-    failed: int = 0
-    """Dead letters, rejected messages, and those that have stopped their agent."""
-    cancelled: int = 0
-    """Dropped or interrupted by a cancellation."""
-    running: int = 0
-    """In a turn, which may be paused, or wait for something other than a limit."""
-    queued: int = 0
-    """Waiting for their turn, for a limit, or for their next attempt."""
-    timers: int = 0
-    """Timers that have not fired. Those of sleeping agents are counted from an epoch, once no other work is left."""
-
-    @property
-    def pending(self) -> int:
-        """How many messages are still to be handled."""
-        return self.running + self.queued + self.timers
-
-
-def sum_counts(parts: Iterable[TaskCounts]) -> TaskCounts:
-    """Add up counts, field by field."""
-    totals = map(sum, zip(*map(msgspec.structs.astuple, parts), strict=True))
-    return TaskCounts(**dict(zip(TaskCounts.__struct_fields__, totals, strict=False)))
 
 
 class TaskUsage(JsonStruct):

@@ -18,13 +18,13 @@ from zlib import crc32
 
 import msgspec
 
-from protocol.calls import ANSWER_TYPE, CALL, REJECTED
-from protocol.control.tasks import CANCELLED, TaskCounts
+from protocol.calls import ANSWER_TYPE, CALL, CANCELLED, REJECTED
 from protocol.envelope import OUTSIDE, starts_task
 from protocol.epochs.journal import INCLUDES, SEND, USED, note_in
 from protocol.headers import labels_in
 from protocol.history.records import COMMITTED, DROPPED, FILES, NOTES, REDONE, UNDONE, Lineage, Turn, as_note
 from protocol.history.summaries import DONE, FAILED, STATES, state_of
+from protocol.task_counts import TaskCounts
 
 FAILURES: Final = ("dead-letter", DROPPED, REJECTED, "stopped")
 """The outcomes of failed messages."""

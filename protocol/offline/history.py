@@ -11,7 +11,6 @@ import msgspec
 from msgspec import UNSET, UnsetType
 
 from protocol.calls import ANSWER_TYPE, CALL, UNDO_FIELD, decode_answer
-from protocol.control.tasks import TaskCounts
 from protocol.envelope import Envelope
 from protocol.epochs.contents import decode_value
 from protocol.epochs.course import IN_DOUBT, RECORDED, RESOLVED, SETTLED, Course
@@ -24,6 +23,7 @@ from protocol.history.segments import Edges, turns_in
 from protocol.history.totals import Totals, Usage, tally_of, totals_of, usage_of
 from protocol.offline.reader import shown, shown_timer
 from protocol.ports import ObjectStore
+from protocol.task_counts import TaskCounts
 
 _MS: Final = 1_000_000
 _CANCEL_TIMER: Final = "cleancut.cancel-timer"

@@ -8,7 +8,6 @@ from typing import Final
 
 import msgspec
 
-from protocol.control.tasks import TaskCounts
 from protocol.errors import ConfigError, LimitExceeded
 from protocol.headers import label_headers, labels_in
 from protocol.history.records import DROPPED, WAITING, as_note
@@ -16,6 +15,7 @@ from protocol.history.summaries import STATES
 from protocol.history.tasks import NO_END, TaskMatch, TaskQuery, TaskReader
 from protocol.limits import CONSULT_ROWS_MAX, TOKEN_CHARS_MAX
 from protocol.offline.history import Lookup, Unanswered, shown_turn
+from protocol.task_counts import TaskCounts
 from protocol.task_selection import TaskSelection
 
 _LABEL: Final = "label."

@@ -77,7 +77,7 @@ class HostingPlan(UserPlan):
         self.makers = {cls.kind: make for cls, make in self.hosted.items()}
         self.draws_idle = idle_after == "any"
         self.idle_after = None if self.draws_idle else read_idle_after(idle_after)
-        start = [(agent, self._as_message(agent, given)) for agent, given in start]
+        start = tuple((agent, self._as_message(agent, given)) for agent, given in start)
         super().__init__(make_agents, start=start, **others)
         if self.topology != "mesh":
             raise ConfigError("topology", "hosts= requires a full mesh, since an agent may run anywhere; remove it")

@@ -15,7 +15,7 @@ from coordinator.runtime.tasks.aftermath import (
 )
 from coordinator.runtime.tasks.members import ask_members
 from protocol.control.operator_requests import ReadRecords
-from protocol.control.tasks import CANCELLED, DeletedTimer, TaskCounts, TaskEffect, TaskFailure, TaskUsage
+from protocol.control.tasks import CANCELLED, DeletedTimer, TaskEffect, TaskFailure, TaskUsage
 from protocol.errors import SnapshotError, describe
 from protocol.history.reader import HistoryReader
 from protocol.history.summaries import FAILED
@@ -23,6 +23,7 @@ from protocol.history.totals import FAILURES, Totals, message_key
 from protocol.limits import TASK_ITEMS_SHOWN_MAX
 from protocol.offline.history import Lookup
 from protocol.storage.listing import list_sizes
+from protocol.task_counts import TaskCounts
 
 if TYPE_CHECKING:
     from coordinator.runtime.tasks.members import Coordinator

@@ -7,10 +7,11 @@ from typing import TYPE_CHECKING
 
 from coordinator.runtime.tasks.members import has_pending, work_of
 from protocol.control.task_reports import counts_by_kind
-from protocol.control.tasks import CANCELLED, PAUSED, RESUMED, TaskCounts, TaskStatus, sum_counts
+from protocol.control.tasks import CANCELLED, PAUSED, RESUMED, TaskStatus
 from protocol.history.records import RUNNING, UNDONE, WAITING
 from protocol.history.summaries import DONE, FAILED
 from protocol.limits import TASK_ITEMS_SHOWN_MAX
+from protocol.task_counts import TaskCounts, sum_counts
 
 if TYPE_CHECKING:
     from coordinator.runtime.tasks.detector import Verdict
