@@ -85,9 +85,9 @@ class Kafka:
         self.config = {"bootstrap.servers": servers, "log_level": 0}
         self.admin = AdminClient(self.config)
 
-    def topic(self, partitions=1, name=""):
+    def topic(self, partitions=1, name="", config=None):
         name = name or f"test-{secrets.token_hex(4)}"
-        self.admin.create_topics([NewTopic(name, partitions)])[name].result()
+        self.admin.create_topics([NewTopic(name, partitions, config=config or {})])[name].result()
         return name
 
     def produce(self, topic, values, partition=0, key="ann"):

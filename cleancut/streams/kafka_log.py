@@ -12,7 +12,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from confluent_kafka import Consumer, KafkaException, TopicCollection, TopicPartition
-from confluent_kafka.admin import AdminClient, OffsetSpec  # type: ignore[attr-defined]  # documented as public
+from confluent_kafka.admin import AdminClient, ConfigResource, OffsetSpec  # type: ignore[attr-defined]  # documented as public
 
 from cleancut.streams.kafka_settings import TIMEOUT_SECONDS, KafkaSettings
 from cleancut.streams.records import READ_BYTES_MAX, Chunk, Cursor, Record, RecordsGone, Split
@@ -220,3 +220,15 @@ class KafkaLog:
             self._fetching.cancel()
         await self._thread.run(self._consumer.close)
         self._thread.close()
+
+
+def is_compacted(settings: KafkaSettings, topic: str) -> bool:
+    """Ask the broker for a topic's cleanup policy. Blocks."""
+    admin = AdminClient(settings.common())
+    resource = ConfigResource("topic", topic)
+    try:
+        config = admin.describe_configs([resource], request_timeout=TIMEOUT_SECONDS)[resource].result()
+    except KafkaException as error:
+        admin.poll(0)
+        raise ConnectionError(f"cannot read the settings of topic {topic}: {settings.explain(error)}") from None
+    return "cleanup.policy" in config and "compact" in config["cleanup.policy"].value

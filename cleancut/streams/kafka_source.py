@@ -50,6 +50,13 @@ class KafkaSource(LogSource):
         )
 
     async def connect(self, host: SourceHost) -> Log:
-        from cleancut.streams.kafka_log import KafkaLog
+        from cleancut.streams.kafka_log import KafkaLog, is_compacted
 
+        # After compaction a second read would form other batches, whose steps and outputs would count as new.
+        if self.batch and not self.reroute and await asyncio.to_thread(is_compacted, self._settings, self.topic):
+            raise ConfigError(
+                "batch",
+                f"topic {self.topic} is compacted, so a restore could repeat side effects. "
+                "Remove batch=True, or add reroute=True if the agents only compute state",
+            )
         return await asyncio.to_thread(KafkaLog, self._settings, self.name, self.topic)

@@ -263,3 +263,10 @@ async def test_tokens_expire_unless_a_rollback_has_abandoned_their_epoch(new_sin
 async def test_journal_with_a_retention_time_is_refused(kafka, new_sink):
     with pytest.raises(SinkError, match="to compact"):
         await new_sink(FencingToken("a", 1, 1), journal=kafka.topic())
+
+
+async def test_batches_from_a_compacted_topic_are_refused(kafka, tmp_path):
+    topic = kafka.topic(config={"cleanup.policy": "compact"})
+    source = KafkaSource("orders", kafka.servers, topic=topic, route=route, batch=True)
+    async with worker(tmp_path, source) as participant:
+        await until(lambda: any("Remove batch=True" in split.detail for split in splits_of(participant)))
