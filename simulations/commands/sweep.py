@@ -56,7 +56,7 @@ class SeedRange(click.ParamType[range]):
     "--seed-timeout",
     type=click.FloatRange(min=0, min_open=True),
     metavar="SECONDS",
-    help=f"Fail a seed that runs for longer, and continue. Not with --dask.  [default: {SEED_SECONDS}]",
+    help=f"Fail a seed that runs for longer, and continue.  [default: {SEED_SECONDS}]",
 )
 @click.option("--stop-at", type=click.IntRange(min=1), metavar="N", help="Stop starting new seeds after N failures.")
 @click.option("--keep-going", is_flag=True, help="Run all seeds regardless of failures (the default).")
@@ -136,8 +136,6 @@ def sweep_command(
         raise click.UsageError("--keep-going and --stop-at are mutually exclusive")
     if dask is not None and jobs is not None:
         raise click.UsageError("--jobs cannot be combined with --dask; the cluster's workers decide the parallelism")
-    if dask is not None and seed_timeout is not None:
-        raise click.UsageError("--seed-timeout cannot be combined with --dask, which cannot stop a running task")
     if probes and workload not in {None, ALL}:
         raise click.UsageError(
             "--probes checks the rare states of all workloads: use --workload all, or omit --workload"
@@ -198,7 +196,7 @@ def _outcomes(
 
     run_one = run_among_all if workload == ALL else partial(run_seed, workload=workload) if workload else run_seed
     if dask is not None:
-        return run_on_dask(seeds, url=dask, mutant=mutant, run_one=run_one)
+        return run_on_dask(seeds, url=dask, mutant=mutant, run_one=run_one, timeout=timeout)
     return run_here(seeds, jobs=jobs, mutant=mutant, run_one=run_one, timeout=timeout)
 
 

@@ -11,14 +11,16 @@ from __future__ import annotations
 
 import importlib
 import logging
+import math
 import re
+from functools import partial
 from queue import Empty, SimpleQueue
-from threading import Lock
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
 from coordinator.cli.exits import Exit, Failure
 from protocol.version import __version__
 from simulations.build import build_digest, python_version
+from simulations.sweeps.seed_process import SeedProcess
 from simulations.sweeps.seeds import lost
 
 if TYPE_CHECKING:
@@ -38,7 +40,7 @@ POLL_TICKS: Final = 20
 RESULT_SECONDS: Final = 60
 AHEAD: Final = 2
 """Seeds per thread that the scheduler gets at a time: one runs, one waits."""
-_ONE_AT_A_TIME: Final = Lock()
+_PROCESS: Final = SeedProcess()
 _URL: Final = re.compile(r"(?:(?:tcp|tls|ws|wss)://)?[^\s/]+:(?P<port>[0-9]{1,5})")
 
 # Pickled by value, because a worker without Cleancut could not import this module.
@@ -53,7 +55,12 @@ def who():
 
 
 def run_on_dask(
-    seeds: Iterator[int], *, url: str, mutant: str = "", run_one: Callable[[int, str], _Result]
+    seeds: Iterator[int],
+    *,
+    url: str,
+    mutant: str = "",
+    run_one: Callable[[int, str], _Result],
+    timeout: float = math.inf,
 ) -> Generator[_Result | Outcome | None]:
     """Yield outcomes as they arrive, and None after a moment without one.
 
@@ -62,24 +69,30 @@ def run_on_dask(
         url: The scheduler's address, such as ``tcp://10.0.0.7:8786``.
         mutant: A mutant.
         run_one: Runs one seed. If its workers die, an `Outcome` says so.
+        timeout: Real seconds after which a seed counts as hung.
 
     Raises:
         Failure: Dask, the scheduler or workers are missing, or a worker has another build.
     """
     client = _connected(url)
     try:
-        yield from _Sweep(client, url, mutant, run_one=run_one).run(seeds)
+        yield from _Sweep(client, url, mutant, timeout, run_one=run_one).run(seeds)
     finally:
         client.close(timeout=CONNECT_SECONDS)
 
 
-def run_there(seed: int, mutant: str, build: str, *, run_one: Callable[[int, str], _Result]) -> _Result | str:
+def run_there(
+    seed: int, mutant: str, build: str, timeout: float, *, run_one: Callable[[int, str], _Result]
+) -> _Result | Outcome | str:
     """Run a seed on a worker. Return the outcome, or the worker's build digest if it is not the expected one."""
+    return _PROCESS.run(partial(_run_if_same_build, mutant=mutant, build=build, run_one=run_one), seed, timeout)
+
+
+def _run_if_same_build(seed: int, *, mutant: str, build: str, run_one: Callable[[int, str], _Result]) -> _Result | str:
     own = build_digest()
     if own != build:
         return own or "a build whose sources cannot be read"
-    with _ONE_AT_A_TIME:
-        return run_one(seed, mutant)
+    return run_one(seed, mutant)
 
 
 def _connected(url: str) -> Any:  # noqa: ANN401 - distributed lacks useful type annotations
@@ -116,10 +129,19 @@ def _check_url(url: str) -> None:
 class _Sweep(Generic[_Result]):
     """One sweep with a connected client."""
 
-    def __init__(self, client: Any, url: str, mutant: str, *, run_one: Callable[[int, str], _Result]) -> None:  # noqa: ANN401 - as above
+    def __init__(
+        self,
+        client: Any,  # noqa: ANN401 - as above
+        url: str,
+        mutant: str,
+        timeout: float,
+        *,
+        run_one: Callable[[int, str], _Result],
+    ) -> None:
         self._client = client
         self._url = url
         self._mutant = mutant
+        self._timeout = timeout
         self._run_one = run_one
         self._build = build_digest()
         self._ended: SimpleQueue[Any] = SimpleQueue()
@@ -161,6 +183,7 @@ class _Sweep(Generic[_Result]):
             seed,
             self._mutant,
             self._build,
+            self._timeout,
             run_one=self._run_one,
             pure=False,
             key=f"{self._client.id}-seed-{seed}",

@@ -54,13 +54,17 @@ class _Worker:
     def how_it_ended(self) -> str:
         """Describe how the process exited."""
         self.process.join(_END_SECONDS)
-        code = self.process.exitcode
-        if code is None:
-            return "has closed its pipe"
-        if code >= 0:
-            return f"ended with exit code {code}"
-        name = signal.Signals(-code).name
-        return f"was killed by {name}{' (out of memory?)' if name == 'SIGKILL' else ''}"
+        return describe_exit(self.process.exitcode)
+
+
+def describe_exit(code: int | None) -> str:
+    """Describe a process's exit code, which is None if it still runs."""
+    if code is None:
+        return "has closed its pipe"
+    if code >= 0:
+        return f"ended with exit code {code}"
+    name = signal.Signals(-code).name
+    return f"was killed by {name}{' (out of memory?)' if name == 'SIGKILL' else ''}"
 
 
 def run_here(

@@ -6,6 +6,8 @@ import signal
 import subprocess
 import sys
 from collections import Counter
+from contextlib import closing
+from functools import partial
 from itertools import permutations
 from pathlib import Path
 
@@ -17,6 +19,7 @@ from simulations.options import OPT_IN_WORKLOADS, decode_run
 from simulations.run import Outcome
 from simulations.sweeps import pool, progress
 from simulations.sweeps.pool import run_here
+from simulations.sweeps.seed_process import SeedProcess
 from simulations.sweeps.seeds import LOST, Totals, generate_run, run_seed, workload_among_all
 from simulations.workloads import catalog
 
@@ -80,6 +83,14 @@ def hangs_at_one(seed, mutant):
 def test_a_seed_that_hangs_times_out_and_the_others_continue():
     found = outcomes(range(3), jobs=1, run_one=hangs_at_one, timeout=2)
     assert [(outcome.seed, outcome.invariant) for outcome in found] == [(0, ""), (1, "TimedOut"), (2, "")]
+
+
+def test_the_child_of_a_dask_worker_is_replaced_after_a_seed_hangs():
+    with closing(SeedProcess()) as process:
+        found = [process.run(partial(hangs_at_one, mutant=""), seed, 2) for seed in range(3)]
+        died = process.run(partial(gone_at_two, mutant=""), 2, 60)
+    assert [outcome.invariant for outcome in found] == ["", "TimedOut", ""]
+    assert "exit code 7" in died.text
 
 
 def test_a_process_that_ends_by_itself_is_named_with_its_exit_code():

@@ -131,6 +131,15 @@ def test_a_cluster_gives_the_same_numbers_as_this_machine(tree, tmp_path):
 
 
 @pytest.mark.thorough
+def test_a_seed_times_out_and_its_worker_continues(tree, tmp_path):
+    with scheduler(tree, tmp_path) as (_, address), worker(tree, address, tmp_path / "one"):
+        hung = sweep(tree, "--seeds", "0..0", "--seed-timeout", "0.001", "--dask", address)
+        assert hung.returncode == 1, hung.stderr
+        assert "TimedOut" in hung.stdout + hung.stderr
+        assert sweep(tree, "--seeds", "0..0", "--dask", address).returncode == 0
+
+
+@pytest.mark.thorough
 def test_seeds_of_a_worker_that_dies_are_run_by_another(tree, tmp_path):
     here = sweep(tree, "--seeds", SEEDS, "--json")
     with scheduler(tree, tmp_path) as (_, address), worker(tree, address, tmp_path / "one"):
