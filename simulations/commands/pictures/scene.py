@@ -43,7 +43,7 @@ def scene_of(
         recorder: The recorder of the run.
         outcome: The outcome of the run.
         epoch: The epoch whose cut is shown. None: the epoch of the violation, else the last committed one, preferring
-            one with messages in flight.
+            one with messages in flight, then one with markers.
         begin: Start of the window, ns; None: some time before the cut.
         end: End of the window, ns; None: some time after the cut.
 
@@ -67,6 +67,8 @@ class _SceneBuilder:
         if recorder.chosen and epoch is None:
             self.begin = min(self.begin, max(0, recorder.chosen[0][0] - BEFORE_END_NS))
             self.end = max(self.end, self._chosen_end() + BEFORE_END_NS)
+            # The margin of the epoch's own window is invisible at this scale, so the cut would lie on the edge.
+            self.end += (self.end - self.begin) // 10
         self.begin = self.begin if begin is None else begin
         self.end = self.end if end is None else end
         if self.begin >= self.end:
@@ -94,7 +96,9 @@ class _SceneBuilder:
             later = [number for number in committed if epochs[number].at["committed"] >= self._chosen_end()]
             return epochs[min(later, default=max(committed))]
         busy = [number for number in committed if self._in_flight(number)]
-        return epochs[max(busy or committed)]
+        # An idle channel carries no marker, so the last epochs of a run often have nothing to show.
+        with_markers = {marker.epoch for marker in self.recorder.markers.values()}.intersection(committed)
+        return epochs[max(busy or with_markers or committed)]
 
     def _chosen_end(self) -> int:
         return max((at + fault.for_ns for at, fault in self.recorder.chosen), default=0)

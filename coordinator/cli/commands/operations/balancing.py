@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from coordinator.cli.arguments.settings import pass_session
-from coordinator.cli.display.output import listed, plural, print_json, print_table, say
+from coordinator.cli.display.output import listed, note, plural, print_json, print_table, say
 from coordinator.cli.exits import Exit, Failure
 from protocol.ids import participant_id
 
@@ -17,6 +17,8 @@ if TYPE_CHECKING:
 
     from coordinator.cli.arguments.settings import Session
 
+_RETRY_SECONDS: Final = 5.0
+"""Long, because each refused request is a warning in the leader's log and an entry in the audit log."""
 _WAIT_SECONDS: Final = 120.0
 _POLL_SECONDS: Final = 0.25
 _no_wait_option = click.option("--no-wait", is_flag=True, help="Return before the shards have moved.")
@@ -92,7 +94,8 @@ def _request_plan(session: Session, *, dry_run: bool) -> dict[str, Any]:
         except Failure as failure:
             if failure.code != "not-ready" or time.monotonic() >= deadline:
                 raise
-        time.sleep(1)
+            note(f"waiting: {failure.message}")
+        time.sleep(max(0, min(_RETRY_SECONDS, deadline - time.monotonic())))
 
 
 def _wait(session: Session, unmoved: Callable[[dict[str, Any]], int]) -> dict[str, dict[str, Any]]:

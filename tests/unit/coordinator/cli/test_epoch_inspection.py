@@ -1,9 +1,12 @@
 """`epoch messages`, `epoch show --svg`, `epoch why latest`, and a fork to inspect."""
 
+from itertools import pairwise, permutations
+from types import SimpleNamespace
 from xml.etree import ElementTree as ET
 
 import pytest
 
+from coordinator.cli.display.cut_diagram import draw_cut
 from tests.unit.coordinator.cli.store_maker import make_store
 
 
@@ -51,6 +54,32 @@ def test_the_diagram_has_each_participant_and_the_messages_in_flight(epoch, tmp_
     assert len(svg.findall(".//*[@class='flight']")) == 1
     assert epoch("show", "--svg").out == (tmp_path / "cut.svg").read_text()
     assert epoch("show", "--svg", tmp_path / "missing" / "cut.svg").code == 2
+
+
+def test_long_names_and_large_counts_neither_overlap_nor_leave_the_diagram():
+    names = tuple(f"payments-worker-in-europe-west-7d9f8c6b5d-x2k4p-6aef2e9{number}" for number in range(4))
+    channels = [
+        SimpleNamespace(source=source, target=target, messages=1200) for source, target in permutations(names, 2)
+    ]
+    reader = SimpleNamespace(
+        members=names,
+        manifest=SimpleNamespace(epoch=3, cluster="shop", channels=channels),
+        snapshot=lambda _: SimpleNamespace(agents=[]),
+        unrouted=lambda _: [],
+        channel=lambda *_: [],
+    )
+    svg = ET.fromstring(draw_cut(reader))
+    texts = [(int(text.get("x")), int(text.get("y")), 8 * len(text.text)) for text in svg.findall(".//{*}text")]
+    for x, y, width in texts:
+        assert x + width <= int(svg.get("width"))
+        row = sorted(text for text in texts if abs(text[1] - y) < 13)
+        assert all(left + length <= right for (left, _, length), (right, _, _) in pairwise(row))
+
+
+def test_rebalance_says_what_it_waits_for_and_sends_few_requests(ask, api):
+    api.refuse("POST", "/v1/participants/rebalance", 409, "not-ready", "the load is not known")
+    assert "waiting: the load is not known" in ask("participants", "rebalance", "--timeout", 3).err
+    assert sum(request.method == "POST" for request in api.asked) <= 2
 
 
 def test_why_latest_explains_the_newest_epoch_that_has_ended(ask, api):
