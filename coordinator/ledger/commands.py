@@ -281,14 +281,14 @@ class SuspendCommand(CommandBase, frozen=True, kw_only=True, tag="suspend"):
 
 
 class RetireKindCommand(CommandBase, frozen=True, kw_only=True, tag="retire-kind"):
-    """Drop the suspended shards of an on-demand kind that has neither agents nor a host."""
+    """Drop the suspended shards of an on-demand kind that has no host, with any agents in them."""
 
     kind: ClassVar[str] = "retire-kind"
     command_version: ClassVar[int] = LATER_KINDS
     v: int = LATER_KINDS
     agent_kind: Name
     parts: tuple[Positive, ...]
-    """Keys of the suspended parts that the proposer has read, and found to have nothing of the kind."""
+    """Keys of the suspended parts that the proposer has read, and found safe to drop."""
 
 
 class ReleaseCommand(CommandBase, frozen=True, kw_only=True, tag="release"):

@@ -217,7 +217,7 @@ class Handovers:
         return yes(participant=record.id, agents=len(agents), former="")
 
     def retire_kind(self, command: RetireKindCommand) -> Result:
-        """Drop the empty shards of a kind, so that its agents can be declared. No epoch may be open."""
+        """Drop the shards of a kind without a host, so that its agents can be declared. No epoch may be open."""
         state = self._state
         kind = command.agent_kind
         holders = {part.key for part in state.suspended if kind in part.shards.kinds}

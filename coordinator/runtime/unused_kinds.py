@@ -1,4 +1,4 @@
-"""Retires on-demand kinds that a program has stopped hosting, if they have no agents.
+"""Retires on-demand kinds that a program has stopped hosting, if they have no agents or an operator forgets those.
 
 Such a kind's shards would stay suspended forever, and none of its agents could be declared. The ledger does not know
 whether shards are empty, so the leader reads their snapshots before it handles the program's registration. A suspended
@@ -15,12 +15,16 @@ from typing import TYPE_CHECKING, Final
 from coordinator.leader.events import CommandRequested
 from coordinator.ledger.commands import RetireKindCommand
 from coordinator.ledger.handovers import unhosted_kinds
-from protocol.errors import SnapshotError
+from protocol.envelope import OUTSIDE
+from protocol.epochs.suspension import kept_with
+from protocol.errors import Refused, SnapshotError
+from protocol.shards import Shards
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from coordinator.ledger.records import LedgerState
+    from coordinator.ledger.results import Result
     from coordinator.runtime.driver import Driver
     from protocol.control.messages import Register
     from protocol.epochs.suspension import SuspendedPart
@@ -30,6 +34,8 @@ log = logging.getLogger("cleancut.coordinator")
 
 _SECONDS_MAX: Final = 3.0
 """The registration waits meanwhile, and must be answered before the participant gives up its connection."""
+_FORGET_SECONDS_MAX: Final = 60.0
+"""An operator's request may have to wait for an open epoch."""
 _RETRY_SECONDS: Final = 0.05
 _TEMPORARY_REFUSALS: Final = frozenset({"epoch-open", "busy", "not-leader"})
 
@@ -62,13 +68,54 @@ async def retire_if_unused(driver: Driver, store: ObjectStore, kinds: Sequence[s
         log.warning("could not check whether %s has agents (%r); the next start tries again", ", ".join(kinds), error)
 
 
-async def _propose(driver: Driver, command: RetireKindCommand) -> None:
+async def forget_kind(driver: Driver, store: ObjectStore, kind: str, *, dry_run: bool) -> list[str]:
+    """Retire a kind that has no host, with all its agents, and return their ids. Raises `Refused` or `StoreError`."""
+    parts = [part for part in driver.leader.ledger.state.suspended if kind in part.shards.kinds]
+    agents = await driver.in_thread(partial(_agents_to_forget, store, kind, parts))
+    if dry_run:
+        return agents
+    try:
+        async with asyncio.timeout(_FORGET_SECONDS_MAX):
+            result = await _propose(driver, RetireKindCommand(agent_kind=kind, parts=tuple(part.key for part in parts)))
+    except TimeoutError:
+        raise Refused("not-ready", f"the retirement of {kind} was not confirmed in time") from None
+    if not result["ok"]:
+        raise Refused("not-ready", f"{kind} was not retired, because a host has started or a rollback is in progress")
+    return agents
+
+
+def _agents_to_forget(store: ObjectStore, kind: str, parts: Sequence[SuspendedPart]) -> list[str]:
+    """List the kind's agents. Raises `Refused` if dropping its shards would lose something that others wait for."""
+    from protocol.offline.reader import EpochReader
+
+    agents = set[str]()
+    for part in parts:
+        reader = EpochReader.open(store, part.epoch)
+        snapshot = reader.snapshot(part.participant)
+        shards = part.shards & Shards.all_of((kind,))
+        records = [record for record in snapshot.agents if record.id in shards]
+        held = filter(kept_with(snapshot, part.row()), reader.unrouted(part.participant))
+        undelivered = [f"a message for {message.target}" for message in held if message.target not in shards]
+        undelivered += (f"an output of {record.id}" for record in records if record.outputs)
+        waiting = [message for message in reader.backlog(part.participant) if message.target in shards]
+        for record in records:
+            waiting += reader.mailbox(record.id)
+        callers = {message.source for message in waiting if message.is_call} - {OUTSIDE}
+        undelivered += (f"the reply to {caller}" for caller in sorted(callers) if not caller.startswith(f"{kind}/"))
+        if undelivered:
+            raise Refused("not-ready", f"{undelivered[0]} would be lost: host {kind} again until that is delivered")
+        agents.update(record.id for record in records)
+        agents.update(message.target for message in waiting)
+    return sorted(agents)
+
+
+async def _propose(driver: Driver, command: RetireKindCommand) -> Result:
     while True:
         result = await driver.ask(lambda request: CommandRequested(request=request, command=command), _SECONDS_MAX)
         if result["ok"]:
-            log.info("the on-demand kind %s has neither agents nor a host, and is retired", command.agent_kind)
+            log.info("the on-demand kind %s has no host, and is retired", command.agent_kind)
         if result.get("code") not in _TEMPORARY_REFUSALS:
-            return
+            return result
         await asyncio.sleep(_RETRY_SECONDS)
 
 

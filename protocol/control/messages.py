@@ -337,6 +337,8 @@ class Inspected(Control, frozen=True, kw_only=True, tag="inspected"):
     """The inputs accepted after the epoch, or the reason why the log was not read."""
     lacks_input: bool = False
     """The participant would refuse the restore, because its log no longer has all input after the epoch."""
+    log_of: str | msgspec.UnsetType = msgspec.UNSET
+    """Repeats `Inspect.log_of`, because an earlier release ignores that and reads its own log."""
 
 
 class Consulted(Control, frozen=True, kw_only=True, tag="consulted"):
@@ -751,6 +753,8 @@ class Inspect(Control, frozen=True, kw_only=True, tag="inspect"):
     """If set, report only the inputs after the epoch, and which of them these rules exclude."""
     input_only: bool = False
     """Only `Inspected.lacks_input` is wanted."""
+    log_of: str | msgspec.UnsetType = msgspec.UNSET
+    """With `left_out`: read the log that this other participant has in the same database."""
 
 
 class Consult(Control, frozen=True, kw_only=True, tag="consult"):

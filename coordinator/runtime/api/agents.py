@@ -15,11 +15,14 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 from msgspec.structs import replace
 
+from coordinator.ledger.handovers import unhosted_kinds
 from coordinator.ledger.records import LOST
+from coordinator.ledger.shards import placed_shards
 from coordinator.runtime.api.erasure import AgentErasure
 from coordinator.runtime.api.operator_requests import QueryResult, document_of, pages_of
 from coordinator.runtime.api.routing import checked_agent, checked_pattern
 from coordinator.runtime.http.errors import ApiError, json_answer, query_flag, query_number, read_object
+from coordinator.runtime.unused_kinds import forget_kind
 from protocol.control.alerts import DEAD_LETTERS, STOPPED
 from protocol.control.operator_requests import (
     AGENTS_LISTED,
@@ -31,10 +34,10 @@ from protocol.control.operator_requests import (
     agents_page,
     forget_all_pages,
 )
-from protocol.errors import IllegalName
+from protocol.errors import IllegalName, Refused, StoreError
 from protocol.ids import check_name
 from protocol.limits import CONSULT_ROWS_MAX
-from protocol.shards import SHARDS
+from protocol.shards import SHARDS, whole_kind
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -45,6 +48,7 @@ if TYPE_CHECKING:
     from coordinator.runtime.api.ledger_reader import LedgerReader
     from coordinator.runtime.api.operator_requests import OperatorRequests
     from coordinator.runtime.api.running import RunningCoordinator
+    from protocol.agent_selection import AgentPattern
     from protocol.shards import Shards
 
 _CONCURRENCY: Final = 32
@@ -60,6 +64,8 @@ class ForgottenAgents(msgspec.Struct):
     """Their ids, sorted."""
     dry_run: bool
     """Whether nothing was changed."""
+    retires_kind: bool = False
+    """Whether nobody hosts their kind, which is therefore removed too."""
 
 
 class AgentRequests:
@@ -291,7 +297,7 @@ class AgentRequests:
         """Durably delete all on-demand agents that match a pattern.
 
         Body:
-            pattern: Required. Such as ``customer/test-*``.
+            pattern: Required. Such as ``customer/test-*``. ``customer/*`` also retires a kind that nobody hosts.
             dry_run: true: only list them.
 
         Returns:
@@ -306,6 +312,8 @@ class AgentRequests:
         pattern = checked_pattern(body.get("pattern", ""))
         dry_run = body.get("dry_run", False)
         ledger = self._service.ledger
+        if pattern.kind in unhosted_kinds(ledger.state):
+            return await self._forget_kind(pattern, dry_run=dry_run)
 
         async def ask(record: ParticipantRecord, query: ForgetMatching) -> dict[str, Any]:
             return document_of(record, await self._asking.ask(record, query))
@@ -313,7 +321,7 @@ class AgentRequests:
         version = ledger.state.topology.version
         hosts = [record for record in ledger.participants.all() if record.live and record.shards.count(pattern.kind)]
         hosted = sum(record.shards.count(pattern.kind) for record in hosts)
-        if pattern.kind in ledger.state.sharded and hosted < SHARDS:
+        if pattern.kind in placed_shards(ledger.state).kinds and hosted < SHARDS:
             problem = f"{SHARDS - hosted} shards of {pattern.kind} have no running host"
             raise ApiError(409, "not-ready", problem, "see `cleancut participants`, and try again")
         agents: list[str] = []
@@ -325,6 +333,17 @@ class AgentRequests:
         if ledger.state.topology.version != version:
             raise ApiError(409, "not-ready", "the hosts have changed, so agents may have been missed", "try again")
         return json_answer(msgspec.to_builtins(ForgottenAgents(sorted(agents), dry_run)))
+
+    async def _forget_kind(self, pattern: AgentPattern, *, dry_run: bool) -> web.Response:
+        service = self._service
+        if pattern.text != whole_kind(pattern.kind):
+            hint = f"start one that does, or forget the whole kind with --match '{pattern.kind}/*'"
+            raise ApiError(409, "not-ready", f"no participant hosts {pattern.kind}", hint)
+        try:
+            agents = await forget_kind(service.driver, service.store, pattern.kind, dry_run=dry_run)
+        except (Refused, StoreError) as error:
+            raise ApiError(409, "not-ready", str(error), "see `cleancut status`, and try again") from None
+        return json_answer(msgspec.to_builtins(ForgottenAgents(agents, dry_run, retires_kind=True)))
 
 
 def _kind(request: web.Request) -> str:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Final
 
+from msgspec import UNSET, UnsetType
+
 from coordinator.ledger.records import LOST
 from coordinator.runtime.http.errors import ApiError
 from protocol.control.messages import Inspect, Inspected
@@ -23,6 +25,7 @@ INPUT_SECONDS_MAX: Final = 20.0
 """Generous, because the participant scans its entire input log."""
 _CHECK_SECONDS_MAX: Final = 5.0
 """Short, because a participant that hangs may be the reason for the restore."""
+_NOT_RUNNING: Final = "it is not running"
 
 
 def read_choice(body: Mapping[str, object]) -> InputExclusion:
@@ -75,20 +78,34 @@ async def with_later_input(service: RunningCoordinator, plan: RestorePlan, choic
     hub = service.driver.hub
     rules = (*state.left_out, *choice.rules(plan.epoch, state.next_incarnation))
 
-    async def ask(record: ParticipantRecord) -> LaterInputs | str:
-        if not record.live:
-            return "it is not running"
+    hosts = run_since(service, plan.epoch)
+    reader = next((host for host in hosts if host.live and host.shared_log and not host.stands_in), None)
+    # Many deploys may have followed the epoch, and the reader's agents share its database connection.
+    one_at_a_time = asyncio.Lock()
+
+    async def ask(session: int, log_of: str | UnsetType = UNSET) -> LaterInputs | str:
+        answer = await hub.asks.ask(
+            hub,
+            session,
+            lambda number: Inspect(session=session, request=number, epoch=plan.epoch, left_out=rules, log_of=log_of),
+            INPUT_SECONDS_MAX,
+        )
+        if not isinstance(answer, Inspected):
+            return "it sent an unexpected response"
+        return answer.inputs if answer.log_of == log_of else _NOT_RUNNING
+
+    async def read(record: ParticipantRecord) -> LaterInputs | str:
         try:
-            answer = await hub.asks.ask(
-                hub,
-                record.session,
-                lambda number: Inspect(session=record.session, request=number, epoch=plan.epoch, left_out=rules),
-                INPUT_SECONDS_MAX,
-            )
+            if record.live:
+                return await ask(record.session)
+            if reader is None or not record.may_have_shared_log:
+                return _NOT_RUNNING
+            async with asyncio.timeout(INPUT_SECONDS_MAX), one_at_a_time:
+                return await ask(reader.session, record.id)
         except ApiError as error:
             return error.message
-        return answer.inputs if isinstance(answer, Inspected) else "it sent an unexpected response"
+        except TimeoutError:
+            return f"its log was not read within {INPUT_SECONDS_MAX:g} s"
 
-    hosts = run_since(service, plan.epoch)
-    answers = await asyncio.gather(*map(ask, hosts))
+    answers = await asyncio.gather(*map(read, hosts))
     return choice.preview(plan, {record.id: answer for record, answer in zip(hosts, answers, strict=True)})

@@ -175,7 +175,8 @@ _TEXTS: Final = {
         "suspended agents",
         "their state and messages are kept, and they resume when a participant runs the code that {participant} had "
         "(a renamed kind needs `renamed_from=`); "
-        "`cleancut epoch restore latest --allow-unclaimed` discards them, and rolls the whole cluster back",
+        "`cleancut agent forget --match 'KIND/*'` deletes a kind that was removed from `hosts=`; "
+        "`cleancut epoch restore latest --allow-unclaimed` discards named agents too, and rolls the whole cluster back",
     ),
     MISSING_AGENT: AlertText(
         "message waits for an agent that nobody hosts",

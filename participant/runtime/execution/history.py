@@ -340,11 +340,13 @@ class Recorder(Part):
     def forgotten(self, agent: str) -> None:
         """Record a tombstone for a deleted agent."""
         self._answered.pop(agent, None)
+        self.hide(agent, self._after)
+
+    def hide(self, agent: str, after: int) -> None:
+        """Record a tombstone for an agent's turns so far, except those that follow a later epoch than `after`."""
         if self.on:
             about = Envelope(b"", AgentId(agent), AgentId(agent), "", 1, b"")
-            self._add(
-                None, Turn(self._next_number(self._now()), 0, self._incarnation, self._after, about, FORGOTTEN, "", 0)
-            )
+            self._add(None, Turn(self._next_number(self._now()), 0, self._incarnation, after, about, FORGOTTEN, "", 0))
 
     def _wall(self, now: int) -> int:
         if now > self._offset_until:

@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from participant.runtime.api.ingress.input_log import InputLog
     from participant.runtime.api.ingress.replies import Replies
     from participant.runtime.cluster.control.retention import Retention
+    from participant.runtime.execution.history import Recorder
     from participant.runtime.execution.sleep.sleepers import Sleepers
     from participant.runtime.execution.steps.runner import StepRunner
     from participant.runtime.execution.turn_log.log import TurnLog
@@ -81,6 +82,7 @@ class Erasure:
     replies: Replies
     sleepers: Sleepers
     retention: Retention
+    history: Recorder
     workspaces: Callable[[], WorkspaceService | None]
     """Returns None if the running code has no workspaces."""
     _jobs: dict[EraseAgent, asyncio.Task[dict[str, Any]]] = field(default_factory=dict)
@@ -186,9 +188,16 @@ class Erasure:
         await self._visit_steps(request, findings)
         await asyncio.to_thread(self._visit_departed_logs, request, findings)
         if request.phase == "erase":
+            self._hide_history(request)
             self.replies.evict(frozenset(request.agents))
             await self.key_upkeep.purge()
             await self.sleepers.purge_deleted()
+
+    def _hide_history(self, request: EraseAgent) -> None:
+        """Record tombstones, because an agent that was dropped with its kind or by a restore has none."""
+        if self.core.id == min(request.members, default=self.core.id):
+            for agent in request.agents:
+                self.history.hide(agent, request.epoch - 1)
 
     async def _visit_folders(self, request: EraseAgent, findings: _Findings) -> None:
         if (workspaces := self.workspaces()) is not None:

@@ -321,6 +321,7 @@ class Wiring(ABC):
                 replies=self.replies,
                 sleepers=self.sleepers,
                 retention=self.retention,
+                history=self.history,
                 workspaces=lambda: self._workspaces,
             )
         return self._erasure
@@ -781,6 +782,7 @@ class Wiring(ABC):
             streams=self.streams,
             operator_answers=self.operator_answers,
             heartbeats=self.heartbeats,
+            shared_log=resources.shared_log,
         )
         self.coordinators: CoordinatorLink = CoordinatorLink(
             core,

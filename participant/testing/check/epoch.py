@@ -120,6 +120,8 @@ class EpochTrial:
                     continue
                 if not (kind in self._program.hosted if on_demand else record.id in self._program.declared_classes):
                     hint = "add it, give a renamed class renamed_from=, or see --allow-unclaimed"
+                    if on_demand:
+                        hint += f"; `cleancut agent forget --match '{kind}/*'` deletes a kind's agents"
                     self._report.add("warning" if allow_unclaimed else "problem", record.id, f"--app lacks it: {hint}")
                 elif (host := self._try(record, name, on_demand=on_demand)) is not None:
                     hosts.append(host)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 
@@ -38,18 +38,22 @@ def confirm(session: Session, verb: str, names: list[str], noun: str = "agent") 
 def forget_matching(session: Session, pattern: str, *, dry_run: bool, yes: bool) -> None:
     """Run ``agent forget --match``."""
 
-    def request(*, preview: bool) -> list[str]:
+    def request(*, preview: bool) -> dict[str, Any]:
         body = {"pattern": pattern, "dry_run": preview}
         timeout = session.given.timeout or _FORGET_SECONDS
         document = session.client.call("POST", "agents", "forget", body=body, repeatable=preview, timeout=timeout)
-        if not document["agents"]:
+        if not document["agents"] and not document.get("retires_kind"):
             raise Failure(Exit.NOT_FOUND, f"no agent matches {pattern}", "see `cleancut agent list`", code="no-agent")
-        return list(document["agents"])
+        return dict(document)
 
-    if not dry_run and not yes:
-        confirm(session, "forget", request(preview=True))
-    agents = request(preview=dry_run)
+    if not dry_run and not yes and (matches := request(preview=True)["agents"]):
+        confirm(session, "forget", matches)
+    document = request(preview=dry_run)
+    agents = document["agents"]
     if session.as_json:
-        print_json({"agents": agents, "dry_run": dry_run})
-    else:
+        print_json(document)
+        return
+    if agents:
         say(f"{'would forget' if dry_run else 'forgot'} {plural(len(agents), 'agent')}: {listed(agents)}")
+    if document.get("retires_kind"):
+        say(f"{'would retire' if dry_run else 'retired'} the kind {pattern.partition('/')[0]}, which nobody hosts")

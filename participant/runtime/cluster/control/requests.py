@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+import asyncio
+from typing import TYPE_CHECKING, cast
 
 import msgspec
 
@@ -28,6 +29,8 @@ if TYPE_CHECKING:
     from participant.runtime.cluster.operators.answers import OperatorAnswers
     from participant.runtime.cluster.operators.inspection import Inspection
     from participant.runtime.network.connection.client import Control
+    from participant.runtime.persistence.disk.folder import LocalFolder
+    from participant.runtime.persistence.postgres.folder import DatabaseFolder
     from participant.runtime.shared.core import Core
     from protocol.control.messages import Consulted, Ingested
 
@@ -44,6 +47,7 @@ class Requests:
         streams: Streams,
         operator_answers: OperatorAnswers,
         heartbeats: Heartbeats,
+        shared_log: LocalFolder | None,
     ) -> None:
         self._core = core
         self._control = control
@@ -53,6 +57,7 @@ class Requests:
         self._streams = streams
         self._operator_answers = operator_answers
         self._heartbeats = heartbeats
+        self._shared_log = cast("DatabaseFolder | None", shared_log)
         self._connection = 0
         """Counts the connections that were lost."""
 
@@ -83,18 +88,32 @@ class Requests:
 
     async def _inspect(self, request: Inspect, connection: int) -> None:
         if request.left_out is not None:
-            inputs: LaterInputs | str
             try:
-                log = self._gate.log
-                inputs = LaterInputs() if log is None else await log.later(request.epoch, request.left_out)
+                inputs = await self._later_inputs(request)
             except SnapshotError as error:
                 inputs = str(error)
-            self._send(Inspected(session=request.session, request=request.request, inputs=inputs), connection)
+            answer = Inspected(session=request.session, request=request.request, inputs=inputs, log_of=request.log_of)
+            self._send(answer, connection)
             return
         answer = Inspected(session=request.session, request=request.request)
         if not request.input_only:
             answer = await self._inspection.inspect(request)
         self._send(await self._check_input(request.epoch, answer), connection)
+
+    async def _later_inputs(self, request: Inspect) -> LaterInputs | str:
+        from participant.logs.later_input import later_inputs
+
+        rules = request.left_out or ()
+        if not isinstance(request.log_of, str):
+            log = self._gate.log
+            return LaterInputs() if log is None else await log.later(request.epoch, rules)
+        from participant.runtime.persistence.postgres.erasure import DepartedLog, cluster_logs
+
+        if self._shared_log is not None:
+            database = self._shared_log.database
+            if name := (await asyncio.to_thread(cluster_logs, database)).get(request.log_of):
+                return await asyncio.to_thread(later_inputs, DepartedLog(database, name).inputs, request.epoch, rules)
+        return f"it is not running, and its log is not in the database of {self._core.id}"
 
     async def _check_input(self, epoch: int, answer: Inspected) -> Inspected:
         """Add to the answer whether the log has the input that a restore would replay."""

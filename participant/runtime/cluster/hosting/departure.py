@@ -366,7 +366,7 @@ class Departure:
     async def _end(self) -> None:
         if self._turn_log is not None:
             await self._turn_log.left()
-        # The log of a participant without agents may have input that no host has taken yet.
-        if not self._program.agentless:
+        # A participant without agents needs its log for input that no host has taken yet.
+        if not (self._program.agentless and self._core.machine.router.unrouted):
             await self._left()
         self._core.end(None)

@@ -10,8 +10,9 @@ import zlib
 from typing import TYPE_CHECKING, Any, Final
 
 from participant.logs.compression import decompressed
+from participant.logs.inputs import decode_records
 from participant.logs.parts import PartName, RecordRun
-from participant.logs.segment import CorruptLog
+from participant.logs.segment import CorruptLog, array_header
 from participant.runtime.persistence.disk.turn_base import BASE_NAME, decode_base
 from participant.runtime.persistence.postgres.database import LEFT_NAME, OF_CLUSTER
 
@@ -19,6 +20,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from participant.logs.erasure import InputEraser
+    from participant.logs.inputs import LogRecord
     from participant.runtime.persistence.postgres.database import Database
 
 # ruff: noqa: S608 - statements are made of constants
@@ -32,6 +34,8 @@ _IF_DEPARTED: Final = (
 _MATCHING_INPUTS: Final = f"""
 SELECT first, last, checksum, data FROM cleancut_records
 WHERE {_INPUTS} AND last > %(after)s AND position(%(needle)b IN data) > 0 ORDER BY last LIMIT 16"""
+_NEXT_INPUTS: Final = f"""
+SELECT first, last, checksum, data FROM cleancut_records WHERE {_INPUTS} AND last > %(after)s ORDER BY last LIMIT 64"""
 REPLACE_INPUTS: Final = f"""
 UPDATE cleancut_records SET data = %(data)b, checksum = %(checksum)s
 WHERE {_ALLOWED} AND {_INPUTS} AND last = %(last)s AND checksum = %(old_checksum)s"""
@@ -71,6 +75,17 @@ class DepartedLog:
     def __init__(self, database: Database, name: str) -> None:
         self._database = database
         self._name = name
+
+    def inputs(self) -> Iterator[tuple[int, LogRecord]]:
+        """Yield the records of the input log, with their numbers."""
+        after = 0
+        while rows := self._run(_NEXT_INPUTS, after=after):
+            for first, last, checksum, data in rows:
+                if zlib.crc32(data) != checksum:
+                    raise CorruptLog(self._name, 0, f"checksum mismatch in the log's inputs from record {first}")
+                body = array_header(last - first + 1) + decompressed(data)
+                yield from enumerate(decode_records(body, self._name), first)
+                after = last
 
     def count_inputs(self, eraser: InputEraser) -> int:
         """Count the selected inputs."""
