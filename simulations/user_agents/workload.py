@@ -265,8 +265,7 @@ class UserWorkload(Workload):
         super().__init__(options, targets)
         self._plan = plan
         self.messages = plan.registry.types()  # type: ignore[misc]  # of this run
-        if plan.strict:
-            self.settings["strict"] = True
+        self.strict = plan.strict
         self.forms = AwaitingForms()
         self._awaited: Violation | None = None
         """Why the test's `eventually` does not hold so far; None: it is not awaited."""
