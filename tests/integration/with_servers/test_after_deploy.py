@@ -74,11 +74,7 @@ async def test_restore_and_erasure_reach_the_log_of_a_replaced_worker(site, capl
     assert not site.outside_epochs(PRIVATE)
 
 
-@pytest.mark.parametrize(
-    "site",
-    ["database", *(pytest.param(mode, marks=pytest.mark.thorough) for mode in ("folder", "raft"))],
-    indirect=True,
-)
+@pytest.mark.parametrize("site", ["folder", "database", "raft"], indirect=True)
 async def test_forgetting_all_agents_retires_a_removed_kind(site):
     team = await site.start("p1", [Customer, Coupon, Forwarder])
     await team.call("coupon/a", Say(PRIVATE))
