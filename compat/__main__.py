@@ -18,6 +18,8 @@ from compat.data.depot import check as depot_check
 from compat.data.depot import record as depot_record
 from compat.data.desk import check as desk_check
 from compat.data.desk import record as desk_record
+from compat.data.office import check as office_check
+from compat.data.office import record as office_record
 from compat.data.studio import check as studio_check
 from compat.data.studio import record as studio_record
 from compat.programs import check_program
@@ -25,7 +27,9 @@ from compat.support.environment import RELEASES_FOLDER, isolate_environment
 from compat.support.report import Report
 
 RECORDERS = {
-    name: module.record_fixture for module in (depot_record, desk_record, studio_record) for name in module.FIXTURES
+    name: module.record_fixture
+    for module in (depot_record, desk_record, studio_record, office_record)
+    for name in module.FIXTURES
 }
 
 
@@ -41,6 +45,8 @@ def _check_data(report: Report, folder: Path, name: str) -> None:
         desk_check.check_fixture(report, folder, name)
     elif name.startswith("studio-"):
         studio_check.check_fixture(report, folder, name)
+    elif name.startswith("office-"):
+        office_check.check_fixture(report, folder, name)
     elif name.startswith(("alone-", "cluster-")):
         depot_check.check_fixture(report, folder, name)
     else:

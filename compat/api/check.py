@@ -1,10 +1,13 @@
 """Checks that this checkout still has every name, command, route and setting of each release."""
 
 import json
+import pkgutil
 
+import cleancut
 from compat.api.commands import compare_command, describe_commands, exit_codes
 from compat.api.comparison import Comparison
 from compat.api.routes import ApiServer
+from compat.api.scope import INTERNAL_MODULES, PUBLIC_MODULES
 from compat.api.settings import check_settings, environment_variables
 from compat.api.simulate_options import option_error
 from compat.api.surface import Surface
@@ -12,8 +15,22 @@ from compat.support.environment import RELEASES, RELEASES_FOLDER
 from compat.support.report import Report
 
 
+def check_scope(report: Report) -> None:
+    """Check that the scope covers every module directly under `cleancut`, so that no release is recorded without it."""
+    for module in pkgutil.iter_modules(cleancut.__path__):
+        if module.name.startswith("_"):
+            continue
+        name = f"cleancut.{module.name}"
+        report.check(
+            name in PUBLIC_MODULES or name in INTERNAL_MODULES,
+            f"the API check does not cover {name}",
+            "add it to PUBLIC_MODULES in compat/api/scope.py, or to INTERNAL_MODULES if users do not import it",
+        )
+
+
 def check_api(report: Report, api: ApiServer) -> None:
     """Check everything in every release's `api.json`."""
+    check_scope(report)
     releases = {release: json.loads((RELEASES_FOLDER / release / "api.json").read_text()) for release in RELEASES}
     surface = Surface(name for old in releases.values() for name in old["names"])
     current_commands = describe_commands()

@@ -13,6 +13,7 @@ from compat.api.scope import (
     EXCLUDED_MEMBERS,
     EXCLUDED_NAMES,
     EXTRA_MEMBERS,
+    FORWARDED_PARAMETERS,
     GENERATED_PAGES,
     HOMONYMS,
     NAME_ONLY,
@@ -49,7 +50,7 @@ def public_surface(surface: Surface) -> dict[str, Any]:
         kept = [
             parameter
             for parameter in signature["parameters"]
-            if (parameter["name"], parameter["kind"]) != (REJECTING_KWARGS, "VAR_KEYWORD")
+            if (parameter["name"], parameter["kind"]) not in {(REJECTING_KWARGS, "VAR_KEYWORD"), *FORWARDED_PARAMETERS}
             and (parameter["kind"] != "KEYWORD_ONLY" or not parameter["default"] or is_named(owner, parameter["name"]))
         ]
         return {**signature, "parameters": kept}

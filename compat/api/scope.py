@@ -8,6 +8,8 @@ PUBLIC_MODULES = (
     "cleancut",
     "cleancut.a2a",
     "cleancut.adapters",
+    "cleancut.avro",
+    "cleancut.chat",
     "cleancut.langgraph",
     "cleancut.openai_agents",
     "cleancut.opentelemetry",
@@ -18,6 +20,9 @@ PUBLIC_MODULES = (
     "cleancut.testing",
 )
 """The modules that the manual imports from. Only their names are recorded for a new release."""
+
+INTERNAL_MODULES = {"cleancut.dev_worker", "cleancut.hidden", "cleancut.quickstart", "cleancut.simulation"}
+"""The other modules directly under `cleancut`, which users do not import. A module in neither table fails the check."""
 
 PACKAGES = (
     "protocol",
@@ -72,7 +77,17 @@ EXCLUDED_NAMES = {
 }
 """Helpers that the framework adapters share. They are not recorded."""
 
-NOT_CONSTRUCTED = {"Approval", "BlockingContext", "Context", "Conversation", "GraphAgent", "KeyedState", "Workspace"}
+NOT_CONSTRUCTED = {
+    "Approval",
+    "BlockingContext",
+    "BlockingTaskHandle",
+    "Context",
+    "Conversation",
+    "GraphAgent",
+    "KeyedState",
+    "TaskHandle",
+    "Workspace",
+}
 """Classes that users receive but never construct."""
 
 OPTIONAL_PROTOCOLS = {"Hook"}
@@ -86,6 +101,24 @@ ONLY_MEMBERS = {
     "Moment": {"epoch", "time"},
     "Rule": {"name"},
     "Saver": {"copy_thread", "delete_for_runs", "prune"},
+    "TaskStatus": {
+        "agent",
+        "began_ms",
+        "by",
+        "counts",
+        "duration_ms",
+        "failures",
+        "finished",
+        "labels",
+        "limits",
+        "questions",
+        "state",
+        "token",
+        "turns",
+        "unanswered",
+        "unsettled",
+        "usage",
+    },
 }
 """Mostly internal classes, each with the complete list of its public members."""
 
@@ -102,12 +135,16 @@ EXCLUDED_MEMBERS = {
     "Restoration.running",
     "Restoration.waiting",
     "Say.content",
+    "SayWith.content",
     "StandInModel.script",
     "StepDiverged.call",
     "StepDiverged.why",
     "StepUndecided.call",
     "StepUndecided.why",
+    "ToolRules.limited",
+    "VerifyReport.counts",
     "Violation.detail",
+    "tool_step.in_thread",
     "tool_step.rules",
     "tool_step_blocking.rules",
 }
@@ -135,6 +172,15 @@ EXTRA_MEMBERS = {
     "Approval.approved",
     "Attachment.file_id",
     "Attachment.media_type",
+    "Line.declined",
+    "TranscriptItem.answer_schema",
+    "TranscriptItem.declined",
+    "TranscriptUpdate.added",
+    "TranscriptUpdate.appended",
+    "Client.prefix",
+    "BlockingClient.prefix",
+    "Client.timers",
+    "BlockingClient.timers",
 }
 """Public members and keywords that the search of the manual misses."""
 
@@ -169,6 +215,9 @@ RESULT_CLASSES = {
     "WaitInfo",
     "ThreadInfo",
     "UndoReport",
+    "TaskStatus",
+    "TranscriptItem",
+    "TranscriptUpdate",
 }
 """Result classes. Users never construct these or the events below, so they may gain required fields."""
 
@@ -199,6 +248,9 @@ GENERATED_PAGES = {"command.md", "http-api.md", "python.md"}
 
 REJECTING_KWARGS = "unknown"
 """The name of a `**` parameter that exists only to reject misspelled keywords."""
+
+FORWARDED_PARAMETERS = {("typed", "VAR_POSITIONAL"), ("options", "VAR_KEYWORD")}
+"""Parameters that only implement overloads or forward options. They may be spelled out later, so programs test them."""
 
 PUBLIC_DUNDERS = {
     "__aenter__",

@@ -3,6 +3,7 @@
 import contextlib
 import io
 import json
+import signal
 import sys
 from importlib.metadata import entry_points
 from pathlib import Path
@@ -33,6 +34,8 @@ def cleancut(*arguments: object) -> tuple[int, str, str]:
             try:
                 code = script.load()()
             except SystemExit as end:
+                if end.code == 128 + signal.SIGTERM:  # The checker itself is being terminated.
+                    raise
                 code = end.code
     finally:
         sys.argv = before

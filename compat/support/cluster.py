@@ -26,6 +26,7 @@ class Cluster:
     """
 
     start_timeout = TIMEOUT_SECONDS
+    command_timeout = 60
 
     def __init__(self, folder: Path, host: Path, durability: str) -> None:
         self.folder = folder
@@ -115,7 +116,7 @@ class Cluster:
 
     def cli(self, *arguments: object) -> Any:
         """Run a `cleancut` command on this cluster, and return its JSON output."""
-        code, output, errors = cleancut(*arguments, *self.location, "--json", "--timeout", 60)
+        code, output, errors = cleancut(*arguments, *self.location, "--json", "--timeout", self.command_timeout)
         if code:
             raise AssertionError(f"cleancut {' '.join(map(str, arguments))} exited with {code}: {errors.strip()}")
         return json.loads(output)

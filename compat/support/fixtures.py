@@ -1,4 +1,4 @@
-"""Writes a data fixture: NAME.tar.xz with the stored files, and NAME.json with the expected values."""
+"""Writes and unpacks a data fixture: NAME.tar.xz with the stored files, and NAME.json with the expected values."""
 
 import contextlib
 import json
@@ -33,6 +33,23 @@ def write_archive(path: Path, parts: list[Path]) -> None:
                 filler.write_bytes(bytes(filler.stat().st_size))
             packed.add(part, part.name, filter=normalize)
     print(f"{path.name}: {path.stat().st_size} bytes", flush=True)
+
+
+def extract_archive(path: Path, target: Path) -> bool:
+    """Unpack an archive, and return whether the file system accepted all of its extended attributes."""
+    has_attributes = True
+    with tarfile.open(path) as packed:
+        packed.extractall(target, filter="data")
+        for member in packed:
+            if member.isfile():
+                # The filter makes git's objects writable, which a workspace would count as an edit.
+                (target / member.name).chmod(member.mode)
+            if ATTRIBUTE in member.pax_headers:
+                try:
+                    os.setxattr(target / member.name, "user.cleancut", bytes.fromhex(member.pax_headers[ATTRIBUTE]))
+                except (AttributeError, OSError):
+                    has_attributes = False
+    return has_attributes
 
 
 def write_expected(path: Path, document: dict[str, Any]) -> None:

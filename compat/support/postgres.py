@@ -13,6 +13,14 @@ from typing import Any
 from compat.support.network import free_ports
 from compat.support.waiting import until
 
+IN_PLACE = """
+SET search_path = cleancut, public;
+UPDATE cleancut_mark SET written = DEFAULT, mark = jsonb_set(mark::jsonb, '{site}', jsonb_build_object(
+  'system', (SELECT system_identifier FROM pg_control_system()), 'timeline', 1, 'table', tableoid::bigint,
+  'database', (SELECT oid::bigint FROM pg_database WHERE datname = current_database()),
+  'started', (extract(epoch FROM pg_postmaster_start_time()) * 1000000)::bigint))::text"""
+"""Marks a loaded dump as written on this server, so that Cleancut sees an in-place upgrade and not a copy."""
+
 
 def find_postgresql() -> Path | None:
     """Return the folder with PostgreSQL's executables, if it is installed."""
@@ -50,6 +58,17 @@ def temporary_database(programs: Path) -> Iterator[str]:
         finally:
             server.send_signal(signal.SIGQUIT)
             server.wait()
+
+
+def load_dump(url: str, dump: Path, *, in_place: bool) -> None:
+    """Load a dump. With `in_place`, Cleancut treats the result as the original database."""
+    import psycopg
+
+    with psycopg.connect(url) as connection:
+        connection.execute(dump.read_bytes())
+    if in_place:
+        with psycopg.connect(url) as connection:
+            connection.execute(IN_PLACE)
 
 
 def dump_database(programs: Path, url: str) -> str:

@@ -33,7 +33,7 @@ class Report:
         return self.check(not problem, description, problem)
 
     def skip(self, name: str, reason: str) -> None:
-        """Report a missing server. In CI that is a failure, so that coverage cannot shrink unnoticed."""
+        """Report a missing prerequisite. In CI that is a failure, so that coverage cannot shrink unnoticed."""
         if os.environ.get("CI") == "true":
             self.check(condition=False, description=name, detail=reason)
         else:

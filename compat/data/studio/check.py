@@ -6,8 +6,6 @@ It covers workspaces, undo, sleeping turns, declared schedules and database mode
 
 import contextlib
 import json
-import os
-import tarfile
 import tempfile
 import time
 from collections import Counter
@@ -16,19 +14,12 @@ from typing import Any
 
 from compat.data.studio.driver import WAIT, Studio
 from compat.support.cli import cleancut, run_json
-from compat.support.fixtures import ATTRIBUTE
-from compat.support.postgres import find_postgresql, temporary_database
+from compat.support.fixtures import extract_archive
+from compat.support.postgres import find_postgresql, load_dump, temporary_database
 from compat.support.report import Report
 from compat.support.waiting import poll, until
 
 CODERS = tuple(f"coder/{name}" for name in ("ann", "bob", "eve", "twin"))
-
-IN_PLACE = """
-UPDATE cleancut_mark SET written = DEFAULT, mark = jsonb_set(mark::jsonb, '{site}', jsonb_build_object(
-  'system', (SELECT system_identifier FROM pg_control_system()), 'timeline', 1, 'table', tableoid::bigint,
-  'database', (SELECT oid::bigint FROM pg_database WHERE datname = current_database()),
-  'started', (extract(epoch FROM pg_postmaster_start_time()) * 1000000)::bigint))::text"""
-"""Marks a loaded dump as written on this server, so that Cleancut sees an in-place upgrade and not a copy."""
 
 
 def coder_state(*jobs: str, more: str = "") -> dict[str, Any]:
@@ -210,23 +201,14 @@ def _check_scenario(report: Report, data: Path, name: str, scenario: str) -> Non
     expected = json.loads((data / f"{name}.json").read_text())
     with tempfile.TemporaryDirectory(prefix="compat-") as temporary, contextlib.ExitStack() as stack:
         root = Path(temporary)
-        with tarfile.open(data / f"{name}.tar.xz") as packed:
-            packed.extractall(root, filter="data")
-            for member in packed:
-                if ATTRIBUTE in member.pax_headers:
-                    # Without extended attributes, Cleancut restores the folder from the agent's state.
-                    with contextlib.suppress(AttributeError, OSError):
-                        os.setxattr(root / member.name, "user.cleancut", bytes.fromhex(member.pax_headers[ATTRIBUTE]))
+        # Without extended attributes, Cleancut restores the folders from the agents' state.
+        extract_archive(data / f"{name}.tar.xz", root)
         if (dump := root / "database.sql").exists():
             if (programs := find_postgresql()) is None:
                 report.skip(label, "install PostgreSQL; there is no initdb on PATH or in /usr/lib/postgresql")
                 return
-            import psycopg
-
             (root / "database.url").write_text(url := stack.enter_context(temporary_database(programs)))
-            for statements in (dump.read_bytes(), *[IN_PLACE.encode()] * (scenario == "in place")):
-                with psycopg.connect(url) as connection:
-                    connection.execute(statements)
+            load_dump(url, dump, in_place=scenario == "in place")
         studio = stack.enter_context(Studio(root / "studio", data / "studio.py", "turn"))
         try:
             if scenario == "recovered":
