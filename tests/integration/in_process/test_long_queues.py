@@ -9,6 +9,7 @@ from cleancut.adapters import model_step
 from cleancut.testing import Cluster
 from participant.agents.admission import flows
 from protocol.control.permits import Quota
+from protocol.epochs.sleeping_turns import SleepingTurn
 from tests.integration.in_process.test_limits import Go, Service, kind_with, named, running, send
 from tests.integration.in_process.test_quotas import change
 from tests.waiting import until
@@ -73,6 +74,23 @@ async def test_the_sleeping_queue_of_a_paused_task_stays_asleep(tmp_path, action
         await getattr(cluster.task("batch"), action)()
         await cluster.task("batch").wait()
         assert len(kind.done) == (30 if action == "resume" else 1)
+
+
+async def test_a_bulk_cancellation_does_not_search_all_sleeping_turns_for_each_task(tmp_path, monkeypatch):
+    kind = kind_with(Service(Limit("crm", rate="1/30m"), seconds=0.1).step)
+    names = named("a", 40)
+    async with Cluster(hosts=[kind], max_steps=4, idle_after=60, local=str(tmp_path)) as cluster:
+        for name in names:
+            await cluster.send(f"doer/{name}", Go(name), token=name)
+        await cluster.advance(15)
+        await advance_until(cluster, lambda: len(cluster.participants["p1"].agents) <= 8, 10)
+        visited = []
+        sort_keys = SleepingTurn.sort_keys
+        monkeypatch.setattr(SleepingTurn, "sort_keys", lambda turn: visited.append(turn) or sort_keys(turn))
+        result = await cluster.client.cancel_tasks(tokens=names)
+        assert len(result.tasks) == len(names) - 1
+        assert 0 < len(visited) < 10 * len(names)
+        assert (await cluster.task(names[-1]).wait()).state == "cancelled"
 
 
 async def test_many_throttled_tenants_do_not_block_another(monkeypatch):

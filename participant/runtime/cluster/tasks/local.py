@@ -27,7 +27,7 @@ from protocol.envelope import task_of
 from protocol.errors import Refused
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Iterator, Mapping
 
     from participant.agents.hosting.host import AgentHost
     from participant.runtime.api.ingress.input_gate import InputGate
@@ -41,11 +41,14 @@ if TYPE_CHECKING:
     from participant.runtime.shared.core import Core
     from protocol.control.operator_requests import ProbeTasks
     from protocol.control.tasks import TaskControl
+    from protocol.epochs.turn_index import Waiting
 
 _AGENTS_PER_SLICE: Final = 1_000
 """A probe yields to the event loop after this many agents."""
 _MESSAGES_PER_SLICE: Final = 10_000
 """Turns run between the slices, so many small ones would let the probe of a busy participant time out."""
+_TASKS_PER_SLICE: Final = 200
+"""Each task may need a page of the sleepers' files."""
 _SWEPT_MAX: Final = 5_000
 """Messages and timers of one agent that a probe cancels. The next probe continues."""
 _WOKEN_MAX: Final = 500
@@ -154,16 +157,18 @@ class LocalTasks:
             # The slice is decoded lazily, because a probe without details ends at the first match.
             tally.add_backlog(chain((first,), islice(backlog, _MESSAGES_PER_SLICE)))
             await asyncio.sleep(0)
-        for token in list(tally.wanted):
-            await self._count_sleeping(tally, token)
+        for number, (token, entries) in enumerate(self._sleeping.by_task(tally.wanted), 1):
+            await self._count_sleeping(tally, token, entries)
+            if number % _TASKS_PER_SLICE == 0:
+                await asyncio.sleep(0)
             if query.details and not query.counts_only and self._gate.has_received(token):
                 tally.found[token].has_input = True
         return tally
 
-    async def _count_sleeping(self, tally: Tally, token: str) -> None:
+    async def _count_sleeping(self, tally: Tally, token: str, entries: Iterator[Waiting]) -> None:
         counted: set[str] = set()
         # The search yields a turn once for each of its questions.
-        for entry in self._sleeping.find(name=token):
+        for entry in entries:
             if token not in tally.wanted:
                 return
             if entry.agent not in counted:
@@ -176,8 +181,8 @@ class LocalTasks:
         """Wake the sleeping agents that have work of cancelled tasks, so that the next probe can sweep them."""
         in_turns = (
             entry.agent
-            for token in cancelled
-            for entry in self._sleeping.find(name=token)
+            for token, entries in self._sleeping.by_task(cancelled)
+            for entry in entries
             if self._controls.table[token].covers(entry.agent)
         )
         for agent in (*with_timers, *islice(in_turns, _WOKEN_MAX)):

@@ -23,7 +23,7 @@ from protocol.errors import Refused, describe
 from protocol.limits import ASKED_AGAIN_SECONDS
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Iterable, Iterator, Sequence
 
     from participant.agents.hosting.host import AgentHost
     from participant.machine.events import EnterTopology
@@ -67,6 +67,20 @@ class SleepingTurns(Part, Sleeping):
         return find_turns(
             self._unfiled(), asleep.filed.views, set(asleep.filed.superseded).__contains__, name=name, before=before
         )
+
+    def by_task(self, tokens: Iterable[str]) -> Iterator[tuple[str, Iterator[Waiting]]]:
+        """Yield each token with a search for its turns. Unlike `find` for each, this passes over all turns once."""
+        unfiled: dict[str, list[tuple[str, SleepingTurn]]] = {token: [] for token in tokens}
+        if not unfiled:
+            return
+        for agent, turn in self._unfiled():
+            for token in {message.origin for message in turn.messages if message.origin in unfiled}:
+                unfiled[token].append((agent, turn))
+        filed = self._sleepers.asleep.filed
+        views = filed.views
+        superseded = set(filed.superseded)
+        for token, turns in unfiled.items():
+            yield token, find_turns(turns, views, superseded.__contains__, name=token)
 
     def all(self) -> Iterator[tuple[str, SleepingTurn]]:
         """Iterate over all such turns with their agents, unordered. Reads each file page only once."""
