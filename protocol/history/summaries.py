@@ -31,6 +31,8 @@ STATUS_FACET: Final = "status: "
 """The facet of the tasks whose first workflow sets a status in the block. Another facet appends that status."""
 ANY_STATE: Final = -1
 """`Summary.states` of a block from a release that did not store them."""
+_WORKFLOW_UPKEEP: Final = frozenset({"workflow.SetSchedule", "workflow.Tick", "workflow.AwaitEnd"})
+"""Messages that Cleancut sends to workflows. One that has its own token is not listed as a task."""
 
 Order: TypeAlias = tuple[int, int, int]
 """See `Turn.order`."""
@@ -104,6 +106,8 @@ def summary_of(turns: Iterable[Turn]) -> Summary:
     for turn in sorted(turns, key=_order):
         message = turn.message
         if not (task := message.origin) or turn.outcome == FILES:
+            continue
+        if message.type in _WORKFLOW_UPKEEP and (message.source == OUTSIDE or message.timer is not None):
             continue
         newest[turn.incarnation] = last[turn_key(turn)] = turn
         if turn.outcome != COMMITTED:

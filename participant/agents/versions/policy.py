@@ -81,6 +81,8 @@ class MessageVersions:
     """Compares the messages of one program with the catalogs of the cluster."""
 
     def __init__(self, classes: Sequence[type[Agent]], registry: MessageRegistry) -> None:
+        self._receivable: set[str] = set()
+        """The types that were posted to workflows, and have a class here."""
         self._classes = classes
         self._registry = registry
         self._kinds = {kind for cls in classes for kind in cls.__cleancut_kinds__}
@@ -227,13 +229,14 @@ class MessageVersions:
                 mismatch = self.mismatch(agent, name, candidate, body)
                 if mismatch is not None and mismatch.in_rollout:
                     return name, candidate, body
-        is_workflow = any(cls.__cleancut_fallback__ and kind in cls.__cleancut_kinds__ for cls in self._classes)
+        workflows = [cls for cls in self._classes if cls.__cleancut_fallback__ and kind in cls.__cleancut_kinds__]
         is_users = 0 < len(name) <= NAME_LENGTH_MAX and not name.startswith((RESERVED_PREFIX, UNDO_PREFIX))
-        if (
-            is_workflow
-            and is_users
-            and self._registry.find(name, version or self._registry.newest_version(name)) is None
-        ):
+        if workflows and is_users and self._registry.find(name, version or self._registry.newest_version(name)) is None:
+            if name not in self._receivable:
+                from participant.workflows.posted_types import require_message_class
+
+                require_message_class(workflows[0], name)
+                self._receivable.add(name)
             return name, version or 1, json_body(text)  # only the ``receive`` that takes it knows its class
         return None
 

@@ -7,6 +7,7 @@ import uuid
 from dataclasses import dataclass
 from datetime import UTC, datetime
 
+import aiohttp
 import pytest
 
 from cleancut import (
@@ -16,6 +17,7 @@ from cleancut import (
     Context,
     DeadLetter,
     Limit,
+    Participant,
     Refused,
     Rejected,
     WorkflowContext,
@@ -28,6 +30,7 @@ from cleancut.sinks import MemorySink
 from cleancut.streams import MemorySource
 from cleancut.testing import Cluster
 from participant.runtime.execution.replay import records
+from protocol.keys import ClusterKeys, read_secret
 
 PAID = []
 
@@ -528,6 +531,46 @@ async def test_a_deploy_keeps_changes_or_removes_a_schedule(tmp_path, rule, expe
         await cluster.resume()
         await cluster.advance("2d")
     assert hours == expected
+
+
+async def test_the_task_list_has_runs_but_no_schedule_or_wait_for_a_result():
+    @workflow(schedule="0 2 * * *")
+    async def report(ctx: WorkflowContext) -> None:
+        pass
+
+    async with Cluster(hosts=[report, add], now=datetime(2027, 3, 1, 12, tzinfo=UTC)) as cluster:
+        await cluster.idle()
+        await cluster.client.start(add, "1", 1)
+        await cluster.idle()
+        result = asyncio.create_task(cluster.client.workflow(add, "1").result())
+        await cluster.advance("1d")
+        assert await result == Invoice(11)
+        assert {task.token async for task in cluster.client.tasks()} == {"add/1", "report/2027-03-02T02:00:00Z"}
+
+
+async def test_posted_json_is_refused_if_no_class_has_its_type(tmp_path):
+    @dataclass
+    class LocalApproval:
+        by: str
+
+    @workflow
+    async def sign(ctx: WorkflowContext) -> list[str]:
+        return [(await ctx.receive(cls)).by for cls in (Approval, LocalApproval)]
+
+    async with Participant(hosts=[sign], folder=tmp_path, http="127.0.0.1:0") as worker:
+        token = ClusterKeys.from_secret(read_secret(worker.config.secret_file)).token("operator")
+
+        async def post(name):
+            url = f"http://{worker.http_address}/v1/agents/sign/1/messages"
+            body = {"type": name, "token": name, "body": {"by": name}}
+            async with aiohttp.request("POST", url, json=body, headers={"Authorization": f"Bearer {token}"}) as reply:
+                return await reply.json()
+
+        run = await worker.client.start(sign, "1")
+        assert "Did you mean 'Approval'?" in (await post("Aproval"))["error"]["message"]
+        for name in ("LocalApproval", "Approval"):
+            assert "error" not in await post(name)
+        assert await run.result() == ["Approval", "LocalApproval"]
 
 
 async def test_a_schedule_starts_one_run_for_each_time():

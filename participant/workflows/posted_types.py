@@ -1,0 +1,48 @@
+"""Checks the type of JSON that is posted to a workflow.
+
+A workflow declares no handlers, and a later ``receive`` may name any class. So a type is refused only if this process
+has no message class of that name.
+"""
+
+from __future__ import annotations
+
+from difflib import get_close_matches
+from typing import TYPE_CHECKING
+
+from participant.agents.messaging.message_types import is_message_type, named
+from participant.workflows.definition import definition_of
+from protocol.errors import UndecodableMessage
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+
+def require_message_class(workflow: type, name: str) -> None:
+    """Raise `UndecodableMessage` if no ``receive`` could take a message of this type."""
+    definition = definition_of(workflow)
+    class_name = name.partition("[")[0]
+    nearby = [item for item in definition.function.__globals__.values() if isinstance(item, type)]
+    if any(_is_called(cls, class_name) for classes in (nearby, _all_classes()) for cls in classes):
+        return
+    known = [definition.kind, *(named(cls)[0] for cls in nearby if is_message_type(cls))]
+    hint = "".join(f" Did you mean {match!r}?" for match in get_close_matches(name, known, n=1))
+    raise UndecodableMessage(
+        f"workflow {definition.kind} cannot receive {name!a}: the worker has no message class of that name.{hint} "
+        "Correct the type, or deploy code that imports its class at startup"
+    )
+
+
+def _is_called(cls: type, name: str) -> bool:
+    current, _, former = named(cls)
+    return name in (current, *former) and is_message_type(cls)
+
+
+def _all_classes() -> Iterator[type]:
+    pending: list[type] = [object]
+    seen: set[int] = set()  # a metaclass may make its classes unhashable
+    while pending:
+        for cls in type.__subclasses__(pending.pop()):
+            if id(cls) not in seen:
+                seen.add(id(cls))
+                pending.append(cls)
+                yield cls
