@@ -6,9 +6,10 @@ import time
 from dataclasses import dataclass
 from pathlib import Path
 
-from cleancut import Agent, Context, Limit, Participant, handler, limited, report_usage
+from cleancut import Agent, Backoff, Context, Limit, Participant, Retry, Say, handler, limited, report_usage
 
 MODEL = Limit("model", concurrency=4, rate="30/2s", tokens="100000/m", fair_by="tenant")
+BUDGET = Limit("spending", tokens="1k/month", burst="100%", per="tenant")
 
 
 @dataclass(frozen=True)
@@ -35,8 +36,25 @@ class Document(Agent, kind="document"):
         await ctx.step(summarize, read.log)
 
 
+@limited(MODEL, BUDGET, tokens=300)
+async def translate(attempt: int) -> None:
+    if attempt < 3:
+        raise ConnectionError("the model is down")
+    report_usage(input_tokens=300)
+
+
+class Translator(Agent, kind="translator"):
+    failure = Retry(attempts=3, backoff=Backoff(first=0.01))
+
+    @handler
+    async def on_say(self, ctx: Context, say: Say) -> None:
+        await ctx.step(translate, ctx.attempt, repeatable=True)
+
+
 async def main(*settings):
-    async with Participant(hosts=[Document], **dict(setting.split("=", 1) for setting in settings)) as participant:
+    async with Participant(
+        hosts=[Document, Translator], **dict(setting.split("=", 1) for setting in settings)
+    ) as participant:
         await participant.wait_member()
         print("ready", flush=True)
         await participant.run()

@@ -7,7 +7,7 @@ from itertools import accumulate
 
 import pytest
 
-from cleancut import BlockingClient
+from cleancut import BlockingClient, Say
 from tests.cli_cluster import CliCluster
 from tests.databases import postgresql_server
 from tests.e2e.limited_worker import Read
@@ -95,3 +95,36 @@ def test_a_live_change_survives_a_restart_and_the_quota_holds(tmp_path, browser,
     starts = [at for at, change in events if change > 0]
     assert max(accumulate(change for _, change in events)) <= 3
     assert min(late - early for early, late in zip(starts, starts[30:], strict=False)) >= 2
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("mode", ["database", "raft"])
+def test_a_budget_ignores_failed_requests_and_survives_the_leader_and_the_worker(tmp_path, mode):
+    with ExitStack() as cleanup:
+        cluster = cleanup.enter_context(closing(CliCluster(tmp_path / "shop", 3, "--durability", "turn")))
+        if mode == "database":
+            server = cleanup.enter_context(postgresql_server())
+            key, place = "database", f"postgresql://postgres@127.0.0.1:{server.port}/postgres"
+        else:
+            key, place = "folder", cluster.folder
+            for name in ("c1", "c2", "c3"):
+                cluster.start(name)
+        worker = [sys.executable, "tests/e2e/limited_worker.py", f"{key}={place}"]
+        if mode == "raft":
+            worker.append("id=w1")
+        cluster.run("w1", worker, until="ready")
+        client = cleanup.enter_context(BlockingClient(**{key: place}))
+
+        def translate(tenant):
+            client.call(f"translator/{tenant}", Say("hello"), labels={"tenant": tenant}, timeout=90)
+
+        translate("north")
+        translate("north")
+        if mode == "raft":
+            cluster.end(cluster.document("status")["leader"], signal.SIGKILL)
+        cluster.end("w1", signal.SIGKILL)
+        cluster.run("w1", worker, until="ready")
+        translate("north")
+        client.ingest("translator/north", Say("hello"), token="fourth", labels={"tenant": "north"})
+        translate("south")
+        block_until(lambda: [wait.blocked_by for wait in client.task("fourth").status().limits] == ["tokens"])
