@@ -7,26 +7,29 @@ from __future__ import annotations
 
 import asyncio
 import copy
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager
 from typing import Any, ClassVar, TypeAlias
 
 from msgspec import Struct
 from msgspec.structs import replace
 
+from cleancut.adapters.earlier_calls import EARLIER_CALLS, EarlierCall, EarlierCalls
 from cleancut.adapters.following import LineDetails, RunningExchange, items_of, urls_in
 from cleancut.adapters.late_results import TOOL_RUNS, ToolRun, collect
 from cleancut.adapters.messages import Attachment, DeleteChat, History, Line, Say
 from cleancut.adapters.transcript import Answer, Transcript, wake_followers, writing_into
 from cleancut.adapters.turns import setting
 from participant import Agent, Context, DeadLetter, Rejected, Retry, handler, keyed, value
+from participant.agents.calls import retry_point
 from participant.agents.calls.errors import is_repairable
+from participant.agents.failures.policies import Unhandled
 from participant.agents.steps.errors import decode_error, encode_error
 from participant.agents.steps.nested import top_of
 from participant.agents.steps.rules import Parking
 from participant.state.fields import TURN_CONTEXT
 from protocol.calls import CHAT_PREFIX
-from protocol.errors import FencedError, NoHost
+from protocol.errors import FencedError, NoHost, describe
 from protocol.following import TranscriptItem, item_id
 
 Remember: TypeAlias = Callable[[list[Answer] | None], Awaitable[None]]
@@ -40,6 +43,21 @@ class _Unfinished(Struct):
     transcript: Transcript | None = None
     """None once the transcript is closed."""
     rejection: bytes = b""
+
+
+class _Failed(Struct):
+    """A message whose transcript was closed, and that can still be retried."""
+
+    calls: list[EarlierCall]
+    reason: str = ""
+
+
+def _finished_calls(transcript: Transcript) -> Iterator[EarlierCall]:
+    for call in transcript.done():
+        if call.result is not None:
+            yield EarlierCall(call.tool, call.arguments, call.result)
+        elif call.inner is not None:
+            yield from _finished_calls(call.inner)
 
 
 def _turn_of(ctx: Context) -> Context:
@@ -61,6 +79,8 @@ class Conversation(Agent, sleeps_while_waiting=True):
     """A rejection in the legacy format: the message id, the tool, and the text."""
     line_details = keyed(str, LineDetails)
     """What the lines leave out, by line id."""
+    failed_messages = keyed(str, _Failed)
+    """The finished tool calls of dead letters, by message id."""
 
     @handler(read_only=True)
     def on_history(self, ctx: Context, history: History) -> list[Line]:
@@ -114,10 +134,14 @@ class Conversation(Agent, sleeps_while_waiting=True):
             raise Rejected(self.failure_of_tool[2], tool=self.failure_of_tool[1])
         if unfinished and unfinished.message == message and unfinished.rejection:
             raise decode_error(unfinished.rejection)  # the process crashed between the commit and the reply
+        failed = self.failed_messages.get(message)
+        if failed and retry_point.saved_by(ctx.host.state, ctx.host.mailbox[0][0]):
+            raise Unhandled(failed.reason)  # the process crashed between the commit and the dead letter
         if unfinished and unfinished.message == message and unfinished.transcript:
             transcript = copy.deepcopy(unfinished.transcript)
         else:
             if unfinished and unfinished.transcript:
+                self._note_failure(unfinished.message, unfinished.transcript)
                 await self._close(ctx, unfinished.transcript, remember)
             self.unfinished = None
             transcript = Transcript()
@@ -127,7 +151,11 @@ class Conversation(Agent, sleeps_while_waiting=True):
         tool_runs: list[ToolRun] = []
         is_chat = ctx.origin.startswith(CHAT_PREFIX)
         try:
-            with writing_into(transcript), setting(TOOL_RUNS, tool_runs if is_chat else None):
+            with (
+                writing_into(transcript),
+                setting(TOOL_RUNS, tool_runs if is_chat else None),
+                setting(EARLIER_CALLS, EarlierCalls(failed.calls) if failed else None),
+            ):
                 yield transcript
         except asyncio.CancelledError:
             if ctx.cancelled:
@@ -137,7 +165,7 @@ class Conversation(Agent, sleeps_while_waiting=True):
             raise
         except Rejected as rejection:
             if is_repairable(rejection) and ctx.keeps_repairable:
-                await self._protect_uncommitted_calls(ctx, transcript, remember, is_final=True)
+                await self._protect_uncommitted_calls(ctx, transcript, remember, rejection)
             elif transcript.led_to_something or ctx.committed:
                 await self._close(ctx, transcript, remember)
                 self.unfinished = _Unfinished(message, rejection=encode_error(rejection))
@@ -145,12 +173,14 @@ class Conversation(Agent, sleeps_while_waiting=True):
             raise
         except (Parking, FencedError, NoHost):
             raise
-        except Exception:
-            await self._protect_uncommitted_calls(ctx, transcript, remember)
+        except Exception as error:
+            await self._protect_uncommitted_calls(ctx, transcript, remember, error)
             raise
         self._save_details(ctx, transcript)
         self._add(ctx, transcript.lines(), last=True)
         self.unfinished = None
+        if failed:
+            del self.failed_messages[message]
 
     def _publish(self, ctx: Context, transcript: Transcript, said: Say | None) -> None:
         """Give the transcript its ids, and show it to followers."""
@@ -176,19 +206,35 @@ class Conversation(Agent, sleeps_while_waiting=True):
         self.unfinished = _Unfinished(ctx.message_id.hex(), copy.deepcopy(written))
 
     async def _protect_uncommitted_calls(
-        self, ctx: Context, transcript: Transcript, remember: Remember, *, is_final: bool = False
+        self, ctx: Context, transcript: Transcript, remember: Remember, error: Exception
     ) -> None:
         """Handle a failure after uncommitted tool calls. The model must not see another message without those calls."""
         kept = self.unfinished and self.unfinished.transcript
         if transcript.done() == (kept.done() if kept else []):
             return
         policy = self.failure
-        if isinstance(policy, Retry) and ctx.attempt < policy.attempts and not is_final:
+        if isinstance(policy, Retry) and ctx.attempt < policy.attempts and not isinstance(error, Rejected):
             vars(self)["failure"] = replace(policy, order="agent")
         elif isinstance(policy.then if isinstance(policy, Retry) else policy, DeadLetter):
+            self._note_failure(ctx.message_id.hex(), transcript, describe(error))
             await self._close(ctx, transcript, remember)
+            # A replay would find a failed tool in doubt, and block the conversation.
+            has_tool_failed = isinstance(error, Rejected) and "tool" in vars(error)
+            if ctx.host.turn is not None and not has_tool_failed:
+                ctx.host.turn.dead_letter_error = error
             await ctx.commit()
             vars(self)["failure"] = DeadLetter()  # the commit has reset the message's attempt count
+
+    def _note_failure(self, message: str, transcript: Transcript, reason: str = "") -> None:
+        """Keep a message's finished tool calls for its retry, including those that `keep` has moved to `lines`."""
+        ids = {item_id(transcript.key, "call", number + 1) for number in range(transcript.taken.get("call", 0))}
+        lines = [line for line in self._saved_lines() if line.call_id in ids]
+        arguments = {line.call_id: line.text for line in lines if line.role == "call"}
+        results = (line for line in lines if line.role == "result" and not line.declined)
+        calls = [EarlierCall(line.tool, arguments[line.call_id], line.text) for line in results]
+        calls += _finished_calls(transcript)
+        earlier = self.failed_messages.get(message, _Failed([])).calls
+        self.failed_messages[message] = _Failed([*earlier, *(call for call in calls if call not in earlier)], reason)
 
     async def _close(self, ctx: Context, transcript: Transcript, remember: Remember, *, stopped: bool = False) -> None:
         keep_message = stopped or transcript.led_to_something

@@ -22,6 +22,7 @@ from typing import Any, Final, Literal, TypeAlias, TypeVar, cast, get_args
 
 import msgspec
 
+from cleancut.adapters.earlier_calls import EARLIER_CALLS
 from cleancut.adapters.identity.scope import current_scope
 from cleancut.adapters.late_results import OPEN_CALL, TOOL_RUNS, tracked
 from cleancut.adapters.limits import tool_limit
@@ -205,6 +206,13 @@ class _Call(Work):
         self._stretch = SafeSection(name, getattr(cut_off, "reading", None))
         _load_adapters()
 
+    def earlier_result(self, arguments: object) -> str | None:
+        """In a retried dead letter, return the text that replaces this call, as an operator's result would."""
+        earlier = EARLIER_CALLS.get()
+        if earlier is None:
+            return None
+        return earlier.result_for(self._name, arguments, is_repeatable=self._cut_off == "repeat")
+
     def settings(self, unknown: object, codec: Codec | None) -> dict[str, Any]:
         settings = step_options(self._name, self._cut_off, unknown, codec)
         if self._cut_off != "repeat":
@@ -295,6 +303,8 @@ async def tool_step(
     """
     ctx = current()
     call = _Call(name, arguments, run, cut_off, rules)
+    if codec is None and (earlier := call.earlier_result(arguments)) is not None:
+        return cast("T", earlier)
     call.spec.needs_thread = in_thread
     with ctx.lane(call_id), call.around():
         return cast("T", await awaited(ctx.step, call.awaiting, arguments, call_id, **call.settings(unknown, codec)))
@@ -314,6 +324,8 @@ def tool_step_blocking(
     """`tool_step` for a thread and a plain function."""
     ctx = current().blocking
     call = _Call(name, arguments, run, cut_off, rules)
+    if codec is None and (earlier := call.earlier_result(arguments)) is not None:
+        return cast("T", earlier)
     with ctx.lane(call_id), call.around():
         return cast("T", ctx.step(call.blocking, arguments, call_id, **call.settings(unknown, codec)))
 

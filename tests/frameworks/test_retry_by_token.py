@@ -19,7 +19,7 @@ from cleancut import (
     handler,
     value,
 )
-from cleancut.adapters import Conversation, verdict
+from cleancut.adapters import Conversation, calling, verdict
 from cleancut.testing import Cluster, StandInModel
 from participant.agents.calls import retry_point
 from tests.operator_world import shop
@@ -164,6 +164,47 @@ async def test_the_token_retries_from_another_participant(tmp_path):
         BOOKED.add("tea")
         assert await order(elsewhere) == "confirmed"
     assert DONE == {"pay tea": 1}
+
+
+class Till(Desk, kind="till"):
+    @handler
+    async def on_say(self, ctx: Context, say: Say) -> str:
+        async with self.exchange(ctx, say, self.remember):
+            with calling("1", "pay", "{}"):
+                await ctx.step(perform, "pay")
+            ctx.send("clerk/main", say)
+            return confirm()
+
+
+class Buyer(Agent, kind="buyer"):
+    failure = Retry(attempts=1)
+
+    @handler
+    async def on_say(self, ctx: Context, say: Say) -> None:
+        assert await ctx.call("till/ann", say) == "confirmed"
+
+
+@pytest.mark.parametrize("target", ["till/ann", "buyer/ann"])
+@pytest.mark.parametrize("durability", ["turn", "epoch"])
+async def test_retries_of_a_dead_letter_between_crashes_repeat_nothing(durability, target, tmp_path):
+    agents = [Till("ann"), Buyer("ann"), Clerk("main")]
+    async with Cluster(agents, local=str(tmp_path), durability=durability) as cluster:
+
+        async def crash():
+            await cluster.advance("1m")
+            epoch = await cluster.epoch() if durability == "epoch" else None
+            await cluster.crash("p1")
+            await (cluster.restore(epoch) if durability == "epoch" else cluster.resume())
+            await cluster.idle()
+
+        await cluster.client.ingest(target, Say("tea"), token="tea")
+        for booked in ("nothing", "tea"):
+            await crash()
+            BOOKED.add(booked)
+            await cluster.client.task("tea").retry_failed()
+        await crash()
+        assert (await cluster.client.task("tea").wait()).state == "done"
+        assert (DONE, cluster["clerk/main"].orders, cluster["till/ann"].closed) == ({"pay": 1}, ["tea"], 0)
 
 
 def pay() -> str:

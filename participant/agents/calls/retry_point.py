@@ -5,6 +5,9 @@ That rejection commits like any other outcome, together with the conversation's 
 *retry point*: the failed turn's message and finished steps, and the changes that revert that commit. A retry is the
 same turn on the same state, so it finds its finished steps.
 
+A conversation also commits before a message whose tools have acted becomes a dead letter. That commit saves a retry
+point too, and the retry of the dead letter starts from it.
+
 An agent has at most one retry point. The next commit that changes its state deletes it, because the recorded steps
 would no longer match that state. It is a row of the reserved field that also holds the undo records.
 """
@@ -21,7 +24,7 @@ from participant.agents.undo.values import StateOverlay, reverse_changes
 from participant.state.held import has_changed
 from participant.state.history import DELETED
 from protocol.calls import UNDO_FIELD, UNDO_PREFIX, encode
-from protocol.envelope import Envelope
+from protocol.envelope import OUTSIDE, Envelope
 from protocol.epochs.journal import FinishedStep
 from protocol.headers import RETRY_OF
 from protocol.limits import REPLIES_BYTES_MAX
@@ -56,6 +59,14 @@ def load(state: AgentState) -> RetryPoint | None:
     return point if point.revert.keys() <= state.cells.keys() else None
 
 
+def saved_by(state: AgentState, message: Envelope) -> RetryPoint | None:
+    """Return the retry point if the message's latest commit has saved it."""
+    point = load(state)
+    if point is None or (point.message.id, point.message.commits + 1) != (message.id, message.commits):
+        return None
+    return point
+
+
 def save(state: AgentState, message: Envelope, steps: tuple[FinishedStep, ...], committing: Context | None) -> None:
     """Add a retry point to the open transaction. `committing` is the turn's context, unless the turn is rolled back."""
     earlier = _of_turn(state, message.turn_id)
@@ -79,6 +90,9 @@ def resuming(handler: Handler, state: AgentState) -> Handler:
 
     def resume(agent: Agent, context: Context, message: object) -> Any:  # noqa: ANN401 - what the handler returns
         point = _of_turn(state, context.turn_id)
+        if point is None and not (context.is_call and context.source == OUTSIDE):
+            # Another message has overtaken a retried dead letter. A rejection would lose it.
+            return handler.function(agent, context, message)
         if point is None:
             raise Rejected("this call can no longer be retried, because a later message has changed the conversation")
         beginning = StateOverlay(state)

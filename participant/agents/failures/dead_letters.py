@@ -145,7 +145,8 @@ def retry(host: DeadLetterHost, identity: bytes) -> tuple[Envelope, bytes] | Non
 
 
 def retry_rejected(host: DeadLetterHost, letter: Letter) -> tuple[Envelope, bytes]:
-    """Turn a rejected call back into a message. The caller removes its reply and delivers it."""
+    """Turn a retry point into a message, in place of its dead letter if it has one. The caller delivers it."""
+    drop(host, letter.message.id)
     host.touch()
     return _as_message(host, letter)
 

@@ -122,6 +122,8 @@ class Turn(msgspec.Struct, eq=False):
     """Driver time."""
     handler_began: int | None = None
     """After a commit: when the handler's first turn began."""
+    dead_letter_error: BaseException | None = None
+    """The message becomes a dead letter right after the next commit, which therefore saves a retry point."""
     unclassified_error: BaseException | None = None
     """A possibly transient error for which an adapter will reject the call (`participant.agents.calls.retry_point`)."""
     stays_awake: bool = False

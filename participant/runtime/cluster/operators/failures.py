@@ -27,7 +27,7 @@ from protocol.epochs.course import PROGRAM
 from protocol.epochs.dead_letters import Letter
 from protocol.epochs.manifest import StopCause
 from protocol.errors import Refused, describe
-from protocol.history.records import DROPPED, RETRIED
+from protocol.history.records import COMMITTED, DROPPED, RETRIED
 from protocol.limits import REASON_CHARS_MAX
 from protocol.plain import Plain
 from protocol.system.uptime import read_clocks
@@ -291,6 +291,8 @@ class Failures(Part):
         self._events.publish(event(agent=host.id, ids=tuple(identity.hex() for identity in identities)))
         log.info("agent %s: %d dead letters are %s", host.id, len(identities), "retried" if retry else "dropped")
         for identity in identities:
+            if retry and self._retry_from_point(host, identity, by):
+                continue
             self._log(DecidedRecord(host.id, identity, retry))
             if host.history is not None and (letter := host.dead_letters.get(identity)) is not None:
                 host.history.decided(host, letter.message, RETRIED if retry else DROPPED, by)
@@ -300,6 +302,26 @@ class Failures(Part):
                 dead_letters.drop(host, identity)
         if was_stopped and not host.stopped:
             self._announce_resumed(host, "it has room for dead letters again")
+
+    def _retry_from_point(self, host: AgentHost, identity: bytes, by: str) -> bool:
+        """Retry a dead letter from before its last commit. Returns False if there is no retry point for that."""
+        dead = host.dead_letters.get(identity)
+        # A message that runs first would delete the retry point.
+        if dead is None or not host.agent.__cleancut_retry_points__ or host.mailbox:
+            return False
+        from participant.agents.calls import retry_point
+
+        point = retry_point.saved_by(host.state, dead.message)
+        if point is None or point.message.target != host.id:
+            return False
+        letter = Letter(point.message, reason="", attempts=0, at=0, steps=point.steps)
+        self._log(DecidedRecord(host.id, identity, retried=True, rejected=letter))
+        if host.history is not None:
+            # The turn after the commit will not run again, so it must not keep its task failed.
+            host.history.decided(host, dead.message, COMMITTED, by)
+            host.history.decided(host, point.message, RETRIED, by)
+        self._scheduler.deliver((dead_letters.retry_rejected(host, letter),))
+        return True
 
     def _retry(self, host: AgentHost, identity: bytes) -> None:
         delivery = dead_letters.retry(host, identity)

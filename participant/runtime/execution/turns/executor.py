@@ -272,7 +272,7 @@ class TurnExecutor:
         run = run_of(turn.context)
         size = len(turn.data)
         mark = mark_of(host, turn.envelope)
-        if turn.unclassified_error is not None:
+        if turn.unclassified_error is not None or turn.dead_letter_error is not None:
             from participant.runtime.execution.turns import retryable
 
             retryable.save_with_commit(host, turn)

@@ -32,12 +32,17 @@ def journal_for_retry(host: AgentHost, turn: Turn) -> tuple[FinishedStep, ...] |
     has_token = came_with_token(message.source, message.id) and not message.token.startswith(ONCE)
     if error is None or not has_token or not host.agent.__cleancut_retry_points__ or context.cancelled:
         return None
+    return _failed_journal(host, turn, error)
+
+
+def _failed_journal(host: AgentHost, turn: Turn, error: BaseException) -> tuple[FinishedStep, ...]:
+    context = turn.context
     if context.calls is not None:
         context.calls.failed = True
     if context.run is not None:
         context.run.failed(error, permanent=True)
         context.run.store.write_to_journal()
-    journal = dict(host.journals.get(message.turn_id, {}))
+    journal = dict(host.journals.get(turn.envelope.turn_id, {}))
     reset_failed_steps(journal, error)
     return tuple(journal.values())
 
@@ -45,6 +50,9 @@ def journal_for_retry(host: AgentHost, turn: Turn) -> tuple[FinishedStep, ...] |
 def save_with_commit(host: AgentHost, turn: Turn) -> None:
     """Add the retry point to the commit that closes the conversation's transcript."""
     steps = journal_for_retry(host, turn)
+    if steps is None and turn.dead_letter_error is not None:
+        steps = _failed_journal(host, turn, turn.dead_letter_error)
+    turn.dead_letter_error = None
     if steps is not None:
         retry_point.save(host.state, turn.envelope, steps, turn.context)
 
@@ -65,5 +73,4 @@ def save_after_rollback(
 
 def was_just_saved(host: AgentHost, message: Envelope) -> bool:
     """Whether the message's latest commit has saved a retry point."""
-    point = retry_point.load(host.state)
-    return point is not None and (point.message.id, point.message.commits + 1) == (message.id, message.commits)
+    return retry_point.saved_by(host.state, message) is not None
