@@ -233,9 +233,9 @@ class MessageVersions:
         is_users = 0 < len(name) <= NAME_LENGTH_MAX and not name.startswith((RESERVED_PREFIX, UNDO_PREFIX))
         if workflows and is_users and self._registry.find(name, version or self._registry.newest_version(name)) is None:
             if name not in self._receivable:
-                from participant.workflows.posted_types import require_message_class
+                from participant.agents.messaging.posted_types import require_message_class
 
-                require_message_class(workflows[0], name)
+                require_message_class(name, kind=kind, module=workflows[0].__module__)
                 self._receivable.add(name)
             return name, version or 1, json_body(text)  # only the ``receive`` that takes it knows its class
         return None

@@ -6,28 +6,27 @@ has no message class of that name.
 
 from __future__ import annotations
 
+import sys
 from difflib import get_close_matches
 from typing import TYPE_CHECKING
 
 from participant.agents.messaging.message_types import is_message_type, named
-from participant.workflows.definition import definition_of
 from protocol.errors import UndecodableMessage
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
 
-def require_message_class(workflow: type, name: str) -> None:
-    """Raise `UndecodableMessage` if no ``receive`` could take a message of this type."""
-    definition = definition_of(workflow)
+def require_message_class(name: str, *, kind: str, module: str) -> None:
+    """Raise `UndecodableMessage` if no ``receive`` could take this type. `module` defines the workflow."""
     class_name = name.partition("[")[0]
-    nearby = [item for item in definition.function.__globals__.values() if isinstance(item, type)]
+    nearby = [item for item in getattr(sys.modules.get(module), "__dict__", {}).values() if isinstance(item, type)]
     if any(_is_called(cls, class_name) for classes in (nearby, _all_classes()) for cls in classes):
         return
-    known = [definition.kind, *(named(cls)[0] for cls in nearby if is_message_type(cls))]
+    known = [kind, *(named(cls)[0] for cls in nearby if is_message_type(cls))]
     hint = "".join(f" Did you mean {match!r}?" for match in get_close_matches(name, known, n=1))
     raise UndecodableMessage(
-        f"workflow {definition.kind} cannot receive {name!a}: the worker has no message class of that name.{hint} "
+        f"workflow {kind} cannot receive {name!a}: the worker has no message class of that name.{hint} "
         "Correct the type, or deploy code that imports its class at startup"
     )
 
