@@ -7,7 +7,7 @@ Rules:
     * A wait becomes *long* after `LONG_WAIT_NS`, or at once if its limit has other long waits. It then no longer counts
       as queueing.
     * The front of each line is *kept* in memory, where the leader can grant its permits. The rest is *surplus*.
-    * A surplus turn is suspended if that is safe, and is recalled in order as its line gets shorter.
+    * A surplus turn is suspended if that is safe, and is recalled in order once half of the front has gone.
     * Surplus agents that are still in memory do close their flow. That bounds the memory even if none can leave it.
 """
 
@@ -153,6 +153,8 @@ class Throttle:
         """Remove and return the messages of the suspended turns for which a line has room."""
         # The line goes last, and is checked again, since a recalled turn may end without waiting.
         del self.shortened[line]
+        if self._lengths[line] > self._share // 2:
+            return []  # agents that wake together share their reads from the store
         messages: list[Envelope] = []
         room = min(at_most, self._share - self._lengths[line])
         while line in self.suspended and len(messages) < room:

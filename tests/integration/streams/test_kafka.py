@@ -85,9 +85,8 @@ async def test_slow_partition_is_bounded_and_does_not_hold_up_another(monkeypatc
         await log.close()
 
 
-@pytest.mark.parametrize(
-    ("durability", "batch"), [("turn", False), pytest.param("epoch", True, marks=pytest.mark.thorough)]
-)
+@pytest.mark.thorough(but=["turn-False"])
+@pytest.mark.parametrize(("durability", "batch"), [("turn", False), ("epoch", True)])
 async def test_topic_to_topic_once_across_a_crash_and_a_new_partition(kafka, tmp_path, durability, batch):
     orders, receipts = kafka.topic(), kafka.topic()
 

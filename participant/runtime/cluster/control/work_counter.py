@@ -11,8 +11,9 @@ if TYPE_CHECKING:
     from participant.agents.admission.turn_queue import TurnQueue
     from participant.runtime.shared.core import Core
 
-_REUSE_NS_PER_AGENT: Final = 500_000
-"""A count visits every agent in memory. Reusing it for this long keeps its cost below about 1 % of a core."""
+_REUSE_NS_PER_AGENT: Final = 4_000_000
+"""A count visits every agent in memory, so it is reused for longer if there are many."""
+_REUSE_NS_MAX: Final = 10_000_000_000
 
 
 class WorkCounter:
@@ -27,7 +28,7 @@ class WorkCounter:
         now = self._core.clock.now()
         if now >= self._valid_until:
             self._last = self._scan()
-            self._valid_until = now + len(self._core.roster.hosts) * _REUSE_NS_PER_AGENT
+            self._valid_until = now + min(_REUSE_NS_MAX, len(self._core.roster.hosts) * _REUSE_NS_PER_AGENT)
         return self._last._replace(waiting=waiting)
 
     def _scan(self) -> Work:
