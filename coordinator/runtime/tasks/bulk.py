@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.structs import replace
@@ -122,11 +121,21 @@ class BulkActions:
         result.tasks += tokens
 
     async def _wait_for_room(self, count: int) -> None:
-        """Let earlier cancellations complete. If that does not make room, the ledger's refusal says what to do."""
-        with suppress(TimeoutError):
-            async with asyncio.timeout(_WAIT_SECONDS):
-                while self._controls.cancelling and free_controls(self._ledger.state) < count:  # noqa: ASYNC110 - rare
-                    await asyncio.sleep(_POLL_SECONDS)
+        """Wait while earlier cancellations complete. If paused tasks fill the table, the ledger refuses instead."""
+        loop = asyncio.get_running_loop()
+        most_free = free_controls(self._ledger.state)
+        progressed_at = loop.time()
+        while self._controls.cancelling and (free := free_controls(self._ledger.state)) < count:
+            if free > most_free:
+                most_free = free
+                progressed_at = loop.time()
+            elif loop.time() - progressed_at > _WAIT_SECONDS:
+                raise Refused(
+                    "full",
+                    f"{len(self._controls.cancelling):,} cancelled tasks have not ended yet, so the rest were not "
+                    "cancelled; repeat the request, which continues with them",
+                )
+            await asyncio.sleep(_POLL_SECONDS)
 
     async def retry(self, tokens: tuple[str, ...], by: str, result: BulkResult) -> None:
         """Run the phases of a retry for tasks that fit into one probe, and add the outcome to `result`."""
