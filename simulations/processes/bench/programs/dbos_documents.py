@@ -39,7 +39,8 @@ async def reply(prompt: str) -> str:
 async def main() -> None:
     """Run until the input ends."""
     DBOS.launch()
-    limiter = {"limit": REQUESTS, "period": PERIOD}
+    # The same safety margin as Cleancut, which paces starts at 95 % of a rate.
+    limiter = {"limit": REQUESTS, "period": PERIOD / 0.95}
     queue = await DBOS.register_queue_async("model", global_concurrency=CONCURRENCY, limiter=limiter)
 
     async def batch(_tenant: str, names: list[str]) -> None:
