@@ -30,7 +30,9 @@ if TYPE_CHECKING:
 _SELECTED_MAX: Final = 100_000
 """The leader holds a history record of each selected task in memory."""
 _WAIT_SECONDS: Final = 60.0
-"""The limit for reading the history, for an epoch, and for room in the table of controls."""
+"""The limit for reading the history, and for an epoch."""
+_NO_PROGRESS_SECONDS: Final = 300.0
+"""Cancelled tasks end together at an epoch, and a busy worker may first have to wake thousands of agents."""
 _POLL_SECONDS: Final = 0.2
 
 
@@ -129,7 +131,7 @@ class BulkActions:
             if free > most_free:
                 most_free = free
                 progressed_at = loop.time()
-            elif loop.time() - progressed_at > _WAIT_SECONDS:
+            elif loop.time() - progressed_at > _NO_PROGRESS_SECONDS:
                 raise Refused(
                     "full",
                     f"{len(self._controls.cancelling):,} cancelled tasks have not ended yet, so the rest were not "

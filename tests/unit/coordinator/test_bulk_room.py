@@ -10,7 +10,7 @@ from protocol.errors import Refused
 
 
 async def test_the_wait_times_out_only_without_progress(monkeypatch):
-    monkeypatch.setattr(bulk, "_WAIT_SECONDS", 0)
+    monkeypatch.setattr(bulk, "_NO_PROGRESS_SECONDS", 0)
     monkeypatch.setattr(bulk, "_POLL_SECONDS", 0.001)
     actions = bulk.BulkActions(Mock(), Mock(), Mock(), Mock(cancelling={"a", "b"}))
     free = count()
